@@ -331,9 +331,9 @@ mod tests {
         let lines: Vec<&str> = text.lines().map(str::trim_end).collect();
         let expected = [
             "ID    USER   MADE    ENDS       NOTES",
-            "12ab  alice  1d ago  in 87d",
-            "12ab  alice  1d ago  has ended  join token for 3 more nodes",
-            "12ab  alice  1d ago  never      login code",
+            "12ab  alice  1 d ago  in 87 d",
+            "12ab  alice  1 d ago  has ended  join token for 3 more nodes",
+            "12ab  alice  1 d ago  never      login code",
         ];
         assert_eq!(lines, expected);
     }

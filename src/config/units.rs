@@ -44,10 +44,16 @@ pub(crate) fn show_duration(duration: Duration) -> String {
     show(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX), &DURATION_UNITS_MS)
 }
 
-/// A time for people: in whole units of the largest that fits.
+/// A duration for people, in whole units of the largest unit that fits: `350 ms`, `5 min`.
+pub(crate) fn about_duration(duration: Duration) -> String {
+    about_time(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX))
+}
+
+/// Milliseconds for people, as [`about_duration`] shows them.
 pub(crate) fn about_time(ms: u64) -> String {
     let unit = DURATION_UNITS_MS.iter().find(|(_, unit_ms)| ms >= *unit_ms);
-    unit.map_or_else(|| "0ms".to_owned(), |(name, unit_ms)| format!("{}{name}", ms / unit_ms))
+    let (name, unit_ms) = unit.unwrap_or(&("ms", 1));
+    format!("{} {}", ms / unit_ms, if *name == "m" { "min" } else { name })
 }
 
 /// A whole number with one of these units, in the smallest of them.
@@ -122,7 +128,8 @@ mod tests {
 
     #[test]
     fn what_people_read_is_rounded() {
-        assert_eq!([0, 1999, 60_000, 90_000_000].map(about_time), ["0ms", "1s", "1m", "1d"]);
+        let times = [0, 1999, 60_000, 90_000_000].map(Duration::from_millis).map(about_duration);
+        assert_eq!(times, ["0 ms", "1 s", "1 min", "1 d"]);
         assert_eq!(about_size(0), "0 B");
         assert_eq!(about_size(1023), "1023 B");
         assert_eq!(about_size(1536), "1.5 KiB");
