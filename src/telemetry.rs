@@ -1,124 +1,76 @@
 //! The node's metrics: one registry per node, so that several nodes can live in one process.
+//!
+//! Names follow Prometheus' conventions: a number that only rises is a counter, and units are
+//! seconds, bytes and ratios.
 
+mod histogram;
+mod process;
+mod requests;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 use parking_lot::Mutex;
-use prometheus_client::encoding::text::encode;
+use prometheus_client::encoding::text::{encode, encode_registry};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
-use prometheus_client::metrics::histogram::Histogram;
-use prometheus_client::registry::{Registry, Unit};
+use prometheus_client::registry::Registry;
 
-use crate::protocol::kv;
+pub use self::histogram::{Histogram, LATENCY_BUCKETS_S};
+use self::process::Process;
+pub(crate) use self::requests::Operation;
+pub use self::requests::RequestTotals;
+use self::requests::{RequestSeries, Requests};
 use crate::types::PartitionId;
-
-/// Bounds of the latency histograms, in seconds: 100 µs to 10 s.
-const LATENCY_BUCKETS_S: [f64; 12] =
-    [0.0001, 0.000_3, 0.001, 0.002, 0.005, 0.01, 0.025, 0.05, 0.1, 0.5, 2.0, 10.0];
 
 /// A gauge that is set when the metrics are read.
 pub type Reading = Gauge<u64, AtomicU64>;
 
+/// A gauge of seconds, or of a ratio.
+pub type Decimal = Gauge<f64, AtomicU64>;
+
 /// The only label of a metric: its name and its value.
 pub type Label<V> = [(&'static str, V); 1];
 
-/// Finished client requests by operation, and by result: `ok`, or the error's code.
-type Requests = Family<[(&'static str, &'static str); 2], Counter>;
+/// A metric for each peer, labelled with the peer's id and name.
+pub type ByPeer<M> = Family<[(&'static str, String); 2], M>;
 
-/// The latency of client requests by operation: one family, since a name may be declared once.
-type Latencies = Family<Label<&'static str>, Histogram, fn() -> Histogram>;
-
-/// One kind of client request: what succeeded, and how long it took.
-pub struct Operation {
-    /// Its name among the metrics.
-    pub name: &'static str,
-    succeeded: Counter,
-    /// Seconds from receipt to answer, successes and failures alike.
-    pub latency: Histogram,
-}
-
-impl Operation {
-    /// Counts a finished request.
-    pub fn finish(&self, metrics: &Metrics, error: Option<&'static str>, seconds: f64) {
-        self.latency.observe(seconds);
-        match error {
-            None => self.succeeded.inc(),
-            Some(result) => {
-                let labels = [("operation", self.name), ("result", result)];
-                metrics.requests.get_or_create(&labels).inc()
-            }
-        };
-    }
-}
-
-impl Metrics {
-    /// Where requests for an operation are counted.
-    pub fn operation(&self, operation: &kv::Operation) -> &Operation {
-        match operation {
-            kv::Operation::Get { .. } => &self.get,
-            kv::Operation::Exists => &self.exists,
-            kv::Operation::Put { .. } => &self.put,
-            kv::Operation::Delete => &self.delete,
-            kv::Operation::Increment { .. } => &self.increment,
-            kv::Operation::UpdateSet(_) => &self.update_set,
-            kv::Operation::Transact(_) => &self.transact,
-        }
-    }
-}
-
-/// Declares the operations of clients that are counted, and the other metrics with their names and
-/// help texts, and how each is registered.
+/// Declares the metrics with their names and help texts, and registers them.
 macro_rules! metrics {
-    (
-        requests { $($operation:ident: $requests:literal;)* }
-        $($field:ident: $kind:ty, $help:literal;)*
-    ) => {
+    ($($field:ident: $kind:ty, $help:literal;)*) => {
         /// Everything that a node counts.
         pub struct Metrics {
-            registry: Mutex<Registry>,
-            requests: Requests,
-            $(#[doc = $requests] pub $operation: Operation,)*
+            registry: Registry,
+            /// Held while the gauges are set and printed.
+            pub(crate) scraping: Mutex<()>,
+            pub(crate) requests: Arc<Requests>,
             $(#[doc = $help] pub $field: $kind,)*
         }
 
         impl Default for Metrics {
             fn default() -> Self {
-                let mut registry = Registry::with_prefix("coterie");
-                let requests = Requests::default();
-                registry.register("requests", "Finished client requests", requests.clone());
-                let latencies = register_latencies(&mut registry);
+                let (mut registry, requests) = (Registry::with_prefix("coterie"), Arc::default());
+                registry.register_collector(Box::new(RequestSeries(Arc::clone(&requests))));
                 $(
                     let $field = <$kind>::default();
                     registry.register(stringify!($field), $help, $field.clone());
                 )*
-                Metrics {
-                    $($operation: operation(&latencies, &requests, stringify!($operation)),)*
-                    requests,
-                    registry: Mutex::new(registry),
-                    $($field,)*
-                }
+                Metrics { registry, scraping: Mutex::default(), requests, $($field,)* }
             }
         }
     };
 }
 
 metrics! {
-    requests {
-        put: "Writes of values";
-        get: "Reads";
-        exists: "Questions whether a key has a value";
-        list: "Pages of listings";
-        delete: "Writes of tombstones";
-        increment: "Additions to counters";
-        update_set: "Changes of sets";
-        transact: "Writes of strong keyspaces that happen together";
-        watch: "Beginnings of watches";
-    }
+    build_info: Family<[(&'static str, String); 2], Reading>,
+        "Always 1; the labels give the program's version and the newest protocol that it speaks";
     requests_in_flight: Reading, "Client requests that wait for this node's answer";
     requests_lingering: Reading, "Answered requests that wait for late replicas";
     requests_cut_short: Counter, "Answered requests that gave up late replicas early";
     client_connections: Reading, "Connections that clients have with this node";
+    client_connections_max: Reading, "The limit of those connections";
     client_connections_ended: Counter,
         "Connections of clients that this node ended: silent, idle, unread, or for others' room";
     pending_bytes: Reading,
@@ -127,8 +79,8 @@ metrics! {
     hottest_key_requests_per_second: Reading, "Requests in a second for the key that most are for";
     background_held_back: Family<Label<&'static str>, Counter>,
         "Background work that did not begin because the node had much to do for clients";
-    background_pace_percent: Reading,
-        "Part of its rates that background work which copies rows may use; 100 while none does";
+    background_pace_ratio: Decimal,
+        "Part of its rates that background work which copies rows may use; 1 while none does";
     background_pulses_late: Counter,
         "Times that this node came late to what was due while it copied rows: each slows them";
     quorum_timeouts: Counter, "Requests whose quorum did not answer in time";
@@ -161,6 +113,7 @@ metrics! {
     wal_commits: Counter, "Group commits";
     wal_records: Counter, "Records made durable by group commits";
     wal_syncs: Counter, "fdatasync calls on the write-ahead log";
+    wal_sync_seconds: Histogram, "Time that a group commit takes to write and sync the log";
     wal_bytes: Reading, "Bytes of the write-ahead log on disk";
     wal_queue_rows: Reading, "Records that wait for a group commit";
     group_log_entries: Reading, "Entries that the write-ahead log holds of Raft groups";
@@ -170,30 +123,33 @@ metrics! {
     engine_checkpoints: Counter, "Durable checkpoints of the engine";
     engine_disk_bytes: Reading, "Bytes of the engine's files";
     engine_reusable_bytes: Reading, "Bytes of the engine's files that new rows can take";
-    engine_nudges: Reading, "Times that a call of the engine took so long that it was helped on";
-    corrupt_rows: Reading, "Stored rows that failed their checksum since the start";
+    engine_nudges: Counter, "Times that a call of the engine took so long that it was helped on";
+    corrupt_rows: Counter, "Stored rows that failed their checksum since the start";
     disk_free_bytes: Reading, "Bytes free on the file system of the data directory";
+    disk_full: Reading, "1 while this node refuses writes because its disk is full";
+    storage_failed: Reading, "1 once the log or the engine has failed: the node needs a restart";
     writes_refused: Counter, "Replica writes that this node refused";
     writes_outranked: Counter,
         "Writes stamped anew because replicas held something newer: another write of the same \
          moment, or one by a clock that is ahead";
-    clock_error_ms: Reading, "Milliseconds by which this node's wall clock is off, by its peers'";
+    clock_error_seconds: Decimal,
+        "Time by which this node's wall clock differs from its peers'; 0 within the allowed offset";
     hints_kept: Counter, "Hints kept for absent primaries";
     hints_refused: Counter, "Hints not kept: window, cap or unknown target";
     hints_redirected: Counter, "Hints given to those who own their keys by now";
     hints_delivered: Counter, "Hints that their target acknowledged";
     hints_expired: Counter, "Hints given up: older than the window, or their keyspace was dropped";
-    hint_bytes: Family<Label<String>, Reading>, "Bytes of hints waiting, by target";
+    hint_bytes: ByPeer<Reading>, "Bytes of hints waiting, by target";
     refill_rows: Counter, "Rows received while refilling after a loss or a join";
     damaged_rows_missed: Counter, "Rows not copied from a node where they are damaged, each time";
-    peer_slow: Family<Label<String>, Reading>, "1 for peers that take much longer than others";
-    peer_read_latency_us: Family<Label<String>, Reading>, "Microseconds a peer takes for a read";
-    peer_write_latency_us: Family<Label<String>, Reading>, "Microseconds a peer takes for a write";
-    peer_connected: Family<Label<String>, Reading>, "1 while a stream to the peer stands";
-    peer_messages_sent: Family<Label<String>, Reading>, "Messages sent, by peer";
-    peer_messages_received: Family<Label<String>, Reading>, "Messages received, by peer";
-    peer_frames_sent: Family<Label<String>, Reading>, "Frames sent, by peer";
-    peer_queued_messages: Family<Label<String>, Reading>, "Messages waiting to be sent, by peer";
+    peer_slow: ByPeer<Reading>, "1 for peers that take much longer than others";
+    peer_read_latency_seconds: ByPeer<Decimal>, "Mean time that a peer lately took for a read";
+    peer_write_latency_seconds: ByPeer<Decimal>, "Mean time that a peer lately took for a write";
+    peer_connected: ByPeer<Reading>, "1 while a stream to the peer stands";
+    peer_messages_sent: ByPeer<Counter>, "Messages sent, by peer";
+    peer_messages_received: ByPeer<Counter>, "Messages received, by peer";
+    peer_frames_sent: ByPeer<Counter>, "Frames sent, by peer";
+    peer_queued_messages: ByPeer<Reading>, "Messages waiting to be sent, by peer";
     rows_reaped: Counter, "Tombstones and expired values that were removed for good";
     late_hints_dropped: Counter, "Hints that were older than deletes which were reaped";
     outdated_writes_refused: Counter, "Writes that were older than deletes which were reaped";
@@ -214,9 +170,9 @@ metrics! {
     audit_lines_lost: Counter, "Lines that the audit log lacks: its disk was slow, or full";
     strangers_refused: Counter,
         "Messages of nodes that were no members, as far as this one had heard, and were refused";
-    peer_unsound: Reading, "Times that a peer sent what no sound node sends, and was refused";
-    gossip_restarts: Reading, "Times that gossip had ended and was started anew";
-    gossip_refused: Reading, "Datagrams of gossip that no member had sealed";
+    peer_unsound: Counter, "Times that a peer sent what no sound node sends, and was refused";
+    gossip_restarts: Counter, "Times that gossip had ended and was started anew";
+    gossip_refused: Counter, "Datagrams of gossip that no member had sealed";
     drained: Reading, "1 while clients and leaders of this node are to go to others";
     members: Reading, "Members of the cluster";
     members_up: Reading, "Members that gossip holds to be alive";
@@ -226,9 +182,14 @@ metrics! {
 }
 
 impl Metrics {
-    /// Client requests that succeeded since the start.
-    pub fn requests_served(&self) -> u64 {
-        [&self.put, &self.get, &self.delete].iter().map(|each| each.succeeded.get()).sum()
+    /// The finished requests of each keyspace that has a label, and of `other` if there are any.
+    pub fn requests_by_keyspace(&self) -> Vec<(String, RequestTotals)> {
+        self.requests.totals()
+    }
+
+    /// The number of group commits that were timed, and their seconds in all.
+    pub fn wal_sync_totals(&self) -> (u64, f64) {
+        self.wal_sync_seconds.totals()
     }
 
     /// Notes how many rows of a partition differed; nothing is said of partitions that never did.
@@ -239,45 +200,59 @@ impl Metrics {
         }
     }
 
-    /// All metrics in Prometheus' text format.
+    /// All metrics of the node and of its process, in the OpenMetrics format.
     pub fn text(&self) -> String {
-        let mut text = String::new();
-        encode(&mut text, &self.registry.lock())
+        let (mut text, mut process) = (String::new(), Registry::default());
+        process.register_collector(Box::new(Process));
+        encode_registry(&mut text, &self.registry)
+            .and_then(|()| encode(&mut text, &process))
             .expect("invariant: writing to a String does not fail");
         text
     }
 }
 
-fn register_latencies(registry: &mut Registry) -> Latencies {
-    let latencies = Latencies::new_with_constructor(|| Histogram::new(LATENCY_BUCKETS_S));
-    let help = "Time from receipt of a client request to its answer";
-    registry.register_with_unit("request_latency", help, Unit::Seconds, latencies.clone());
-    latencies
-}
-
-fn operation(latencies: &Latencies, requests: &Requests, name: &'static str) -> Operation {
-    let latency = latencies.get_or_create(&[("operation", name)]).clone();
-    let succeeded = requests.get_or_create(&[("operation", name), ("result", "ok")]).clone();
-    Operation { name, succeeded, latency }
+/// Turns OpenMetrics into Prometheus' older text format, which declares a counter under its name
+/// with `_total`.
+pub(crate) fn prometheus_text(open_metrics: &str) -> String {
+    let lines = || open_metrics.lines().filter(|line| *line != "# EOF");
+    let counters: BTreeSet<&str> =
+        lines().filter_map(|it| it.strip_prefix("# TYPE ")?.strip_suffix(" counter")).collect();
+    let convert = |line: &str| match line.splitn(4, ' ').collect::<Vec<_>>()[..] {
+        ["#", word, name, rest] if counters.contains(name) => {
+            format!("# {word} {name}_total {rest}\n")
+        }
+        _ => format!("{line}\n"),
+    };
+    lines().map(convert).collect()
 }
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
+    use crate::protocol::kv::RequestError;
 
     #[test]
-    fn finished_requests_are_counted_by_result() {
+    fn finished_requests_are_counted_by_keyspace_and_result() {
         let metrics = Metrics::default();
-        metrics.put.finish(&metrics, None, 0.002);
-        metrics.put.finish(&metrics, Some("timeout"), 2.0);
-        let text = metrics.text();
+        metrics.requests.label_keyspaces(["a"].into_iter());
+        let (error, took) = (RequestError::not_serving("stops"), Duration::from_millis(2));
+        metrics.requests.count(Some("a"), Operation::Put, None, took);
+        metrics.requests.count(Some("a"), Operation::Put, Some(&error), took * 1000);
+        metrics.wal_sync_seconds.observe(took);
+        assert_eq!(metrics.wal_sync_totals(), (1, 0.002));
+        let text = prometheus_text(&metrics.text());
         for line in [
-            r#"coterie_requests_total{operation="put",result="ok"} 1"#,
-            r#"coterie_requests_total{operation="put",result="timeout"} 1"#,
-            r#"coterie_request_latency_seconds_count{operation="put"} 2"#,
-            "coterie_wal_syncs_total 0",
+            "# TYPE coterie_requests_total counter",
+            r#"coterie_requests_total{keyspace="a",operation="put",result="ok"} 1"#,
+            r#"coterie_requests_total{keyspace="a",operation="put",result="not_serving"} 1"#,
+            r#"coterie_request_latency_seconds_sum{keyspace="a",operation="put"} 2.002"#,
+            r#"coterie_wal_sync_seconds_bucket{le="0.001"} 0"#,
+            r#"coterie_wal_sync_seconds_bucket{le="0.002"} 1"#,
+            r#"coterie_wal_sync_seconds_bucket{le="+Inf"} 1"#,
         ] {
-            assert!(text.contains(line), "{line} is missing from:\n{text}");
+            assert!(text.lines().any(|it| it == line), "{line} is missing from:\n{text}");
         }
     }
 
@@ -290,6 +265,6 @@ mod tests {
         declared.sort_unstable();
         declared.dedup();
         assert_eq!(declared.len(), all, "{text}");
-        assert!(text.contains(r#"request_latency_seconds_count{operation="delete"} 0"#), "{text}");
+        assert!(text.contains(r#"_count{keyspace="default",operation="delete"} 0"#), "{text}");
     }
 }

@@ -95,11 +95,12 @@ fn hint_bytes(cluster: &Cluster) -> Result<u64, String> {
 
 /// What the metrics of those who stayed say of hints for a node.
 fn hint_gauges(cluster: &Cluster, id: &str) -> Vec<u64> {
-    let begins = format!("coterie_hint_bytes{{peer=\"{id}\"}} ");
+    let begins = format!("coterie_hint_bytes{{peer=\"{id}\",");
     let gauge = |node: &NodeProcess| -> u64 {
         let text = node.get("/metrics").expect(200).text();
         let line = text.lines().find_map(|line| line.strip_prefix(&begins)).map(str::to_owned);
-        line.expect("a gauge of every member").parse().expect("a whole number")
+        let line = line.expect("a gauge of every member");
+        line.rsplit(' ').next().and_then(|bytes| bytes.parse().ok()).expect("a whole number")
     };
     cluster.nodes[..DEAD].iter().map(gauge).collect()
 }

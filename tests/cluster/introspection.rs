@@ -216,7 +216,7 @@ fn metrics_are_in_prometheus_format_and_count_requests() {
     let open = node.http("GET", "/metrics", &open, b"").expect(200);
     assert!(open.header("content-type").starts_with("application/openmetrics-text"));
     for line in before.text().lines() {
-        let known = line.starts_with("coterie_") || line.starts_with('#');
+        let known = ["coterie_", "process_", "#"].iter().any(|start| line.starts_with(start));
         assert!(known, "{line:?} belongs to no family of ours");
     }
     assert!(before.text().contains("# TYPE coterie_"), "{}", before.text());

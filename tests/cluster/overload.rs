@@ -9,7 +9,7 @@ use crate::grpc::get_of;
 use crate::harness::{Cluster, HttpReply, NodeProcess, PATIENCE, coterie, wait_for, wait_until};
 
 /// Counted from the first such delete on.
-const REFUSED_DELETES: &str = r#"coterie_requests_total{operation="delete",result="overloaded"}"#;
+const REFUSED_DELETES: &str = r#"{keyspace="default",operation="delete",result="overloaded"}"#;
 
 /// Two nodes of which one stands still, so that a write to both keeps the other one busy.
 fn busy_cluster() -> Cluster {

@@ -31,6 +31,7 @@ use crate::node::context::status::{NodeStatus, Quorums, Serving};
 use crate::node::service::Node;
 use crate::protocol::access::{Demand, Right};
 use crate::protocol::kv::RequestOptions;
+use crate::telemetry::prometheus_text;
 
 /// The answer to `/`: where to go from there.
 const INDEX: &str = include_str!("index.txt");
@@ -138,7 +139,9 @@ pub(crate) async fn transfers(State(node): State<Arc<Node>>) -> Result<Response,
 
 /// The metrics, in the format that the scraper prefers.
 pub(crate) async fn metrics(State(node): State<Arc<Node>>, headers: HeaderMap) -> Response {
-    ([(header::CONTENT_TYPE, metrics_type(&headers))], node.metrics_text()).into_response()
+    let (format, text) = (metrics_type(&headers), node.metrics_text());
+    let text = if format == OPEN_METRICS { text } else { prometheus_text(&text) };
+    ([(header::CONTENT_TYPE, format)], text).into_response()
 }
 
 fn metrics_type(headers: &HeaderMap) -> &'static str {

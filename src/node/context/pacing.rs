@@ -38,7 +38,7 @@ pub(crate) struct Pacing {
 
 impl Pacing {
     pub(crate) fn new(env: Arc<dyn Env>, metrics: Arc<Metrics>) -> Pacing {
-        metrics.background_pace_percent.set(100);
+        metrics.background_pace_ratio.set(1.0);
         Pacing { env, metrics, state: Mutex::default(), woken: Notify::new() }
     }
 
@@ -66,7 +66,7 @@ impl Pacing {
             let due = self.env.now() + PULSE_INTERVAL;
             let is_wanted = self.state.lock().until >= self.env.now();
             if !is_wanted {
-                self.metrics.background_pace_percent.set(100);
+                self.metrics.background_pace_ratio.set(1.0);
             }
             tokio::select! { biased;
                 () = self.woken.notified(), if !is_wanted => {}
@@ -82,7 +82,7 @@ impl Pacing {
             self.metrics.background_pulses_late.inc();
         }
         let percent = state.pace.percent();
-        self.metrics.background_pace_percent.set(u64::from(percent));
+        self.metrics.background_pace_ratio.set(f64::from(percent) / 100.0);
     }
 }
 
@@ -156,7 +156,7 @@ mod tests {
             pacing.pace();
         }
         assert!(pacing.shown() < Some(first), "{:?}", pacing.shown());
-        let percent = pacing.metrics.background_pace_percent.get();
+        let percent = (pacing.metrics.background_pace_ratio.get() * 100.0).round() as u64;
         assert!(percent < u64::from(first.percent()), "{percent} %");
         tasks.stop().await;
     }
@@ -173,7 +173,7 @@ mod tests {
             tokio::task::yield_now().await;
         }
         assert_eq!((pacing.metrics.background_pulses_late.get(), pacing.shown()), (0, None));
-        assert_eq!(pacing.metrics.background_pace_percent.get(), 100);
+        assert_eq!(pacing.metrics.background_pace_ratio.get(), 1.0);
         tasks.stop().await;
     }
 

@@ -92,7 +92,7 @@ async fn gossip_load(dispatcher: Arc<Dispatcher>) {
     let Some(attached) = dispatcher.attached.get() else { return };
     let (replica, mut served_before) = (&attached.gate.replica, 0);
     loop {
-        let served = replica.metrics.requests_served();
+        let served = replica.metrics.requests.served();
         let load = (served - served_before) / LOAD_INTERVAL.as_secs();
         served_before = served;
         attached.members.describe(|facts| facts.load_per_second = load);

@@ -112,6 +112,7 @@ impl Driver {
     /// Makes the keyspaces of a state, with their limits.
     fn make_keyspaces(&self, state: &SystemState) {
         self.seams.local.meters.follow(state);
+        self.seams.local.metrics.requests.label_keyspaces(state.keyspaces().map(|it| &*it.name));
         for keyspace in state.keyspaces() {
             if let Err(error) = self.seams.local.store.create_keyspace(keyspace.id) {
                 self.seams.local.health.fail(format!("a keyspace cannot be made: {error}"));

@@ -252,14 +252,18 @@ impl Committer {
         let Batch { records, placed, .. } = batch;
         let (wal, group_logs) = (Arc::clone(&self.wal), Arc::clone(&self.group_logs));
         let (store, pen) = (Arc::clone(&self.store), Arc::clone(&self.pen));
+        let (env, sync_time) = (Arc::clone(&self.env), self.metrics.wal_sync_seconds.clone());
         let job = move || {
             // All that was committed before is visible, and nothing of this commit yet.
             let met = conflict_detection::versions_met(&store, &records, &placed);
             let settled = crdt_merge::settle((&store, &pen), records, placed);
             let mut wal = wal.lock();
-            let is_news = !settled.records.is_empty();
-            let outcome =
-                is_news.then(|| group_log::commit(&mut wal, &group_logs, &settled.records));
+            let outcome = (!settled.records.is_empty()).then(|| {
+                let began = env.now();
+                let outcome = group_log::commit(&mut wal, &group_logs, &settled.records);
+                sync_time.observe(env.now().since(began));
+                outcome
+            });
             (outcome, settled, wal.wants_segment(), met)
         };
         let (outcome, settled, wants_segment, met) = run_blocking(&*self.env, job).await;

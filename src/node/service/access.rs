@@ -17,6 +17,7 @@ use crate::protocol::access::{
 use crate::protocol::kv::{Operation, Request, RequestError, RequestOptions};
 use crate::protocol::planted::{Planted, planted};
 use crate::protocol::system::{SystemCommand, SystemReply, SystemState};
+use crate::telemetry;
 use crate::tls::authority::is_of_nodes;
 use crate::types::{NodeId, Sha256, hex, random_bytes};
 
@@ -216,14 +217,14 @@ impl Node {
             Some((item, denial))
         });
         let Some((item, denial)) = denied else { return Ok(()) };
-        let counted = self.local.metrics.operation(&item.operation);
+        let counted = telemetry::Operation::of(&item.operation);
         let (_, writes) = item.reads_and_writes();
         let first = || items.first().map(|item| item.key.clone()).into_iter().collect();
         let mut deed = self.deed(counted, writes, options, first);
         if let Some(deed) = &mut deed {
             deed.key_count = items.len();
         }
-        self.finish(counted, (self.local.env.now(), deed), Err(denial))
+        self.finish((counted, options.keyspace.clone()), (self.local.env.now(), deed), Err(denial))
     }
 
     /// Has users, roles or tokens changed; returns once this node goes by it.

@@ -66,7 +66,7 @@ impl Node {
     /// keyspace is audited, and else if it is denied.
     pub(crate) fn deed(
         &self,
-        operation: &Operation,
+        operation: Operation,
         writes: bool,
         options: &RequestOptions,
         keys: impl FnOnce() -> Vec<Key>,
@@ -81,7 +81,7 @@ impl Node {
             return None;
         }
         let caller = options.caller.as_deref();
-        let mut deed = Deed::new(log, operation.name, caller.and_then(|caller| caller.address));
+        let mut deed = Deed::new(log, operation.name(), caller.and_then(|caller| caller.address));
         (deed.keyspace, deed.keys) = (options.keyspace.clone(), keys());
         deed.user = is_audited.then(|| self.user(caller)).flatten();
         if !is_audited || (is_guarded && deed.user.is_none()) {

@@ -48,9 +48,10 @@ impl Node {
     /// # Errors
     /// Any [`RequestError`]; its outcome says what is known of the effect.
     pub async fn call(&self, request: Request) -> Result<Reply, RequestError> {
-        let counted = self.local.metrics.operation(&request.operation);
+        let counted =
+            (telemetry::Operation::of(&request.operation), request.options.keyspace.clone());
         let (_, writes) = request.reads_and_writes();
-        let deed = self.deed(counted, writes, &request.options, || request.keys());
+        let deed = self.deed(counted.0, writes, &request.options, || request.keys());
         let began = self.local.env.now();
         let outcome = self.serve(request).await;
         self.finish(counted, (began, deed), outcome)
@@ -84,13 +85,13 @@ impl Node {
     /// Counts a finished request, and has the audit log tell of it.
     pub(crate) fn finish<T>(
         &self,
-        operation: &telemetry::Operation,
+        (operation, keyspace): (telemetry::Operation, Option<Arc<str>>),
         (began, deed): (Moment, Option<Box<Deed>>),
         outcome: Result<T, RequestError>,
     ) -> Result<T, RequestError> {
         let took = self.local.env.now().since(began);
         let error = outcome.as_ref().err();
-        operation.finish(&self.local.metrics, error.map(RequestError::code), took.as_secs_f64());
+        self.local.metrics.requests.count(keyspace.as_deref(), operation, error, took);
         if let Some(mut deed) = deed {
             deed.end(error);
         }

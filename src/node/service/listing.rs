@@ -16,6 +16,7 @@ use crate::protocol::listing::{
 use crate::protocol::message::ListRange;
 use crate::protocol::version::dvv::Siblings;
 use crate::protocol::version::merging::Reading;
+use crate::telemetry;
 use crate::types::{Expiry, Key, KeyspaceId, Merge, Moment, Record, Version};
 
 /// A request to list keys of a keyspace.
@@ -94,8 +95,8 @@ impl Node {
         options: RequestOptions,
     ) -> Result<Listing, RequestError> {
         let began = self.local.env.now();
-        let counted = &self.local.metrics.list;
-        let deed = self.deed(counted, false, &options, || vec![Key(request.prefix.clone())]);
+        let counted = (telemetry::Operation::List, options.keyspace.clone());
+        let deed = self.deed(counted.0, false, &options, || vec![Key(request.prefix.clone())]);
         let outcome = self.list_page(&request, options, began).await;
         self.finish(counted, (began, deed), outcome)
     }
@@ -260,6 +261,7 @@ fn check_limit(limit: Option<u32>) -> Result<u32, RequestError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::telemetry;
     use crate::types::{Incarnation, Timestamp};
 
     #[test]

@@ -30,6 +30,7 @@ use crate::protocol::watch::token::{self, Positions};
 use crate::protocol::watch::{
     Selection, Source, Turn, WATCH_WAIT, WatchAsk, WatchEntry, WatchPage, Watched,
 };
+use crate::telemetry::Operation;
 use crate::types::{GroupId, Key, LogIndex, Moment, PartitionId};
 
 /// How long a client hears nothing at most: then it is told how far the watch has come.
@@ -203,8 +204,9 @@ impl Node {
         options: RequestOptions,
     ) -> Result<Watch, RequestError> {
         let began = self.local.env.now();
-        let (counted, watched) = (&self.local.metrics.watch, request.selection.bytes());
-        let deed = self.deed(counted, false, &options, || vec![Key(watched.clone())]);
+        let (counted, watched) =
+            ((Operation::Watch, options.keyspace.clone()), request.selection.bytes());
+        let deed = self.deed(counted.0, false, &options, || vec![Key(watched.clone())]);
         let outcome = self.begin_watch(request, options).await;
         self.finish(counted, (began, deed), outcome)
     }

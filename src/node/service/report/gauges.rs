@@ -2,21 +2,20 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
-use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::counter::Counter;
 
-use crate::net::transport::PeerStats;
-use crate::node::quorum::Pace;
 use crate::node::service::report::quorums::quorums;
 use crate::node::service::{Attached, Node};
-use crate::node::topology::Topology;
-use crate::telemetry::{Label, Reading};
+use crate::protocol::compatibility::ProtocolVersion;
+use crate::telemetry::ByPeer;
 use crate::types::NodeId;
 
 impl Node {
-    /// The metrics in Prometheus' text format.
+    /// The metrics in the OpenMetrics format.
     pub fn metrics_text(&self) -> String {
+        // Another scrape must not print a family that this one is filling: a counter would fall.
+        let _alone = self.local.metrics.scraping.lock();
         self.read_gauges();
         self.local.metrics.text()
     }
@@ -26,7 +25,7 @@ impl Node {
         let (metrics, local) = (&self.local.metrics, &self.local);
         let wal = local.committer.wal.lock().stats();
         metrics.wal_bytes.set(wal.bytes);
-        metrics.wal_syncs.inner().store(wal.syncs, Ordering::Relaxed);
+        raise(&metrics.wal_syncs, wal.syncs);
         read_clients(self);
         metrics.wal_queue_rows.set(local.committer.queued_records() as u64);
         let group_logs = local.committer.group_logs.lock();
@@ -38,15 +37,20 @@ impl Node {
         let engine = local.store.engine_stats();
         metrics.engine_disk_bytes.set(engine.disk_bytes);
         metrics.engine_reusable_bytes.set(engine.reusable_bytes);
-        metrics.engine_nudges.set(engine.nudges);
+        raise(&metrics.engine_nudges, engine.nudges);
         let hottest = local.hot_keys.hottest_per_second(local.env.now());
         metrics.hottest_key_requests_per_second.set(hottest);
         metrics.watches_open.set(self.watches.open() as u64);
-        metrics.corrupt_rows.set(local.store.corrupt_rows());
+        raise(&metrics.corrupt_rows, local.store.corrupt_rows());
         let (lines, lost) = self.audit.as_ref().map(|audit| audit.counts()).unwrap_or_default();
-        metrics.audit_lines.inner().store(lines, Ordering::Relaxed);
-        metrics.audit_lines_lost.inner().store(lost, Ordering::Relaxed);
-        metrics.clock_error_ms.set(local.clock.fault_ms().unsigned_abs());
+        raise(&metrics.audit_lines, lines);
+        raise(&metrics.audit_lines_lost, lost);
+        metrics.clock_error_seconds.set(local.clock.fault_ms().unsigned_abs() as f64 / 1000.0);
+        metrics.disk_full.set(u64::from(local.health.is_disk_full()));
+        metrics.storage_failed.set(u64::from(local.health.failure().is_some()));
+        let version = ("version", env!("CARGO_PKG_VERSION").to_owned());
+        let build = [version, ("protocol", ProtocolVersion::NEWEST.to_string())];
+        metrics.build_info.get_or_create(&build).set(1);
         if let Some(attached) = self.dispatcher.attached.get() {
             read_cluster_gauges(self, attached);
         }
@@ -56,9 +60,10 @@ impl Node {
 fn read_clients(node: &Node) {
     let (metrics, clients, pending) = (&node.local.metrics, &node.clients, &node.clients.pending);
     metrics.client_connections.set(clients.count().0 as u64);
-    metrics.client_connections_ended.inner().store(clients.ended(), Ordering::Relaxed);
+    raise(&metrics.client_connections_ended, clients.ended());
+    metrics.client_connections_max.set(clients.max as u64);
     metrics.pending_bytes.set(pending.used() as u64);
-    metrics.pending_bytes_refused.inner().store(pending.refused(), Ordering::Relaxed);
+    raise(&metrics.pending_bytes_refused, pending.refused());
 }
 
 fn read_cluster_gauges(node: &Node, attached: &Attached) {
@@ -77,12 +82,12 @@ fn read_cluster_gauges(node: &Node, attached: &Attached) {
     metrics.partitions_without_quorum.set(u64::from(quorums.partitions - whole));
     let unsettled = node.system().map_or(0, |state| state.placing().unsettled(state.partitions()));
     metrics.partitions_unsettled.set(unsettled as u64);
-    metrics.peer_unsound.set(node.local.health.unsound_count());
+    raise(&metrics.peer_unsound, node.local.health.unsound_count());
     let gossip = attached.members.gossip();
-    metrics.gossip_restarts.set(gossip.restarts);
-    metrics.gossip_refused.set(gossip.refused);
+    raise(&metrics.gossip_restarts, gossip.restarts);
+    raise(&metrics.gossip_refused, gossip.refused);
     read_backups(node);
-    read_hints(node, &topology);
+    read_hints(node, attached);
     read_peers(node, attached);
 }
 
@@ -100,42 +105,61 @@ fn read_backups(node: &Node) {
 fn read_peers(node: &Node, attached: &Attached) {
     let (metrics, now) = (&node.local.metrics, node.local.env.now());
     let traffic = attached.transport.traffic().into_iter();
-    let paces = &attached.coordinator.latencies;
-    let peers: Vec<(NodeId, PeerStats, Pace)> =
-        traffic.map(|(peer, stats)| (peer, stats, paces.pace(peer, now))).collect();
-    let set = |family, figure: fn(&PeerStats, &Pace) -> u64| {
-        set_by_peer(family, peers.iter().map(|(peer, stats, pace)| (*peer, figure(stats, pace))));
-    };
-    set(&metrics.peer_slow, |_, pace| u64::from(pace.slow));
-    set(&metrics.peer_read_latency_us, |_, pace| micros(pace.read));
-    set(&metrics.peer_write_latency_us, |_, pace| micros(pace.write));
-    set(&metrics.peer_connected, |it, _| u64::from(it.connected));
-    set(&metrics.peer_messages_sent, |it, _| it.messages_sent);
-    set(&metrics.peer_messages_received, |it, _| it.messages_received);
-    set(&metrics.peer_frames_sent, |it, _| it.frames_sent);
-    set(&metrics.peer_queued_messages, |it, _| it.queued.iter().sum::<usize>() as u64);
-}
-
-/// Sets a figure of each peer, and removes those of nodes that are no longer peers.
-fn set_by_peer(
-    family: &Family<Label<String>, Reading>,
-    figures: impl IntoIterator<Item = (NodeId, u64)>,
-) {
-    family.clear();
-    for (peer, figure) in figures {
-        family.get_or_create(&[("peer", peer.to_string())]).set(figure);
-    }
+    let peers: Vec<_> = traffic
+        .map(|(id, stats)| {
+            (labels(attached, id), (stats, attached.coordinator.latencies.pace(id, now)))
+        })
+        .collect();
+    set_by_peer(&metrics.peer_slow, &peers, |it, (_, pace)| it.set(u64::from(pace.slow)));
+    set_by_peer(&metrics.peer_read_latency_seconds, &peers, |it, (_, pace)| {
+        it.set(pace.read.unwrap_or_default().as_secs_f64())
+    });
+    set_by_peer(&metrics.peer_write_latency_seconds, &peers, |it, (_, pace)| {
+        it.set(pace.write.unwrap_or_default().as_secs_f64())
+    });
+    set_by_peer(&metrics.peer_connected, &peers, |it, (stats, _)| it.set(stats.connected.into()));
+    set_by_peer(&metrics.peer_messages_sent, &peers, |it, (stats, _)| {
+        raise(it, stats.messages_sent)
+    });
+    set_by_peer(&metrics.peer_messages_received, &peers, |it, (stats, _)| {
+        raise(it, stats.messages_received);
+    });
+    set_by_peer(&metrics.peer_frames_sent, &peers, |it, (stats, _)| raise(it, stats.frames_sent));
+    set_by_peer(&metrics.peer_queued_messages, &peers, |it, (stats, _)| {
+        it.set(stats.queued.iter().sum::<usize>() as u64)
+    });
 }
 
 /// Updates the bytes of hints that wait for each node. A member without hints is shown with 0.
-fn read_hints(node: &Node, topology: &Topology) {
-    let own = node.local.identity.node_id();
+fn read_hints(node: &Node, attached: &Attached) {
+    let topology = attached.topology.load();
     let mut bytes: BTreeMap<NodeId, u64> = topology.members.iter().map(|it| (*it, 0)).collect();
-    bytes.remove(&own);
+    bytes.remove(&attached.gate.own);
     bytes.extend(node.local.hint_log.targets().into_iter().map(|it| (it.target, it.bytes)));
-    set_by_peer(&node.local.metrics.hint_bytes, bytes);
+    let peers: Vec<_> = bytes.into_iter().map(|(id, it)| (labels(attached, id), it)).collect();
+    set_by_peer(&node.local.metrics.hint_bytes, &peers, |it, bytes| it.set(*bytes));
 }
 
-fn micros(latency: Option<Duration>) -> u64 {
-    latency.map_or(0, |latency| u64::try_from(latency.as_micros()).unwrap_or(u64::MAX))
+type PeerLabels = [(&'static str, String); 2];
+
+fn labels(attached: &Attached, peer: NodeId) -> PeerLabels {
+    let name = attached.members.set().get(peer).map(|member| member.name.clone());
+    [("peer", peer.to_string()), ("peer_name", name.unwrap_or_else(|| peer.to_string()))]
+}
+
+/// Sets a figure of each peer, and removes those of nodes that are no longer peers.
+fn set_by_peer<M: Default, F, Old>(
+    family: &ByPeer<M>,
+    peers: &[(PeerLabels, F)],
+    set: impl Fn(&M, &F) -> Old,
+) {
+    family.clear();
+    for (labels, figures) in peers {
+        set(&family.get_or_create(labels), figures);
+    }
+}
+
+/// Raises a counter to a total that another part of the node keeps.
+fn raise(counter: &Counter, total: u64) {
+    counter.inner().fetch_max(total, Ordering::Relaxed);
 }
