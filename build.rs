@@ -21,6 +21,12 @@ const IN_JSON: [(&str, &[&str]); 3] = [
             "Member.read_latency_us",
             "Member.write_latency_us",
             "Member.slow",
+            "NodeReport.reaches",
+            "NodeReport.finds_slow",
+            "NodeReport.keeps_bytes",
+            "NodeReport.work",
+            "NodeReport.history",
+            "Load.buckets_per_second",
         ],
     ),
     (

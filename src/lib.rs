@@ -16,6 +16,7 @@ mod codec;
 pub mod config;
 pub mod net;
 pub mod node;
+mod overview;
 pub mod proto;
 pub mod protocol;
 mod sealing;

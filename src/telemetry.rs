@@ -86,6 +86,8 @@ metrics! {
     quorum_timeouts: Counter, "Requests whose quorum did not answer in time";
     reads_hedged: Counter, "Reads that asked another replica because one was slow";
     reads_aside: Counter, "Reads of rows made off the serving threads: the engine was not durable";
+    keyspace_keys: Family<Label<String>, Reading>, "Keys with a value that this node holds, about";
+    keyspace_bytes: Family<Label<String>, Reading>, "Bytes of those keys and their values, about";
     transfer_rows: Counter, "Rows taken over of partitions that moved to this node";
     transfer_bytes: Counter, "Bytes of those rows";
     partitions_dropped: Counter, "Partitions whose rows were dropped after they had moved away";
@@ -141,6 +143,7 @@ metrics! {
     hints_expired: Counter, "Hints given up: older than the window, or their keyspace was dropped";
     hint_bytes: ByPeer<Reading>, "Bytes of hints waiting, by target";
     refill_rows: Counter, "Rows received while refilling after a loss or a join";
+    refill_bytes: Counter, "Bytes of the rows received while refilling";
     damaged_rows_missed: Counter, "Rows not copied from a node where they are damaged, each time";
     peer_slow: ByPeer<Reading>, "1 for peers that take much longer than others";
     peer_read_latency_seconds: ByPeer<Decimal>, "Mean time that a peer lately took for a read";
@@ -157,6 +160,7 @@ metrics! {
     anti_entropy_failures: Counter, "Comparisons that could not be ended";
     anti_entropy_rows_sent: Counter, "Rows that another replica lacked and was sent";
     anti_entropy_rows_fetched: Counter, "Rows that this node lacked and another replica had";
+    anti_entropy_row_bytes: Counter, "Bytes of the rows that were sent and fetched";
     anti_entropy_tree_bytes: Counter, "Bytes of hashes and versions compared, of both replicas";
     anti_entropy_rows_hashed: Counter, "Rows read to bring hash trees up to date";
     anti_entropy_wrong_buckets: Counter, "Parts of hash trees that rows changed without a write";

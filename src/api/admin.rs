@@ -43,6 +43,10 @@ serve! { Admin for AdminService as (node, origin):
         }
     }
 
+    async fn overview(asked: v1::OverviewRequest) -> v1::Overview {
+        node.overview(asked.history).await
+    }
+
     async fn ring(_: v1::RingRequest) -> v1::RingResponse {
         v1::RingResponse::from(node.ring())
     }
@@ -53,7 +57,7 @@ serve! { Admin for AdminService as (node, origin):
     }
 
     async fn plan_ring(asked: v1::RingChange) -> v1::RingPlan {
-        v1::RingPlan::from(node.plan_ring(&report::change(asked)).await?)
+        v1::RingPlan::from(node.plan_ring(&report::change(asked))?)
     }
 
     async fn change_ring(asked: v1::RingChange) -> v1::ChangeRingResponse {

@@ -40,7 +40,7 @@ macro_rules! rights {
 /// Paths and their needs. One that ends in a slash stands for all below it.
 pub(crate) const RIGHTS: &[(&str, Need)] = rights! {
     Need::Nothing => [
-        "/" "/healthz" "/readyz" "/grpc.health.v1.Health/" "/coterie.cluster.v1.Peer/"
+        "/" "/healthz" "/readyz" "/ui" "/ui/" "/grpc.health.v1.Health/" "/coterie.cluster.v1.Peer/"
     ] LogIn;
     // Those who change or drop a keyspace must be its administrators.
     Need::Keys => ["/kv" "/kv/" "/v1/" "/coterie.v1.Kv/"] AlterKeyspace DropKeyspace;
@@ -49,8 +49,8 @@ pub(crate) const RIGHTS: &[(&str, Need)] = rights! {
     Need::User => [
         "/grpc.reflection.v1.ServerReflection/" "/grpc.reflection.v1alpha.ServerReflection/"
     ] WhoAmI Status ListKeyspaces DropToken;
-    Need::Right(Right::Observe) => ["/status" "/ring" "/transfers" "/metrics"]
-        Ring Owners PlanRing Transfers Groups;
+    Need::Right(Right::Observe) => ["/status" "/overview" "/ring" "/transfers" "/metrics"]
+        Overview Ring Owners PlanRing Transfers Groups;
     Need::Right(Right::Operate) => []
         ChangeRing FinalizeUpgrade Repair TransferLeader DrainNode;
     // With less than this for Deny, operators could shut administrators out.

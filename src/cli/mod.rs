@@ -23,6 +23,7 @@ mod reshape;
 mod scan;
 mod serve;
 mod signal;
+mod status;
 
 use std::ffi::{OsStr, OsString};
 use std::process::ExitCode;
@@ -110,8 +111,18 @@ enum Command {
     Watch(scan::WatchArgs),
     /// Run a command while it holds a lock of a strong keyspace, and end with its exit code.
     Lock(lock::LockArgs),
-    /// Show a node's view of itself, its cluster and its background work.
-    Status,
+    /// Say what is wrong with the cluster, and show its nodes, keyspaces and long work.
+    Status {
+        /// Also show the asked node's own view: ids, addresses, hot keys and background work.
+        #[arg(short, long)]
+        verbose: bool,
+    },
+    /// Show the load of each node and keyspace, live, until Ctrl-C.
+    Top {
+        /// End after so many pictures. They follow each other every two seconds.
+        #[arg(short = 'n', long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..))]
+        count: Option<u64>,
+    },
     /// Show how the ring is shared out, or where one key lies.
     Ring {
         /// Show the preference list of this key.
@@ -383,7 +394,13 @@ fn ask(client: &ClientArgs, command: Command) -> Result<()> {
             Command::Leader(LeaderCommand::Transfer { group, node }) => {
                 groups::transfer(&cluster, group, node, out).await
             }
-            _ => operator::status(&cluster, out).await,
+            Command::Top { count } => status::top(&cluster, count, out).await,
+            Command::Status { verbose } => status::status(&cluster, verbose, out).await,
+            // They ask no cluster in this way.
+            Command::Serve(_)
+            | Command::Dev(_)
+            | Command::Bench(_)
+            | Command::Completions { .. } => Ok(()),
         };
         done?;
         cluster.refresh_authorities().await;

@@ -1,5 +1,5 @@
-//! `status`, `ring`, `cluster members` and `cluster finalize`: what a node reports, and how people
-//! read it. `node drain` and `node resume`: whether it serves.
+//! `status --verbose`, `ring`, `cluster members` and `cluster finalize`: what one node reports, and
+//! how people read it. `node drain` and `node resume`: whether it serves.
 
 use serde_json::{Value, json};
 
@@ -11,22 +11,10 @@ use crate::config::units::about_size;
 use crate::node::context::status::Quorums;
 use crate::proto::v1;
 
-/// Shows what a node tells of itself and its cluster.
-///
-/// # Errors
-/// When no node answers, and, with [`Exit::Unavailable`], once it is shown: when the node does not
-/// serve, or some partitions lack a quorum.
-pub(crate) async fn status(cluster: &Cluster, out: Output) -> Result<()> {
-    let status = cluster.status().await?;
-    if status.serving.is_none() {
-        output::note(format_args!("note: the rest of the status needs the right to observe"));
-        return out.print(|| status_for_clients(&status), || members_for_clients(&status.members));
-    }
-    out.print(|| json!(status), || status_page(&status))?;
-    match complaint(&status) {
-        None => Ok(()),
-        Some(complaint) => Err(Failure::new(Exit::Unavailable, complaint)),
-    }
+/// Shows the part of a status that nodes tell to users without the right to observe.
+pub(crate) fn print_for_clients(status: &v1::StatusResponse, out: Output) -> Result<()> {
+    output::note(format_args!("note: the rest of the status needs the right to observe"));
+    out.print(|| status_for_clients(status), || members_for_clients(&status.members))
 }
 
 /// The members, with their parts in the system group as the node that answers knows them.
@@ -123,8 +111,8 @@ fn members_for_clients(members: &[v1::Member]) -> String {
         "ZONE" (or_dash(&it.zone)), "CLIENTS" client_address)
 }
 
-/// The page of `coterie status`.
-fn status_page(status: &v1::StatusResponse) -> String {
+/// A node's own view, which `coterie status --verbose` adds.
+pub(crate) fn status_page(status: &v1::StatusResponse) -> String {
     let mut page = heading(status);
     let mut add = |title: &str, body: String| {
         if !body.is_empty() {
@@ -186,7 +174,7 @@ fn quorums(status: &v1::StatusResponse) -> Option<Quorums> {
 }
 
 /// The reason why clients are not served, if there is one.
-fn complaint(status: &v1::StatusResponse) -> Option<String> {
+pub(crate) fn complaint(status: &v1::StatusResponse) -> Option<String> {
     let serving = status.serving.clone().unwrap_or_default();
     if !serving.ready {
         return Some(format!("{} does not serve: {}", status.name, serving.reason));
@@ -312,7 +300,7 @@ fn bar(part: u32, most: u32) -> String {
     "█".repeat((part as usize * BAR_WIDTH).div_ceil(most.max(1) as usize))
 }
 
-fn or_dash(text: &str) -> String {
+pub(crate) fn or_dash(text: &str) -> String {
     if text.is_empty() { String::from("-") } else { text.to_owned() }
 }
 

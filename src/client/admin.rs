@@ -13,6 +13,7 @@ use crate::protocol::system::keyspace::Mode;
 
 calls! { "coterie.v1.Admin":
     StatusRequest => v1::StatusResponse, Status reads;
+    OverviewRequest => v1::Overview, Overview reads;
     RingRequest => v1::RingResponse, Ring reads;
     OwnersRequest => v1::OwnersResponse, Owners reads;
     RingChange => v1::RingPlan, PlanRing reads;

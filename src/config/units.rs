@@ -56,6 +56,25 @@ pub(crate) fn about_time(ms: u64) -> String {
     format!("{} {}", ms / unit_ms, if *name == "m" { "min" } else { name })
 }
 
+/// A latency for people: `420 µs`, `3.5 ms`, `120 ms`, `1.2 s`.
+pub(crate) fn about_latency(us: u64) -> String {
+    match us {
+        ..1_000 => format!("{us} µs"),
+        1_000..10_000 => format!("{:.1} ms", us as f64 / 1e3),
+        10_000..1_000_000 => format!("{} ms", us / 1000),
+        _ => format!("{:.1} s", us as f64 / 1e6),
+    }
+}
+
+/// A count for people: `950`, `12.3k`, `4.0M`.
+pub(crate) fn about_count(count: f64) -> String {
+    match count {
+        _ if count < 9_999.5 => format!("{:.0}", count.ceil()),
+        _ if count < 999_950.0 => format!("{:.1}k", count / 1e3),
+        _ => format!("{:.1}M", count / 1e6),
+    }
+}
+
 /// A whole number with one of these units, in the smallest of them.
 fn parse(text: &str, units: &[(&str, u64)], is_named: impl Fn(&str, &str) -> bool) -> Option<u64> {
     let text = text.trim();
@@ -130,6 +149,10 @@ mod tests {
     fn what_people_read_is_rounded() {
         let times = [0, 1999, 60_000, 90_000_000].map(Duration::from_millis).map(about_duration);
         assert_eq!(times, ["0 ms", "1 s", "1 min", "1 d"]);
+        let latencies = [420, 3_540, 120_900, 1_240_000].map(about_latency);
+        assert_eq!(latencies, ["420 µs", "3.5 ms", "120 ms", "1.2 s"]);
+        let counts = [0.0, 0.5, 950.0, 12_340.0, 999_999.0].map(about_count);
+        assert_eq!(counts, ["0", "1", "950", "12.3k", "1.0M"]);
         assert_eq!(about_size(0), "0 B");
         assert_eq!(about_size(1023), "1023 B");
         assert_eq!(about_size(1536), "1.5 KiB");

@@ -60,6 +60,8 @@ fn encode_one(message: Message, to: &mut wire::Frame) {
         Message::SnapshotReply(reply) => to.snapshot_replies.push(reply.into_wire()),
         Message::Chore(chore) => to.chores.push(chore.into_wire()),
         Message::ChoreReply(reply) => to.chore_replies.push(reply.into_wire()),
+        Message::Report(question) => to.reports.push(question.into_wire()),
+        Message::ReportReply(reply) => to.report_replies.push(reply.into_wire()),
     }
 }
 
@@ -96,6 +98,7 @@ pub(crate) fn decode(frame: wire::Frame) -> Result<Vec<Message>> {
     append(to, frame.forward_replies, Message::ForwardReply)?;
     append(to, frame.snapshot_replies, Message::SnapshotReply)?;
     append(to, frame.chore_replies, Message::ChoreReply)?;
+    append(to, frame.report_replies, Message::ReportReply)?;
     groups::decode(frame.group_messages, to)?;
     append(to, frame.reads, Message::Read)?;
     append(to, frame.writes, Message::Write)?;
@@ -106,6 +109,7 @@ pub(crate) fn decode(frame: wire::Frame) -> Result<Vec<Message>> {
     append(to, frame.snapshots, Message::Snapshot)?;
     append(to, frame.tree_asks, Message::TreeAsk)?;
     append(to, frame.chores, Message::Chore)?;
+    append(to, frame.reports, Message::Report)?;
     Ok(messages)
 }
 

@@ -71,10 +71,14 @@ pub(crate) struct Attached {
     pub(crate) groups: GroupHandles,
 }
 
+/// Makes the node's report for a peer's request; `None` once the node is gone.
+pub(crate) type Reporter = Box<dyn Fn(&[u8]) -> Option<bytes::Bytes> + Send + Sync>;
+
 /// Takes messages before the node is attached: what arrives until then is lost, as on any network.
 #[derive(Default)]
 pub(crate) struct Dispatcher {
     pub(crate) attached: OnceLock<Attached>,
+    pub(crate) reporter: OnceLock<Reporter>,
 }
 
 impl Dispatcher {
@@ -124,7 +128,13 @@ impl Inbox for Dispatcher {
             if shows_leader(&message) {
                 attached.strangers.note_leader(attached.gate.replica.env.now());
             }
-            attached.on_message(from, message);
+            let Message::Report(Chore { request, body }) = message else {
+                attached.on_message(from, message);
+                continue;
+            };
+            if let Some(body) = self.reporter.get().and_then(|report| report(&body)) {
+                attached.reply(from, Message::ReportReply(Chore { request, body }));
+            }
         }
     }
 
@@ -246,7 +256,10 @@ impl Attached {
             | Message::ScanReply(_)
             | Message::ListReply(_)
             | Message::ForwardReply(_)
-            | Message::ChoreReply(_) => {}
+            | Message::ChoreReply(_)
+            | Message::ReportReply(_) => {}
+            // The dispatcher has answered it.
+            Message::Report(_) => {}
         }
     }
 

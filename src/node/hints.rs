@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::config::HintLimits;
+use crate::config::units::about_size;
 use crate::net::transport::Transport;
 use crate::node::context::env::run_blocking;
 use crate::node::context::status::Activity;
@@ -237,7 +238,7 @@ impl HintedHandoff {
     pub(crate) fn activity(&self) -> Activity {
         let targets = self.log.targets();
         let hints: u64 = targets.iter().map(|kept| kept.hints).sum();
-        let bytes: u64 = targets.iter().map(|kept| kept.bytes).sum();
+        let bytes = about_size(targets.iter().map(|kept| kept.bytes).sum());
         let sendable = targets.iter().any(|kept| self.transport.is_connected(kept.target));
         let state = match (hints, sendable) {
             (0, _) => "idle",
@@ -245,10 +246,8 @@ impl HintedHandoff {
             (_, false) => "waiting",
         };
         let delivered = self.gate.replica.metrics.hints_delivered.get();
-        let detail = format!(
-            "{hints} hints ({bytes} bytes) for {} nodes, {delivered} delivered",
-            targets.len()
-        );
+        let detail =
+            format!("{hints} hints ({bytes}) for {} nodes, {delivered} delivered", targets.len());
         Activity { name: "hinted handoff", state, detail }
     }
 

@@ -179,6 +179,7 @@ async fn enter(node: Arc<Node>, server: Arc<PeerServer>, askers: Arc<Askers>) {
         *node.waits_for.lock() = error.to_string();
         return;
     }
+    node.start_reporting();
     if let Some(note) = report::replication_note(&node) {
         tracing::warn!("{note}");
     }

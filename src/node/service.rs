@@ -7,6 +7,7 @@ pub(crate) mod call;
 pub mod drain;
 pub(crate) mod enrolment;
 pub mod listing;
+pub(crate) mod overview;
 pub(crate) mod recovery;
 pub mod repair;
 pub(crate) mod report;
@@ -15,7 +16,7 @@ pub(crate) mod upgrade;
 pub mod watch;
 
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::future::OptionFuture;
@@ -23,16 +24,20 @@ use parking_lot::Mutex;
 
 use self::drain::DRAINED;
 use self::watch::Watches;
+use crate::backup::BackupProgress;
 use crate::config::{Config, Limits};
 use crate::net::connections::Connections;
 use crate::node::context::audit::AuditLog;
 use crate::node::context::status::Serving;
 use crate::node::context::tasks::Tasks;
 use crate::node::dispatcher::{Attached, Dispatcher};
+use crate::node::partitions::sizes::Sizes;
 use crate::node::raft::report::GroupStatus;
 use crate::node::raft::strong::Strong;
 use crate::node::raft::system::DECISION_TIMEOUT;
 use crate::node::replica::Replica;
+use crate::overview::load::History;
+use crate::overview::work::Tracker;
 use crate::protocol::kv::RequestError;
 use crate::protocol::membership::MemberSet;
 use crate::protocol::ring::Ring;
@@ -56,6 +61,11 @@ pub struct Node {
     pub(crate) watches: Watches,
     pub(crate) tls: Arc<Tls>,
     pub(crate) audit: Option<Arc<AuditLog>>,
+    pub(crate) sizes: Arc<Sizes>,
+    /// The samples of the node's counters and of its long work.
+    pub(crate) samples: Mutex<(History, Tracker)>,
+    /// The work at backups that this node conducts, each with its kind.
+    pub(crate) backup_runs: Mutex<Vec<(&'static str, Weak<Mutex<BackupProgress>>)>>,
     /// The reason why the node does not belong to a cluster yet.
     pub(crate) waits_for: Mutex<String>,
     /// Closes the network of a node that is attached.

@@ -69,14 +69,18 @@ pub enum Message {
     Chore(Chore),
     /// The result of a chore.
     ChoreReply(Chore),
+    /// A request for the receiver's report about itself; answered by `ReportReply`.
+    Report(Chore),
+    /// The report, for the overview of the cluster.
+    ReportReply(Chore),
 }
 
-/// Work that a node does for another one and that may take minutes, or its result.
+/// Work that a node does for another one, or its result. Work for a backup may take minutes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Chore {
     /// Echoed in the reply.
     pub request: RequestId,
-    /// The chore, or its result, in JSON.
+    /// The chore, or its result, in a form that the message names.
     pub body: Bytes,
 }
 
@@ -91,7 +95,8 @@ impl Message {
             | Message::TreeReply(TreeReply { request, .. })
             | Message::ListReply(ListReply { request, .. })
             | Message::ForwardReply(ForwardReply { request, .. })
-            | Message::ChoreReply(Chore { request, .. }) => Some(*request),
+            | Message::ChoreReply(Chore { request, .. })
+            | Message::ReportReply(Chore { request, .. }) => Some(*request),
             _ => None,
         }
     }

@@ -160,10 +160,10 @@ fn what_is_not_as_it_was_written_is_named_and_nothing_is_restored_by_half_unseen
     fs::remove_file(&piece).expect("removed");
     let restore = format!("restore {at} --into other");
     fail(node, &restore, "the same command goes on");
-    assert!(run(node, "status").contains("not all rows of keyspace other are restored"));
+    assert!(run(node, "status --verbose").contains("not all rows of keyspace other are restored"));
     fs::write(&piece, &rows_of).expect("written");
     run(node, &restore);
-    assert!(!run(node, "status").contains("not all rows"));
+    assert!(!run(node, "status --verbose").contains("not all rows"));
     assert_eq!(run(node, "get k -k other"), "v");
     fail(node, &restore, "a keyspace of that name exists");
     for (text, reason) in [("{}", "is another kind of file"), ("{", "is damaged")] {
@@ -234,13 +234,13 @@ fn a_restoration_gives_way_to_a_later_one_into_its_keyspace() {
         let first = format!("restore {at} --name a --into other");
         scope.spawn(move || fail(node, &first, "another restoration into the same keyspace"));
         wait_until("the first one has begun", PATIENCE, || {
-            let status = run(node, "status");
+            let status = run(node, "status --verbose");
             if status.contains("restored from a in") { Ok(()) } else { Err(status) }
         });
         run(node, &format!("restore {at} --name b --into other --overwrite"));
     });
     assert_eq!(run(node, "get k -k other"), "v");
-    assert!(!run(node, "status").contains("not all rows"));
+    assert!(!run(node, "status --verbose").contains("not all rows"));
 }
 
 #[test]
@@ -253,7 +253,7 @@ fn a_cluster_keeps_its_schedule() {
     run(node, "put k v");
     run(node, &format!("backup schedule {at} --every 1d --keep 1"));
     let status = wait_for("the first one is made", PATIENCE, || {
-        let status = run(node, "status");
+        let status = run(node, "status --verbose");
         if status.contains("last never") { Err(status) } else { Ok(status) }
     });
     assert!(status.contains(&format!("to {at} every 1d, last ")), "{status}");
@@ -265,7 +265,7 @@ fn a_cluster_keeps_its_schedule() {
     let metrics = node.get("/metrics").text();
     assert!(metrics.contains(&format!("coterie_backup_age_seconds{{destination=\"{at}\"}}")));
     run(node, &format!("backup schedule {at} --drop"));
-    assert!(!run(node, "status").contains("every 1d"));
+    assert!(!run(node, "status --verbose").contains("every 1d"));
 }
 
 #[test]

@@ -30,7 +30,7 @@ fn more_clients_than_files_neither_stop_the_log_nor_lock_anyone_out() {
         node.put(&format!("/kv/{number}"), &value).expect(200);
     }
     node.get("/healthz").expect(200);
-    let (code, out, err) = coterie(node, &["status"]);
+    let (code, out, err) = coterie(node, &["status", "--verbose"]);
     assert_eq!(code, 0, "{err}");
     assert!(out.contains(" of 128 connections"), "{out}");
     drop(crowd);

@@ -30,8 +30,8 @@ pub(crate) fn by_owner(
 }
 
 fn status(node: &NodeProcess) -> Result<Value, String> {
-    let (_, out, error) = by_owner(node, node, &["status", "--output", "json"]);
-    serde_json::from_str(&out).map_err(|_| error)
+    let (_, out, error) = by_owner(node, node, &["status", "--verbose", "--output", "json"]);
+    serde_json::from_str::<Value>(&out).map(|mut all| all["node"].take()).map_err(|_| error)
 }
 
 fn secure_cluster(count: usize) -> Cluster {

@@ -82,7 +82,7 @@ fn a_cluster_of_several_nodes_says_that_a_seed_belongs_to_another() {
     node.wait_ready();
     let expected = format!("the seed {seed} belongs to cluster {}", cluster_id(&other.nodes[0]));
     wait_until("status warns of the seed", PATIENCE, || {
-        let (_, out, _) = coterie(node, &["status"]);
+        let (_, out, _) = coterie(node, &["status", "--verbose"]);
         if out.contains(&expected) { Ok(()) } else { Err(out) }
     });
 }

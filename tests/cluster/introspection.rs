@@ -124,33 +124,6 @@ fn status_is_the_same_over_http_and_grpc() {
 }
 
 #[test]
-fn a_node_tells_how_many_partitions_have_a_quorum_and_who_is_missing() {
-    let mut cluster = Cluster::start(3);
-    // Gossip tells of who is complete, and of who is gone, a moment after it is so.
-    let await_status = |cluster: &Cluster, code: i32, line: &str| {
-        wait_for(line, PATIENCE, || {
-            let (ended, page, said) = coterie(&cluster.nodes[0], &["status"]);
-            let first = page.lines().next().unwrap_or_default();
-            if (ended, first) == (code, line) { Ok(said) } else { Err(format!("{ended}: {first}")) }
-        })
-    };
-    let whole = "State     serving; all 256 partitions can be read and written at QUORUM";
-    await_status(&cluster, 0, whole);
-    cluster.nodes[2].kill();
-    await_status(&cluster, 0, &format!("{whole}; missing: n3"));
-    cluster.nodes[0].get("/readyz?quorum=true").expect(200);
-    cluster.nodes[1].kill();
-    let lacking = "at QUORUM 0 of 256 partitions can be read, and 0 written; missing: n2, n3";
-    let said = await_status(&cluster, 4, &format!("State     serving; {lacking}"));
-    assert!(said.contains(lacking), "{said}");
-    // It still serves what needs one replica, so that requests are rightly sent to it.
-    cluster.nodes[0].get("/readyz").expect(200);
-    let not_ready = cluster.nodes[0].get("/readyz?quorum=true").expect(503).json();
-    assert_eq!(not_ready["reason"], lacking);
-    assert!(cluster.nodes[0].get("/metrics").text().contains("partitions_without_quorum 256"));
-}
-
-#[test]
 fn whoever_comes_to_the_wrong_port_is_told_the_right_one() {
     let cluster = Cluster::start(1);
     let mut node = NodeProcess::new(cluster.nodes[0].spec.clone());

@@ -175,10 +175,21 @@ fn the_command_line_finds_the_leader_whichever_node_is_asked() {
 }
 
 #[test]
-fn the_strong_section_of_the_readme_runs_as_printed() {
+fn the_readmes_commands_for_keyspaces_run_as_printed() {
+    let held = run_section(include_str!("../../README.md"), "## Which keyspace to choose");
+    assert!(held.len() >= 10, "{held:?}");
+}
+
+#[test]
+fn the_commands_for_strong_keyspaces_run_as_printed() {
+    let held = run_section(include_str!("../../docs/clients.md"), "## Strong keyspaces");
+    assert!(held.len() >= 5 && held.contains(&"paid".to_owned()), "{held:?}");
+}
+
+/// Runs the commands in a section of a page against a new cluster; what each has printed.
+fn run_section(page: &str, heading: &str) -> Vec<String> {
     let cluster = Cluster::start(3);
-    let readme = include_str!("../../README.md");
-    let (_, section) = readme.split_once("## Strong keyspaces").expect("the section");
+    let (_, section) = page.split_once(heading).expect("the section");
     let section = section.split("\n## ").next().expect("its text");
     let commands = section.lines().filter_map(|line| line.strip_prefix("coterie "));
     // A watch ends when it is interrupted.
@@ -192,5 +203,5 @@ fn the_strong_section_of_the_readme_runs_as_printed() {
         assert_eq!(code, 0, "{line}: {out}{error}");
         held.push(out);
     }
-    assert!(held.len() >= 5 && held.contains(&"paid".to_owned()), "{held:?}");
+    held
 }

@@ -30,6 +30,8 @@ mod logs;
 mod membership;
 mod mergeable;
 mod overload;
+mod overview;
+mod page;
 mod pipeline;
 mod recovery;
 mod redis;

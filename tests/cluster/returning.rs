@@ -98,7 +98,7 @@ fn a_token_that_was_dropped_while_a_node_was_down_is_not_good_when_it_returns() 
     let wait_warning = |wanted: bool| {
         let node = &cluster.nodes[2];
         wait_until(&format!("its status warns: {wanted}"), PATIENCE, || {
-            let (_, status, why) = by_owner(node, node, &["status", "--output", "json"]);
+            let (_, status, why) = by_owner(node, node, &["status", "-v", "--output", "json"]);
             let is_told = !status.is_empty() && node.log().contains(WARNING);
             let is_so = is_told && status.contains(WARNING) == wanted;
             if is_so { Ok(()) } else { Err(status + &why) }
@@ -140,7 +140,7 @@ fn a_node_denies_alone_after_a_restart_and_without_a_majority() {
     assert!(code != 0 && why.contains("log in"), "{why}");
     assert_eq!(by_owner(third, second, &["get", "k"]).0, 0);
     wait_until("the two are not connected", PATIENCE, || {
-        let (_, status, why) = by_owner(first, first, &["status"]);
+        let (_, status, why) = by_owner(first, first, &["status", "--verbose"]);
         let is_told = status.contains("this node denies user admin, node n3");
         if is_told && status.contains("no stream") { Ok(()) } else { Err(status + &why) }
     });

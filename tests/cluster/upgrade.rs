@@ -15,7 +15,7 @@ const OLD: &str = "--protocol-version-max=10";
 /// Waits until a node's status says this of the upgrade.
 pub(crate) fn wait_says(cluster: &Cluster, node: usize, words: &str) {
     wait_until(&format!("status of the upgrade: {words}"), PATIENCE, || {
-        let (_, page, said) = coterie(&cluster.nodes[node], &["status"]);
+        let (_, page, said) = coterie(&cluster.nodes[node], &["status", "--verbose"]);
         let line = page.lines().find(|line| line.contains("upgrade")).unwrap_or_default();
         if line.contains(words) { Ok(()) } else { Err(format!("{line}{said}")) }
     });

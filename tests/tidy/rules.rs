@@ -41,7 +41,7 @@ const FUNCTION_LINES_MAX: usize = 60;
 const COLUMNS_MAX: usize = 100;
 
 /// Layers and what each may import, itself aside.
-const LAYERS: [(&str, &[&str]); 16] = [
+const LAYERS: [(&str, &[&str]); 17] = [
     ("types", &[]),
     ("proto", &[]),
     ("protocol", &["types"]),
@@ -50,11 +50,25 @@ const LAYERS: [(&str, &[&str]); 16] = [
     ("pieces", &[]),
     ("sealing", &["types"]),
     ("telemetry", &["types", "protocol", "config"]),
+    ("overview", &["types", "config", "telemetry", "proto"]),
     ("storage", &["types", "protocol", "config", "telemetry", "sealing"]),
     ("tls", &["types", "config"]),
     ("net", &["types", "protocol", "config", "telemetry", "proto", "tls", "sealing"]),
     ("backup", &["types", "protocol", "config", "storage", "proto", "sealing", "tls"]),
-    ("node", &["types", "protocol", "config", "telemetry", "storage", "net", "tls", "backup"]),
+    (
+        "node",
+        &[
+            "types",
+            "protocol",
+            "config",
+            "telemetry",
+            "storage",
+            "net",
+            "tls",
+            "backup",
+            "overview",
+        ],
+    ),
     (
         "api",
         &[
@@ -84,6 +98,7 @@ const LAYERS: [(&str, &[&str]); 16] = [
             "node",
             "api",
             "client",
+            "overview",
             "tls",
             "backup",
         ],

@@ -8,6 +8,7 @@ mod condition;
 mod keyspace;
 mod kv;
 mod operations;
+mod page;
 mod reply;
 mod uri;
 mod watch;
@@ -49,6 +50,11 @@ pub(crate) fn router(node: Arc<Node>) -> Router {
         .route("/healthz", get(async || "ok\n"))
         .route("/readyz", get(readyz))
         .route("/status", get(status))
+        .route("/overview", get(overview))
+        .route("/ui", get(page::index))
+        .route("/ui/", get(page::index))
+        .route("/ui/page.css", get(page::style))
+        .route("/ui/page.js", get(page::script))
         .route("/ring", get(ring))
         .route("/transfers", get(transfers))
         .route("/metrics", get(metrics))
@@ -119,6 +125,11 @@ fn readiness(serving: Serving, quorums: Option<Quorums>) -> Response {
 
 pub(crate) async fn status(State(node): State<Arc<Node>>) -> Json<NodeStatus> {
     Json(node.status())
+}
+
+/// The whole cluster at a glance, with its load of the last minutes.
+async fn overview(State(node): State<Arc<Node>>) -> Response {
+    Json(node.overview(true).await).into_response()
 }
 
 /// All partitions, or with `?key=` where that key lies, and `&keyspace=` of another keyspace.

@@ -269,8 +269,10 @@ fn commands(layout: &Layout, program: &str) -> String {
   curl http://{last}/kv/greeting
 
   {program} --node {first} status
-  {program} --node {first} ring mykey
-  {program} --node {all} bench --duration 5s",
+  {program} --node {first} inspect mykey
+  {program} --node {all} bench --duration 5s
+
+In a browser: http://{first}/ui",
         all = clients.join(",")
     )
 }

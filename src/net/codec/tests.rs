@@ -176,9 +176,9 @@ fn scan_reply() -> impl Strategy<Value = Message> {
 }
 
 fn chore() -> impl Strategy<Value = Message> {
-    (any::<(u64, bool)>(), bytes()).prop_map(|((request, asks), body)| {
-        let chore = Chore { request: RequestId(request), body };
-        if asks { Message::Chore(chore) } else { Message::ChoreReply(chore) }
+    let kinds = [Message::Chore, Message::ChoreReply, Message::Report, Message::ReportReply];
+    (any::<u64>(), 0..kinds.len(), bytes()).prop_map(move |(request, kind, body)| {
+        kinds[kind](Chore { request: RequestId(request), body })
     })
 }
 

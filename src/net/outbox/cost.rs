@@ -42,7 +42,10 @@ pub(crate) fn cost_bytes(message: &Message) -> usize {
         },
         Message::ForwardReply(reply) => reply.outcome.as_ref().map_or(0, of_told),
         Message::Snapshot(chunk) => chunk.rows.iter().map(Row::cost_bytes).sum(),
-        Message::Chore(chore) | Message::ChoreReply(chore) => chore.body.len(),
+        Message::Chore(chore)
+        | Message::ChoreReply(chore)
+        | Message::Report(chore)
+        | Message::ReportReply(chore) => chore.body.len(),
         Message::Time(_)
         | Message::WriteReply(_)
         | Message::Scan(_)

@@ -136,10 +136,13 @@ impl Health {
         self.unsound.lock().1
     }
 
-    /// Conditions that want an operator's eye.
-    pub(crate) fn warnings(&self) -> Vec<String> {
-        let mut warnings = self.notices.lock().clone();
-        warnings.extend(self.failure());
+    pub(crate) fn notices(&self) -> Vec<String> {
+        self.notices.lock().clone()
+    }
+
+    /// The failure and the full disk, in words.
+    pub(crate) fn faults(&self) -> Vec<String> {
+        let mut warnings = Vec::from_iter(self.failure());
         if self.check_room(Room::ForDeletes) == Err(Refusal::DiskFull) {
             warnings.push(DISK_FULL_FOR_ALL.to_owned());
         } else if self.is_disk_full() {

@@ -90,6 +90,9 @@ impl Node {
             watches: Watches::new(watches_max),
             tls,
             audit,
+            sizes: Arc::default(),
+            samples: Mutex::default(),
+            backup_runs: Mutex::default(),
             close: Mutex::default(),
             waits_for: Mutex::new("it has not joined a cluster yet".to_owned()),
         }))

@@ -178,6 +178,11 @@ impl AntiEntropy {
         self.runs.lock().progress(run)
     }
 
+    /// The comparisons that the repairs under way have left, and all of theirs.
+    pub(crate) fn repairs_left(&self) -> (u64, u64) {
+        self.runs.lock().left()
+    }
+
     /// When to look again, if nothing is due: what is due waits until this node is whole.
     fn wake_at(&self) -> Moment {
         let latest = self.gate.env.now() + WATCH_INTERVAL;
@@ -315,7 +320,7 @@ impl AntiEntropy {
         let mut calls = Vec::with_capacity(keys.len());
         for key in keys {
             let Some(row) = self.own_row(pair, epoch, key).await? else { continue };
-            self.rate.pay(row.cost_bytes() as u64);
+            self.pay_for(&row);
             let call = self.calls.send(pair.peer, class, |request| {
                 let (hint_for, seen) = (None, None);
                 Message::Write(Write { request, row, epoch, hint_for, seen, class, time_left })
@@ -331,6 +336,11 @@ impl AntiEntropy {
             self.gate.replica.metrics.anti_entropy_rows_sent.inc();
         }
         Ok(sent)
+    }
+
+    fn pay_for(&self, row: &Row) {
+        self.rate.pay(row.cost_bytes() as u64);
+        self.gate.replica.metrics.anti_entropy_row_bytes.inc_by(row.cost_bytes() as u64);
     }
 
     /// Resolves once this node has the peer's rows durably, as far as there are any to be had, with
@@ -356,7 +366,7 @@ impl AntiEntropy {
             let sound = |record: &Record| is_sound(keyspace.merge(), record);
             let Some(record) = record(reply.outcome?).filter(sound) else { continue };
             let row = Row { keyspace, key: key.clone(), record };
-            self.rate.pay(row.cost_bytes() as u64);
+            self.pay_for(&row);
             copies.push(self.gate.copy(row, partition, epoch, (class, COPY_TIME))?);
         }
         let fetched = copies.len() as u64;

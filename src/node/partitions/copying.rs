@@ -233,6 +233,7 @@ impl Copier {
             Reason::Loss => {
                 metrics.damaged_rows_missed.inc_by(page.damaged.len() as u64);
                 metrics.refill_rows.inc_by(rows);
+                metrics.refill_bytes.inc_by(bytes);
             }
             Reason::Move => {
                 metrics.transfer_rows.inc_by(rows);

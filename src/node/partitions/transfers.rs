@@ -17,6 +17,7 @@ use std::time::Duration;
 use futures_util::stream::{self, StreamExt};
 use parking_lot::Mutex;
 
+use crate::config::units::about_size;
 use crate::node::context::status::Activity;
 use crate::node::partitions::copying::{Copier, Wanted};
 use crate::node::raft::begin::GroupHandles;
@@ -65,11 +66,10 @@ impl Transfers {
 
     pub(crate) fn activity(&self) -> Activity {
         let (copies, metrics) = (self.due.lock().len(), &self.copier.gate.replica.metrics);
-        let (rows, bytes) = (metrics.transfer_rows.get(), metrics.transfer_bytes.get());
+        let (rows, bytes) = (metrics.transfer_rows.get(), about_size(metrics.transfer_bytes.get()));
         let state = if copies > 0 { "busy" } else { "idle" };
-        let detail = format!(
-            "{copies} partitions on their way here; {rows} rows ({bytes} bytes) taken over"
-        );
+        let detail =
+            format!("{copies} partitions on their way here; {rows} rows ({bytes}) taken over");
         Activity { name: "transfers", state, detail }
     }
 

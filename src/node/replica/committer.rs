@@ -34,7 +34,7 @@ use crate::protocol::message::{Rank, Refusal};
 use crate::storage::group_log;
 use crate::storage::group_log::{CommitError, GroupLogs};
 use crate::storage::store::Store;
-use crate::storage::wal::{LogRecord, Wal, WalError};
+use crate::storage::wal::{LogRecord, Wal, WalError, WalStats};
 use crate::telemetry::Metrics;
 use crate::types::{Lsn, Moment, Row};
 
@@ -54,6 +54,8 @@ pub(crate) struct Committer {
     pub(super) env: Arc<dyn Env>,
     pub(super) options: StorageOptions,
     pub(crate) wal: Arc<Mutex<Wal>>,
+    /// The log's counts after its last commit.
+    wal_stats: Arc<Mutex<WalStats>>,
     /// To be locked after the log, never before.
     pub(crate) group_logs: Arc<Mutex<GroupLogs>>,
     pub(super) store: Arc<Store>,
@@ -80,6 +82,7 @@ impl Committer {
         Committer {
             env,
             options,
+            wal_stats: Arc::new(Mutex::new(wal.stats())),
             wal: Arc::new(Mutex::new(wal)),
             group_logs: Arc::new(group_logs),
             store: Arc::new(store),
@@ -248,11 +251,17 @@ impl Committer {
         }
     }
 
+    /// The log's sizes and counts. Does not wait for a commit, whose disk may hang.
+    pub(crate) fn wal_stats(&self) -> WalStats {
+        self.wal.try_lock().map_or_else(|| *self.wal_stats.lock(), |wal| wal.stats())
+    }
+
     async fn commit_records(&self, batch: Batch) -> Result<Outcomes, Refusal> {
         let Batch { records, placed, .. } = batch;
         let (wal, group_logs) = (Arc::clone(&self.wal), Arc::clone(&self.group_logs));
         let (store, pen) = (Arc::clone(&self.store), Arc::clone(&self.pen));
         let (env, sync_time) = (Arc::clone(&self.env), self.metrics.wal_sync_seconds.clone());
+        let stats = Arc::clone(&self.wal_stats);
         let job = move || {
             // All that was committed before is visible, and nothing of this commit yet.
             let met = conflict_detection::versions_met(&store, &records, &placed);
@@ -264,6 +273,7 @@ impl Committer {
                 sync_time.observe(env.now().since(began));
                 outcome
             });
+            *stats.lock() = wal.stats();
             (outcome, settled, wal.wants_segment(), met)
         };
         let (outcome, settled, wants_segment, met) = run_blocking(&*self.env, job).await;

@@ -13,6 +13,8 @@ mod users;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use std::sync::Arc;
+
 use parking_lot::Mutex;
 
 use self::conductor::{Conductor, Crew, Files, holders};
@@ -38,9 +40,11 @@ impl Node {
     pub(crate) async fn run_backup(
         &self,
         order: &BackupRequest,
-        told: &Mutex<BackupProgress>,
+        told: &Arc<Mutex<BackupProgress>>,
     ) -> Result<(), RequestError> {
         let conductor = self.conductor(&order.place, told)?;
+        let kind = ["restore", "verify"].into_iter().find(|kind| *kind == order.work);
+        self.show_backup(kind.unwrap_or("backup"), told);
         match &*order.work {
             "create" => self.create_backup(&conductor, order).await,
             "restore" => self.restore_backup(&conductor, order).await,

@@ -3,12 +3,13 @@
 mod gauges;
 mod groups;
 mod owners;
-mod quorums;
+pub(super) mod quorums;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::config::Replication;
+use crate::config::units::about_size;
 use crate::net::transport::Condition;
 use crate::node::context::status::{
     Activity, HotKey, MemberStatus, NodeStatus, PartitionView, Quorums, ReplicationStatus,
@@ -75,7 +76,7 @@ pub(crate) fn reached(attached: &Attached) -> BTreeSet<NodeId> {
     attached.topology.load().up.iter().copied().filter(is_reached).collect()
 }
 
-fn members(node: &Node, attached: &Attached) -> Vec<MemberStatus> {
+pub(super) fn members(node: &Node, attached: &Attached) -> Vec<MemberStatus> {
     let topology = attached.topology.load();
     let hints: BTreeMap<NodeId, u64> =
         node.local.hint_log.targets().into_iter().map(|h| (h.target, h.bytes)).collect();
@@ -179,6 +180,7 @@ fn activities(node: &Node, attached: Option<&Attached>) -> Vec<Activity> {
         activities.push(attached.anti_entropy.activity());
         activities.push(attached.reaper.activity());
         activities.push(attached.transfers.activity());
+        activities.push(node.sizes.activity());
         activities.push(gossip_activity(attached));
         activities.push(upgrade::activity(node, attached));
         activities.extend(node.authority_activity(attached));
@@ -190,7 +192,7 @@ fn activities(node: &Node, attached: Option<&Attached>) -> Vec<Activity> {
 }
 
 fn log_activity(node: &Node) -> Activity {
-    let stats = node.local.committer.wal.lock().stats();
+    let stats = node.local.committer.wal_stats();
     let queued = node.local.committer.queued_records();
     let state = if node.local.health.failure().is_some() {
         "failed"
@@ -202,8 +204,11 @@ fn log_activity(node: &Node) -> Activity {
         "idle"
     };
     let detail = format!(
-        "{} segments, {} bytes, {} commits, {} syncs, {queued} records queued",
-        stats.segments, stats.bytes, stats.commits, stats.syncs
+        "{} segments, {}, {} commits, {} syncs, {queued} records queued",
+        stats.segments,
+        about_size(stats.bytes),
+        stats.commits,
+        stats.syncs
     );
     Activity { name: "write-ahead log", state, detail }
 }
@@ -218,12 +223,12 @@ fn engine_activity(node: &Node) -> Activity {
         nudges => format!(", {nudges} times a call took so long that it was helped on"),
     };
     let detail = format!(
-        "{} bytes in memory, {frozen} being fed, {} checkpoints, {} bytes on disk, {} of them for \
-         new rows{helped}",
-        store.active_bytes(),
+        "{} in memory, {} being fed, {} checkpoints, {} on disk, {} of it reusable{helped}",
+        about_size(store.active_bytes() as u64),
+        about_size(frozen as u64),
         stats.checkpoints,
-        stats.disk_bytes,
-        stats.reusable_bytes
+        about_size(stats.disk_bytes),
+        about_size(stats.reusable_bytes)
     );
     Activity { name: "engine", state, detail }
 }
@@ -245,11 +250,11 @@ fn client_activity(node: &Node) -> Activity {
     let is_full = open > clients.max || pending.used() > pending.bytes_max;
     let state = if is_full { "throttled" } else { "idle" };
     let detail = format!(
-        "{open} of {} connections, {idle} idle, {} ended; {} of {} bytes pending, {} refused",
+        "{open} of {} connections, {idle} idle, {} ended; {} of {} pending, {} refused",
         clients.max,
         clients.ended(),
-        pending.used(),
-        pending.bytes_max,
+        about_size(pending.used() as u64),
+        about_size(pending.bytes_max as u64),
         pending.refused()
     );
     Activity { name: "clients", state, detail }
@@ -283,9 +288,17 @@ pub(crate) fn replication_note(node: &Node) -> Option<String> {
 }
 
 fn warnings(node: &Node, attached: Option<&Attached>) -> Vec<String> {
-    let mut warnings = node.local.health.warnings();
-    warnings.extend(replication_note(node));
+    let mut warnings = node.local.health.faults();
     warnings.extend(node.local.clock.fault());
+    warnings.extend(attached.into_iter().flat_map(|attached| slow_replicas(node, attached)));
+    warnings.extend(other_warnings(node, attached));
+    warnings
+}
+
+/// The warnings that the overview does not derive from figures.
+pub(super) fn other_warnings(node: &Node, attached: Option<&Attached>) -> Vec<String> {
+    let mut warnings = node.local.health.notices();
+    warnings.extend(replication_note(node));
     warnings.extend(node.tls.warning());
     warnings.extend(node.authority_warning());
     warnings.extend(node.openness_warning().map(str::to_owned));
@@ -303,7 +316,6 @@ fn warnings(node: &Node, attached: Option<&Attached>) -> Vec<String> {
             ));
         }
         warnings.extend(attached.rights_warning().map(str::to_owned));
-        warnings.extend(slow_replicas(node, attached));
         warnings.extend(groups::warnings(&attached.groups.gateway.census()));
         let refused = |(peer, reason)| format!("no stream to node {peer}: {reason}");
         warnings.extend(attached.transport.refusals().into_iter().map(refused));

@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 
-use crate::node::context::env::run_blocking;
 use crate::node::context::status::{MoveView, PlanView, ShareView, StandingView, TransfersView};
 use crate::node::raft::system::DECISION_TIMEOUT;
 use crate::node::service::{Attached, Node};
@@ -15,17 +14,7 @@ use crate::protocol::system::state::{Standing, SystemState};
 use crate::protocol::system::transfers::{Plan, Risk, plan, shares, under_way};
 use crate::protocol::system::voters::moves_due;
 use crate::protocol::system::{SystemCommand, SystemReply};
-use crate::storage::store::Store;
-use crate::types::{Epoch, GroupId, KeyspaceId, NodeId, PartitionId, Row};
-
-/// Partitions of which the rows are counted to estimate how many bytes a plan moves.
-const SAMPLED_PARTITIONS: usize = 16;
-
-/// Bytes of rows that are read for that.
-const SAMPLED_BYTES_MAX: u64 = 64 << 20;
-
-/// Bytes of rows read at a time.
-const SAMPLE_PAGE_BYTES: usize = 1 << 20;
+use crate::types::{Epoch, GroupId, NodeId};
 
 /// Why a node that has just begun knows nothing of the ring.
 const UNPLACED: &str = "the system group has not told it where partitions lie";
@@ -53,14 +42,12 @@ impl Node {
     /// # Errors
     /// [`RequestError::Invalid`] for nodes that there are not; [`RequestError::Rejected`] when the
     /// change would be refused; [`RequestError::NotServing`] before the node has joined.
-    pub async fn plan_ring(&self, change: &RingChange) -> Result<PlanView, RequestError> {
+    pub fn plan_ring(&self, change: &RingChange) -> Result<PlanView, RequestError> {
         let attached = self.attached()?;
         let state = system_state(attached)?;
         let (_, planned) = planned(attached, &state, change)?;
-        let store = std::sync::Arc::clone(&self.local.store);
-        let sampled = sampled_partitions(attached);
-        let job = move || partition_bytes(&store, &sampled);
-        let bytes = run_blocking(&*self.local.env, job).await;
+        let sizes = self.sizes.by_keyspace().into_values();
+        let bytes = sizes.map(|(partitions, size)| size.bytes / u64::from(partitions)).sum();
         Ok(plan_view(attached, &state, planned, bytes))
     }
 
@@ -308,42 +295,4 @@ fn plan_view(
 
 fn move_view(it: Move, step: &'static str, waiting: Vec<NodeId>) -> MoveView {
     MoveView { partition: it.partition, to: it.gained, from: it.lost, step, waiting }
-}
-
-/// Some partitions that lie on this node, each with the leaderless keyspaces of which it does.
-fn sampled_partitions(attached: &Attached) -> Vec<(PartitionId, Vec<KeyspaceId>)> {
-    let mut owned: BTreeMap<PartitionId, Vec<KeyspaceId>> = BTreeMap::new();
-    for ((keyspace, partition), placement) in attached.topology.load().places() {
-        if placement.read_ring(partition).primaries(partition).contains(&attached.gate.own) {
-            owned.entry(partition).or_default().push(keyspace);
-        }
-    }
-    owned.into_iter().take(SAMPLED_PARTITIONS).collect()
-}
-
-/// Bytes of the rows of a partition, on average.
-fn partition_bytes(store: &Store, sampled: &[(PartitionId, Vec<KeyspaceId>)]) -> u64 {
-    let (mut bytes, mut whole) = (0, 0);
-    for (partition, keyspaces) in sampled {
-        if bytes >= SAMPLED_BYTES_MAX {
-            break;
-        }
-        bytes += keyspaces.iter().map(|it| place_bytes(store, *it, *partition)).sum::<u64>();
-        whole += 1;
-    }
-    bytes.checked_div(whole).unwrap_or(0)
-}
-
-fn place_bytes(store: &Store, keyspace: KeyspaceId, partition: PartitionId) -> u64 {
-    let (mut bytes, mut after) = (0, None);
-    // Rows that cannot be read are not counted: it is an estimate.
-    while let Ok(page) = store.scan((keyspace, partition), after.as_ref(), SAMPLE_PAGE_BYTES) {
-        after = page.rows.last().map(|(key, _)| key.clone());
-        let cost = |(key, record)| Row { keyspace, key, record }.cost_bytes() as u64;
-        bytes += page.rows.into_iter().map(cost).sum::<u64>();
-        if page.done || bytes >= SAMPLED_BYTES_MAX {
-            break;
-        }
-    }
-    bytes
 }

@@ -104,6 +104,7 @@ pub(super) fn data<D: From<Bytes>>() -> Option<D> {
 /// Calls that are judged by their names alone.
 const CALLS: &[(&str, &str)] = &[
     ("coterie.v1.Admin/Status", USERS),
+    ("coterie.v1.Admin/Overview", OBSERVE),
     ("coterie.v1.Admin/Ring", OBSERVE),
     ("coterie.v1.Admin/Owners", OBSERVE),
     ("coterie.v1.Admin/PlanRing", OBSERVE),
@@ -175,6 +176,11 @@ const PATHS: &[HttpRow] = &[
     ("/", "GET", "/", "", ALL),
     ("/healthz", "GET", "/healthz", "", ALL),
     ("/readyz", "GET", "/readyz?quorum=true", "", ALL),
+    ("/ui", "GET", "/ui", "", ALL),
+    ("/ui/", "GET", "/ui/", "", ALL),
+    ("/ui/page.css", "GET", "/ui/page.css", "", ALL),
+    ("/ui/page.js", "GET", "/ui/page.js", "", ALL),
+    ("/overview", "GET", "/overview", "", OBSERVE),
     ("/status", "GET", "/status", "", OBSERVE),
     ("/ring", "GET", "/ring", "", OBSERVE),
     ("/ring", "GET", "/ring?key=user:1", "", OBSERVE),

@@ -94,6 +94,13 @@ impl Runs {
         self.runs.get(&run).map(|run| run.progress.clone())
     }
 
+    pub(super) fn left(&self) -> (u64, u64) {
+        let open = self.runs.values().filter(|run| !run.left.is_empty());
+        open.fold((0, 0), |(left, all), run| {
+            (left + run.left.len() as u64, all + run.progress.pairs)
+        })
+    }
+
     /// These are all pairs that there are: partitions of others have set out, or lie elsewhere.
     pub(super) fn retain(&mut self, pairs: &BTreeSet<Pair>) {
         for Run { left, progress } in self.runs.values_mut() {

@@ -2,10 +2,8 @@
 //!
 //! Their names follow from when they were due, so the next leader goes on with what one has begun.
 
-use std::sync::Weak;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
-
-use parking_lot::Mutex;
 
 use crate::backup::BackupRequest;
 use crate::backup::catalogue::{SCHEDULED, name_at, surplus};
@@ -105,7 +103,7 @@ impl Node {
             resumes: true,
             ..BackupRequest::default()
         };
-        self.run_backup(&order, &Mutex::default()).await?;
+        self.run_backup(&order, &Arc::default()).await?;
         let state = self.known_system()?;
         if !state.backups().restoring.is_empty() {
             // Any of them may be what is restored, or all that has the missing rows.

@@ -23,10 +23,11 @@ impl Node {
     /// Sets the gauges that are read rather than counted.
     fn read_gauges(&self) {
         let (metrics, local) = (&self.local.metrics, &self.local);
-        let wal = local.committer.wal.lock().stats();
+        let wal = local.committer.wal_stats();
         metrics.wal_bytes.set(wal.bytes);
         raise(&metrics.wal_syncs, wal.syncs);
         read_clients(self);
+        read_sizes(self);
         metrics.wal_queue_rows.set(local.committer.queued_records() as u64);
         let group_logs = local.committer.group_logs.lock();
         metrics.group_log_entries.set(group_logs.entries() as u64);
@@ -54,6 +55,17 @@ impl Node {
         if let Some(attached) = self.dispatcher.attached.get() {
             read_cluster_gauges(self, attached);
         }
+    }
+}
+
+fn read_sizes(node: &Node) {
+    let (keys, bytes) = (&node.local.metrics.keyspace_keys, &node.local.metrics.keyspace_bytes);
+    keys.clear();
+    bytes.clear();
+    for keyspace in node.keyspace_reports() {
+        let labels = [("keyspace", keyspace.name)];
+        keys.get_or_create(&labels).set(keyspace.keys);
+        bytes.get_or_create(&labels).set(keyspace.data_bytes);
     }
 }
 

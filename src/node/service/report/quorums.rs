@@ -3,13 +3,14 @@
 //! A partition counts if it is served in every keyspace, so that one number says whether clients
 //! are served whichever key they ask for.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::node::context::status::Quorums;
 use crate::node::service::report::reached;
 use crate::node::service::{Attached, Node};
 use crate::node::topology::{Access, Placement, Topology, WriteRings};
+use crate::overview::Shortage;
 use crate::protocol::kv;
 use crate::protocol::quorum::level::{Level, majority};
 use crate::protocol::ring::Ring;
@@ -26,6 +27,11 @@ impl Node {
 
 /// The quorums as this node sees them now.
 pub(super) fn quorums(node: &Node, attached: &Attached) -> Quorums {
+    with_shortages(node, attached).0
+}
+
+/// The quorums, and the partitions that lack replicas: those without a quorum first.
+pub(crate) fn with_shortages(node: &Node, attached: &Attached) -> (Quorums, Vec<Shortage>) {
     let topology = attached.topology.load();
     let writers = reached(attached);
     let refills = |id: NodeId| match id == attached.gate.own {
@@ -36,12 +42,30 @@ pub(super) fn quorums(node: &Node, attached: &Attached) -> Quorums {
     let leaderless = attached.groups.gateway.census().leaderless_long.into_iter().collect();
     let replicas = Replicas { readers, writers, sloppy: node.config.sloppy, leaderless };
     let state = attached.groups.gateway.system();
-    let (mut quorums, missing) = replicas.count(&topology, state.as_deref());
+    let (mut quorums, lacks) = replicas.count(&topology, state.as_deref());
     let set = attached.members.set();
     let name = |id| set.get(id).map_or_else(|| id.to_string(), |member| member.name.clone());
-    quorums.missing = missing.into_iter().map(name).collect();
-    quorums.missing.sort_unstable();
-    quorums
+    let names = |nodes: BTreeSet<NodeId>| {
+        let mut names: Vec<String> = nodes.into_iter().map(name).collect();
+        names.sort_unstable();
+        names
+    };
+    quorums.missing = names(lacks.keys().flat_map(|lack| lack.missing.clone()).collect());
+    let shortage = |(Lack { readable, writable, missing }, partitions)| Shortage {
+        missing: names(missing),
+        partitions,
+        readable,
+        writable,
+    };
+    (quorums, lacks.into_iter().map(shortage).collect())
+}
+
+/// The replicas that a partition lacks, and whether it is served without them.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Lack {
+    readable: bool,
+    writable: bool,
+    missing: BTreeSet<NodeId>,
 }
 
 /// Nodes that answer.
@@ -62,7 +86,7 @@ impl Replicas {
         &self,
         topology: &Topology,
         state: Option<&SystemState>,
-    ) -> (Quorums, BTreeSet<NodeId>) {
+    ) -> (Quorums, BTreeMap<Lack, Vec<u32>>) {
         // Keyspaces of the same N, R and W are served alike.
         let mut seen = BTreeSet::new();
         let mut is_new = |it: &Placement| {
@@ -73,17 +97,22 @@ impl Replicas {
             topology.placements().map(|(_, it)| it).filter(|it| is_new(it)).collect();
         let state = state.filter(|state| state.strong_factor().is_some());
         let mut quorums = Quorums { partitions: topology.ring.partitions(), ..Quorums::default() };
-        let mut missing = BTreeSet::new();
+        let mut lacks = BTreeMap::<Lack, Vec<u32>>::new();
         for partition in partition_ids(quorums.partitions) {
+            let mut missing = BTreeSet::new();
             let led = state.is_none_or(|state| self.leads(state, partition, &mut missing));
-            let readable = placements.iter().all(|it| self.reads(it, partition));
-            let writable = placements.iter().all(|it| self.writes(it, partition));
-            quorums.readable += u32::from(led && readable);
-            quorums.writable += u32::from(led && writable);
+            let readable = led && placements.iter().all(|it| self.reads(it, partition));
+            let writable = led && placements.iter().all(|it| self.writes(it, partition));
+            quorums.readable += u32::from(readable);
+            quorums.writable += u32::from(writable);
             let owners = placements.iter().flat_map(|it| it.keepers(partition));
             missing.extend(owners.filter(|node| !self.readers.contains(node)));
+            if !(readable && writable && missing.is_empty()) {
+                let lack = Lack { readable, writable, missing };
+                lacks.entry(lack).or_default().push(partition.0.into());
+            }
         }
-        (quorums, missing)
+        (quorums, lacks)
     }
 
     fn reads(&self, placement: &Placement, partition: PartitionId) -> bool {
@@ -141,7 +170,11 @@ mod tests {
         let up: BTreeSet<NodeId> = up.iter().copied().map(NodeId).collect();
         let (readers, writers, leaderless) = (up.clone(), up.clone(), BTreeSet::new());
         let replicas = Replicas { readers, writers, sloppy, leaderless };
-        let (quorums, missing) = replicas.count(&topology(keyspaces, nodes), None);
+        let (quorums, lacks) = replicas.count(&topology(keyspaces, nodes), None);
+        let missing: BTreeSet<NodeId> = lacks.keys().flat_map(|it| it.missing.clone()).collect();
+        let unreadable = lacks.iter().filter(|(lack, _)| !lack.readable);
+        let unreadable: usize = unreadable.map(|(_, partitions)| partitions.len()).sum();
+        assert_eq!(quorums.readable as usize, 16 - unreadable);
         assert_eq!(missing, (1..=nodes).map(NodeId).filter(|node| !up.contains(node)).collect());
         (quorums.readable, quorums.writable)
     }
