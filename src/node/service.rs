@@ -64,13 +64,15 @@ pub struct Node {
     pub(crate) sizes: Arc<Sizes>,
     /// The samples of the node's counters and of its long work.
     pub(crate) samples: Mutex<(History, Tracker)>,
-    /// The work at backups that this node conducts, each with its kind.
-    pub(crate) backup_runs: Mutex<Vec<(&'static str, Weak<Mutex<BackupProgress>>)>>,
+    pub(crate) backup_runs: Mutex<Vec<BackupRun>>,
     /// The reason why the node does not belong to a cluster yet.
     pub(crate) waits_for: Mutex<String>,
     /// Closes the network of a node that is attached.
     pub(crate) close: Mutex<Option<Close>>,
 }
+
+/// Work at a backup that this node conducts: its kind, and its progress while it goes on.
+type BackupRun = (&'static str, Weak<Mutex<BackupProgress>>);
 
 /// The future that closes a node's network.
 pub type Close = Pin<Box<dyn Future<Output = ()> + Send>>;

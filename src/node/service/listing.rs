@@ -261,7 +261,6 @@ fn check_limit(limit: Option<u32>) -> Result<u32, RequestError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::telemetry;
     use crate::types::{Incarnation, Timestamp};
 
     #[test]
