@@ -1,10 +1,13 @@
 //! Settings of a node for its operator, with defaults; flags, environment and TOML end up here.
 //!
 //! `settings` lists every setting once, for all three sources; `load` merges them; `validate` says
-//! what does not fit together; `changed_files` has files read again.
+//! what does not fit together; `changed_files` has files read again. `running` shows and
+//! changes the settings of a running node, which reads the changeable ones from `live`.
 
 pub(crate) mod changed_files;
+pub(crate) mod live;
 pub(crate) mod load;
+pub(crate) mod running;
 pub(crate) mod settings;
 pub(crate) mod units;
 mod validate;
@@ -55,7 +58,8 @@ macro_rules! with_defaults {
 }
 
 with_defaults! {
-    /// Everything that one node needs to know before it starts.
+    /// Everything that one node needs to know before it starts. Some of it can change later:
+    /// a running node reads those values from `config::live`.
     #[derive(Clone, Debug, PartialEq)]
     pub struct Config {
         /// The node's human name.

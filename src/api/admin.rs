@@ -16,7 +16,9 @@ use tonic::Status;
 use tonic::codegen::BoxStream;
 
 use crate::api::deadline::serve;
+use crate::api::inspect::inspect;
 use crate::codec::{self, Origin, Result, Told, same_fields};
+use crate::config::running::SettingView;
 use crate::node::raft::report::GroupStatus;
 use crate::node::service::Node;
 use crate::proto::v1;
@@ -50,6 +52,21 @@ serve! { Admin for AdminService as (node, origin):
     async fn owners(asked: v1::OwnersRequest) -> v1::OwnersResponse {
         let options = codec::options(asked.keyspace, Guarantee::Default, "", origin)?;
         v1::OwnersResponse::from(node.owners_in(&codec::key(asked.key)?, options).await?)
+    }
+
+    async fn inspect(asked: v1::InspectRequest) -> v1::InspectResponse {
+        inspect(node, asked, origin).await?
+    }
+
+    async fn list_settings(asked: v1::ListSettingsRequest) -> v1::ListSettingsResponse {
+        let settings = node.list_settings(asked.name.as_deref())?.into_iter().map(Into::into);
+        v1::ListSettingsResponse { node: node.facts().name, settings: settings.collect() }
+    }
+
+    async fn change_setting(asked: v1::ChangeSettingRequest) -> v1::ChangeSettingResponse {
+        let (setting, previous_value) = node.change_setting(&asked.name, asked.value.as_deref())?;
+        let setting = Some(setting.into());
+        v1::ChangeSettingResponse { node: node.facts().name, setting, previous_value }
     }
 
     async fn plan_ring(asked: v1::RingChange) -> v1::RingPlan {
@@ -370,6 +387,13 @@ impl From<&Keyspace> for v1::Keyspace {
             limit_bytes_per_second: keyspace.limits.bytes_per_second,
             merge: keyspace.id.merge().name().to_owned(),
         }
+    }
+}
+
+impl From<SettingView> for v1::Setting {
+    fn from(setting: SettingView) -> Self {
+        same_fields!(v1::Setting, setting => name value origin start_value can_change,
+            source: setting.source.name().told())
     }
 }
 

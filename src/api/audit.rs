@@ -15,6 +15,7 @@ use tonic::Status;
 
 use crate::api::rights;
 use crate::codec::CODE_TRAILER;
+use crate::config::running::can_change;
 use crate::node::context::audit::{DONE, Deed, REFUSED};
 use crate::node::service::Node;
 use crate::proto::v1;
@@ -33,7 +34,7 @@ const LOG_IN: &str = "LogIn";
 type Reader = fn(&[u8]) -> Option<Value>;
 
 /// Calls that the log tells of, and how it reads their messages. One with a secret is not read.
-const CALLS: [(&str, Reader); 23] = [
+const CALLS: [(&str, Reader); 24] = [
     (LOG_IN, |_| None),
     ("ChangeRing", read::<v1::RingChange>),
     ("CreateJoinToken", read::<v1::CreateJoinTokenRequest>),
@@ -42,6 +43,7 @@ const CALLS: [(&str, Reader); 23] = [
     ("Repair", read::<v1::RepairRequest>),
     ("TransferLeader", read::<v1::TransferLeaderRequest>),
     ("DrainNode", read::<v1::DrainNodeRequest>),
+    ("ChangeSetting", read_change_of_setting),
     ("RecoverGroups", read::<v1::RecoverGroupsRequest>),
     ("RunBackup", read::<v1::BackupRequest>),
     ("DeleteBackup", read::<v1::DeleteBackupRequest>),
@@ -61,6 +63,15 @@ const CALLS: [(&str, Reader); 23] = [
 
 fn read<M: Message + Default + Serialize>(message: &[u8]) -> Option<Value> {
     serde_json::to_value(M::decode(message).ok()?).ok()
+}
+
+/// Hides the value unless the setting can change: others, such as `join-token`, may be secrets.
+fn read_change_of_setting(message: &[u8]) -> Option<Value> {
+    let mut change = v1::ChangeSettingRequest::decode(message).ok()?;
+    if !can_change(&change.name) {
+        change.value = change.value.map(|_| "(hidden)".to_owned());
+    }
+    serde_json::to_value(change).ok()
 }
 
 /// The message of a call. What its sender has put behind it is served by nobody, and must not keep

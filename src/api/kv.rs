@@ -335,7 +335,7 @@ fn permit(
 
 /// How long a batch may take.
 pub(crate) fn batch_time(node: &Node, options: &RequestOptions) -> Duration {
-    options.timeout.unwrap_or(node.limits().request_timeout)
+    options.timeout.unwrap_or_else(|| node.request_timeout())
 }
 
 fn listed(asked: v1::ListRequest, origin: Origin) -> Result<(ListRequest, RequestOptions)> {

@@ -13,6 +13,7 @@ mod deadline;
 mod error;
 mod health;
 mod http;
+mod inspect;
 mod kv;
 mod pipeline;
 mod redis;

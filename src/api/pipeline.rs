@@ -240,7 +240,7 @@ impl<K: Kv + Clone> Pipeline<K> {
         });
         let (limits, came) = (self.node.limits(), self.came);
         let time = match timeout_ms {
-            0 => limits.request_timeout,
+            0 => self.node.request_timeout(),
             _ => deadline::granted(Duration::from_millis(timeout_ms), limits),
         };
         let (kv, node, caller) = (self.kv.clone(), Arc::clone(&self.node), self.caller.clone());

@@ -49,10 +49,12 @@ pub(crate) const RIGHTS: &[(&str, Need)] = rights! {
     Need::User => [
         "/grpc.reflection.v1.ServerReflection/" "/grpc.reflection.v1alpha.ServerReflection/"
     ] WhoAmI Status ListKeyspaces DropToken;
+    // The node checks the right to read the key.
+    Need::User => ["/inspect"] Inspect;
     Need::Right(Right::Observe) => ["/status" "/ring" "/transfers" "/metrics"]
-        Ring Owners PlanRing Transfers Groups;
+        Ring Owners PlanRing Transfers Groups ListSettings;
     Need::Right(Right::Operate) => []
-        ChangeRing FinalizeUpgrade Repair TransferLeader DrainNode;
+        ChangeRing FinalizeUpgrade Repair TransferLeader DrainNode ChangeSetting;
     // With less than this for Deny, operators could shut administrators out.
     Need::Right(Right::Admin) => []
         CreateJoinToken RenewAuthority RecoverGroups CreateKeyspace

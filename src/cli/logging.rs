@@ -2,10 +2,13 @@
 
 use std::io::{self, Write};
 
-use tracing_subscriber::EnvFilter;
+use tracing_subscriber::{EnvFilter, reload};
 
 use crate::cli::failure::{Failure, Result};
 use crate::cli::output;
+use crate::config::load::{Given, Loaded, Source};
+use crate::config::running::SetLogLevel;
+use crate::config::settings::{self, LOG_LEVEL_NAME};
 use crate::config::{LogFormat, LogOptions};
 use crate::node::context::audit::escaped;
 
@@ -13,14 +16,66 @@ use crate::node::context::audit::escaped;
 /// cluster, five times a second, and that of TLS of whatever strangers send.
 const LIBRARIES: &str = "warn,chitchat=error,chitchat::server=warn,rustls=error";
 
-pub(crate) fn start(options: &LogOptions) -> Result<()> {
-    let filter = filter(options, std::env::var("RUST_LOG").ok())?;
+const LEVELS: [&str; 5] = ["error", "warn", "info", "debug", "trace"];
+
+const RUST_LOG: &str = "RUST_LOG";
+
+/// Starts the log, and returns the way to change its level.
+pub(crate) fn start(options: &LogOptions) -> Result<SetLogLevel> {
+    let filter = filter(options, std::env::var(RUST_LOG).ok())?;
+    let at_start = filter.to_string();
     let logs = tracing_subscriber::fmt().with_env_filter(filter).with_writer(|| Line);
-    let started = match options.format {
-        LogFormat::Text => logs.with_ansi(false).try_init(),
-        LogFormat::Json => logs.json().flatten_event(true).try_init(),
+    let (set_level, started) = match options.format {
+        LogFormat::Text => {
+            let logs = logs.with_ansi(false).with_filter_reloading();
+            (level_setter(logs.reload_handle(), at_start), logs.try_init())
+        }
+        LogFormat::Json => {
+            let logs = logs.json().flatten_event(true).with_filter_reloading();
+            (level_setter(logs.reload_handle(), at_start), logs.try_init())
+        }
     };
-    started.map_err(Failure::cannot("start logging"))
+    started.map_err(Failure::cannot("start logging"))?;
+    Ok(set_level)
+}
+
+/// Records `RUST_LOG` as the source of the log level, where it is that.
+pub(crate) fn note_rust_log(loaded: &mut Loaded) {
+    let value = std::env::var(RUST_LOG).ok().filter(|value| !value.trim().is_empty());
+    let setting = settings::all().find(|setting| setting.name == LOG_LEVEL_NAME);
+    if let (None, Some(value), Some(setting)) = (&loaded.log.level, value, setting) {
+        loaded.log.level = Some(value.clone());
+        let (source, origin) = (Source::Environment, RUST_LOG.to_owned());
+        loaded.given.push(Given { setting, value, source, origin });
+    }
+}
+
+fn level_setter<S: 'static>(handle: reload::Handle<EnvFilter, S>, at_start: String) -> SetLogLevel {
+    Box::new(move |level| {
+        let directives = level.map_or(Ok(at_start.clone()), own_directives)?;
+        let filter = EnvFilter::try_new(directives).map_err(|error| error.to_string())?;
+        handle.reload(filter).map_err(|error| error.to_string())
+    })
+}
+
+/// The directives for a level that is set while the node runs. They reach Coterie's own modules
+/// only: libraries log whole frames and requests at their lower levels, with values and tokens.
+fn own_directives(level: &str) -> Result<String, String> {
+    let is_word = |word: &str| word.bytes().all(|it| it.is_ascii_alphanumeric() || it == b'_');
+    let is_own = |it: &str| it.split("::").next() == Some("coterie") && it.split("::").all(is_word);
+    let mut directives = format!("{LIBRARIES},coterie=info");
+    for item in level.split(',').map(str::trim) {
+        let (module, wanted) = item.split_once('=').unwrap_or(("coterie", item));
+        if !is_own(module) || !LEVELS.contains(&wanted) {
+            return Err(format!(
+                "log-level is {level:?}: give error, warn, info, debug or trace, or levels for \
+                 Coterie's modules as in info,coterie::net=debug; the logs of libraries can show \
+                 values and tokens, so their levels take a restart"
+            ));
+        }
+        directives += &format!(",{module}={wanted}");
+    }
+    Ok(directives)
 }
 
 /// Takes one event and writes it to stderr as one line, whatever clients have put into keys and
@@ -42,7 +97,7 @@ impl Write for Line {
 
 /// The setting wins over `RUST_LOG`, and that over the default. A bare level is about our own logs.
 fn filter(options: &LogOptions, rust_log: Option<String>) -> Result<EnvFilter> {
-    let is_bare = |level: &str| ["error", "warn", "info", "debug", "trace"].contains(&level.trim());
+    let is_bare = |level: &str| LEVELS.contains(&level.trim());
     let directives = match (&options.level, rust_log) {
         (Some(level), _) if is_bare(level) => format!("{LIBRARIES},coterie={level}"),
         (Some(directives), _) => directives.clone(),
@@ -84,6 +139,17 @@ mod tests {
         assert_eq!(escaped(text), line);
         let json = format!("\"{}\"", escaped("ö\u{9b}\x7f"));
         assert_eq!(serde_json::from_str::<String>(&json).expect("JSON"), "ö\u{9b}\x7f");
+    }
+
+    #[test]
+    fn a_running_node_takes_levels_for_its_own_modules_only() {
+        let own = own_directives("error, coterie::net=debug").expect("its own");
+        let filter = EnvFilter::new(own).to_string();
+        assert!(filter.contains("coterie=error") && !filter.contains("coterie=info"), "{filter}");
+        assert!(filter.contains("coterie::net=debug"), "{filter}");
+        for other in ["h2=trace", "debug,ureq=trace", "=trace", "coterie::[x]=trace", "h2", ""] {
+            assert!(own_directives(other).is_err(), "{other}");
+        }
     }
 
     #[test]

@@ -12,6 +12,7 @@ mod data;
 mod dev;
 mod failure;
 mod groups;
+mod inspect;
 mod keyspace;
 mod lock;
 mod logging;
@@ -22,6 +23,7 @@ mod repair;
 mod reshape;
 mod scan;
 mod serve;
+mod settings;
 mod signal;
 
 use std::ffi::{OsStr, OsString};
@@ -120,6 +122,10 @@ enum Command {
         #[arg(short, long, value_name = "NAME", requires = "key")]
         keyspace: Option<String>,
     },
+    /// Show each replica's version, size and age of a key, and whether they agree.
+    Inspect(inspect::InspectArgs),
+    /// Show the settings of running nodes, and change some without a restart.
+    Config(settings::ConfigArgs),
     /// Have all nodes compare their replicas now and copy what differs; waits until they have.
     Repair(repair::RepairArgs),
     /// Take a node out of service for a while, or have it shut somebody out.
@@ -350,6 +356,8 @@ fn ask(client: &ClientArgs, command: Command) -> Result<()> {
             Command::Watch(args) => scan::watch(&cluster, args, out).await,
             Command::Lock(args) => lock::run(&cluster, args).await,
             Command::Ring { key, keyspace } => operator::ring(&cluster, key, keyspace, out).await,
+            Command::Inspect(args) => inspect::run(&cluster, args, out).await,
+            Command::Config(args) => settings::run(&cluster, args, out).await,
             Command::Repair(args) => repair::run(&cluster, args, out).await,
             Command::Node(command) => match command {
                 NodeCommand::Drain { node } => operator::drain(&cluster, node, false, out).await,

@@ -20,7 +20,8 @@ use crate::cli::login::welcome;
 use crate::cli::signal::StopSignals;
 use crate::cli::{logging, output, runtime};
 use crate::config::Config;
-use crate::config::load::{Given, Loaded, load};
+use crate::config::load::{Given, Loaded, Source, load};
+use crate::config::running::{RunningSettings, SetLogLevel};
 use crate::config::settings::{self, Setting};
 use crate::node::launch::launch;
 use crate::node::service::Node;
@@ -37,16 +38,18 @@ const READY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Runs a node until it is asked to stop.
 pub(crate) fn run(args: &ServeArgs) -> Result<()> {
-    let loaded = args.load()?;
-    logging::start(&loaded.log)?;
+    let mut loaded = args.load()?;
+    let set_log_level = logging::start(&loaded.log)?;
+    logging::note_rust_log(&mut loaded);
     loaded.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
     let runtime = runtime(loaded.worker_threads)?;
-    let ended = runtime.block_on(serve(loaded.config));
+    let ended = runtime.block_on(serve(loaded, set_log_level));
     runtime.shutdown_timeout(THREADS_TIME_MAX);
     ended
 }
 
-async fn serve(config: Config) -> Result<()> {
+async fn serve(loaded: Loaded, set_log_level: SetLogLevel) -> Result<()> {
+    let config = loaded.config.clone();
     let mut signals = StopSignals::new()?;
     let (socket, address) = (bind(config.listen)?, config.listen);
     let addresses = addresses(&config);
@@ -56,6 +59,7 @@ async fn serve(config: Config) -> Result<()> {
         _ = signals.recv() => return Ok(()),
         node = launch(config) => node.map_err(|error| Failure::failed(error.to_string()))?,
     };
+    node.settings.get_or_init(|| RunningSettings::new(loaded, &node.config, set_log_level));
     let listener = socket.listen(BACKLOG).map_err(cannot_listen(address))?;
     let (stop, stopped) = oneshot::channel::<()>();
     let until = async { stopped.await.unwrap_or(()) };
@@ -231,11 +235,11 @@ impl FromArgMatches for ServeArgs {
 
 fn given(setting: &'static Setting, matches: &ArgMatches) -> Option<Given> {
     let values: Vec<String> = matches.get_many::<String>(setting.name)?.cloned().collect();
-    let origin = match matches.value_source(setting.name)? {
-        ValueSource::EnvVariable => setting.variable(),
-        _ => format!("--{}", setting.name),
+    let (source, origin) = match matches.value_source(setting.name)? {
+        ValueSource::EnvVariable => (Source::Environment, setting.variable()),
+        _ => (Source::Flag, format!("--{}", setting.name)),
     };
-    Some(Given { setting, value: values.join(","), origin })
+    Some(Given { setting, value: values.join(","), source, origin })
 }
 
 #[cfg(test)]

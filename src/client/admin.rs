@@ -15,6 +15,9 @@ calls! { "coterie.v1.Admin":
     StatusRequest => v1::StatusResponse, Status reads;
     RingRequest => v1::RingResponse, Ring reads;
     OwnersRequest => v1::OwnersResponse, Owners reads;
+    InspectRequest => v1::InspectResponse, Inspect reads;
+    ListSettingsRequest => v1::ListSettingsResponse, ListSettings reads;
+    ChangeSettingRequest => v1::ChangeSettingResponse, ChangeSetting idempotent;
     RingChange => v1::RingPlan, PlanRing reads;
     CreateJoinTokenRequest => v1::CreateJoinTokenResponse, CreateJoinToken;
     RenewAuthorityRequest => v1::RenewAuthorityResponse, RenewAuthority;

@@ -12,11 +12,36 @@ use crate::protocol::quorum::level::majority;
 /// The end of what is said of a setting that does not exist or cannot be used.
 const SEE: &str = " (see `coterie serve --help`)";
 
+/// The place that the value of a setting comes from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Source {
+    Default,
+    File,
+    Environment,
+    Flag,
+    /// An operator has set it while the node runs.
+    Changed,
+}
+
+impl Source {
+    /// The name at the interfaces.
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Source::Default => "default",
+            Source::File => "file",
+            Source::Environment => "environment",
+            Source::Flag => "flag",
+            Source::Changed => "changed",
+        }
+    }
+}
+
 /// One setting as a source gives it.
 #[derive(Clone, Debug)]
 pub(crate) struct Given {
     pub(crate) setting: &'static Setting,
     pub(crate) value: String,
+    pub(crate) source: Source,
     /// A flag, a variable, or a key of a file.
     pub(crate) origin: String,
 }
@@ -28,6 +53,8 @@ pub(crate) struct Loaded {
     pub(crate) log: LogOptions,
     /// Threads that serve requests; one per core when not said.
     pub(crate) worker_threads: Option<usize>,
+    /// The settings that the sources gave, the weakest source first.
+    pub(crate) given: Vec<Given>,
     /// Sentences for the operator about settings that are allowed and risky.
     pub(crate) warnings: Vec<String>,
 }
@@ -36,7 +63,8 @@ pub(crate) struct Loaded {
 pub(crate) fn load(file: Option<&Path>, given: &[Given]) -> Result<Loaded, String> {
     let mut draft = Draft::default();
     let in_file = file.map(read_file).transpose()?.unwrap_or_default();
-    for Given { setting, value, origin } in in_file.iter().chain(given) {
+    let given = [&in_file, given].concat();
+    for Given { setting, value, origin, .. } in &given {
         (setting.set)(&mut draft, value).map_err(|problem| unusable(origin, value, &problem))?;
     }
     let replication = replication(&draft);
@@ -44,7 +72,7 @@ pub(crate) fn load(file: Option<&Path>, given: &[Given]) -> Result<Loaded, Strin
     config.replication = replication;
     config.name = name.unwrap_or_else(|| format!("node-{}", config.peer_listen.port()));
     let warnings = validate::check(&config).map_err(|problem| problem + SEE)?;
-    Ok(Loaded { config, log, worker_threads, warnings })
+    Ok(Loaded { config, log, worker_threads, given, warnings })
 }
 
 fn unusable(origin: &str, value: &str, problem: &str) -> String {
@@ -101,7 +129,7 @@ fn gather(
 fn from_file(path: &Path, setting: &'static Setting, value: &toml::Value) -> Result<Given, String> {
     let origin = format!("{}: {}", path.display(), setting.path());
     match plain_text(value, setting.is_list()) {
-        Some(value) => Ok(Given { setting, value, origin }),
+        Some(value) => Ok(Given { setting, value, source: Source::File, origin }),
         None => {
             let problem = format!("give one value: {}", setting.placeholder);
             Err(unusable(&origin, &format!("a TOML {}", value.type_str()), &problem))

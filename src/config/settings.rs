@@ -11,9 +11,13 @@ use std::time::Duration;
 
 use clap::ValueEnum;
 
+use crate::config::live::LiveSettings;
 use crate::config::units::{parse_duration, parse_size, show_duration, show_size};
 use crate::config::{Config, LogOptions, Replication, TlsUse};
 use crate::protocol::compatibility::ProtocolVersion;
+
+/// The name of the log level, which the logger keeps and not the node.
+pub(crate) const LOG_LEVEL_NAME: &str = "log-level";
 
 /// A configuration in the making: what the sources have said so far.
 #[derive(Clone, Debug, Default)]
@@ -59,6 +63,11 @@ impl Setting {
     /// The value that holds when nobody sets one; empty when there is none.
     pub(crate) fn default_text(&self) -> String {
         (self.show)(&Draft::default())
+    }
+
+    /// Whether an operator can change it while the node runs.
+    pub(crate) fn can_change(&self) -> bool {
+        self.name == LOG_LEVEL_NAME || LiveSettings::NAMES.contains(&self.name)
     }
 
     /// Whether it is a switch: a flag that needs no value.
@@ -131,7 +140,7 @@ settings! {
             "Found a secure cluster also with --tls-cert, and where only this machine reaches it";
         "insecure" "true|false" config.enrolment.insecure as SWITCH,
             "Let other machines reach this node without encryption and without users";
-        "join-token" "TOKEN" config.enrolment.join_token as NAME,
+        "join-token" "TOKEN" config.enrolment.join_token as SECRET,
             "Join a secure cluster; `coterie cluster token` on a member makes a token";
         "join-token-file" "FILE" config.enrolment.join_token_file as FILE,
             "A file with a join token; a new node waits for it, unless it is --insecure";
@@ -263,6 +272,7 @@ const WORKER_THREADS_MAX: usize = 1024;
 /// How values of one kind are read and shown.
 struct Kind<T> {
     read: fn(&str) -> Result<T, String>,
+    /// Every user with the right to observe sees the result: use `SECRET` for a secret.
     show: fn(&T) -> String,
 }
 
@@ -278,7 +288,7 @@ const DURATION: Kind<Duration> =
 const MEMORY: Kind<usize> = Kind { read: memory, show: |bytes| show_size(*bytes as u64) };
 const PATH: Kind<PathBuf> =
     Kind { read: |text| Ok(text.into()), show: |path| path.display().to_string() };
-const SEEDS: Kind<Vec<String>> = Kind { read: seeds, show: |_| String::new() };
+const SEEDS: Kind<Vec<String>> = Kind { read: seeds, show: |items| items.join(",") };
 const NAMES: Kind<Vec<String>> =
     Kind { read: |text| Ok(items(text).map(str::to_owned).collect()), show: SEEDS.show };
 const SIZE: Kind<u64> = Kind { read: parse_size, show: |bytes| show_size(*bytes) };
@@ -304,25 +314,37 @@ fn chosen<T: ValueEnum>(text: &str) -> Result<T, String> {
 }
 
 // Values that may be absent are shown as what holds then.
-const NAME: Kind<Option<String>> =
-    Kind { read: |text| Ok(Some(text.to_owned())), show: |_| String::new() };
-const FILE: Kind<Option<PathBuf>> =
-    Kind { read: |text| Ok(Some(text.into())), show: |_| String::new() };
+const NAME: Kind<Option<String>> = Kind { read: |text| Ok(Some(text.to_owned())), show: or_empty };
+const SECRET: Kind<Option<String>> =
+    Kind { read: NAME.read, show: |secret| or_empty(&secret.as_ref().map(|_| "(hidden)")) };
+const FILE: Kind<Option<PathBuf>> = Kind {
+    read: |text| Ok(Some(text.into())),
+    show: |file| or_empty(&file.as_ref().map(PATH.show)),
+};
 const TLS_USE: Kind<Option<TlsUse>> =
-    Kind { read: |text| chosen(text).map(Some), show: |_| String::new() };
-const LOG_LEVEL: Kind<Option<String>> = Kind { read: NAME.read, show: |_| String::from("info") };
+    Kind { read: |text| chosen(text).map(Some), show: |usage| or_empty(&usage.as_ref().map(word)) };
+const LOG_LEVEL: Kind<Option<String>> =
+    Kind { read: NAME.read, show: |level| level.as_deref().unwrap_or("info").to_owned() };
 const OTHER_ADDRESS: Kind<Option<SocketAddr>> =
-    Kind { read: |text| address(text).map(Some), show: |_| String::new() };
+    Kind { read: |text| address(text).map(Some), show: or_empty };
 const THREADS: Kind<Option<usize>> =
-    Kind { read: |text| worker_threads(text).map(Some), show: |_| String::new() };
+    Kind { read: |text| worker_threads(text).map(Some), show: or_empty };
 const FACTOR: Kind<Option<u32>> = Kind {
     read: |text| whole(text).map(Some),
-    show: |_| Replication::default().factor.to_string(),
+    show: |n| n.unwrap_or(Replication::default().factor).to_string(),
 };
-const READ_QUORUM: Kind<Option<u32>> =
-    Kind { read: FACTOR.read, show: |_| Replication::default().read_quorum.to_string() };
-const WRITE_QUORUM: Kind<Option<u32>> =
-    Kind { read: FACTOR.read, show: |_| Replication::default().write_quorum.to_string() };
+const READ_QUORUM: Kind<Option<u32>> = Kind {
+    read: FACTOR.read,
+    show: |r| r.unwrap_or(Replication::default().read_quorum).to_string(),
+};
+const WRITE_QUORUM: Kind<Option<u32>> = Kind {
+    read: FACTOR.read,
+    show: |w| w.unwrap_or(Replication::default().write_quorum).to_string(),
+};
+
+fn or_empty<T: Display>(value: &Option<T>) -> String {
+    value.as_ref().map(T::to_string).unwrap_or_default()
+}
 
 fn parse<T: FromStr>(text: &str, right: &str) -> Result<T, String> {
     text.trim().parse().map_err(|_| right.to_owned())

@@ -11,7 +11,6 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::config::HintLimits;
 use crate::net::transport::Transport;
 use crate::node::context::env::run_blocking;
 use crate::node::context::status::Activity;
@@ -72,8 +71,6 @@ pub(crate) struct HintedHandoff {
     transport: Arc<dyn Transport>,
     members: Arc<Members>,
     gate: Arc<OwnershipCheck>,
-    policy: HintPolicy,
-    setup: DeliverySetup,
     /// The offset from a hint's position to the number of its message. Positions that a crash took
     /// back are given again, and a reply to the hint that stood there must not finish another.
     first_number: u64,
@@ -86,12 +83,10 @@ pub(crate) struct HintedHandoff {
 
 impl HintedHandoff {
     pub(crate) fn new(
-        limits: HintLimits,
         transport: &Arc<dyn Transport>,
         members: &Arc<Members>,
         gate: &Arc<OwnershipCheck>,
     ) -> Arc<HintedHandoff> {
-        let HintLimits { window, bytes_per_target_max, replay_bytes_per_second } = limits;
         let handoff = HintedHandoff {
             first_number: first_number(gate.env.random()),
             log: Arc::clone(&gate.replica.hint_log),
@@ -100,8 +95,6 @@ impl HintedHandoff {
             transport: Arc::clone(transport),
             members: Arc::clone(members),
             gate: Arc::clone(gate),
-            policy: HintPolicy { window, bytes_per_target_max },
-            setup: DeliverySetup::at_rate(replay_bytes_per_second),
             lanes: Mutex::new(BTreeMap::new()),
             waiting: Mutex::new(Vec::new()),
             woken: Notify::new(),
@@ -110,6 +103,16 @@ impl HintedHandoff {
             handoff.with_lane(kept.target, Delivery::on_queued);
         }
         Arc::new(handoff)
+    }
+
+    fn policy(&self) -> HintPolicy {
+        let live = &self.gate.replica.live;
+        let bytes_per_target_max = live.hint_bytes_per_target_max.get();
+        HintPolicy { window: live.hint_window.get(), bytes_per_target_max }
+    }
+
+    fn bytes_per_second(&self) -> u64 {
+        self.gate.replica.live.hint_replay_bytes_per_second.get()
     }
 
     /// Has the target's rows compared soon, as it may lack this one for good.
@@ -261,7 +264,7 @@ impl HintedHandoff {
             return Err(NotAdmitted::UnknownTarget);
         }
         let (down_for, queued_bytes) = (self.members.down_for(target), self.log.bytes(target));
-        self.policy.admit(down_for, queued_bytes, row.cost_bytes() as u64)
+        self.policy().admit(down_for, queued_bytes, row.cost_bytes() as u64)
     }
 
     fn append(&self, target: NodeId, row: Row) {
@@ -275,7 +278,8 @@ impl HintedHandoff {
         let now = self.gate.env.now();
         let mut lanes = self.lanes.lock();
         let lane = lanes.entry(target).or_insert_with(|| {
-            let mut delivery = Delivery::new(self.setup, self.gate.env.random(), now);
+            let setup = DeliverySetup::at_rate(self.bytes_per_second());
+            let mut delivery = Delivery::new(setup, self.gate.env.random(), now);
             if self.transport.is_connected(target) {
                 delivery.on_target_up(now);
             }
@@ -314,6 +318,7 @@ impl HintedHandoff {
             if lane.delivery.is_target_up() && !lane.rows.is_empty() {
                 lane.delivery.on_pace(self.gate.replica.admission.pacing.pace());
             }
+            lane.delivery.on_rate(self.bytes_per_second(), now);
             while let Some(effect) = lane.delivery.poll() {
                 match effect {
                     DeliveryEffect::Send { id } => {
@@ -438,7 +443,7 @@ impl HintedHandoff {
         let Some(lane) = lanes.get_mut(&target) else { return };
         let mut fetched = Vec::with_capacity(hints.len());
         for Hint { sequence, row, created_wall_ms } in hints {
-            let time_left = self.policy.time_left(created_wall_ms, wall_ms);
+            let time_left = self.policy().time_left(created_wall_ms, wall_ms);
             if time_left.is_none() {
                 self.gate.replica.metrics.hints_expired.inc();
                 self.note_lost(target, &row);

@@ -16,6 +16,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
+use crate::config::live::LiveSettings;
 use crate::node::context::clock::Clock;
 use crate::node::context::env::Env;
 use crate::node::context::health::Health;
@@ -41,6 +42,7 @@ const SCAN_PAGE_BYTES_MAX: usize = 1 << 20;
 /// Serves the rows of this node. It has all parts of the node that need no cluster.
 pub(crate) struct Replica {
     pub(crate) env: Arc<dyn Env>,
+    pub(crate) live: LiveSettings,
     pub(crate) identity: Arc<IdentityKeeper>,
     pub(crate) health: Arc<Health>,
     pub(crate) clock: Arc<Clock>,

@@ -6,16 +6,18 @@ pub(crate) mod backups;
 pub(crate) mod call;
 pub mod drain;
 pub(crate) mod enrolment;
+pub(crate) mod inspection;
 pub mod listing;
 pub(crate) mod recovery;
 pub mod repair;
 pub(crate) mod report;
 pub mod ring_admin;
+mod settings;
 pub(crate) mod upgrade;
 pub mod watch;
 
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::future::OptionFuture;
@@ -23,6 +25,7 @@ use parking_lot::Mutex;
 
 use self::drain::DRAINED;
 use self::watch::Watches;
+use crate::config::running::RunningSettings;
 use crate::config::{Config, Limits};
 use crate::net::connections::Connections;
 use crate::node::context::audit::AuditLog;
@@ -48,7 +51,10 @@ const QUORUM_GRACE: Duration = Duration::from_secs(5);
 
 /// A running node.
 pub struct Node {
+    /// The configuration from the start. `local.live` has the values that can change.
     pub(crate) config: Config,
+    /// The sources of the settings and their changes, where `coterie serve` runs the node.
+    pub(crate) settings: OnceLock<RunningSettings>,
     pub(crate) local: Arc<Replica>,
     pub(crate) tasks: Arc<Tasks>,
     pub(crate) dispatcher: Arc<Dispatcher>,
@@ -179,6 +185,11 @@ impl Node {
         &self.config.limits
     }
 
+    /// How long a request may take when its client does not say.
+    pub(crate) fn request_timeout(&self) -> Duration {
+        self.local.live.request_timeout.get()
+    }
+
     /// Whether the node serves, and if not, why.
     pub fn serving(&self) -> Serving {
         let health = &self.local.health;
@@ -232,7 +243,7 @@ impl Node {
     ) -> Strong<'a> {
         let client = &*attached.groups.client;
         let (clock, limits) = (&*self.local.clock, &self.config.limits);
-        Strong { client, clock, limits, ring, keyspace }
+        Strong { client, clock, limits, timeout: self.request_timeout(), ring, keyspace }
     }
 
     pub(crate) fn attached(&self) -> Result<&Attached, RequestError> {

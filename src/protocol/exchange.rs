@@ -343,6 +343,16 @@ impl Schedule {
         }
     }
 
+    /// Goes on with another interval. Pairs that are not urgent are spread over it anew.
+    pub(crate) fn set_interval(&mut self, interval: Option<Duration>, now: Moment) {
+        if std::mem::replace(&mut self.interval, interval) != interval {
+            let pairs = self.pairs.keys().copied().collect();
+            self.pairs.retain(|_, due| due.urgent);
+            self.queues[1].clear();
+            self.set_pairs(&pairs, now);
+        }
+    }
+
     /// Pairs that `wanted` says come first, now; returns them.
     pub(crate) fn hurry(&mut self, wanted: impl Fn(&Pair) -> bool, now: Moment) -> Vec<Pair> {
         let chosen: Vec<Pair> = self.pairs.keys().filter(|pair| wanted(pair)).copied().collect();
@@ -430,6 +440,16 @@ mod schedule_tests {
         let mut schedule = Schedule::new(NodeId(4), interval);
         schedule.set_pairs(&(0..pairs).map(pair).collect(), seconds(0));
         schedule
+    }
+
+    #[test]
+    fn another_interval_holds_at_once_and_leaves_urgent_pairs_due() {
+        let mut schedule = schedule(3, Some(INTERVAL));
+        schedule.hurry(|it| *it == pair(2), seconds(0));
+        schedule.set_interval(None, seconds(1));
+        assert_eq!(schedule.due(3, seconds(1000)), [pair(2)]);
+        schedule.set_interval(Some(Duration::from_secs(2)), seconds(10));
+        assert_eq!(schedule.due(3, seconds(11)), [pair(2), pair(0)]);
     }
 
     #[test]

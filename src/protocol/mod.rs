@@ -43,6 +43,7 @@ pub(crate) mod exchange;
 pub mod group;
 pub(crate) mod hints;
 pub(crate) mod hot_keys;
+pub(crate) mod inspection;
 pub mod kv;
 pub(crate) mod latency;
 pub(crate) mod listing;

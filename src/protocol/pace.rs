@@ -114,6 +114,17 @@ impl Throttle {
         Throttle { bytes_per_second: bytes_per_second.max(1), burst_ns, paid_at_ns: 0 }
     }
 
+    /// Goes on at another rate. Bytes that are not paid for yet are paid at the new rate.
+    pub(crate) fn set_rate(&mut self, bytes_per_second: u64, now: Moment) {
+        let before = std::mem::replace(&mut self.bytes_per_second, bytes_per_second.max(1));
+        let now_ns = now.0.saturating_mul(NANOS_PER_MICRO);
+        if before != self.bytes_per_second && self.paid_at_ns > now_ns {
+            let owed_ns = u128::from(self.paid_at_ns - now_ns) * u128::from(before)
+                / u128::from(self.bytes_per_second);
+            self.paid_at_ns = now_ns.saturating_add(u64::try_from(owed_ns).unwrap_or(u64::MAX));
+        }
+    }
+
     /// Whether an item of any size may pass now.
     pub(crate) fn is_ready(&self, now: Moment) -> bool {
         self.ready_at() <= now
@@ -196,6 +207,17 @@ mod tests {
             pace.on_pulse(late);
         }
         pace
+    }
+
+    #[test]
+    fn a_new_rate_holds_for_bytes_that_are_not_paid_for_yet() {
+        let seconds = |seconds: u64| Moment(seconds * 1_000_000);
+        let mut throttle = Throttle::new(1, Duration::ZERO);
+        throttle.take(1010, seconds(0));
+        throttle.set_rate(500, seconds(10));
+        assert_eq!(throttle.ready_at(), seconds(12));
+        throttle.set_rate(100, seconds(11));
+        assert_eq!(throttle.ready_at(), seconds(16));
     }
 
     #[test]

@@ -37,6 +37,8 @@ pub(crate) enum Operation {
     List,
     /// The beginning of a watch.
     Watch,
+    /// A comparison of the copies of a key.
+    Inspect,
     Put,
     Delete,
     Increment,
@@ -45,8 +47,18 @@ pub(crate) enum Operation {
 }
 
 /// The names of the operations, in their order: first those that read, then those that write.
-const OPERATIONS: [&str; 9] =
-    ["get", "exists", "list", "watch", "put", "delete", "increment", "update_set", "transact"];
+const OPERATIONS: [&str; 10] = [
+    "get",
+    "exists",
+    "list",
+    "watch",
+    "inspect",
+    "put",
+    "delete",
+    "increment",
+    "update_set",
+    "transact",
+];
 
 impl Operation {
     pub(crate) fn of(operation: &kv::Operation) -> Operation {

@@ -22,6 +22,7 @@ mod harness;
 mod http_errors;
 mod http_keys;
 mod identity;
+mod inspection;
 mod introspection;
 mod keyspaces;
 mod leaders;

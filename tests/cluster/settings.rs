@@ -1,6 +1,10 @@
-//! Nodes of one cluster that are set differently.
+//! Nodes of one cluster that are set differently, and settings that change while they run.
 
-use crate::harness::{Cluster, PATIENCE, coterie, wait_until};
+use std::fs;
+
+use serde_json::Value;
+
+use crate::harness::{Cluster, HttpReply, NodeProcess, PATIENCE, coterie, wait_until};
 
 /// Bytes that a single log segment of the third node cannot take.
 const VALUE_BYTES: usize = 1 << 20;
@@ -54,4 +58,83 @@ fn settings_that_should_be_alike_and_are_not_are_said_by_name() {
         let expected = format!("is set otherwise: max-clock-offset is {values}");
         assert!(warnings.contains(&expected) && warnings.contains(other), "{warnings}");
     }
+}
+
+/// `coterie config` with these words; its exit code, stdout and stderr.
+fn config(node: &NodeProcess, words: &str) -> (i32, String, String) {
+    coterie(node, &["config"].into_iter().chain(words.split(' ')).collect::<Vec<_>>())
+}
+
+/// The value of a setting and its source, as in `1h flag`.
+fn shown(node: &NodeProcess, name: &str) -> String {
+    let (_, out, error) = config(node, &format!("show {name} --output json"));
+    let all: Value = serde_json::from_str(&out).expect(&error);
+    let field = |name| all["nodes"][0]["settings"][0][name].as_str().expect("text");
+    format!("{} {}", field("value"), field("source"))
+}
+
+fn wait_status(what: &str, status: u16, request: impl Fn() -> HttpReply) {
+    wait_until(what, PATIENCE, || match request() {
+        reply if reply.status == status => Ok(()),
+        reply => Err(reply.text()),
+    });
+}
+
+#[test]
+fn settings_show_their_sources_and_a_change_holds_until_a_restart() {
+    let mut cluster = Cluster::prepare(1, &["--partitions=8"]);
+    let (file, audit) = (cluster.root.path().join("c.toml"), cluster.root.path().join("audit"));
+    fs::write(&file, format!("[log]\naudit-log = {audit:?}\n[hints]\nhint-window = '1h'")).unwrap();
+    let node = &mut cluster.nodes[0];
+    node.spec.arguments.push(format!("--config={}", file.display()));
+    let variables = [("COTERIE_ZONE", "z"), ("RUST_LOG", "error")];
+    node.spec.environment.extend(variables.map(|(name, value)| (name.into(), value.into())));
+    node.start();
+    node.wait_ready();
+    let sources = ["vnodes", "hint-window", "zone", "log-level", "partitions"];
+    let expected = ["128 default", "1h file", "z environment", "error environment", "8 flag"];
+    assert_eq!(sources.map(|name| shown(node, name)), expected);
+
+    // Each of these writes logs a warning, if the level lets it through.
+    assert_eq!(config(node, "set value-bytes-warn 1").0, 0);
+    let is_logged = |key: &str| {
+        node.put(&format!("/kv/{key}"), "value").expect(200);
+        node.log().contains(key)
+    };
+    assert!(!is_logged("key-before"));
+    let (code, out, _) = config(node, "set log-level warn");
+    assert!(code == 0 && out.contains("log-level is warn (was error)\nA restart undoes"), "{out}");
+    assert!(is_logged("key-between"));
+    assert_eq!(config(node, "reset log-level").0, 0);
+    assert!(!is_logged("key-after"));
+
+    for (words, told) in [("log-level h2=trace", "libraries"), ("join-token s3cret", "These can")] {
+        let (code, _, error) = config(node, &format!("set {words}"));
+        assert!(code == 2 && error.contains(told), "{code} {error}");
+    }
+    assert_eq!(config(node, "set disk-reserve-bytes 100000TiB").0, 0);
+    wait_status("the disk counts as full", 507, || node.put("/kv/k", "v"));
+    assert_eq!(shown(node, "disk-reserve-bytes"), "100000TiB changed");
+    assert!(node.terminate().success());
+    let lines = fs::read_to_string(audit).expect("an audit log");
+    assert!(lines.contains(r#""request":{"name":"log-level","value":"warn"}"#), "{lines}");
+    assert!(lines.contains("join-token") && !lines.contains("s3cret"), "{lines}");
+    node.start();
+    node.wait_ready();
+    assert_eq!(shown(node, "disk-reserve-bytes"), "256MiB default");
+}
+
+#[test]
+fn a_change_for_all_members_names_those_that_it_missed() {
+    let mut cluster = Cluster::start_with(2, &["--partitions=8"]);
+    assert_eq!(config(&cluster.nodes[0], "set request-timeout 30s --all").0, 0);
+    assert_eq!(shown(&cluster.nodes[1], "request-timeout"), "30s changed");
+    assert_eq!(config(&cluster.nodes[0], "set request-timeout 77ms").0, 0);
+    let (_, page, _) = config(&cluster.nodes[1], "show --all");
+    let rows = |name| page.lines().filter(|line| line.split(' ').next() == Some(name)).count();
+    assert_eq!((rows("request-timeout"), rows("hint-window")), (2, 1), "{page}");
+    cluster.nodes[1].kill();
+    let (code, out, error) = config(&cluster.nodes[0], "reset request-timeout --all");
+    assert!(code == 1 && error.starts_with("n2: "), "{code} {error}");
+    assert_eq!(out, "n1: request-timeout is 2s (was 77ms)\n");
 }

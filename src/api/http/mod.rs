@@ -24,8 +24,8 @@ use serde_json::json;
 use tonic::Status;
 
 pub(crate) use self::reply::HttpError;
-use crate::api::rights;
-use crate::codec;
+use crate::api::{inspect, rights};
+use crate::codec::{self, Origin};
 use crate::net::bodies::is_grpc;
 use crate::node::context::status::{NodeStatus, Quorums, Serving};
 use crate::node::service::Node;
@@ -50,6 +50,7 @@ pub(crate) fn router(node: Arc<Node>) -> Router {
         .route("/readyz", get(readyz))
         .route("/status", get(status))
         .route("/ring", get(ring))
+        .route("/inspect", get(inspect))
         .route("/transfers", get(transfers))
         .route("/metrics", get(metrics))
         .route("/coterie.cluster.v1.Peer/{*method}", any(joins_at))
@@ -131,6 +132,13 @@ pub(crate) async fn ring(
     };
     let options = RequestOptions { caller: rights::caller(request.extensions()), ..options };
     Ok(Json(node.owners_in(&codec::key(key)?, options).await?).into_response())
+}
+
+/// Each replica's copy of the key in `?key=`, and with `&keyspace=` of another keyspace.
+async fn inspect(State(node): State<Arc<Node>>, request: Request) -> Result<Response, HttpError> {
+    let asked = uri::inspected(request.uri())?;
+    let origin = Origin { caller: rights::caller(request.extensions()), timeout: None };
+    Ok(Json(inspect::inspect(&node, asked, origin).await?).into_response())
 }
 
 pub(crate) async fn transfers(State(node): State<Arc<Node>>) -> Result<Response, HttpError> {

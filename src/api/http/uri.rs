@@ -166,6 +166,16 @@ pub(crate) fn ring_key(uri: &Uri) -> Result<Option<(String, RequestOptions)>> {
     }
 }
 
+/// Reads the query of `/inspect`.
+pub(crate) fn inspected(uri: &Uri) -> Result<v1::InspectRequest> {
+    let mut asked = v1::InspectRequest::default();
+    each_known(uri, &["key", "keyspace"], "/inspect", |name, value| {
+        *(if name == "key" { &mut asked.key } else { &mut asked.keyspace }) = value;
+        Ok(())
+    })?;
+    Ok(asked)
+}
+
 /// Whether `/readyz` is asked about quorums, too.
 pub(crate) fn asks_quorum(uri: &Uri) -> Result<bool> {
     match pairs(uri)?.as_slice() {

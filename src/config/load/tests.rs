@@ -9,6 +9,7 @@ fn given(origin: fn(&'static str) -> String, pairs: &[(&'static str, &str)]) -> 
     let one = |(name, value): &(&'static str, &str)| Given {
         setting: find(name),
         value: (*value).to_owned(),
+        source: Source::Flag,
         origin: origin(name),
     };
     pairs.iter().map(one).collect()
@@ -136,7 +137,7 @@ fn quorums_default_to_majorities_once_any_of_the_three_is_given() {
 #[test]
 fn every_setting_accepts_its_own_default() {
     for setting in settings::all().filter(|setting| !setting.default_text().is_empty()) {
-        let given = [Given { setting, value: setting.default_text(), origin: String::new() }];
+        let given = flags(&[(setting.name, &setting.default_text())]);
         let loaded = load(None, &given).unwrap_or_else(|error| panic!("{error}"));
         let plain = Config { name: "node-7401".into(), ..Config::default() };
         let replication = loaded.config.replication.or(plain.replication);
@@ -152,8 +153,9 @@ fn the_documentation_lists_every_setting_as_it_is() {
         let default = setting.default_text();
         let default = if default.is_empty() { String::new() } else { format!("`{default}`") };
         let row = format!(
-            "| `{}` | `{}` | {default} | {} |",
+            "| `{}`{} | `{}` | {default} | {} |",
             setting.path(),
+            if setting.can_change() { " (live)" } else { "" },
             setting.variable(),
             setting.help
         );

@@ -132,7 +132,7 @@ impl Backups {
         let partition = PartitionId(writer.part.partition);
         let begins = || {
             let floor = self.gate.topology.load().reap_floor(partition).at;
-            let times = (self.gate.fence.reap_after, self.config.hints.window);
+            let times = (self.gate.fence.reap_after, self.gate.replica.live.hint_window.get());
             addition_since(Timestamp(base?.through), floor, times)
         };
         let (since, now_ms) = (begins(), self.gate.replica.clock.time_ms());
@@ -348,7 +348,9 @@ impl Backups {
         let limits =
             Limits { value_bytes_max: TRANSACTION_BYTES_MAX, ..self.config.limits.clone() };
         let (client, clock) = (&*self.groups.client, &*self.gate.replica.clock);
-        let strong = Strong { client, clock, limits: &limits, ring: &topology.ring, keyspace };
+        let timeout = self.gate.replica.live.request_timeout.get();
+        let strong =
+            Strong { client, clock, limits: &limits, timeout, ring: &topology.ring, keyspace };
         try_join_all(steps.into_values().map(|steps| self.transact(&strong, steps))).await?;
         Ok(restored)
     }

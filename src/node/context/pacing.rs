@@ -10,6 +10,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+use crate::config::live::Live;
 use crate::node::context::env::Env;
 use crate::protocol::pace::{PULSE_INTERVAL, Pace, Throttle};
 use crate::telemetry::Metrics;
@@ -88,19 +89,26 @@ impl Pacing {
 
 pub(crate) struct PacedRate {
     pacing: Arc<Pacing>,
+    bytes_per_second: Live<u64>,
     throttle: Mutex<Throttle>,
 }
 
 impl PacedRate {
-    pub(crate) fn new(pacing: &Arc<Pacing>, bytes_per_second: u64) -> PacedRate {
-        let throttle = Mutex::new(Throttle::new(bytes_per_second, BURST));
-        PacedRate { pacing: Arc::clone(pacing), throttle }
+    pub(crate) fn new(pacing: &Arc<Pacing>, bytes_per_second: &Live<u64>) -> PacedRate {
+        let throttle = Mutex::new(Throttle::new(bytes_per_second.get(), BURST));
+        PacedRate {
+            pacing: Arc::clone(pacing),
+            bytes_per_second: bytes_per_second.clone(),
+            throttle,
+        }
     }
 
     /// Resolves once more bytes may be copied.
     pub(crate) async fn ready(&self) {
         loop {
-            let (now, ready) = (self.pacing.env.now(), self.throttle.lock().ready_at());
+            let now = self.pacing.env.now();
+            self.throttle.lock().set_rate(self.bytes_per_second.get(), now);
+            let ready = self.throttle.lock().ready_at();
             if ready <= now {
                 return;
             }
@@ -180,7 +188,7 @@ mod tests {
     #[tokio::test]
     async fn a_rate_counts_what_is_copied_by_the_pace() {
         let pacing = pacing();
-        let rate = PacedRate::new(&pacing, 1 << 20);
+        let rate = PacedRate::new(&pacing, &Live::new(1 << 20));
         rate.ready().await;
         let (before, pace) = (pacing.env.now(), pacing.pace());
         rate.pay(1 << 20);

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
@@ -78,16 +78,16 @@ impl Node {
         };
         let audit = config.audit.log.as_ref().map(open).transpose()?;
         let local = Replica::open(&config, parts, tls.name().map(|name| name.node))?;
-        let Limits { connections_max, watches_max, pending_bytes_max, value_bytes_max, .. } =
-            config.limits;
+        let Limits { connections_max, pending_bytes_max, value_bytes_max, .. } = config.limits;
         let pending = ByteBudget::new(pending_bytes_max.max(2 * value_bytes_max));
         Ok(Arc::new(Node {
             clients: Connections::new(connections_max, pending),
+            watches: Watches::new(local.live.watches_max.clone()),
             config,
+            settings: OnceLock::new(),
             local,
             tasks: Arc::new(Tasks::new()),
             dispatcher: Arc::new(Dispatcher::default()),
-            watches: Watches::new(watches_max),
             tls,
             audit,
             close: Mutex::default(),
@@ -177,13 +177,13 @@ impl Node {
         entry: Entry,
     ) -> Attached {
         let (local, transport) = (&self.local, Arc::clone(&calls.transport));
-        let options = self.config.anti_entropy;
-        let gate = Arc::new(OwnershipCheck::new(&topology, local, options.reap_after, &self.tasks));
-        let handoff = HintedHandoff::new(self.config.hints, &transport, &members, &gate);
-        let bytes_per_second = self.config.transfer_bytes_per_second;
+        let reap_after = self.config.anti_entropy.reap_after;
+        let gate = Arc::new(OwnershipCheck::new(&topology, local, reap_after, &self.tasks));
+        let handoff = HintedHandoff::new(&transport, &members, &gate);
+        let bytes_per_second = &local.live.transfer_bytes_per_second;
         let copy_rate = || PacedRate::new(&local.admission.pacing, bytes_per_second);
         let copier = |reason| Copier::new(&gate, &calls, copy_rate(), reason);
-        let anti_entropy = AntiEntropy::new(options, &calls, &gate, &handoff);
+        let anti_entropy = AntiEntropy::new(&calls, &gate, &handoff);
         let reaper = TombstoneGc {
             gate: Arc::clone(&gate),
             anti_entropy: Arc::clone(&anti_entropy),
@@ -264,7 +264,7 @@ impl Node {
         Arc::new_cyclic(|me| Coordinator {
             me: Weak::clone(me),
             incarnation: minting(local.identity.incarnation(), local.identity.generation()),
-            limits: self.config.limits.clone(),
+            request_timeout_max: self.config.limits.request_timeout_max,
             sloppy: self.config.sloppy,
             gate: Arc::clone(gate),
             handoff: Arc::clone(handoff),

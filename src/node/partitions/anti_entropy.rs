@@ -25,7 +25,6 @@ use self::findings::Findings;
 pub use self::runs::RepairProgress;
 pub(crate) use self::runs::RepairWish;
 use self::runs::Runs;
-use crate::config::AntiEntropyOptions;
 use crate::node::context::pacing::PacedRate;
 use crate::node::hints::HintedHandoff;
 use crate::node::peers::calls::PeerCalls;
@@ -95,7 +94,6 @@ struct Outcome {
 pub(crate) struct AntiEntropy {
     gate: Arc<OwnershipCheck>,
     calls: Arc<PeerCalls>,
-    options: AntiEntropyOptions,
     /// Slots for questions of peers that are answered at once.
     answers: Arc<Semaphore>,
     handoff: Arc<HintedHandoff>,
@@ -111,22 +109,23 @@ pub(crate) struct AntiEntropy {
 
 impl AntiEntropy {
     pub(crate) fn new(
-        options: AntiEntropyOptions,
         calls: &Arc<PeerCalls>,
         gate: &Arc<OwnershipCheck>,
         handoff: &Arc<HintedHandoff>,
     ) -> Arc<AntiEntropy> {
-        let interval = Some(options.interval).filter(|interval| !interval.is_zero());
+        let live = &gate.replica.live;
         Arc::new(AntiEntropy {
             gate: Arc::clone(gate),
             calls: Arc::clone(calls),
-            options,
             answers: Arc::new(Semaphore::new(ANSWERS_AT_ONCE_MAX)),
             handoff: Arc::clone(handoff),
-            scrubs: Scrubs::new(options.scrub_interval),
-            rate: PacedRate::new(&gate.replica.admission.pacing, options.bytes_per_second),
+            scrubs: Scrubs::new(live.scrub_interval.clone()),
+            rate: PacedRate::new(
+                &gate.replica.admission.pacing,
+                &live.anti_entropy_bytes_per_second,
+            ),
             shares: Mutex::default(),
-            schedule: Mutex::new(Schedule::new(gate.own, interval)),
+            schedule: Mutex::new(Schedule::new(gate.own, interval(gate))),
             findings: Mutex::default(),
             runs: Mutex::default(),
             woken: Notify::new(),
@@ -136,6 +135,7 @@ impl AntiEntropy {
     pub(crate) async fn run(self: Arc<Self>) {
         let mut seen = None;
         loop {
+            self.schedule.lock().set_interval(interval(&self.gate), self.gate.env.now());
             self.look_at_ring(&mut seen);
             let lost = std::mem::take(&mut *self.handoff.lost.lock());
             if !lost.is_empty() {
@@ -366,6 +366,11 @@ impl AntiEntropy {
         }
         Ok(fetched)
     }
+}
+
+/// How often each pair is compared; `None` for on demand only.
+fn interval(gate: &OwnershipCheck) -> Option<Duration> {
+    Some(gate.replica.live.anti_entropy_interval.get()).filter(|interval| !interval.is_zero())
 }
 
 /// The partitions that this node owns, each paired with every other owner: either all that move, or

@@ -16,7 +16,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::config::{Config, Initiative, Limits};
+use crate::config::{Config, Initiative};
 use crate::node::hints::HintedHandoff;
 use crate::node::raft::begin::GroupHandles;
 use crate::node::replica::ownership_check::OwnershipCheck;
@@ -118,7 +118,8 @@ impl Rebalance {
         if progress.heard_at.is_none() && (now >= seen_at + NEWS_MAX || have_heard()) {
             progress.heard_at = Some(now);
         }
-        let Limits { request_timeout, request_timeout_max, .. } = self.config.limits;
+        let request_timeout = self.gate.replica.live.request_timeout.get();
+        let request_timeout_max = self.config.limits.request_timeout_max;
         let is_over = |heard_at: Moment| {
             let waited = now.since(heard_at);
             let asked = || self.members.have_requests_before(since);

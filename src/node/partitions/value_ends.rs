@@ -60,9 +60,11 @@ async fn search(gate: &OwnershipCheck, groups: &GroupHandles, group: GroupId) ->
     let Some(state) = groups.gateway.system() else { return false };
     let (topology, limits) = (gate.topology.load(), Limits::default());
     let (client, clock) = (&*groups.client, &*gate.replica.clock);
+    let timeout = limits.request_timeout;
     let tell = |found| groups.gateway.push(Event::Ends(group, Search::Found(found)));
     for keyspace in state.keyspaces().filter(|keyspace| keyspace.mode == Mode::Strong) {
-        let strong = Strong { client, clock, limits: &limits, ring: &topology.ring, keyspace };
+        let strong =
+            Strong { client, clock, limits: &limits, timeout, ring: &topology.ring, keyspace };
         let (place, mut after) = ((keyspace.id, group.partition()), None::<Key>);
         loop {
             gate.replica.admission.wait(Class::AntiEntropy).await;

@@ -20,7 +20,6 @@ use parking_lot::Mutex;
 
 use self::read::ReadOperation;
 use self::write::WriteOperation;
-use crate::config::Limits;
 use crate::node::context::tasks::Stop;
 use crate::node::hints::HintedHandoff;
 use crate::node::peers::calls::PeerCalls;
@@ -48,7 +47,7 @@ pub(crate) struct Coordinator {
     /// For what comes back to it.
     pub(crate) me: Weak<Coordinator>,
     pub(crate) incarnation: Incarnation,
-    pub(crate) limits: Limits,
+    pub(crate) request_timeout_max: Duration,
     pub(crate) sloppy: bool,
     pub(crate) gate: Arc<OwnershipCheck>,
     pub(crate) handoff: Arc<HintedHandoff>,
@@ -173,7 +172,8 @@ impl Coordinator {
     /// such requests the one that was answered first gives them up: a replica that is slow, and
     /// not dead, would else make them gather until their deadlines.
     fn note_lingering(&self, request: RequestId) {
-        let max = self.limits.requests_in_flight_max.saturating_mul(LINGERING_PER_REQUEST);
+        let max = self.gate.replica.live.requests_in_flight_max.get();
+        let max = max.saturating_mul(LINGERING_PER_REQUEST);
         let mut lingering = self.lingering.lock();
         lingering.push_back(request);
         let first = if lingering.len() > max { lingering.pop_front() } else { None };
@@ -222,7 +222,8 @@ impl Coordinator {
     }
 
     pub(crate) fn timeout(&self, asked: Option<Duration>) -> Duration {
-        asked.unwrap_or(self.limits.request_timeout).min(self.limits.request_timeout_max)
+        let usual = || self.gate.replica.live.request_timeout.get();
+        asked.unwrap_or_else(usual).min(self.request_timeout_max)
     }
 
     /// Counts an error, and says in it how long was waited.

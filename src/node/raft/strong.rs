@@ -3,6 +3,8 @@
 
 use std::collections::BTreeMap;
 
+use std::time::Duration;
+
 use crate::config::{Limits, ROW_BYTES_MAX};
 use crate::node::context::clock::Clock;
 use crate::node::context::health::Health;
@@ -66,6 +68,8 @@ pub(crate) struct Strong<'a> {
     pub(crate) client: &'a GroupClient,
     pub(crate) clock: &'a Clock,
     pub(crate) limits: &'a Limits,
+    /// The time for a request that names none.
+    pub(crate) timeout: Duration,
     pub(crate) ring: &'a Ring,
     pub(crate) keyspace: &'a Keyspace,
 }
@@ -301,7 +305,7 @@ impl Strong<'_> {
     }
 
     fn deadline(&self, options: &RequestOptions) -> Moment {
-        let timeout = options.timeout.unwrap_or(self.limits.request_timeout);
+        let timeout = options.timeout.unwrap_or(self.timeout);
         self.client.env.now() + timeout.min(self.limits.request_timeout_max)
     }
 

@@ -6,10 +6,10 @@
 //! and the listing of rows for other nodes.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
-use tokio::sync::{Semaphore, SemaphorePermit};
-
+use crate::config::live::Live;
 use crate::node::context::pacing::Pacing;
 use crate::node::context::status::Activity;
 use crate::node::replica::committer::Committer;
@@ -22,11 +22,20 @@ const PAUSE: Duration = Duration::from_millis(100);
 
 pub(crate) struct Admission {
     pub(crate) committer: Arc<Committer>,
-    /// Places for client requests that wait for this node's answer.
-    pub(crate) requests: Semaphore,
-    pub(crate) requests_max: usize,
+    /// Client requests that wait for this node's answer.
+    pub(crate) requests: AtomicUsize,
+    pub(crate) requests_max: Live<usize>,
     /// How fast work that was let in goes on.
     pub(crate) pacing: Arc<Pacing>,
+}
+
+/// The place of one client request, which is free again once this is dropped.
+pub(crate) struct Permit<'a>(&'a AtomicUsize);
+
+impl Drop for Permit<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Relaxed);
+    }
 }
 
 impl Admission {
@@ -51,13 +60,17 @@ impl Admission {
     /// Lets a client's request in, unless as many as may be wait for their answers. It counts until
     /// the permit goes. That is when the client has its answer; what the request waits for then,
     /// from replicas that are late, is counted elsewhere.
-    pub(crate) fn enter(&self) -> Result<SemaphorePermit<'_>, RequestError> {
-        let (limit, max) = ("requests_in_flight_max", self.requests_max);
-        self.requests.try_acquire().map_err(|_| RequestError::Overloaded { limit, max })
+    pub(crate) fn enter(&self) -> Result<Permit<'_>, RequestError> {
+        let (limit, max) = ("requests_in_flight_max", self.requests_max.get());
+        let one_more = |count: usize| (count < max).then(|| count + 1);
+        match self.requests.fetch_update(Relaxed, Relaxed, one_more) {
+            Ok(_) => Ok(Permit(&self.requests)),
+            Err(_) => Err(RequestError::Overloaded { limit, max }),
+        }
     }
 
     pub(crate) fn requests(&self) -> usize {
-        self.requests_max - self.requests.available_permits()
+        self.requests.load(Relaxed)
     }
 
     pub(crate) fn activity(&self) -> Activity {
@@ -83,7 +96,7 @@ impl Admission {
     }
 
     fn load(&self) -> Load {
-        let requests = Share { used: self.requests(), max: self.requests_max };
+        let requests = Share { used: self.requests(), max: self.requests_max.get() };
         let (log_queue, tables) = self.committer.fill();
         Load { log_queue, tables, requests }
     }

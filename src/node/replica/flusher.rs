@@ -118,7 +118,7 @@ impl Replica {
                 let reusable = self.store.engine_stats().reusable_bytes;
                 // What was acknowledged and waits to be fed will take its room yet.
                 let waiting = (self.store.active_bytes() + self.store.frozen_bytes()) as u64;
-                let room = room(free, reusable, waiting, self.committer.options.disk_reserve_bytes);
+                let room = room(free, reusable, waiting, self.live.disk_reserve_bytes.get());
                 self.health.set_room(room);
                 room != Room::None
             }

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use tokio::sync::Semaphore;
 
+use crate::config::live::LiveSettings;
 use crate::config::{ClusterSettings, Config, ROW_BYTES_MAX};
 use crate::node::context::clock::Clock;
 use crate::node::context::env::Env;
@@ -82,14 +82,15 @@ impl Replica {
             Committer::new(Arc::clone(&env), config.storage, logs, (store, pen), health);
         let committer = Arc::new(committer);
         let Committer { health, store, metrics, .. } = &*committer;
-        let requests_max = config.limits.requests_in_flight_max.min(Semaphore::MAX_PERMITS);
+        let live = LiveSettings::of(config);
         let admission = Admission {
             committer: Arc::clone(&committer),
-            requests: Semaphore::new(requests_max),
-            requests_max,
+            requests: Default::default(),
+            requests_max: live.requests_in_flight_max.clone(),
             pacing: Arc::new(Pacing::new(Arc::clone(&env), Arc::clone(metrics))),
         };
         Ok(Arc::new(Replica {
+            live,
             identity,
             health: Arc::clone(health),
             clock,

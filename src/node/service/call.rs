@@ -105,7 +105,7 @@ impl Node {
         if value_bytes > max {
             return Err(RequestError::TooLarge { limit, max, got: value_bytes });
         }
-        if value_bytes >= limits.value_bytes_warn {
+        if value_bytes >= self.local.live.value_bytes_warn.get() {
             tracing::warn!(%key, value_bytes, "a large value slows its partition down");
         }
         Ok(())

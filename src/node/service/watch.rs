@@ -15,6 +15,7 @@ use futures_util::stream::{self, FuturesUnordered, StreamExt, TryStreamExt};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+use crate::config::live::Live;
 use crate::node::raft::client::{GroupClient, Way};
 use crate::node::replica::Replica;
 use crate::node::service::call::Target;
@@ -107,7 +108,7 @@ pub struct LostPosition {
 
 /// The watches of a node.
 pub(crate) struct Watches {
-    max: usize,
+    max: Live<usize>,
     open: Arc<Mutex<OpenWatches>>,
     ending: watch::Sender<bool>,
 }
@@ -117,7 +118,7 @@ pub(crate) struct Watches {
 type OpenWatches = BTreeMap<Option<String>, usize>;
 
 impl Watches {
-    pub(crate) fn new(max: usize) -> Watches {
+    pub(crate) fn new(max: Live<usize>) -> Watches {
         Watches { max, open: Arc::default(), ending: watch::Sender::new(false) }
     }
 
@@ -139,9 +140,9 @@ impl Watches {
     /// Finds a place for another watch. A user may have no more watches than are left free, so that
     /// one alone cannot take all.
     fn admit(&self, user: Option<String>) -> Result<Place, RequestError> {
-        let (limit, max) = ("watches_max", self.max);
+        let (limit, max) = ("watches_max", self.max.get());
         let mut open = self.open.lock();
-        let free = max - open.values().sum::<usize>();
+        let free = max.saturating_sub(open.values().sum());
         if free == 0 {
             return Err(RequestError::Overloaded { limit, max });
         }
@@ -474,7 +475,7 @@ mod tests {
 
     #[test]
     fn one_user_cannot_take_all_watches() {
-        let watches = Watches::new(8);
+        let watches = Watches::new(Live::new(8));
         let take_all = |user: Option<&str>| {
             let mut places = Vec::new();
             loop {

@@ -205,6 +205,11 @@ impl Delivery {
         self.pace = pace;
     }
 
+    /// Goes on at this rate in place of that of the setup.
+    pub(crate) fn on_rate(&mut self, bytes_per_second: u64, now: Moment) {
+        self.throttle.set_rate(bytes_per_second, now);
+    }
+
     /// The next action for the driver, which calls this until `None` after each event.
     pub(crate) fn poll(&mut self) -> Option<DeliveryEffect> {
         if let Some(effect) = self.poll_send() {

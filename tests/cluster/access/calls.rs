@@ -106,6 +106,8 @@ const CALLS: &[(&str, &str)] = &[
     ("coterie.v1.Admin/Status", USERS),
     ("coterie.v1.Admin/Ring", OBSERVE),
     ("coterie.v1.Admin/Owners", OBSERVE),
+    ("coterie.v1.Admin/ListSettings", OBSERVE),
+    ("coterie.v1.Admin/ChangeSetting", OPERATE),
     ("coterie.v1.Admin/PlanRing", OBSERVE),
     ("coterie.v1.Admin/ChangeRing", OPERATE),
     ("coterie.v1.Admin/FinalizeUpgrade", OPERATE),
@@ -178,6 +180,8 @@ const PATHS: &[HttpRow] = &[
     ("/status", "GET", "/status", "", OBSERVE),
     ("/ring", "GET", "/ring", "", OBSERVE),
     ("/ring", "GET", "/ring?key=user:1", "", OBSERVE),
+    ("/inspect", "GET", "/inspect?key=user:1&keyspace=visits", "", READ),
+    ("/inspect", "GET", "/inspect?key=users&keyspace=orders", "", READ_ALL),
     ("/transfers", "GET", "/transfers", "", OBSERVE),
     ("/metrics", "GET", "/metrics", "", OBSERVE),
     ("/coterie.cluster.v1.Peer/{*method}", "POST", "/coterie.cluster.v1.Peer/Join", "", ALL),
@@ -210,6 +214,8 @@ pub(super) fn rows() -> Vec<Row> {
     rows.push(grpc("coterie.v1.Admin/AlterKeyspace", &altered, "keeper root"));
     rows.push(grpc("coterie.v1.Admin/DropKeyspace", &dropped, "keeper root"));
     rows.push(grpc("coterie.v1.Admin/DrainNode", &resumed, OPERATE));
+    let inspected = v1::InspectRequest { key: KEY.to_owned(), keyspace: STRONG.to_owned() };
+    rows.push(grpc("coterie.v1.Admin/Inspect", &inspected, READ));
     rows.extend(CALLS.iter().map(|(method, who)| grpc(method, &(), who)));
     rows.extend(PATHS.iter().map(|(route, method, path, body, who)| {
         let (route, path, body) = ((*route).to_owned(), (*path).to_owned(), (*body).into());

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
+use crate::config::live::Live;
 use crate::node::context::env::run_blocking;
 use crate::node::partitions::anti_entropy::AntiEntropy;
 use crate::node::replica::ownership_check::Turned;
@@ -96,24 +97,25 @@ pub(crate) fn refused(request: RequestId, refusal: Refusal) -> TreeReply {
 /// it.
 pub(super) struct Scrubs {
     /// Zero for never.
-    interval: Duration,
+    interval: Live<Duration>,
     last: Mutex<BTreeMap<Place, Moment>>,
 }
 
 impl Scrubs {
-    pub(super) fn new(interval: Duration) -> Scrubs {
+    pub(super) fn new(interval: Live<Duration>) -> Scrubs {
         Scrubs { interval, last: Mutex::default() }
     }
 
     /// How much is looked at to answer a question. A partition that was never looked at counts as
     /// looked at just now: its tree is made of all rows anyway.
     fn pass(&self, place: Place, question: &Question, now: Moment) -> Pass {
-        if self.interval.is_zero() || *question != Question::Root {
+        let interval = self.interval.get();
+        if interval.is_zero() || *question != Question::Root {
             return Pass::Stale;
         }
         let mut last = self.last.lock();
         let last = last.entry(place).or_insert(now);
-        if now.since(*last) < self.interval {
+        if now.since(*last) < interval {
             return Pass::Stale;
         }
         *last = now;
@@ -130,7 +132,7 @@ mod tests {
 
     #[test]
     fn only_the_first_question_of_an_exchange_is_an_occasion() {
-        let scrubs = Scrubs::new(Duration::from_secs(1));
+        let scrubs = Scrubs::new(Live::new(Duration::from_secs(1)));
         let pass =
             |question, seconds: u64| scrubs.pass(PLACE, &question, Moment(seconds * 1_000_000));
         assert_eq!(pass(Question::Root, 5), Pass::Stale, "its tree is new");
@@ -141,7 +143,7 @@ mod tests {
 
     #[test]
     fn without_an_interval_there_are_none() {
-        let scrubs = Scrubs::new(Duration::ZERO);
+        let scrubs = Scrubs::new(Live::new(Duration::ZERO));
         for seconds in 0..2 {
             let now = Moment(seconds * 1_000_000);
             assert_eq!(scrubs.pass(PLACE, &Question::Root, now), Pass::Stale);

@@ -61,7 +61,7 @@ impl AntiEntropy {
             named(&divergent)
         );
         let state = match schedule.urgent() {
-            0 if self.options.interval.is_zero() => "off",
+            0 if self.gate.replica.live.anti_entropy_interval.get().is_zero() => "off",
             0 => "idle",
             _ => "busy",
         };

@@ -46,7 +46,7 @@ impl Attached {
     }
 
     /// The replicas of the key's group, its leader first.
-    fn strong_owners(&self, key: &Key) -> KeyOwners {
+    pub(crate) fn strong_owners(&self, key: &Key) -> KeyOwners {
         let partition = self.topology.load().ring.partitioning().of_tagged(key);
         let group = GroupId::of(partition);
         let leader = self.groups.gateway.leader(group);
@@ -59,7 +59,11 @@ impl Attached {
         view(key, tagged_token_of(key), partition, self.known(owners.into_iter()))
     }
 
-    fn known(&self, owners: impl Iterator<Item = (NodeId, &'static str)>) -> Vec<OwnerView> {
+    /// The members among these nodes, each with its role.
+    pub(crate) fn known(
+        &self,
+        owners: impl Iterator<Item = (NodeId, &'static str)>,
+    ) -> Vec<OwnerView> {
         let set = self.members.set();
         let owner = |(node, role)| {
             let member = set.get(node)?;
