@@ -11,6 +11,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+use crate::config::units::about_size;
 use crate::net::transport::Transport;
 use crate::node::context::env::run_blocking;
 use crate::node::context::status::Activity;
@@ -240,7 +241,7 @@ impl HintedHandoff {
     pub(crate) fn activity(&self) -> Activity {
         let targets = self.log.targets();
         let hints: u64 = targets.iter().map(|kept| kept.hints).sum();
-        let bytes: u64 = targets.iter().map(|kept| kept.bytes).sum();
+        let bytes = about_size(targets.iter().map(|kept| kept.bytes).sum());
         let sendable = targets.iter().any(|kept| self.transport.is_connected(kept.target));
         let state = match (hints, sendable) {
             (0, _) => "idle",
@@ -248,10 +249,8 @@ impl HintedHandoff {
             (_, false) => "waiting",
         };
         let delivered = self.gate.replica.metrics.hints_delivered.get();
-        let detail = format!(
-            "{hints} hints ({bytes} bytes) for {} nodes, {delivered} delivered",
-            targets.len()
-        );
+        let detail =
+            format!("{hints} hints ({bytes}) for {} nodes, {delivered} delivered", targets.len());
         Activity { name: "hinted handoff", state, detail }
     }
 

@@ -8,6 +8,7 @@ pub mod drain;
 pub(crate) mod enrolment;
 pub(crate) mod inspection;
 pub mod listing;
+pub(crate) mod overview;
 pub(crate) mod recovery;
 pub mod repair;
 pub(crate) mod report;
@@ -17,7 +18,7 @@ pub(crate) mod upgrade;
 pub mod watch;
 
 use std::pin::Pin;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use futures_util::future::OptionFuture;
@@ -25,6 +26,7 @@ use parking_lot::Mutex;
 
 use self::drain::DRAINED;
 use self::watch::Watches;
+use crate::backup::BackupProgress;
 use crate::config::running::RunningSettings;
 use crate::config::{Config, Limits};
 use crate::net::connections::Connections;
@@ -32,10 +34,13 @@ use crate::node::context::audit::AuditLog;
 use crate::node::context::status::Serving;
 use crate::node::context::tasks::Tasks;
 use crate::node::dispatcher::{Attached, Dispatcher};
+use crate::node::partitions::sizes::Sizes;
 use crate::node::raft::report::GroupStatus;
 use crate::node::raft::strong::Strong;
 use crate::node::raft::system::DECISION_TIMEOUT;
 use crate::node::replica::Replica;
+use crate::overview::load::History;
+use crate::overview::work::Tracker;
 use crate::protocol::kv::RequestError;
 use crate::protocol::membership::MemberSet;
 use crate::protocol::ring::Ring;
@@ -62,6 +67,11 @@ pub struct Node {
     pub(crate) watches: Watches,
     pub(crate) tls: Arc<Tls>,
     pub(crate) audit: Option<Arc<AuditLog>>,
+    pub(crate) sizes: Arc<Sizes>,
+    /// The samples of the node's counters and of its long work.
+    pub(crate) samples: Mutex<(History, Tracker)>,
+    /// The work at backups that this node conducts, each with its kind.
+    pub(crate) backup_runs: Mutex<Vec<(&'static str, Weak<Mutex<BackupProgress>>)>>,
     /// The reason why the node does not belong to a cluster yet.
     pub(crate) waits_for: Mutex<String>,
     /// Closes the network of a node that is attached.

@@ -90,6 +90,9 @@ impl Node {
             dispatcher: Arc::new(Dispatcher::default()),
             tls,
             audit,
+            sizes: Arc::default(),
+            samples: Mutex::default(),
+            backup_runs: Mutex::default(),
             close: Mutex::default(),
             waits_for: Mutex::new("it has not joined a cluster yet".to_owned()),
         }))
