@@ -50,9 +50,11 @@ pub(crate) const RIGHTS: &[(&str, Need)] = rights! {
         "/grpc.reflection.v1.ServerReflection/" "/grpc.reflection.v1alpha.ServerReflection/"
     ] WhoAmI Status ListKeyspaces DropToken;
     Need::Right(Right::Observe) => ["/status" "/overview" "/ring" "/transfers" "/metrics"]
-        Overview Ring Owners PlanRing Transfers Groups;
+        Overview Ring Owners PlanRing Transfers Groups ListSettings;
+    // The node checks the right to read the key.
+    Need::User => ["/inspect"] Inspect;
     Need::Right(Right::Operate) => []
-        ChangeRing FinalizeUpgrade Repair TransferLeader DrainNode;
+        ChangeRing FinalizeUpgrade Repair TransferLeader DrainNode ChangeSetting;
     // With less than this for Deny, operators could shut administrators out.
     Need::Right(Right::Admin) => []
         CreateJoinToken RenewAuthority RecoverGroups CreateKeyspace
