@@ -75,11 +75,21 @@ impl Inspector {
         let view = |answer: CopyAnswer| match answer {
             Ok(record) => {
                 let view = record.as_ref().map(|it| self.describe(it)).unwrap_or_default();
-                CopyView { newest: record == newest, ..view }
+                CopyView { newest: self.are_alike(&record, &newest), ..view }
             }
             Err((state, reason)) => CopyView { state, note: Some(reason), ..CopyView::default() },
         };
         answers.into_iter().map(view).collect()
+    }
+
+    /// Whether two copies hold the same. The version of a row of siblings also depends on the order
+    /// in which its parts were joined, so such rows are compared by their writes.
+    fn are_alike(self, one: &Option<Record>, other: &Option<Record>) -> bool {
+        let row = |record: &Option<Record>| Siblings::of_record(record.as_ref()?).ok();
+        match self.merge.joins().then(|| row(one).zip(row(other))).flatten() {
+            Some((one, other)) => one.says_the_same_as(&other),
+            None => one == other,
+        }
     }
 
     /// Takes a malformed record for damage. Drops an expired value, as some replicas have done

@@ -235,7 +235,8 @@ impl Siblings {
         }
     }
 
-    fn says_the_same_as(&self, other: &Siblings) -> bool {
+    /// Whether both rows have the same writes, whatever their heights.
+    pub(crate) fn says_the_same_as(&self, other: &Siblings) -> bool {
         self.clock == other.clock && self.values.keys().eq(other.values.keys())
     }
 
