@@ -429,9 +429,11 @@ impl Row {
 /// A partition of a keyspace: where a row lies. Engines keep partitions in this order.
 pub type Place = (KeyspaceId, PartitionId);
 
+/// Bytes that a row counts for besides its key and its value.
+pub(crate) const ROW_OVERHEAD_BYTES: usize = 64;
+
 /// Bytes that a record under a key stands for against limits: both, and a fixed overhead.
 pub fn cost_bytes(key: &Key, record: &Record) -> usize {
-    const ROW_OVERHEAD_BYTES: usize = 64;
     key.0.len() + record.value_len() + ROW_OVERHEAD_BYTES
 }
 

@@ -258,10 +258,10 @@ fn answer_with<B>(error: RequestError, request: &Request<B>) -> Reply {
 ///
 /// A browser sends what a page asks for to any address, and asks the server first only where a form
 /// could not have sent the same (the Fetch standard, "CORS-preflight request"). A node never agrees
-/// to such a question, and its own page only reads. So whatever would change something and bears the
-/// `Origin` by which browsers mark a page's requests is refused, and so is a call of gRPC in the
-/// clothes of a form. An origin that equals the host is no better: a page's own name may be made to
-/// lead to the node.
+/// to such a question, and its own page only reads. So whatever would change something and bears
+/// the `Origin` by which browsers mark a page's requests is refused, and so is a call of gRPC in
+/// the clothes of a form. An origin that equals the host is no better: a page's own name may be
+/// made to lead to the node.
 fn refuse_page<B>(request: &Request<B>) -> Option<Response> {
     let (path, headers) = (request.uri().path(), request.headers());
     // `/{package}.{Service}/{Method}`.

@@ -122,7 +122,8 @@ enum Command {
     /// Show the load of each node and keyspace, live, until Ctrl-C.
     Top {
         /// End after so many pictures. They follow each other every two seconds.
-        #[arg(short = 'n', long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..))]
+        #[arg(short = 'n', long, value_name = "COUNT")]
+        #[arg(value_parser = clap::value_parser!(u64).range(1..))]
         count: Option<u64>,
     },
     /// Show how the ring is shared out, or where one key lies.

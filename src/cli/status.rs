@@ -112,7 +112,8 @@ fn status_page(overview: &Overview, verbose: bool) -> String {
     let nodes = columns!(&overview.nodes, it => "NODE" name, "STATE" (state(it)),
         "ZONE" (or_dash(&it.zone)), "VERSION" (or_dash(&it.program_version)),
         ">UPTIME" (told(it, about_time(it.uptime_ms))), ">PARTITIONS" partitions,
-        ">KEYS" (told(it, about_count(it.keys as f64))), ">DATA" (told(it, about_size(it.data_bytes))),
+        ">KEYS" (told(it, about_count(it.keys as f64))),
+        ">DATA" (told(it, about_size(it.data_bytes))),
         ">DISK FREE" (told(it, about_size(it.disk_free_bytes))),
         ">REQ/S" (told(it, about_count(requests(&load(&it.load))))));
     let keyspaces = columns!(&overview.keyspaces, it => "KEYSPACE" name, "KIND" (kind(it)),

@@ -1,7 +1,8 @@
 //! The settings that can change while a node runs, each in an atomic number.
 //!
 //! Code reads such a setting from [`LiveSettings`] each time that it needs the value, which costs
-//! one load and no lock. The field of the same meaning in [`Config`] keeps the value from the start.
+//! one load and no lock. The field of the same meaning in [`Config`] keeps the value from the
+//! start.
 //!
 //! To make another setting changeable, add a line to the table below and read the value from here.
 

@@ -13,6 +13,7 @@ use prost::Message;
 
 pub(crate) use self::findings::listed;
 pub(crate) use crate::proto::v1::{KeyspaceReport, NodeReport, Overview, Shortage};
+use crate::types::ROW_OVERHEAD_BYTES;
 
 impl NodeReport {
     /// The report as it travels between nodes.
@@ -106,6 +107,16 @@ impl Overview {
         };
         self.keyspaces = keyspaces.into_values().map(once).collect();
         self.work = work::merged(self.nodes.iter().flat_map(|node| &node.work));
+        let partition_bytes = self.partition_bytes();
+        self.work.iter_mut().for_each(|it| it.estimate_transfer(partition_bytes));
+    }
+
+    /// The bytes that a transfer counts for one partition of all quorum keyspaces, on average.
+    fn partition_bytes(&self) -> f64 {
+        let copied = self.keyspaces.iter().filter(|keyspace| keyspace.kind != "strong");
+        let row_bytes = ROW_OVERHEAD_BYTES as f64;
+        let bytes = copied.map(|it| it.data_bytes as f64 + it.keys as f64 * row_bytes);
+        bytes.sum::<f64>() / f64::from(self.partitions.max(1))
     }
 }
 

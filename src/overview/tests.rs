@@ -208,3 +208,13 @@ fn the_clusters_work_is_told_once_with_the_bytes_of_all_members() {
     let merged = work::merged(all.iter());
     assert_eq!(merged, [Work { bytes: 14, ..work("", 9) }, work("n1", 2)]);
 }
+
+#[test]
+fn a_transfer_has_a_time_left_before_its_first_partition_has_arrived() {
+    let mut overview = cluster(1);
+    let held = KeyspaceReport { partitions: 8, keys: 8, data_bytes: 8 * 936, ..Default::default() };
+    let (kind, bytes, bytes_per_second) = ("transfer".to_owned(), 1_000, 100);
+    let transfer = Work { kind, total: 4, bytes, bytes_per_second, ..Work::default() };
+    (overview.nodes[0].keyspaces, overview.nodes[0].work) = (vec![held], vec![transfer]);
+    assert_eq!(concluded(overview).work[0].left_ms, Some(30_000));
+}

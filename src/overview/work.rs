@@ -85,6 +85,17 @@ impl Track {
     }
 }
 
+impl Work {
+    /// Estimates a transfer's time left by its bytes, as long as some are to come. Partitions
+    /// arrive in waves, so their count says nothing for minutes.
+    pub(super) fn estimate_transfer(&mut self, partition_bytes: f64) {
+        let bytes_left = self.total as f64 * partition_bytes - self.bytes as f64;
+        if self.kind == "transfer" && bytes_left > 0.0 && self.bytes_per_second > 0 {
+            self.left_ms = Some((1000.0 * bytes_left / self.bytes_per_second as f64) as u64);
+        }
+    }
+}
+
 /// The work of all members. All of them tell of the whole cluster's work, each with its own bytes.
 pub(super) fn merged<'w>(all: impl Iterator<Item = &'w Work>) -> Vec<Work> {
     let mut merged = BTreeMap::<_, Work>::new();

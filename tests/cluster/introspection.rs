@@ -9,9 +9,7 @@ use tonic_health::pb::health_client::HealthClient;
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 
 use crate::grpc::put_text;
-use crate::harness::{
-    Cluster, Grpc, NodeProcess, NodeSpec, PATIENCE, coterie, wait_for, wait_until,
-};
+use crate::harness::{Cluster, Grpc, NodeProcess, NodeSpec, PATIENCE, coterie, wait_until};
 
 /// Asks one version of the reflection service for the names of all services.
 macro_rules! reflected_services {

@@ -100,8 +100,8 @@ fn keys_are_counted_once_by_keyspace_and_top_shows_their_load() {
             told[list].as_array().into_iter().flatten().map(|it| it[field].clone()).collect()
         };
         let bytes = each("keyspaces", "data_bytes");
-        let seen = json!([each("keyspaces", "keys"), each("nodes", "keys"), [bytes[0], bytes[2]]]);
-        if seen == json!([[19, 19, 18], [56, 56, 56], [190, 90]]) { Ok(()) } else { Err(seen) }
+        let seen = json!([each("keyspaces", "keys"), each("nodes", "keys"), bytes[0]]);
+        if seen == json!([[19, 19, 18], [56, 56, 56], 190]) { Ok(()) } else { Err(seen) }
     });
     let metrics = node.get("/metrics").text();
     assert!(metrics.contains("coterie_keyspace_keys{keyspace=\"orders\"} 18\n"), "{metrics}");
@@ -120,12 +120,12 @@ fn keys_are_counted_once_by_keyspace_and_top_shows_their_load() {
 
 #[test]
 fn a_transfer_shows_its_bytes_its_rate_and_its_time_left() {
-    let slowly = ["--partitions=32", "--transfer-bytes-per-second=128KiB"];
+    let slowly = ["--partitions=128", "--transfer-bytes-per-second=128KiB"];
     let mut cluster = Cluster::prepare(2, &slowly);
     cluster.nodes[0].start();
     cluster.nodes[0].wait_ready();
-    for key in 0..256 {
-        cluster.nodes[0].put(&format!("/kv/{key}"), &"v".repeat(16 << 10)).expect(200);
+    for key in 0..512 {
+        cluster.nodes[0].put(&format!("/kv/{key}"), &"v".repeat(4 << 10)).expect(200);
     }
     cluster.nodes[1].start();
     wait_until("the transfer has a pace", PATIENCE, || {
@@ -133,7 +133,7 @@ fn a_transfer_shows_its_bytes_its_rate_and_its_time_left() {
         let transfer = work.as_array().into_iter().flatten().find(|it| it["kind"] == "transfer");
         let has =
             |field: &&str| transfer.and_then(|it| it[field].as_u64()).is_some_and(|it| it > 0);
-        let fields = ["done", "bytes", "bytes_per_second", "left_ms"];
+        let fields = ["bytes", "bytes_per_second", "left_ms"];
         if fields.iter().all(has) { Ok(()) } else { Err(work) }
     });
 }

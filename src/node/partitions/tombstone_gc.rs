@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
+use crate::config::units::about_time;
 use crate::node::context::env::run_blocking;
 use crate::node::context::status::Activity;
 use crate::node::context::tasks::Stop;
@@ -90,7 +91,7 @@ impl TombstoneGc {
         let seen = self.seen.lock();
         let waiting = seen.floors.iter().filter(|it| seen.freed.get(it.0) != Some(it.1)).count();
         let oldest = seen.floors.values().map(|floor| floor.at.wall_ms()).min().unwrap_or_default();
-        let ago = self.gate.env.wall_ms().saturating_sub(oldest) / 1000;
+        let ago = about_time(self.gate.env.wall_ms().saturating_sub(oldest));
         let reaped = self.gate.replica.metrics.rows_reaped.get();
         let (state, detail) = match (self.gate.fence.reap_after.is_zero(), seen.floors.len()) {
             (true, _) => ("off", "deletes are kept for ever (--reap-after 0s)".to_owned()),
@@ -99,7 +100,7 @@ impl TombstoneGc {
                 if waiting > 0 { "busy" } else { "idle" },
                 format!(
                     "deletes of {places} partitions and keyspaces are reaped, of all of them up \
-                     to {ago} s ago; {waiting} are to be freed, {reaped} rows were"
+                     to {ago} ago; {waiting} are to be freed, {reaped} rows were"
                 ),
             ),
         };

@@ -6,8 +6,9 @@ use std::sync::atomic::Ordering;
 use crate::node::context::status::{MoveView, PlanView, ShareView, StandingView, TransfersView};
 use crate::node::raft::system::DECISION_TIMEOUT;
 use crate::node::service::{Attached, Node};
+use crate::overview::listed;
 use crate::protocol::kv::RequestError;
-use crate::protocol::membership::{Member, State};
+use crate::protocol::membership::State;
 use crate::protocol::ring::Move;
 use crate::protocol::system::placing::Step;
 use crate::protocol::system::state::{Standing, SystemState};
@@ -97,7 +98,7 @@ impl Node {
         let waits = takes_place && !state.placing().is_settled();
         if waits && attached.joins.load(Ordering::Relaxed) {
             let left = state.placing().unsettled(state.partitions());
-            let ways = format!("{left} partitions are on their way to where they are to lie");
+            let ways = format!("it is joining, and {left} partitions are still moving");
             return Some(ways + &absent(attached));
         }
         attached.joins.store(false, Ordering::Relaxed);
@@ -144,18 +145,15 @@ impl Node {
     }
 }
 
-/// Members that are down, and what is to be done: partitions that come from one wait for it.
+/// The members that are down: partitions that come from one wait for it.
 fn absent(attached: &Attached) -> String {
     let set = attached.members.set();
     let down = set.iter().filter(|(node, _)| attached.members.state(*node) != State::Up);
-    let name = |(node, member): (NodeId, &Member)| {
-        let name = &member.name;
-        format!(
-            "; {name} ({node}) is down, and some may wait for it: start it, or, if it is gone \
-             for good: coterie cluster remove {node}"
-        )
-    };
-    down.map(name).collect()
+    let names: Vec<String> = down.map(|(_, member)| member.name.clone()).collect();
+    match names.is_empty() {
+        true => String::new(),
+        false => format!("; some may wait until {} can be reached, or removed", listed(&names)),
+    }
 }
 
 /// Why a member that nothing lies on has not gone yet.

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::config::units::about_duration;
 use crate::node::context::status::Activity;
 use crate::node::partitions::anti_entropy::AntiEntropy;
 use crate::protocol::exchange::Pair;
@@ -48,13 +49,14 @@ impl Findings {
 impl AntiEntropy {
     pub(crate) fn activity(&self) -> Activity {
         let (findings, schedule) = (self.findings.lock(), self.schedule.lock());
-        let ago = findings.oldest().map_or(0, |oldest| self.gate.env.now().since(oldest).as_secs());
+        let ago = findings.oldest().map(|oldest| self.gate.env.now().since(oldest));
+        let ago = about_duration(ago.unwrap_or_default());
         let divergent = findings.divergent();
         let metrics = &self.gate.replica.metrics;
         let sent = metrics.anti_entropy_rows_sent.get();
         let fetched = metrics.anti_entropy_rows_fetched.get();
         let detail = format!(
-            "{} of {} pairs of partition and replica compared here, the first of them {ago} s ago; \
+            "{} of {} pairs of partition and replica compared here, the first of them {ago} ago; \
              {}; {sent} rows sent and {fetched} taken",
             findings.seen.len(),
             schedule.len(),
