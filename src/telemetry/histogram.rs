@@ -48,8 +48,7 @@ impl Histogram {
 impl EncodeMetric for Histogram {
     fn encode(&self, mut encoder: MetricEncoder) -> fmt::Result {
         let counts = self.buckets();
-        // The encoder prints the largest number as `+Inf`.
-        let bounds = LATENCY_BUCKETS_S.into_iter().chain([f64::MAX]);
+        let bounds = LATENCY_BUCKETS_S.into_iter().chain([f64::INFINITY]);
         let buckets: Vec<(f64, u64)> = bounds.zip(counts).collect();
         encoder.encode_histogram::<NoLabelSet>(self.totals().1, counts.iter().sum(), &buckets, None)
     }
