@@ -103,6 +103,10 @@ with_defaults! {
         pub tls: TlsOptions = TlsOptions::default(),
         /// The audit log.
         pub audit: AuditOptions = AuditOptions::default(),
+        /// The address of the collector that takes traces; nothing is traced without one.
+        pub otlp_endpoint: Option<String> = None,
+        /// The share of requests without a `traceparent` that are traced, from 0 to 1.
+        pub trace_ratio: f64 = 0.01,
         /// How a new node comes to a certificate where its operator gives none.
         pub enrolment: EnrolmentOptions = EnrolmentOptions::default(),
         /// Clients that speak Redis's protocol.

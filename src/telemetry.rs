@@ -20,8 +20,8 @@ use prometheus_client::registry::Registry;
 
 pub use self::histogram::{Histogram, LATENCY_BUCKETS_S};
 use self::process::Process;
-pub(crate) use self::requests::Operation;
 pub use self::requests::RequestTotals;
+pub(crate) use self::requests::{Operation, is_failure_of_cluster};
 use self::requests::{RequestSeries, Requests};
 use crate::types::PartitionId;
 
@@ -172,6 +172,8 @@ metrics! {
     backup_bytes: Counter, "Bytes of backups that this node wrote";
     audit_lines: Counter, "Lines of the audit log";
     audit_lines_lost: Counter, "Lines that the audit log lacks: its disk was slow, or full";
+    trace_spans_sent: Counter, "Spans of traces that the collector took";
+    trace_spans_dropped: Counter, "Spans that found no room, or that the collector did not take";
     strangers_refused: Counter,
         "Messages of nodes that were no members, as far as this one had heard, and were refused";
     peer_unsound: Counter, "Times that a peer sent what no sound node sends, and was refused";

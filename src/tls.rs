@@ -13,6 +13,7 @@
 pub(crate) mod authority;
 pub(crate) mod key_folder;
 pub(crate) mod pinned;
+pub(crate) mod public;
 pub(crate) mod shown;
 
 use std::future::Future;

@@ -50,6 +50,7 @@ use crate::proto::v1;
 use crate::proto::v1::admin_server::AdminServer;
 use crate::proto::v1::kv_server::KvServer;
 use crate::protocol::kv::RequestError;
+use crate::protocol::trace::TraceParent;
 use crate::tls::Side;
 use crate::tls::shown::Shown;
 
@@ -200,8 +201,12 @@ impl Handler for Dispatch {
         // when rights begin to be checked.
         let asks_who =
             !is_data || is_pipeline || self.node.is_guarded() || self.node.audit.is_some();
-        let denied = asks_who.then(|| {
-            let caller = rights::sender(&self.node, rights::token(request.headers()), from);
+        let trace = self.node.local.tracer.as_ref().and_then(|_| trace_parent(&request));
+        let denied = (asks_who || trace.is_some()).then(|| {
+            let mut caller = rights::sender(&self.node, rights::token(request.headers()), from);
+            if trace.is_some() {
+                Arc::make_mut(&mut caller).trace = trace;
+            }
             let path = request.uri().path();
             let denied = rights::check(&self.node, path, &caller).err();
             if let Some(denial) = &denied {
@@ -237,6 +242,11 @@ impl Handler for Dispatch {
         let (node, cursors) = (Arc::clone(&self.node), Arc::clone(&self.cursors));
         Box::pin(connection::serve(node, cursors, Arc::clone(&self.open.budget), client))
     }
+}
+
+/// The sender's span. The metadata of gRPC are headers, too.
+fn trace_parent<B>(request: &Request<B>) -> Option<TraceParent> {
+    TraceParent::parse(request.headers().get("traceparent")?.to_str().ok()?)
 }
 
 /// Answers a request with an error, in the form of its interface.

@@ -234,6 +234,11 @@ impl FromArgMatches for ServeArgs {
 }
 
 fn given(setting: &'static Setting, matches: &ArgMatches) -> Option<Given> {
+    if setting.name == "otlp-endpoint" && !matches.contains_id(setting.name) {
+        let origin = "OTEL_EXPORTER_OTLP_ENDPOINT".to_owned();
+        let value = std::env::var(&origin).ok()?;
+        return Some(Given { setting, value, source: Source::Environment, origin });
+    }
     let values: Vec<String> = matches.get_many::<String>(setting.name)?.cloned().collect();
     let (source, origin) = match matches.value_source(setting.name)? {
         ValueSource::EnvVariable => (Source::Environment, setting.variable()),

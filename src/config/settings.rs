@@ -159,6 +159,12 @@ settings! {
         "audit-reads" "KEYSPACE,..." config.audit.reads as NAMES,
             "Keyspaces of which every read, listing and watch stands there, too; * for all";
     }
+    "traces" {
+        "otlp-endpoint" "URL" config.otlp_endpoint as COLLECTOR,
+            "The collector that takes traces by OTLP over HTTP, such as http://localhost:4318";
+        "trace-ratio" "SHARE" config.trace_ratio as RATIO,
+            "The share of requests without a traceparent header that are traced, from 0 to 1";
+    }
     "ring" {
         "zone" "ZONE" config.zone as TEXT,
             "The failure domain; replicas spread over zones";
@@ -283,6 +289,7 @@ const fn number<T: FromStr + Display>() -> Kind<T> {
 const ADDRESS: Kind<SocketAddr> = Kind { read: address, show: SocketAddr::to_string };
 const DECIMAL: Kind<f64> =
     Kind { read: |text| parse(text, "give a number such as 0.5 or 2"), show: f64::to_string };
+const RATIO: Kind<f64> = Kind { read: ratio, show: f64::to_string };
 const DURATION: Kind<Duration> =
     Kind { read: parse_duration, show: |duration| show_duration(*duration) };
 const MEMORY: Kind<usize> = Kind { read: memory, show: |bytes| show_size(*bytes as u64) };
@@ -321,6 +328,7 @@ const FILE: Kind<Option<PathBuf>> = Kind {
     read: |text| Ok(Some(text.into())),
     show: |file| or_empty(&file.as_ref().map(PATH.show)),
 };
+const COLLECTOR: Kind<Option<String>> = Kind { read: collector, show: or_empty };
 const TLS_USE: Kind<Option<TlsUse>> =
     Kind { read: |text| chosen(text).map(Some), show: |usage| or_empty(&usage.as_ref().map(word)) };
 const LOG_LEVEL: Kind<Option<String>> =
@@ -357,6 +365,22 @@ fn whole<T: FromStr>(text: &str) -> Result<T, String> {
 fn memory(text: &str) -> Result<usize, String> {
     let bytes = parse_size(text)?;
     usize::try_from(bytes).map_err(|_| String::from("is more than this machine can address"))
+}
+
+fn ratio(text: &str) -> Result<f64, String> {
+    let ratio = text.trim().parse().ok().filter(|ratio| (0.0..=1.0).contains(ratio));
+    ratio.ok_or_else(|| String::from("give a number from 0 to 1, such as 0.01"))
+}
+
+/// The address of a collector; an empty one is none. Logs show it, so it may hold no password.
+fn collector(text: &str) -> Result<Option<String>, String> {
+    let text = text.trim();
+    let is_http = text.starts_with("http://") || text.starts_with("https://");
+    match is_http && !text.contains(['@', '?']) && text.parse::<http::Uri>().is_ok() {
+        true => Ok(Some(text.to_owned())),
+        false if text.is_empty() => Ok(None),
+        false => Err("give an address such as http://localhost:4318, without a password".into()),
+    }
 }
 
 fn worker_threads(text: &str) -> Result<usize, String> {

@@ -14,7 +14,8 @@ pub(crate) use crate::net::codec::forms::ConversionError;
 use crate::net::codec::forms::{Result, Wire, missing};
 use crate::proto::cluster as wire;
 use crate::protocol::clocks::ClockReading;
-use crate::protocol::message::{Message, Stored, WriteReply};
+use crate::protocol::message::{Message, RequestId, Stored, WriteReply};
+use crate::protocol::trace::TraceParent;
 use crate::types::Moment;
 
 mod forms;
@@ -62,6 +63,10 @@ fn encode_one(message: Message, to: &mut wire::Frame) {
         Message::ChoreReply(reply) => to.chore_replies.push(reply.into_wire()),
         Message::Report(question) => to.reports.push(question.into_wire()),
         Message::ReportReply(reply) => to.report_replies.push(reply.into_wire()),
+        Message::Trace(RequestId(request), TraceParent { trace, span: span_id, .. }) => {
+            let [trace_id_high, trace_id_low] = trace;
+            to.traces.push(wire::Trace { request, trace_id_high, trace_id_low, span_id });
+        }
     }
 }
 
@@ -100,6 +105,13 @@ pub(crate) fn decode(frame: wire::Frame) -> Result<Vec<Message>> {
     append(to, frame.chore_replies, Message::ChoreReply)?;
     append(to, frame.report_replies, Message::ReportReply)?;
     groups::decode(frame.group_messages, to)?;
+    to.extend(frame.traces.into_iter().map(|it| {
+        let trace = [it.trace_id_high, it.trace_id_low];
+        Message::Trace(
+            RequestId(it.request),
+            TraceParent { trace, span: it.span_id, sampled: true },
+        )
+    }));
     append(to, frame.reads, Message::Read)?;
     append(to, frame.writes, Message::Write)?;
     append(to, frame.mints, Message::Mint)?;

@@ -75,6 +75,17 @@ pub trait Transport: Send + Sync {
     }
 }
 
+/// Sees each message before it is queued, and may send others with it. Traces are made so.
+pub(crate) trait Tap: Send + Sync {
+    /// Sends a message by `queue`.
+    fn send(
+        &self,
+        to: NodeId,
+        message: Message,
+        queue: &dyn Fn(Message) -> Result<(), SendError>,
+    ) -> Result<(), SendError>;
+}
+
 /// Counts of one peer since this node started; they outlive its connections.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PeerStats {

@@ -120,6 +120,9 @@ impl Inbox for Dispatcher {
             return;
         }
         let is_stranger = attached.is_stranger(from);
+        if let Some(tracer) = attached.gate.replica.tracer.as_ref().filter(|_| !is_stranger) {
+            tracer.on_messages(from, &messages);
+        }
         for message in messages {
             if is_stranger {
                 attached.on_stranger(from, message);
@@ -164,6 +167,9 @@ impl Completions for Dispatcher {
         match reply_to {
             ReplyTo::Own(request, _) => {
                 let own = attached.gate.own;
+                if let Some(tracer) = &attached.gate.replica.tracer {
+                    tracer.on_written_here(request, outcome.as_ref().err());
+                }
                 let stored = outcome.map(|committed| committed.stored);
                 attached.coordinator.on_write_reply(own, request, stored);
             }
@@ -220,7 +226,7 @@ impl Attached {
             return self.on_message(from, message);
         }
         // Every node tells the time to all that it is connected to.
-        if !matches!(message, Message::Time(_)) {
+        if !matches!(message, Message::Time(_) | Message::Trace(..)) {
             self.gate.replica.metrics.strangers_refused.inc();
             self.strangers.tell_refused(from, self.gate.replica.env.now());
             self.refuse(from, &message, Refusal::NotServing);
@@ -250,6 +256,8 @@ impl Attached {
             Message::Snapshot(chunk) => self.groups.gateway.push(Event::Snapshot(from, chunk)),
             Message::SnapshotReply(reply) => self.groups.gateway.push(Event::SnapshotReply(reply)),
             Message::Chore(chore) => self.on_chore(from, chore),
+            // The tracer has seen it, if there is one.
+            Message::Trace(..) => {}
             // Each of them answers a call, and this node has made none like it.
             Message::MintReply(_)
             | Message::TreeReply(_)

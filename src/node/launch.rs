@@ -280,6 +280,9 @@ async fn attach(
         },
     };
     let transport = PeerTransport::new(local, &node.tls, node.inbox());
+    if let Some(tracer) = &node.local.tracer {
+        transport.tap.get_or_init(|| Arc::clone(tracer) as _);
+    }
     let discovery = start_gossip(node, &cluster, &members, &sealer).await?;
     let accepting = Arc::clone(&transport);
     let closing = (Arc::clone(&transport), Arc::clone(&discovery));

@@ -23,6 +23,7 @@ use crate::node::context::health::Health;
 use crate::node::context::hot_keys::KeySampler;
 use crate::node::context::identity::IdentityKeeper;
 use crate::node::context::meters::Meters;
+use crate::node::context::traces::Tracer;
 use crate::node::replica::admission::Admission;
 use crate::node::replica::committer::{Committer, Mint, ReplyTo, Submission};
 use crate::protocol::merkle::{BRANCHES, Buckets};
@@ -54,6 +55,8 @@ pub(crate) struct Replica {
     pub(crate) hot_keys: KeySampler,
     encrypting: Encrypting,
     pub(crate) metrics: Arc<Metrics>,
+    /// Absent unless the node has a collector for traces.
+    pub(crate) tracer: Option<Arc<Tracer>>,
     /// The data directory, but for the engine.
     files: Arc<dyn Files>,
 }

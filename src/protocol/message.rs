@@ -12,6 +12,7 @@ mod replica;
 use bytes::Bytes;
 
 use crate::protocol::clocks::ClockReading;
+use crate::protocol::trace::TraceParent;
 
 pub use group::{Ask, Forward};
 pub(crate) use group::{
@@ -73,6 +74,8 @@ pub enum Message {
     Report(Chore),
     /// The report, for the overview of the cluster.
     ReportReply(Chore),
+    /// The sender's next request with this id is traced, beneath this span.
+    Trace(RequestId, TraceParent),
 }
 
 /// Work that a node does for another one, or its result. Work for a backup may take minutes.

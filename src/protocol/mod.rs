@@ -57,5 +57,6 @@ pub mod raft;
 pub mod reaping;
 pub mod ring;
 pub mod system;
+pub mod trace;
 pub(crate) mod version;
 pub mod watch;

@@ -42,5 +42,6 @@ mod settings;
 mod siblings;
 mod strong;
 mod tls;
+mod traces;
 mod upgrade;
 mod wire;

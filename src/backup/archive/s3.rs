@@ -13,11 +13,11 @@ use base64::engine::general_purpose::STANDARD;
 use http::{Response, StatusCode};
 use rusty_s3::actions::ListObjectsV2;
 use rusty_s3::{Bucket, Credentials, S3Action as _, UrlStyle};
-use ureq::tls::{Certificate, RootCerts, TlsConfig};
+use ureq::tls::TlsConfig;
 use ureq::{Agent, Body};
 
 use crate::backup::archive::{Archive, check_name, failed, is_name, missing};
-use crate::tls;
+use crate::tls::public::trust;
 
 /// How long a signature is good. Amazon lets clocks differ by as much.
 const SIGNATURE_LIFE: Duration = Duration::from_secs(15 * 60);
@@ -36,14 +36,6 @@ const PAUSE_MAX: Duration = Duration::from_millis(6400);
 
 /// Buckets with a lock take no object without a checksum.
 const CHECKSUM: &str = "x-amz-checksum-crc32c";
-
-/// Where systems keep the certificates of public authorities: Debian, Fedora, SUSE, Alpine.
-const AUTHORITIES: [&str; 4] = [
-    "/etc/ssl/certs/ca-certificates.crt",
-    "/etc/pki/tls/certs/ca-bundle.crt",
-    "/etc/ssl/ca-bundle.pem",
-    "/etc/ssl/cert.pem",
-];
 
 pub(super) struct S3 {
     agent: Agent,
@@ -81,7 +73,7 @@ impl S3 {
             format!("needs an endpoint such as https://s3.example.com, not {endpoint:?}")
         })?;
         let is_encrypted = bucket.base_url().scheme() == "https";
-        let tls = if is_encrypted { trust(ca)? } else { TlsConfig::default() };
+        let tls = if is_encrypted { trust(ca, "AWS_CA_BUNDLE")? } else { TlsConfig::default() };
         let prefix = format!("{prefix}/").trim_start_matches('/').to_owned();
         let (agent, place) = (agent(tls, SILENCE_MAX), format!("s3://{path}"));
         Ok(S3 { agent, bucket, credentials, place, prefix })
@@ -197,17 +189,6 @@ fn agent(tls: TlsConfig, silence_max: Duration) -> Agent {
         .timeout_global(Some(REQUEST_TIME_MAX))
         .tls_config(tls);
     config.build().into()
-}
-
-/// Has servers show a certificate by an authority in this file, or by one that the system trusts.
-fn trust(ca: Option<String>) -> Result<TlsConfig, String> {
-    let known = || AUTHORITIES.into_iter().find(|path| Path::new(path).exists());
-    let path = ca.or_else(|| known().map(str::to_owned));
-    let path = path.ok_or("needs a file with authorities: name one in AWS_CA_BUNDLE")?;
-    let authorities = tls::certificates(Path::new(&path))?;
-    let roots = authorities.iter().map(|it| Certificate::from_der(it).to_owned());
-    let config = TlsConfig::builder().root_certs(RootCerts::from(roots));
-    Ok(config.unversioned_rustls_crypto_provider(tls::provider()).build())
 }
 
 /// The text of an element of XML; nothing where there is none.

@@ -182,6 +182,12 @@ fn chore() -> impl Strategy<Value = Message> {
     })
 }
 
+fn trace() -> impl Strategy<Value = Message> {
+    any::<(u64, [u64; 2], u64)>().prop_map(|(request, trace, span)| {
+        Message::Trace(RequestId(request), TraceParent { trace, span, sampled: true })
+    })
+}
+
 fn message() -> impl Strategy<Value = Message> {
     prop_oneof![
         write(),
@@ -202,6 +208,7 @@ fn message() -> impl Strategy<Value = Message> {
         tree::ask(),
         tree::reply(),
         chore(),
+        trace(),
     ]
 }
 

@@ -47,6 +47,7 @@ pub(crate) fn cost_bytes(message: &Message) -> usize {
         | Message::Report(chore)
         | Message::ReportReply(chore) => chore.body.len(),
         Message::Time(_)
+        | Message::Trace(..)
         | Message::WriteReply(_)
         | Message::Scan(_)
         | Message::SnapshotReply(_) => 0,

@@ -15,7 +15,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -24,7 +24,7 @@ use tokio::sync::watch;
 use self::dialer::Dialer;
 use self::switchboard::Switchboard;
 use crate::net::peer::link::LocalPeer;
-use crate::net::transport::{Inbox, PeerStats, SendError, Transport};
+use crate::net::transport::{Inbox, PeerStats, SendError, Tap, Transport};
 use crate::protocol::compatibility::ProtocolVersion;
 use crate::protocol::message::{Class, Message};
 use crate::tls::Tls;
@@ -53,6 +53,8 @@ pub(crate) struct PeerTransport {
     /// The peers last listed; those that this node dials have an address to follow. Dropping the
     /// sender ends the dialer.
     listed: Mutex<BTreeMap<NodeId, Option<watch::Sender<SocketAddr>>>>,
+    /// Set where the node traces requests.
+    pub(crate) tap: OnceLock<Arc<dyn Tap>>,
 }
 
 impl PeerTransport {
@@ -63,7 +65,7 @@ impl PeerTransport {
         inbox: Arc<dyn Inbox>,
     ) -> Arc<PeerTransport> {
         let board = Arc::new(Switchboard::new(local, Arc::clone(tls), inbox));
-        Arc::new(PeerTransport { board, listed: Mutex::default() })
+        Arc::new(PeerTransport { board, listed: Mutex::default(), tap: OnceLock::new() })
     }
 
     /// Sends what is queued, as far as that goes quickly, closes every connection and joins every
@@ -104,9 +106,13 @@ impl PeerTransport {
 
 impl Transport for PeerTransport {
     fn send(&self, to: NodeId, class: Class, message: Message) -> Result<(), SendError> {
-        match self.board.live.read().get(&to) {
+        let queue = |message| match self.board.live.read().get(&to) {
             Some(connection) => connection.outbox.push(to, class, message),
             None => Err(SendError::NotConnected { to }),
+        };
+        match self.tap.get() {
+            None => queue(message),
+            Some(tap) => tap.send(to, message, &queue),
         }
     }
 

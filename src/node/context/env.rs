@@ -21,6 +21,11 @@ pub trait Env: Send + Sync {
     /// Milliseconds since 1970, as the machine believes; may jump either way.
     fn wall_ms(&self) -> u64;
 
+    /// The wall clock in microseconds, for traces.
+    fn wall_us(&self) -> u64 {
+        self.wall_ms().saturating_mul(1000)
+    }
+
     /// A random number.
     fn random(&self) -> u64;
 
@@ -82,9 +87,13 @@ impl Env for Machine {
     }
 
     fn wall_ms(&self) -> u64 {
+        self.wall_us() / 1000
+    }
+
+    fn wall_us(&self) -> u64 {
         // A clock before 1970 reads as 0; the hybrid clock then runs on what it has seen.
         let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO);
-        u64::try_from(since_1970.as_millis()).unwrap_or(u64::MAX)
+        u64::try_from(since_1970.as_micros()).unwrap_or(u64::MAX)
     }
 
     fn random(&self) -> u64 {

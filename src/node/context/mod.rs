@@ -14,3 +14,4 @@ pub(crate) mod pacing;
 pub mod start_error;
 pub(crate) mod status;
 pub(crate) mod tasks;
+pub(crate) mod traces;

@@ -4,6 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::config::Initiative;
+use crate::node::context::tasks::Stop;
+use crate::node::context::traces::Tracer;
 use crate::node::dispatcher::{Attached, Dispatcher};
 use crate::node::partitions::rebalance::Rebalance;
 use crate::node::partitions::{cleanup, value_ends};
@@ -12,6 +14,7 @@ use crate::node::raft::gateway::Event;
 use crate::node::raft::system::DECISION_TIMEOUT;
 use crate::node::replica::committer::Completions;
 use crate::node::service::Node;
+use crate::node::topology::members::Members;
 use crate::protocol::kv::RequestError;
 use crate::protocol::membership::Member;
 use crate::protocol::system::{SystemCommand, SystemReply, SystemState};
@@ -73,6 +76,9 @@ impl Node {
         };
         tasks.spawn_until_stop(Arc::clone(&attached.refill).refill(completed));
         tasks.spawn_until_stop(gossip_load(Arc::clone(&self.dispatcher)));
+        if let Some(tracer) = self.local.tracer.clone() {
+            tasks.spawn(export_traces(tracer, Arc::clone(&attached.members), stop()));
+        }
     }
 
     fn on_refilled(&self) {
@@ -84,6 +90,16 @@ impl Node {
         self.local.health.set_rebuilding(false);
         attached.members.describe(|facts| facts.complete = true);
         tracing::info!("the node has refilled; its answers count");
+    }
+}
+
+/// Sends spans to the collector, and a last batch when the node stops.
+async fn export_traces(tracer: Arc<Tracer>, members: Arc<Members>, mut stop: Stop) {
+    let mut goes_on = true;
+    while goes_on {
+        goes_on = stop.or(tracer.queue.due()).await.is_some();
+        tracer.expire();
+        tracer.queue.send_batch(members.set()).await;
     }
 }
 

@@ -11,9 +11,9 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 
+use crate::node::context::traces::{MINT, Span};
 use crate::node::quorum::{Asked, Coordinator, Owner};
 use crate::node::replica::committer::ReplyTo;
-use crate::node::replica::ownership_check::Turned;
 use crate::protocol::kv::{Receipt, RequestError, RequestOptions};
 use crate::protocol::message::{Class, Message, Mint, MintReply, Refusal, RequestId};
 use crate::protocol::planted::{Planted, planted};
@@ -165,13 +165,16 @@ impl Coordinator {
         if owner != self.gate.own {
             return self.mint_there(owner, mint, time_left).await;
         }
-        let (sender, minted) = oneshot::channel();
-        let queued = self.gate.mint(partition, mint, ReplyTo::Writer(sender));
-        queued.map_err(Turned::refusal)?;
-        tokio::select! { biased;
-            minted = minted => minted.unwrap_or(Err(Refusal::InDoubt)),
-            () = self.gate.env.sleep_until(deadline) => Err(Refusal::InDoubt),
-        }
+        let ((sender, minted), span) = (oneshot::channel(), Span::here(MINT));
+        let outcome = match self.gate.mint(partition, mint, ReplyTo::Writer(sender)) {
+            Err(turned) => Err(turned.refusal()),
+            Ok(()) => tokio::select! { biased;
+                minted = minted => minted.unwrap_or(Err(Refusal::InDoubt)),
+                () = self.gate.env.sleep_until(deadline) => Err(Refusal::InDoubt),
+            },
+        };
+        Span::end_with(span, &outcome);
+        outcome
     }
 
     async fn mint_there(

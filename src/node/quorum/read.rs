@@ -6,6 +6,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 
 use crate::net::transport::SendError;
+use crate::node::context::traces::{READ, Span};
 use crate::node::quorum::{Asked, Coordinator, Owner, placement};
 use crate::node::replica::Lookup;
 use crate::node::replica::committer::ReplyTo;
@@ -294,14 +295,27 @@ impl Coordinator {
     /// Reads this node's own copy of a key; `None` where that may have to wait for the disk.
     fn read_here(&self, lookup: &Lookup, want: Want) -> Option<Result<Found, Refusal>> {
         let lookup = Lookup { want, ..lookup.clone() };
-        self.gate.read(&lookup).map_err(Turned::refusal).transpose()
+        let span = Span::here(READ);
+        let found = self.gate.read(&lookup).map_err(Turned::refusal).transpose();
+        match (span, &found) {
+            (span, Some(outcome)) => Span::end_with(span, outcome),
+            (Some(span), None) => span.discard(),
+            (None, None) => {}
+        }
+        found
     }
 
     fn read_behind(&self, number: u64, lookup: &Lookup, want: Want) {
-        let me = Weak::clone(&self.me);
+        let (me, span) = (Weak::clone(&self.me), Span::here(READ));
+        if let Some(tracer) = &self.gate.replica.tracer {
+            // If the disk is slow, another task asks the first peer.
+            tracer.parent_of(Owner::Read.request(number), lookup.deadline);
+        }
         self.gate.read_behind(Lookup { want, ..lookup.clone() }, move |outcome| {
+            let outcome = outcome.map_err(Turned::refusal);
+            Span::end_with(span, &outcome);
             if let Some(me) = me.upgrade() {
-                me.on_found_here(number, outcome.map_err(Turned::refusal));
+                me.on_found_here(number, outcome);
             }
         });
     }

@@ -243,7 +243,10 @@ impl Coordinator {
     fn carry_out_write(&self, number: u64, order: Order) {
         match order {
             Order::Send { to, write, partition } if to == self.gate.own => {
+                let (tracer, request) = (self.gate.replica.tracer.as_ref(), write.request);
+                tracer.inspect(|tracer| tracer.on_write_here(&write));
                 if let Err(refusal) = self.write_here(write, partition) {
+                    tracer.inspect(|tracer| tracer.on_written_here(request, Some(refusal)));
                     self.step_write(number, |core, now| core.on_refusal(to, refusal, now));
                 }
             }

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use crate::node::context::env::Env;
 use crate::node::context::tasks::Tasks;
+use crate::node::context::traces::{RAFT, Span};
 use crate::node::peers::calls::PeerCalls;
 use crate::node::raft::gateway::{Event, Gateway, QUESTIONS_MAX};
 use crate::node::raft::group::UNCOMMITTED_BYTES_MAX;
@@ -250,10 +251,13 @@ impl GroupClient {
     ) -> Answer {
         let Way { node, hand_on } = way;
         if node == self.own {
-            return tokio::select! { biased;
+            let span = Span::here(RAFT);
+            let answer = tokio::select! { biased;
                 answer = self.gateway.ask(group, ask) => answer,
                 () = self.env.sleep_until(deadline) => Err(ForwardRefusal::Unknown),
             };
+            Span::end_with(span, &answer);
+            return answer;
         }
         let time_left = deadline.since(self.env.now());
         let forward =

@@ -13,6 +13,7 @@ use crate::node::context::hot_keys::KeySampler;
 use crate::node::context::identity::IdentityKeeper;
 use crate::node::context::pacing::Pacing;
 use crate::node::context::start_error::StartError;
+use crate::node::context::traces::Tracer;
 use crate::node::replica::Replica;
 use crate::node::replica::admission::Admission;
 use crate::node::replica::committer::{Committer, Pen};
@@ -91,6 +92,7 @@ impl Replica {
         };
         Ok(Arc::new(Replica {
             live,
+            tracer: Tracer::open(config, identity.node_id(), &env, metrics)?,
             identity,
             health: Arc::clone(health),
             clock,

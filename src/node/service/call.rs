@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::node::context::audit::Deed;
+use crate::node::context::traces::RequestSpan;
 use crate::node::raft::strong::{TRANSACTION_BYTES_MAX, check_outcome, check_room};
 use crate::node::raft::system::QUESTION_TIME;
 use crate::node::service::{Attached, Node};
@@ -53,7 +54,11 @@ impl Node {
         let (_, writes) = request.reads_and_writes();
         let deed = self.deed(counted.0, writes, &request.options, || request.keys());
         let began = self.local.env.now();
-        let outcome = self.serve(request).await;
+        let outcome = if let Some(span) = self.span(counted.0, &request.options) {
+            Box::pin(span.around(self.serve(request))).await
+        } else {
+            self.serve(request).await
+        };
         self.finish(counted, (began, deed), outcome)
     }
 
@@ -80,6 +85,15 @@ impl Node {
             self.charge_value(id, value.len());
         }
         Ok(reply)
+    }
+
+    /// The span of a request that begins now, if it is traced.
+    pub(crate) fn span(
+        &self,
+        operation: telemetry::Operation,
+        options: &RequestOptions,
+    ) -> Option<Box<RequestSpan>> {
+        self.local.tracer.as_ref()?.begin_request(operation, options)
     }
 
     /// Counts a finished request, and has the audit log tell of it.

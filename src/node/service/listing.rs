@@ -97,7 +97,10 @@ impl Node {
         let began = self.local.env.now();
         let counted = (telemetry::Operation::List, options.keyspace.clone());
         let deed = self.deed(counted.0, false, &options, || vec![Key(request.prefix.clone())]);
-        let outcome = self.list_page(&request, options, began).await;
+        let outcome = match self.span(counted.0, &options) {
+            None => self.list_page(&request, options, began).await,
+            Some(span) => Box::pin(span.around(self.list_page(&request, options, began))).await,
+        };
         self.finish(counted, (began, deed), outcome)
     }
 

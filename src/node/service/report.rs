@@ -173,6 +173,7 @@ fn activities(node: &Node, attached: Option<&Attached>) -> Vec<Activity> {
         vec![log_activity(node), engine_activity(node), client_activity(node), tls];
     activities.push(node.local.encryption_activity());
     activities.extend(node.audit.as_ref().map(|audit| audit.activity()));
+    activities.extend(node.local.tracer.as_ref().map(|tracer| tracer.queue.activity()));
     if let Some(attached) = attached {
         activities.push(node.local.admission.activity());
         activities.push(attached.handoff.activity());

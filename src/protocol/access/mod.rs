@@ -29,6 +29,7 @@ pub use self::change::AccessCommand;
 pub(crate) use self::denied::Denied;
 pub use self::gossip_keys::{GossipKey, GossipKeys};
 use crate::protocol::compatibility::ProtocolVersion;
+use crate::protocol::trace::TraceParent;
 use crate::types::{KeyspaceId, NodeId, Sha256, is_default};
 
 /// Roles that every cluster has, with their grants.
@@ -184,6 +185,8 @@ pub struct Caller {
     pub names: Arc<[String]>,
     /// Where it calls from.
     pub address: Option<SocketAddr>,
+    /// The span of its own trace under which it sends the request.
+    pub trace: Option<TraceParent>,
 }
 
 impl Caller {

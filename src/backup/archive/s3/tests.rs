@@ -9,6 +9,7 @@ use rustls::{ServerConfig, ServerConnection, StreamOwned};
 
 use super::*;
 use crate::backup::archive::tests::check_place;
+use crate::tls;
 use crate::tls::tests::Authority;
 
 /// The treatment of one connection.
@@ -190,7 +191,7 @@ fn a_server_is_known_by_the_authorities_in_a_file() {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let address = listener.local_addr().expect("bound");
     for (ca, is_known) in [(own.ca, true), (theirs.sign("other").ca, false)] {
-        let tls = trust(ca.map(|path| path.display().to_string())).expect("an authority");
+        let tls = trust(ca.map(|path| path.display().to_string()), "").expect("an authority");
         thread::scope(|scope| {
             scope.spawn(|| {
                 let (stream, _) = listener.accept().expect("a connection");
