@@ -9,7 +9,7 @@
 # Its container reads the two files as another user, so leave them readable. Then start both:
 #   docker-compose -f docker/compose.yml -f docker/compose.monitoring.yml up -d
 # Grafana then shows the nodes on http://127.0.0.1:3000 (read-only without a login), Prometheus
-# answers queries on http://127.0.0.1:9090.
+# answers queries on http://127.0.0.1:9090, and shows the alerts of alerts.yml under /alerts.
 version: "3.8"
 
 services:
@@ -19,6 +19,7 @@ services:
     ports: ["127.0.0.1:${PROMETHEUS_PORT:-9090}:9090"]
     volumes:
       - "./prometheus.yml:/etc/prometheus/prometheus.yml:ro"
+      - "./alerts.yml:/etc/prometheus/alerts.yml:ro"
       - "./secrets:/etc/prometheus/secrets:ro"
   grafana:
     image: ${GRAFANA_IMAGE:-grafana/grafana:12.1.0}

@@ -1,6 +1,9 @@
 # Scrapes the five nodes of compose.yml over their own network.
 global:
   scrape_interval: 5s
+  evaluation_interval: 15s
+
+rule_files: [alerts.yml]
 
 scrape_configs:
   - job_name: coterie

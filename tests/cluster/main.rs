@@ -30,6 +30,7 @@ mod listing;
 mod logs;
 mod membership;
 mod mergeable;
+mod monitoring;
 mod overload;
 mod overview;
 mod page;

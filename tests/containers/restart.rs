@@ -5,7 +5,6 @@ use coterie::proto::v1::Level;
 use crate::compose::{Compose, NODES};
 use crate::crew::Crew;
 use crate::dice::Dice;
-use crate::harness::{PATIENCE, wait_until};
 
 /// Writes between two restarts.
 const WRITES: u64 = 500;
@@ -32,23 +31,4 @@ fn the_whole_cluster_keeps_its_data_when_it_is_stopped_or_killed() {
     }
     compose.wait_hints_drained();
     crew.read_back(NODES - 1, Level::All, "at the end");
-    check_dashboard(&compose);
-}
-
-/// Whatever the dashboard for Grafana shows is something that nodes count, hints included, of which
-/// there are some only when a node is away.
-fn check_dashboard(compose: &Compose) {
-    let dashboard = include_str!("../../docker/grafana/dashboards/coterie.json");
-    let words = dashboard.split(|at: char| !at.is_ascii_alphanumeric() && at != '_');
-    let shown: Vec<&str> = words.filter(|word| word.starts_with("coterie_")).collect();
-    assert!(!shown.is_empty(), "the dashboard shows nothing");
-    compose.kill(NODES - 1);
-    let node = &compose.cluster.nodes[0];
-    let mut keys = 0u32..;
-    wait_until("a node counts all that the dashboard shows", PATIENCE, || {
-        node.put(&format!("/kv/shown-{}", keys.next().unwrap_or(0)), "value").expect(200);
-        let metrics = node.get("/metrics").expect(200).text();
-        let missing: Vec<&&str> = shown.iter().filter(|it| !metrics.contains(**it)).collect();
-        if missing.is_empty() { Ok(()) } else { Err(format!("{missing:?}")) }
-    });
 }
