@@ -5,6 +5,7 @@
 //! must bear a public key that the system group has recorded for it.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 
 use rustls::RootCertStore;
@@ -55,6 +56,12 @@ impl Shown {
     /// first answer stays: an authority that is trusted no more must not pass for an operator's.
     pub(crate) fn is_of_cluster(&self, authorities: impl FnOnce() -> String) -> bool {
         *self.is_of_cluster.get_or_init(|| self.leads_to(&authorities()))
+    }
+
+    /// Whether a client that connects to this address takes the certificate for that address.
+    pub(crate) fn bears(&self, address: IpAddr) -> bool {
+        let parsed = self.chain.first().and_then(|first| EndEntityCert::try_from(first).ok());
+        parsed.is_some_and(|it| it.verify_is_valid_for_subject_name(&address.into()).is_ok())
     }
 
     /// Whether it leads to one of these authorities, which are given in PEM.

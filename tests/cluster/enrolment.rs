@@ -11,6 +11,8 @@ use std::time::{Duration, SystemTime};
 use coterie::Client;
 use coterie::protocol::access::join_token::JoinToken;
 use coterie::types::Sha256;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
 use serde_json::Value;
 use tokio::runtime::Runtime;
 
@@ -297,6 +299,20 @@ fn a_certificate_is_renewed_before_it_ends() {
     wait_until("it serves with it", PATIENCE, || {
         let warnings = self::status(node)?["warnings"].to_string();
         if warnings.contains("is good for") { Err(warnings) } else { Ok(()) }
+    });
+}
+
+#[test]
+fn a_node_with_a_new_address_gets_a_certificate_for_it() {
+    let mut cluster = secure_cluster(1);
+    let node = &mut cluster.nodes[0];
+    node.kill();
+    node.spec.arguments.push("--advertise=192.0.2.7:7400".to_owned());
+    node.start();
+    wait_until("the certificate bears the new address", PATIENCE, || {
+        let own = CertificateDer::from_pem_slice(read(node, "node.pem").as_bytes()).expect("PEM");
+        let own = webpki::EndEntityCert::try_from(&own).expect("a certificate");
+        own.verify_is_valid_for_subject_name(&"192.0.2.7".try_into().expect("an address"))
     });
 }
 

@@ -161,8 +161,8 @@ impl Node {
         Ok(papers)
     }
 
-    /// Gets this node a new certificate once a third of the time is left, or the authorities have
-    /// changed; and the authority's key if it lacks it and has a vote.
+    /// Gets this node a new certificate once a third of the time is left, or the authorities or its
+    /// addresses have changed; and the authority's key if it lacks it and has a vote.
     pub(crate) async fn renew_certificate(&self) -> Result<(), RequestError> {
         let (own, time_left) = (self.own_name()?, self.tls.time_left().unwrap_or_default());
         // One that joins has a certificate for a day, and gets another as soon as it is a member.
@@ -174,17 +174,18 @@ impl Node {
         let is_current = run_blocking(&*self.local.env, move || folder.has(&trusted, &shown)).await;
         // A member that is down would not know any of the others if all had new keys.
         let can_wait = time_left >= NODE_LIFE / 6 && !self.reaches_all();
-        let is_due = time_left < NODE_LIFE / 3 || !is_current;
+        let (addresses, certificate) = (self.config.addresses(), self.tls.own());
+        let has_moved = !addresses.iter().all(|address| certificate.bears(*address));
+        let is_due = time_left < NODE_LIFE / 3 || !is_current || has_moved;
         // The authority's key cannot wait: it would be lost with the only node that has it.
         let lacks_key = is_current && authority.is_none() && self.has_vote(own.node).await;
         if !lacks_key && (can_wait || !is_due) {
             return Ok(());
         }
-        let addresses = self.config.addresses();
         let fresh = FreshKey::make(own.node, addresses, Vec::new());
         let (key, application) = fresh.map_err(RequestError::not_serving)?;
         let papers = match authority {
-            Some(_) => self.enrol(application, &self.tls.own()).await?,
+            Some(_) => self.enrol(application, &certificate).await?,
             None => self.ask_others(&application).await?,
         };
         let (folder, tls) = (self.key_folder(), Arc::clone(&self.tls));
