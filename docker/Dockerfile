@@ -15,6 +15,8 @@ COPY --from=build --chown=65532:65532 /join /join
 VOLUME /data
 EXPOSE 7400/tcp 7401/tcp 7401/udp
 ENV COTERIE_DATA_DIR=/data
-HEALTHCHECK --interval=5s --timeout=2s CMD ["/usr/local/bin/coterie", "status", "--output", "json"]
+# The command acts as the node: it shows the certificate in COTERIE_DATA_DIR, or COTERIE_TLS_CERT.
+# Set COTERIE_NODE if the node does not listen at 127.0.0.1:7400.
+HEALTHCHECK --interval=10s --timeout=5s --start-period=60s CMD ["/usr/local/bin/coterie", "status"]
 ENTRYPOINT ["/usr/local/bin/coterie"]
 CMD ["serve"]

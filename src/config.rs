@@ -80,6 +80,8 @@ with_defaults! {
         pub peer_advertise: Option<SocketAddr> = None,
         /// Peer addresses (`host:port`) of nodes to join. Empty: found a cluster, or resume one.
         pub seeds: Vec<String> = Vec::new(),
+        /// The name of the node that founds the cluster although it has seeds, if all are new.
+        pub founder: Option<String> = None,
         /// The failure domain; empty for none.
         pub zone: String = String::new(),
         /// Virtual nodes for a node of capacity 1.

@@ -81,10 +81,15 @@ impl SecurityArgs {
     }
 
     /// With the files of the node as which the command acts, unless others are given. A node of an
-    /// open cluster has none.
+    /// open cluster has none. In a node's container, the environment may name its operator's files.
     pub(crate) fn completed(&self) -> SecurityArgs {
+        let of_operator = || {
+            let variables = ["COTERIE_TLS_CA", "COTERIE_TLS_CERT", "COTERIE_TLS_KEY"];
+            let [ca, cert, key] = variables.map(|name| std::env::var_os(name).map(PathBuf::from));
+            cert.is_some().then(|| TlsOptions { ca, cert, key, ..TlsOptions::default() })
+        };
         let folder = self.as_node.as_deref().filter(|_| self.ca.is_none()).map(KeyFolder::of);
-        match folder.and_then(|folder| folder.options()) {
+        match folder.and_then(|folder| of_operator().or_else(|| folder.options())) {
             Some(TlsOptions { ca, cert, key, .. }) => {
                 SecurityArgs { ca, cert, cert_key: key, ..self.clone() }
             }

@@ -122,6 +122,8 @@ settings! {
             "The peer address that others are told; needed when --peer-listen is 0.0.0.0";
         "seeds" "HOST:PORT,..." config.seeds as SEEDS,
             "Peer addresses of nodes to join; without them the node founds a cluster";
+        "founder" "NAME" config.founder as NAME,
+            "The node of this name founds the cluster if all seeds answer that they are new";
         "worker-threads" "COUNT" worker_threads as THREADS,
             "Threads that serve requests; one per core when not set";
     }

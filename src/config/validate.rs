@@ -75,7 +75,13 @@ fn check_seeds(config: &Config) -> Result<(), String> {
     };
     let only_itself = !config.seeds.is_empty() && config.seeds.iter().all(is_own);
     let right = "that is this node itself; leave seeds out to found a cluster";
-    rule(!only_itself, "seeds", config.seeds.join(","), right)
+    rule(!only_itself, "seeds", config.seeds.join(","), right)?;
+    let Some(founder) = &config.founder else { return Ok(()) };
+    let right = "it needs at least two seeds, which tell whether a cluster exists already";
+    rule(config.seeds.len() >= 2, "founder", founder, right)?;
+    let EnrolmentOptions { join_token, join_token_file, .. } = &config.enrolment;
+    let right = "a join token is for a cluster that exists already: give one of the two";
+    rule(join_token.is_none() && join_token_file.is_none(), "founder", founder, right)
 }
 
 fn check_tls(tls: &TlsOptions, secure: bool) -> Result<(), String> {
@@ -269,6 +275,20 @@ mod tests {
             (|c| c.transfer_bytes_per_second = 0, "transfer-bytes-per-second is 0"),
             (|c| c.anti_entropy.bytes_per_second = 0, "anti-entropy-bytes-per-second is 0"),
             (|c| c.audit.writes = vec!["orders".into()], "audit-log is missing: audit-writes and"),
+        ]);
+    }
+
+    #[test]
+    fn a_founder_needs_seeds_and_no_join_token() {
+        assert_faults(&[
+            (|c| c.founder = Some("a".into()), "founder is a: it needs at least two seeds"),
+            (
+                |c| {
+                    (c.founder, c.seeds) = (Some("a".into()), vec!["a:1".into(), "b:1".into()]);
+                    c.enrolment.join_token_file = Some("token".into());
+                },
+                "founder is a: a join token",
+            ),
         ]);
     }
 

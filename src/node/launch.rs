@@ -12,6 +12,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use futures_util::future::join_all;
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -20,7 +21,7 @@ use crate::config::{ClusterSettings, Config, Initiative, Limits};
 use crate::net::connections::Peer;
 use crate::net::gossip::{ChitchatDiscovery, GossipOptions, Sealer};
 use crate::net::peer::PeerTransport;
-use crate::net::peer::introduce::{Introduction, introduce};
+use crate::net::peer::introduce::{Introduction, introduce, new_node_at};
 use crate::net::peer::link::LocalPeer;
 use crate::net::peer::server::{Introducer, PeerServer, serve};
 use crate::node::context::env::{Env, Machine};
@@ -33,14 +34,14 @@ use crate::node::service::backups::schedules;
 use crate::node::service::{Node, report};
 use crate::protocol::compatibility::{ProtocolVersion, Spoken};
 use crate::protocol::kv::RequestError;
-use crate::protocol::membership::MemberSet;
+use crate::protocol::membership::{Member, MemberSet};
 use crate::storage::data_keys;
 use crate::storage::disk::DiskFiles;
 use crate::storage::encryption::Random;
 use crate::storage::identity::Identity;
 use crate::storage::sled::SledEngine;
 use crate::tls::authority::{Application, Papers};
-use crate::types::ClusterId;
+use crate::types::{ClusterId, NodeId};
 
 /// How long one seed is waited for.
 const SEED_TIMEOUT: Duration = Duration::from_secs(1);
@@ -196,8 +197,9 @@ async fn find_cluster(node: &Node) -> (ClusterSettings, MemberSet, Entry) {
     if let Some(cluster) = node.local.identity.get().cluster {
         return (cluster, MemberSet::default(), Entry::Resuming);
     }
-    if !node.config.seeds.is_empty() {
-        let Introduction { cluster, members, .. } = ask_seeds(node).await;
+    if !node.config.seeds.is_empty()
+        && let Some(Introduction { cluster, members, .. }) = ask_seeds(node).await
+    {
         return (cluster, members, Entry::Joining);
     }
     let named = node.tls.name().map(|name| name.cluster);
@@ -210,15 +212,20 @@ async fn find_cluster(node: &Node) -> (ClusterSettings, MemberSet, Entry) {
     (cluster, MemberSet::default(), Entry::Founding)
 }
 
-async fn ask_seeds(node: &Node) -> Introduction {
+/// Waits until a seed introduces its cluster; `None` if this node is to found one instead.
+async fn ask_seeds(node: &Node) -> Option<Introduction> {
     let (seeds, own) = (&node.config.seeds, node.facts().peer_address.to_string());
+    let may_found = node.config.founder.as_ref() == Some(&node.config.name);
     let mut said = BTreeSet::new();
     loop {
+        if may_found && are_seeds_new(node).await {
+            return None;
+        }
         // A node that has no other seed learns by its own answer that it needs one.
         for seed in seeds.iter().filter(|seed| **seed != own || seeds.len() == 1) {
             match introduce(&node.tls, seed, None, SEED_TIMEOUT).await {
                 Ok(introduction) => match predecessor(node, &introduction.members) {
-                    None => return introduction,
+                    None => return Some(introduction),
                     Some(note) => wait(node, note, &mut said),
                 },
                 Err(error) => wait(node, format!("it waits for a seed: {error}"), &mut said),
@@ -228,22 +235,38 @@ async fn ask_seeds(node: &Node) -> Introduction {
     }
 }
 
+/// Whether each seed answers that it belongs to no cluster. A silent seed may have the cluster's
+/// data. Each answer must come from another node: an outdated name may lead to the wrong one.
+async fn are_seeds_new(node: &Node) -> bool {
+    let seeds = &node.config.seeds;
+    let answers = join_all(seeds.iter().map(|seed| new_node_at(&node.tls, seed, SEED_TIMEOUT)));
+    answers.await.into_iter().flatten().collect::<BTreeSet<NodeId>>().len() == seeds.len()
+}
+
 /// Why this node does not join yet: another member is known at its address, which must be the one
 /// that it was before it lost its data directory. The partitions of that one would wait for it, and
 /// so would this node. One that joins when it is told to may take the other's place instead.
+/// With `--founder` the name counts in place of the address, which may have been any node's.
 fn predecessor(node: &Node, members: &MemberSet) -> Option<String> {
     let here = node.facts().peer_address;
-    let mut there = members.iter().filter(|(_, member)| member.peer_address == here);
+    let by_name = node.config.founder.is_some();
+    let is_former = |member: &Member| match by_name {
+        true => member.name == node.config.name,
+        false => member.peer_address == here,
+    };
+    let mut there = members.iter().filter(|(_, member)| is_former(member));
     let (id, member) = there.next().filter(|_| node.config.join == Initiative::Auto)?;
     // A removal ends the certificates of those who have not joined.
     let then = match node.tls.name() {
         Some(_) => "start this one anew, with an empty data directory and another join token",
         None => "this one joins in its stead",
     };
+    let place =
+        if by_name { "already".to_owned() } else { format!("at this node's address {here}") };
     Some(format!(
-        "its data directory is new, but the cluster has the member {} ({id}) at this node's \
-         address {here}: if the data of that member is lost, have another node remove it, and \
-         {then}: coterie cluster remove {id}; if not, give it back its data directory",
+        "its data directory is new, but the cluster has the member {} ({id}) {place}: if the data \
+         of that member is lost, have another node remove it, and {then}: coterie cluster remove \
+         {id}; if not, give it back its data directory",
         member.name
     ))
 }
@@ -361,6 +384,11 @@ impl Introducer for Introductions {
         let cluster = decided.map(|state| state.settings()).or(identity.cluster)?;
         let members = attached.members.set();
         Some(Introduction { by, cluster, members, version, gossip_keys })
+    }
+
+    fn new_node(&self) -> Option<NodeId> {
+        let identity = self.node.upgrade()?.local.identity.get();
+        identity.cluster.is_none().then_some(identity.node_id)
     }
 
     fn on_refused(&self, from: Option<SocketAddr>) {

@@ -1,6 +1,7 @@
 //! Nodes that may not be who they take themselves for, and nodes that leave.
 
 use std::fs;
+use std::net::SocketAddr;
 use std::path::Path;
 
 use crate::harness::{Cluster, NodeProcess, NodeSpec, PATIENCE, coterie, free_address, wait_until};
@@ -124,6 +125,38 @@ fn nodes_that_lost_their_disks_name_who_they_were_and_come_back_by_one_command()
     cluster.nodes[0].spec.seeds = vec![cluster.nodes[1].spec.peer_address];
     cluster.nodes[0].start();
     back(&mut cluster, 0, 1, &id);
+}
+
+/// Waits until a node has asked a seed in vain.
+fn wait_asked(node: &NodeProcess, seed: SocketAddr) {
+    wait_refuses(node, &["it waits for a seed", &seed.to_string()]);
+}
+
+#[test]
+fn a_named_founder_founds_only_when_every_seed_is_another_new_node() {
+    let mut cluster = Cluster::prepare(3, &["--founder=n1", "--partitions=8"]);
+    let seeds: Vec<SocketAddr> = cluster.nodes.iter().map(|it| it.spec.peer_address).collect();
+    cluster.nodes.iter_mut().for_each(|node| node.spec.seeds.clone_from(&seeds));
+    cluster.nodes[1].start();
+    wait_asked(&cluster.nodes[1], seeds[2]);
+    // The name of n3 leads to n2, as an outdated one may.
+    cluster.nodes[0].spec.seeds[2] = seeds[1];
+    cluster.nodes[0].start();
+    wait_asked(&cluster.nodes[0], seeds[1]);
+    cluster.nodes[0].kill();
+    // Now n3 is silent.
+    cluster.nodes[0].spec.seeds[2] = seeds[2];
+    cluster.nodes[0].start();
+    wait_asked(&cluster.nodes[0], seeds[2]);
+    cluster.nodes[2].start();
+    cluster.wait_formed();
+
+    let id = cluster.nodes[0].node_id();
+    wipe(&mut cluster.nodes[0]);
+    cluster.nodes[0].spec.peer_address = free_address();
+    cluster.nodes[0].spec.seeds[0] = cluster.nodes[0].spec.peer_address;
+    cluster.nodes[0].start();
+    wait_refuses(&cluster.nodes[0], &["member n1", &format!("coterie cluster remove {id}")]);
 }
 
 #[test]

@@ -35,7 +35,7 @@ const REQUEST_TIMEOUT: &str = "5s";
 const NETWORKS: u32 = 256;
 
 /// One project at a time: two would share the machine's processors and tell us less.
-static ALONE: Mutex<()> = Mutex::new(());
+pub(crate) static ALONE: Mutex<()> = Mutex::new(());
 
 /// The project; stopped and removed with its network and volumes when dropped.
 pub(crate) struct Compose {
@@ -327,7 +327,7 @@ fn compose_command() -> Command {
 }
 
 /// The first three numbers of a network that none of Docker's overlaps.
-fn free_network() -> String {
+pub(crate) fn free_network() -> String {
     let ids = docker(&["network", "ls", "--quiet"]);
     let mut arguments = vec!["network", "inspect", "--format", "{{json .IPAM.Config}}"];
     arguments.extend(ids.split_whitespace());

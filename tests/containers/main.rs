@@ -1,7 +1,8 @@
 //! Five nodes in containers, from the Compose file that users get, on an image that is built here
 //! without pulling anything; containers are killed, frozen and cut off under load.
 //!
-//! Security is on, as users get it, but in `restart` and `upgrade`.
+//! Security is on, as users get it, but in `restart` and `upgrade`. The test in `kubernetes`
+//! takes its containers from the manifest for Kubernetes instead.
 //!
 //! The nodes stand on a bridge network of their own; clients reach them only through the ports
 //! that Compose publishes on loopback. `COTERIE_CHAOS_SEED` replays the faults of a run, and
@@ -25,6 +26,7 @@ mod growth;
 mod harness;
 mod image;
 mod judgement;
+mod kubernetes;
 #[allow(dead_code, reason = "the crash tests use all of it")]
 #[path = "../crash/ledger.rs"]
 mod ledger;
@@ -33,6 +35,7 @@ mod linearizability;
 #[allow(dead_code, reason = "the crash tests use all of it")]
 #[path = "../crash/load.rs"]
 mod load;
+mod pods;
 mod recovery;
 #[path = "../crash/redis.rs"]
 mod redis;

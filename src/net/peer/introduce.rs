@@ -61,6 +61,12 @@ pub(crate) async fn introduce(
         .map_err(|problem| format!("the introduction by seed {seed} is malformed: {problem}"))
 }
 
+/// The id of a seed, if the seed answers in time that it belongs to no cluster.
+pub(crate) async fn new_node_at(tls: &Tls, seed: &str, timeout: Duration) -> Option<NodeId> {
+    let reply = tokio::time::timeout(timeout, ask(tls, seed, None)).await.ok()?.ok()?;
+    reply.new_node.map(NodeId)
+}
+
 pub(crate) fn encode(introduction: &Introduction) -> wire::Introduction {
     let ClusterSettings { cluster_id, partitions, replication } = &introduction.cluster;
     let members = serde_json::to_vec(&introduction.members);

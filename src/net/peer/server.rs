@@ -54,6 +54,11 @@ pub(crate) trait Introducer: Send + Sync {
     /// says where it is reached, and one that wants to join does not.
     fn introduce(&self, asker: Option<SocketAddr>) -> Option<Introduction>;
 
+    /// This node's id, if its data directory belongs to no cluster.
+    fn new_node(&self) -> Option<NodeId> {
+        None
+    }
+
     /// Hears of a connection from this address that is not let in.
     fn on_refused(&self, _from: Option<SocketAddr>) {}
 
@@ -230,6 +235,7 @@ impl Peer for PeerServer {
         Ok(Response::new(IntroduceReply {
             protocol_version: version.0,
             introduction: introduction.as_ref().map(introduce::encode),
+            new_node: self.introducer.new_node().map(|node| node.0),
         }))
     }
 
