@@ -176,14 +176,7 @@ pub(crate) async fn restore(cluster: &Cluster, args: RestoreArgs, out: Output) -
         ..of_work("restore")
     };
     let done = if args.users { "restored users and roles of" } else { "restored" };
-    follow(cluster, order, done, out).await?;
-    if args.overwrite {
-        output::note(
-            "note: in quorum keyspaces, what was written or deleted after the backup stays so; to \
-             have former values back, restore into a new keyspace with --into NAME",
-        );
-    }
-    Ok(())
+    follow(cluster, order, done, out).await
 }
 
 /// Looks at a place from this machine.
@@ -264,7 +257,7 @@ fn backups_table(backups: &[v1::Backup]) -> String {
 fn schedules_table(schedules: &[v1::BackupSchedule]) -> String {
     let now_ms = Machine::new().wall_ms();
     let last = |it: &v1::BackupSchedule| match it.made_ms {
-        Some(made_ms) => about_time(now_ms.saturating_sub(made_ms)) + " ago",
+        Some(due_ms) => format!("due {} ago", about_time(now_ms.saturating_sub(due_ms))),
         None => "never".to_owned(),
     };
     columns!(schedules, it => "DESTINATION" destination,

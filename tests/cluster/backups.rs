@@ -254,9 +254,9 @@ fn a_cluster_keeps_its_schedule() {
     run(node, &format!("backup schedule {at} --every 1d --keep 1"));
     let status = wait_for("the first one is made", PATIENCE, || {
         let status = run(node, "status");
-        if status.contains("last never") { Err(status) } else { Ok(status) }
+        if status.contains("none is made yet") { Err(status) } else { Ok(status) }
     });
-    assert!(status.contains(&format!("to {at} every 1d, last ")), "{status}");
+    assert!(status.contains(&format!("to {at} every 1d, the last one made was due ")), "{status}");
     let listed = run(node, &format!("backup list {at} --output json"));
     let listed: Value = serde_json::from_str(&listed).expect("JSON");
     let backup = &listed["backups"][0];

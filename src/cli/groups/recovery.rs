@@ -192,7 +192,7 @@ fn advice(plan: &[Rescue]) -> String {
     }
     format!(
         "\nnodes that are gone for good ({}) still have to be removed, so that others take their \
-         places: coterie cluster remove NODE",
+         places: coterie cluster remove NODE --force",
         lost.join(", ")
     )
 }

@@ -251,7 +251,8 @@ fn check_unforced(
     }
     if !removed.is_empty() && !planned.at_risk.is_empty() {
         let risks: Vec<String> = planned.at_risk.iter().map(risk_text).collect();
-        let reason = format!("acknowledged writes may be lost: {}; force it", risks.join("; "));
+        let risks = risks.join("; ");
+        let reason = format!("acknowledged writes may be lost: {risks}; --force accepts that");
         return Err(RequestError::Rejected { reason });
     }
     match leaving.into_iter().find(|node| state(node) == State::Down) {

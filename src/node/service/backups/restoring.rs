@@ -19,9 +19,12 @@ use crate::node::service::listing::ListRequest;
 use crate::protocol::access::Caller;
 use crate::protocol::kv::{RequestError, RequestOptions};
 use crate::protocol::system::backups::{BackupCommand, Restoration};
-use crate::protocol::system::keyspace::DEFAULT_NAME;
+use crate::protocol::system::keyspace::{DEFAULT_NAME, Mode};
 use crate::protocol::system::{SystemCommand, SystemReply, SystemState};
 use crate::types::KeyspaceId;
+
+const NEWER_STAYS: &str = "in quorum keyspaces, what was written or deleted after the backup stays \
+                           so; to have former values back, restore with --into NAME";
 
 impl Node {
     /// Restores keyspaces, or users and roles.
@@ -64,6 +67,9 @@ impl Node {
         let into = self.decide_here(SystemCommand::Backup(restore), None, marked).await?;
         let names = names.join(", ");
         conductor.told.lock().add_note(&format!("restored keyspaces: {names}"));
+        if order.overwrite && copies.iter().any(|it| it.keyspace.mode == Mode::Quorum) {
+            conductor.told.lock().add_note(NEWER_STAYS);
+        }
         let target = (&*into, run);
         let restoring = conductor.work_through((&manifests, &files), &copies, Some(target));
         let restored = conductor.attached.backups.unless_displaced(target, restoring).await;

@@ -125,11 +125,11 @@ impl Node {
         let schedules = &state.backups().schedules;
         let each = schedules.iter().map(|(destination, schedule)| {
             let every = show_duration(Duration::from_millis(schedule.every_ms));
-            let last = match schedule.made_ms {
-                Some(made_ms) => format!("{} ago", about_time(now_ms.saturating_sub(made_ms))),
-                None => "never".to_owned(),
+            let last = match schedule.made_ms.map(|due_ms| now_ms.saturating_sub(due_ms)) {
+                Some(age_ms) => format!("the last one made was due {} ago", about_time(age_ms)),
+                None => "none is made yet".to_owned(),
             };
-            format!("to {destination} every {every}, last {last}")
+            format!("to {destination} every {every}, {last}")
         });
         let detail = each.collect::<Vec<_>>().join("; ");
         let has_failed = schedules.values().any(|it| it.error.is_some());
