@@ -12,6 +12,7 @@ mod data;
 mod dev;
 mod failure;
 mod groups;
+mod inspect;
 mod keyspace;
 mod lock;
 mod logging;
@@ -22,7 +23,9 @@ mod repair;
 mod reshape;
 mod scan;
 mod serve;
+mod settings;
 mod signal;
+mod status;
 
 use std::ffi::{OsStr, OsString};
 use std::process::ExitCode;
@@ -110,8 +113,18 @@ enum Command {
     Watch(scan::WatchArgs),
     /// Run a command while it holds a lock of a strong keyspace, and end with its exit code.
     Lock(lock::LockArgs),
-    /// Show a node's view of itself, its cluster and its background work.
-    Status,
+    /// Say what is wrong with the cluster, and show its nodes, keyspaces and long work.
+    Status {
+        /// Also show the asked node's own view: ids, addresses, hot keys and background work.
+        #[arg(short, long)]
+        verbose: bool,
+    },
+    /// Show the load of each node and keyspace, live, until Ctrl-C.
+    Top {
+        /// End after so many pictures. They follow each other every two seconds.
+        #[arg(short = 'n', long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..))]
+        count: Option<u64>,
+    },
     /// Show how the ring is shared out, or where one key lies.
     Ring {
         /// Show the preference list of this key.
@@ -120,6 +133,10 @@ enum Command {
         #[arg(short, long, value_name = "NAME", requires = "key")]
         keyspace: Option<String>,
     },
+    /// Show each replica's version, size and age of a key, and whether they agree.
+    Inspect(inspect::InspectArgs),
+    /// Show the settings of running nodes, and change some without a restart.
+    Config(settings::ConfigArgs),
     /// Have all nodes compare their replicas now and copy what differs; waits until they have.
     Repair(repair::RepairArgs),
     /// Take a node out of service for a while, or have it shut somebody out.
@@ -350,6 +367,8 @@ fn ask(client: &ClientArgs, command: Command) -> Result<()> {
             Command::Watch(args) => scan::watch(&cluster, args, out).await,
             Command::Lock(args) => lock::run(&cluster, args).await,
             Command::Ring { key, keyspace } => operator::ring(&cluster, key, keyspace, out).await,
+            Command::Inspect(args) => inspect::run(&cluster, args, out).await,
+            Command::Config(args) => settings::run(&cluster, args, out).await,
             Command::Repair(args) => repair::run(&cluster, args, out).await,
             Command::Node(command) => match command {
                 NodeCommand::Drain { node } => operator::drain(&cluster, node, false, out).await,
@@ -383,7 +402,13 @@ fn ask(client: &ClientArgs, command: Command) -> Result<()> {
             Command::Leader(LeaderCommand::Transfer { group, node }) => {
                 groups::transfer(&cluster, group, node, out).await
             }
-            _ => operator::status(&cluster, out).await,
+            Command::Top { count } => status::top(&cluster, count, out).await,
+            Command::Status { verbose } => status::status(&cluster, verbose, out).await,
+            // They ask no cluster in this way.
+            Command::Serve(_)
+            | Command::Dev(_)
+            | Command::Bench(_)
+            | Command::Completions { .. } => Ok(()),
         };
         done?;
         cluster.refresh_authorities().await;

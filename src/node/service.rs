@@ -6,16 +6,19 @@ pub(crate) mod backups;
 pub(crate) mod call;
 pub mod drain;
 pub(crate) mod enrolment;
+pub(crate) mod inspection;
 pub mod listing;
+pub(crate) mod overview;
 pub(crate) mod recovery;
 pub mod repair;
 pub(crate) mod report;
 pub mod ring_admin;
+mod settings;
 pub(crate) mod upgrade;
 pub mod watch;
 
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use futures_util::future::OptionFuture;
@@ -23,16 +26,21 @@ use parking_lot::Mutex;
 
 use self::drain::DRAINED;
 use self::watch::Watches;
+use crate::backup::BackupProgress;
+use crate::config::running::RunningSettings;
 use crate::config::{Config, Limits};
 use crate::net::connections::Connections;
 use crate::node::context::audit::AuditLog;
 use crate::node::context::status::Serving;
 use crate::node::context::tasks::Tasks;
 use crate::node::dispatcher::{Attached, Dispatcher};
+use crate::node::partitions::sizes::Sizes;
 use crate::node::raft::report::GroupStatus;
 use crate::node::raft::strong::Strong;
 use crate::node::raft::system::DECISION_TIMEOUT;
 use crate::node::replica::Replica;
+use crate::overview::load::History;
+use crate::overview::work::Tracker;
 use crate::protocol::kv::RequestError;
 use crate::protocol::membership::MemberSet;
 use crate::protocol::ring::Ring;
@@ -48,7 +56,10 @@ const QUORUM_GRACE: Duration = Duration::from_secs(5);
 
 /// A running node.
 pub struct Node {
+    /// The configuration from the start. `local.live` has the values that can change.
     pub(crate) config: Config,
+    /// The sources of the settings and their changes, where `coterie serve` runs the node.
+    pub(crate) settings: OnceLock<RunningSettings>,
     pub(crate) local: Arc<Replica>,
     pub(crate) tasks: Arc<Tasks>,
     pub(crate) dispatcher: Arc<Dispatcher>,
@@ -56,11 +67,18 @@ pub struct Node {
     pub(crate) watches: Watches,
     pub(crate) tls: Arc<Tls>,
     pub(crate) audit: Option<Arc<AuditLog>>,
+    pub(crate) sizes: Arc<Sizes>,
+    /// The samples of the node's counters and of its long work.
+    pub(crate) samples: Mutex<(History, Tracker)>,
+    pub(crate) backup_runs: Mutex<Vec<BackupRun>>,
     /// The reason why the node does not belong to a cluster yet.
     pub(crate) waits_for: Mutex<String>,
     /// Closes the network of a node that is attached.
     pub(crate) close: Mutex<Option<Close>>,
 }
+
+/// Work at a backup that this node conducts: its kind, and its progress while it goes on.
+type BackupRun = (&'static str, Weak<Mutex<BackupProgress>>);
 
 /// The future that closes a node's network.
 pub type Close = Pin<Box<dyn Future<Output = ()> + Send>>;
@@ -179,6 +197,11 @@ impl Node {
         &self.config.limits
     }
 
+    /// How long a request may take when its client does not say.
+    pub(crate) fn request_timeout(&self) -> Duration {
+        self.local.live.request_timeout.get()
+    }
+
     /// Whether the node serves, and if not, why.
     pub fn serving(&self) -> Serving {
         let health = &self.local.health;
@@ -232,7 +255,7 @@ impl Node {
     ) -> Strong<'a> {
         let client = &*attached.groups.client;
         let (clock, limits) = (&*self.local.clock, &self.config.limits);
-        Strong { client, clock, limits, ring, keyspace }
+        Strong { client, clock, limits, timeout: self.request_timeout(), ring, keyspace }
     }
 
     pub(crate) fn attached(&self) -> Result<&Attached, RequestError> {

@@ -131,6 +131,10 @@ fn a_backup_outlives_its_conductor_and_fits_into_another_cluster() {
     fail(restored, &format!("restore {at} -k plain"), "--into NAME");
     run(restored, &format!("restore {at} -k plain --into copy"));
     assert_eq!(rows(restored, "copy", true), rows(restored, "plain", true));
+    for (keyspace, is_quorum) in [("plain", true), ("accounts", false)] {
+        let (code, _, notes) = coterie(restored, &["restore", &at, "-k", keyspace, "--overwrite"]);
+        assert_eq!((code, notes.contains("in quorum keyspaces")), (0, is_quorum), "{notes}");
+    }
 }
 
 #[test]
@@ -160,10 +164,10 @@ fn what_is_not_as_it_was_written_is_named_and_nothing_is_restored_by_half_unseen
     fs::remove_file(&piece).expect("removed");
     let restore = format!("restore {at} --into other");
     fail(node, &restore, "the same command goes on");
-    assert!(run(node, "status").contains("not all rows of keyspace other are restored"));
+    assert!(run(node, "status --verbose").contains("not all rows of keyspace other are restored"));
     fs::write(&piece, &rows_of).expect("written");
     run(node, &restore);
-    assert!(!run(node, "status").contains("not all rows"));
+    assert!(!run(node, "status --verbose").contains("not all rows"));
     assert_eq!(run(node, "get k -k other"), "v");
     fail(node, &restore, "a keyspace of that name exists");
     for (text, reason) in [("{}", "is another kind of file"), ("{", "is damaged")] {
@@ -234,13 +238,13 @@ fn a_restoration_gives_way_to_a_later_one_into_its_keyspace() {
         let first = format!("restore {at} --name a --into other");
         scope.spawn(move || fail(node, &first, "another restoration into the same keyspace"));
         wait_until("the first one has begun", PATIENCE, || {
-            let status = run(node, "status");
+            let status = run(node, "status --verbose");
             if status.contains("restored from a in") { Ok(()) } else { Err(status) }
         });
         run(node, &format!("restore {at} --name b --into other --overwrite"));
     });
     assert_eq!(run(node, "get k -k other"), "v");
-    assert!(!run(node, "status").contains("not all rows"));
+    assert!(!run(node, "status --verbose").contains("not all rows"));
 }
 
 #[test]
@@ -253,7 +257,7 @@ fn a_cluster_keeps_its_schedule() {
     run(node, "put k v");
     run(node, &format!("backup schedule {at} --every 1d --keep 1"));
     let status = wait_for("the first one is made", PATIENCE, || {
-        let status = run(node, "status");
+        let status = run(node, "status --verbose");
         if status.contains("none is made yet") { Err(status) } else { Ok(status) }
     });
     assert!(status.contains(&format!("to {at} every 1d, the last one made was due ")), "{status}");
@@ -264,8 +268,9 @@ fn a_cluster_keeps_its_schedule() {
     assert_eq!((&backup["rows"], &backup["keyspaces"][0]), (&1.into(), &"default".into()));
     let metrics = node.get("/metrics").text();
     assert!(metrics.contains(&format!("coterie_backup_age_seconds{{destination=\"{at}\"}}")));
+    assert!(run(node, "backup schedule").contains("  due "));
     run(node, &format!("backup schedule {at} --drop"));
-    assert!(!run(node, "status").contains("every 1d"));
+    assert!(!run(node, "status --verbose").contains("every 1d"));
 }
 
 #[test]

@@ -8,6 +8,7 @@ mod condition;
 mod keyspace;
 mod kv;
 mod operations;
+mod page;
 mod reply;
 mod uri;
 mod watch;
@@ -24,8 +25,8 @@ use serde_json::json;
 use tonic::Status;
 
 pub(crate) use self::reply::HttpError;
-use crate::api::rights;
-use crate::codec;
+use crate::api::{inspect, rights};
+use crate::codec::{self, Origin};
 use crate::net::bodies::is_grpc;
 use crate::node::context::status::{NodeStatus, Quorums, Serving};
 use crate::node::service::Node;
@@ -49,7 +50,13 @@ pub(crate) fn router(node: Arc<Node>) -> Router {
         .route("/healthz", get(async || "ok\n"))
         .route("/readyz", get(readyz))
         .route("/status", get(status))
+        .route("/overview", get(overview))
+        .route("/ui", get(page::index))
+        .route("/ui/", get(page::index))
+        .route("/ui/page.css", get(page::style))
+        .route("/ui/page.js", get(page::script))
         .route("/ring", get(ring))
+        .route("/inspect", get(inspect))
         .route("/transfers", get(transfers))
         .route("/metrics", get(metrics))
         .route("/coterie.cluster.v1.Peer/{*method}", any(joins_at))
@@ -121,6 +128,11 @@ pub(crate) async fn status(State(node): State<Arc<Node>>) -> Json<NodeStatus> {
     Json(node.status())
 }
 
+/// The whole cluster at a glance, with its load of the last minutes.
+async fn overview(State(node): State<Arc<Node>>) -> Response {
+    Json(node.overview(true).await).into_response()
+}
+
 /// All partitions, or with `?key=` where that key lies, and `&keyspace=` of another keyspace.
 pub(crate) async fn ring(
     State(node): State<Arc<Node>>,
@@ -131,6 +143,13 @@ pub(crate) async fn ring(
     };
     let options = RequestOptions { caller: rights::caller(request.extensions()), ..options };
     Ok(Json(node.owners_in(&codec::key(key)?, options).await?).into_response())
+}
+
+/// Each replica's copy of the key in `?key=`, and with `&keyspace=` of another keyspace.
+async fn inspect(State(node): State<Arc<Node>>, request: Request) -> Result<Response, HttpError> {
+    let asked = uri::inspected(request.uri())?;
+    let origin = Origin { caller: rights::caller(request.extensions()), timeout: None };
+    Ok(Json(inspect::inspect(&node, asked, origin).await?).into_response())
 }
 
 pub(crate) async fn transfers(State(node): State<Arc<Node>>) -> Result<Response, HttpError> {
