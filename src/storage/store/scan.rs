@@ -20,8 +20,9 @@ use crate::types::{Key, Place, Record, cost_bytes};
 /// Rows to take from each source at once. A page of the usual 100-byte rows and 64 KiB has 400.
 const STRETCH_ROWS_MAX: usize = 256;
 
-/// The least that any row costs, in bytes, so that a small page does not load many rows in vain.
-const ROW_BYTES_LEAST: usize = 64;
+/// Rows of the first stretch. Each further stretch has twice as many. Rows may be large, and a page
+/// that is full after a few of them must not read hundreds.
+const STRETCH_ROWS_FIRST: usize = 4;
 
 /// Damaged rows that a page names; where there are more, something else is wrong than a few bits.
 const DAMAGED_MAX: usize = 1024;
@@ -36,7 +37,7 @@ impl Store {
         after: Option<&Key>,
         page_bytes_max: usize,
     ) -> Result<ScanPage, StoreError> {
-        let mut walk = self.walk(place, after.cloned(), page_bytes_max / ROW_BYTES_LEAST);
+        let mut walk = self.walk(place, after.cloned());
         let (mut page, mut bytes_left) = (ScanPage::default(), page_bytes_max);
         for found in walk.by_ref() {
             let (key, Found { record, damage }) = found?;
@@ -63,7 +64,7 @@ impl Store {
         place: Place,
         after: Option<Key>,
     ) -> impl Iterator<Item = Result<(Key, Record), StoreError>> {
-        let walk = self.walk(place, after, STRETCH_ROWS_MAX);
+        let walk = self.walk(place, after);
         walk.filter_map(|found| found.map(|(key, it)| Some((key, it.record?))).transpose())
     }
 
@@ -79,9 +80,8 @@ impl Store {
         listed(self, place, range, true)
     }
 
-    fn walk(&self, place: Place, after: Option<Key>, stretch_rows: usize) -> Walk<'_> {
-        let stretch_rows = stretch_rows.clamp(1, STRETCH_ROWS_MAX);
-        let (stretch, is_last) = (IntoIter::default(), false);
+    fn walk(&self, place: Place, after: Option<Key>) -> Walk<'_> {
+        let (stretch_rows, stretch, is_last) = (STRETCH_ROWS_FIRST, IntoIter::default(), false);
         Walk { store: self, place, stretch_rows, stretch, after, is_last }
     }
 }
@@ -163,6 +163,7 @@ impl Walk<'_> {
             is_complete && (found.record.is_some() || found.damage.is_some())
         });
         (self.is_last, self.after, self.stretch) = (reached.is_none(), reached, merged.into_iter());
+        self.stretch_rows = (2 * stretch_rows).min(STRETCH_ROWS_MAX);
         Ok(())
     }
 }
@@ -206,8 +207,7 @@ fn listed(
     }
     let (mut page, mut bytes, mut read_bytes) = (Page::default(), 0, 0);
     // One row more than wanted tells whether the page is the last.
-    let walk = store.walk(place, after, (range.rows_max as usize).saturating_add(1));
-    for found in first.into_iter().chain(walk) {
+    for found in first.into_iter().chain(store.walk(place, after)) {
         let (key, Found { record, damage }) = found?;
         let is_full = page.rows.len() >= range.rows_max as usize
             || bytes >= range.bytes_max as usize

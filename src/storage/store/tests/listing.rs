@@ -67,6 +67,29 @@ fn a_page_ends_at_its_bytes_and_values_that_are_left_out_do_not_count() {
 }
 
 #[test]
+fn a_page_of_large_rows_reads_few_more_rows_than_it_has() {
+    let (engine, store) = probed();
+    let (place, record) = ((KEYSPACE, PARTITION), record(5, 1, Some(&"v".repeat(4096))));
+    let row = |key: u32| {
+        let key = Key::from(key.to_string());
+        (PARTITION, Row { keyspace: KEYSPACE, key, record: record.clone() })
+    };
+    publish(&store, 1, &(0..600).map(row).collect::<Vec<_>>());
+    store.freeze();
+    feed_all(&store);
+    engine.take_rows_scanned();
+    for rows in [1, 8, 64] {
+        let (bytes_max, read_max) = (rows * 4096, u64::from(2 * rows + 4));
+        let listed = store.list(place, &ListRange { bytes_max, ..range("", 2000) }).unwrap();
+        assert_eq!(listed.rows.len(), rows as usize);
+        assert!(engine.take_rows_scanned() <= read_max, "a listing of {rows}");
+        let scanned = store.scan(place, None, bytes_max as usize).unwrap();
+        assert!(!scanned.rows.is_empty() && !scanned.done);
+        assert!(engine.take_rows_scanned() <= read_max, "a scan of {rows}");
+    }
+}
+
+#[test]
 fn a_damaged_row_is_not_passed_over() {
     let (engine, store) = filled();
     engine.corrupt(KEYSPACE, PARTITION, &Key::from("b/2"));

@@ -13,12 +13,19 @@ use crate::types::{Key, KeyspaceId, Lsn, PartitionId, Place};
 pub(super) struct Probe {
     inner: MemoryEngine,
     gets: AtomicU64,
+    rows_scanned: AtomicU64,
     failing: AtomicBool,
 }
 
 impl Probe {
     pub(super) fn new(inner: MemoryEngine) -> Self {
-        Probe { inner, gets: AtomicU64::new(0), failing: AtomicBool::new(false) }
+        let (gets, rows_scanned) = (AtomicU64::new(0), AtomicU64::new(0));
+        Probe { inner, gets, rows_scanned, failing: AtomicBool::new(false) }
+    }
+
+    /// The rows that scans have returned since the last call.
+    pub(super) fn take_rows_scanned(&self) -> u64 {
+        self.rows_scanned.swap(0, Ordering::Relaxed)
     }
 
     pub(super) fn gets(&self) -> u64 {
@@ -79,7 +86,9 @@ impl Engine for Probe {
         after: Option<&Key>,
         rows_max: usize,
     ) -> Result<Page<Bytes>, EngineError> {
-        self.inner.scan(place, after, rows_max)
+        let page = self.inner.scan(place, after, rows_max)?;
+        self.rows_scanned.fetch_add(page.rows.len() as u64, Ordering::Relaxed);
+        Ok(page)
     }
 
     fn delete_partition(&self, place: Place, rows_max: usize) -> Result<bool, EngineError> {
