@@ -131,6 +131,10 @@ fn a_backup_outlives_its_conductor_and_fits_into_another_cluster() {
     fail(restored, &format!("restore {at} -k plain"), "--into NAME");
     run(restored, &format!("restore {at} -k plain --into copy"));
     assert_eq!(rows(restored, "copy", true), rows(restored, "plain", true));
+    for (keyspace, is_quorum) in [("plain", true), ("accounts", false)] {
+        let (code, _, notes) = coterie(restored, &["restore", &at, "-k", keyspace, "--overwrite"]);
+        assert_eq!((code, notes.contains("in quorum keyspaces")), (0, is_quorum), "{notes}");
+    }
 }
 
 #[test]
@@ -254,9 +258,9 @@ fn a_cluster_keeps_its_schedule() {
     run(node, &format!("backup schedule {at} --every 1d --keep 1"));
     let status = wait_for("the first one is made", PATIENCE, || {
         let status = run(node, "status --verbose");
-        if status.contains("last never") { Err(status) } else { Ok(status) }
+        if status.contains("none is made yet") { Err(status) } else { Ok(status) }
     });
-    assert!(status.contains(&format!("to {at} every 1d, last ")), "{status}");
+    assert!(status.contains(&format!("to {at} every 1d, the last one made was due ")), "{status}");
     let listed = run(node, &format!("backup list {at} --output json"));
     let listed: Value = serde_json::from_str(&listed).expect("JSON");
     let backup = &listed["backups"][0];
@@ -264,6 +268,7 @@ fn a_cluster_keeps_its_schedule() {
     assert_eq!((&backup["rows"], &backup["keyspaces"][0]), (&1.into(), &"default".into()));
     let metrics = node.get("/metrics").text();
     assert!(metrics.contains(&format!("coterie_backup_age_seconds{{destination=\"{at}\"}}")));
+    assert!(run(node, "backup schedule").contains("  due "));
     run(node, &format!("backup schedule {at} --drop"));
     assert!(!run(node, "status --verbose").contains("every 1d"));
 }

@@ -4,8 +4,8 @@
 //! its place at once. If a machine fails meanwhile, that file stays, and no listing shows it.
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
-use std::io::{self, ErrorKind, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use crate::backup::archive::{Archive, check_name, failed, is_name, missing};
@@ -61,7 +61,7 @@ impl Directory {
     fn write(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {
         let folder = path.parent().unwrap_or(path);
         let mut beside = folder.join(".new");
-        let mut file = loop {
+        let file = loop {
             DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
             match OpenOptions::new().write(true).create_new(true).mode(0o600).open(&beside) {
                 // Somebody else writes here, maybe the same object and from another machine.
@@ -73,7 +73,9 @@ impl Directory {
                 opened => break opened?,
             }
         };
-        let written = file.write_all(bytes).and_then(|()| file.sync_all());
+        // The binary cuts writes at an offset into pieces, so that clients get the core in between
+        // (docs/decisions/0014).
+        let written = file.write_all_at(bytes, 0).and_then(|()| file.sync_all());
         if let Err(error) = written.and_then(|()| fs::rename(&beside, path)) {
             let _unless_the_disk_failed = fs::remove_file(&beside);
             return Err(error);
