@@ -38,7 +38,7 @@ pub(crate) struct AdminService {
 serve! { Admin for AdminService as (node, origin):
 
     async fn status(_: v1::StatusRequest) -> v1::StatusResponse {
-        let status = v1::StatusResponse::from(node.status());
+        let status = v1::StatusResponse::from(node.status_for(origin.caller.as_deref()));
         match node.permit(origin.caller.as_deref(), Demand::Cluster(Right::Observe)) {
             Ok(_) => status,
             Err(_) => report::for_clients(status),

@@ -1,10 +1,11 @@
 //! `status` and `top`: the overview of the cluster, for a person at a terminal of 100 columns.
 
 use std::io::{IsTerminal, stdout};
+use std::pin::pin;
 
 use console::{Term, style, truncate_str};
 use serde_json::{Value, json};
-use tokio::time::{MissedTickBehavior, interval};
+use tokio::time::{MissedTickBehavior, interval, timeout};
 
 use crate::cli::connection::Cluster;
 use crate::cli::failure::{Effect, Exit, Failure, Result};
@@ -42,21 +43,26 @@ pub(crate) async fn status(cluster: &Cluster, verbose: bool, out: Output) -> Res
     if own.serving.is_none() {
         return operator::print_for_clients(&own, out);
     }
-    match cluster.ask(v1::OverviewRequest::default()).await {
-        Ok(overview) if verbose => {
+    let overview = match cluster.ask(v1::OverviewRequest::default()).await {
+        // The node does not know the call.
+        Err(failure) if failure.exit == Exit::Usage => None,
+        answer => Some(answer?),
+    };
+    match &overview {
+        Some(overview) if verbose => {
             let own_page = format!("As {} sees it\n{}", own.name, operator::status_page(&own));
-            let text = || format!("{}\n{own_page}", status_page(&overview, true));
+            let text = || format!("{}\n{own_page}", status_page(overview, true));
             out.print(|| with(json!(overview), "node", json!(own)), text)?;
         }
-        Ok(overview) => out.print(|| figures(&overview), || status_page(&overview, false))?,
-        // The node does not know the call.
-        Err(failure) if failure.exit == Exit::Usage => {
+        Some(overview) => out.print(|| figures(overview), || status_page(overview, false))?,
+        None => {
             output::note("note: this node runs an earlier program, and tells only of itself");
             out.print(|| json!({ "node": own }), || operator::status_page(&own))?;
         }
-        Err(failure) => return Err(failure),
     }
-    operator::complaint(&own).map_or(Ok(()), |it| Err(Failure::new(Exit::Unavailable, it)))
+    let outage = overview.filter(|it| !it.is_whole()).map(|_| "not all partitions are served");
+    let complaint = operator::complaint(&own).or(outage.map(str::to_owned));
+    complaint.map_or(Ok(()), |it| Err(Failure::new(Exit::Unavailable, it)))
 }
 
 /// Shows the load every two seconds: in place on a terminal, else one picture after the other. It
@@ -67,7 +73,15 @@ pub(crate) async fn top(cluster: &Cluster, count: Option<u64>, out: Output) -> R
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     for picture in 0..count.unwrap_or(u64::MAX) {
         ticks.tick().await;
-        let overview = admin.ask(v1::OverviewRequest { history: out == Output::Table }).await;
+        let mut asking = pin!(admin.ask(v1::OverviewRequest { history: out == Output::Table }));
+        let overview = match timeout(SAMPLE_INTERVAL, &mut asking).await {
+            Ok(answer) => answer,
+            Err(_late) => {
+                // An old picture must not pass for the present one.
+                show("No node has answered for 2 s, and top goes on asking.\n", out)?;
+                asking.await
+            }
+        };
         let text = match (overview.map_err(|it| Failure::of_client(it, Effect::Reads)), out) {
             (Ok(overview), Output::Json) => format!("{}\n", figures(&overview)),
             (Ok(overview), Output::Table) => top_page(&overview),
@@ -76,17 +90,25 @@ pub(crate) async fn top(cluster: &Cluster, count: Option<u64>, out: Output) -> R
             }
             (Err(failure), _) => return Err(failure),
         };
-        let screen = Term::stdout().size_checked().filter(|_| stdout().is_terminal());
-        let text = match (screen, out) {
-            (_, Output::Json) => text,
-            (Some(size), Output::Table) => format!("{REDRAW}{}", fitted(&text, size)),
-            (None, Output::Table) => text + "\n",
+        let is_read = match out {
+            Output::Json => output::write_while_read(text.as_bytes())?,
+            Output::Table => show(&text, out)?,
         };
-        if !output::write_while_read(text.as_bytes())? {
+        if !is_read {
             break;
         }
     }
     Ok(())
+}
+
+/// Shows people a picture, on a terminal in place of the last one; false if nobody reads any more.
+fn show(picture: &str, out: Output) -> Result<bool> {
+    let text = match Term::stdout().size_checked().filter(|_| stdout().is_terminal()) {
+        _ if out == Output::Json => return Ok(true),
+        Some(size) => format!("{REDRAW}{}", fitted(picture, size)),
+        None => format!("{picture}\n"),
+    };
+    output::write_while_read(text.as_bytes())
 }
 
 fn with(mut object: Value, name: &str, field: Value) -> Value {
@@ -111,10 +133,10 @@ fn status_page(overview: &Overview, verbose: bool) -> String {
     page.push_str(&quorums(overview, if verbose { usize::MAX } else { SHORTAGES_MAX }));
     let nodes = columns!(&overview.nodes, it => "NODE" name, "STATE" (state(it)),
         "ZONE" (or_dash(&it.zone)), "VERSION" (or_dash(&it.program_version)),
-        ">UPTIME" (told(it, about_time(it.uptime_ms))), ">PARTITIONS" partitions,
+        ">PARTITIONS" partitions,
         ">KEYS" (told(it, about_count(it.keys as f64))),
         ">DATA" (told(it, about_size(it.data_bytes))),
-        ">DISK FREE" (told(it, about_size(it.disk_free_bytes))),
+        ">DISK FREE" (amount(it.disk_free_bytes, "")),
         ">REQ/S" (told(it, about_count(requests(&load(&it.load))))));
     let keyspaces = columns!(&overview.keyspaces, it => "KEYSPACE" name, "KIND" (kind(it)),
         ">REPLICAS" replicas, ">KEYS" (about_count(it.keys as f64)),
@@ -317,7 +339,7 @@ fn wrapped(label: &str, text: &str) -> String {
 /// As much of a picture as a screen of so many rows and columns shows without scrolling.
 fn fitted(text: &str, (rows, columns): (u16, u16)) -> String {
     let lines = text.lines().take(usize::from(rows).saturating_sub(1));
-    lines.map(|line| format!("{}\n", truncate_str(line, columns.into(), ""))).collect()
+    lines.map(|line| format!("{}\n", truncate_str(line, columns.into(), "…"))).collect()
 }
 
 #[cfg(test)]

@@ -33,10 +33,14 @@ impl NodeReport {
 }
 
 impl Overview {
-    /// Adds the members' reports up, and says what is wrong.
-    pub(crate) fn conclude(&mut self) {
+    /// Adds the members' reports up, and says what is wrong. `own` is the answering node's id.
+    pub(crate) fn conclude(&mut self, own: &str) {
         self.nodes.sort_by(|a, b| (&a.name, &a.node_id).cmp(&(&b.name, &b.node_id)));
-        self.compare_views();
+        self.compare_views(own);
+        if self.nodes.iter().all(|node| node.state != "up" || node.standing == "drained") {
+            // The replicas are there, but no node takes a client's request.
+            (self.partitions_readable, self.partitions_writable) = (0, 0);
+        }
         self.add_up();
         self.findings = findings::of(self);
         self.health = String::from(match self.findings.is_empty() {
@@ -64,7 +68,13 @@ impl Overview {
     }
 
     /// Completes each member by what the others know of it.
-    fn compare_views(&mut self) {
+    fn compare_views(&mut self, own: &str) {
+        // The answering node made its report before it waited for the others, and lost some.
+        let lost = self.nodes.iter().filter(|node| node.state == "down");
+        let lost: Vec<String> = lost.map(|node| node.node_id.clone()).collect();
+        for node in self.nodes.iter_mut().filter(|node| node.node_id == own) {
+            node.reaches.retain(|id| !lost.contains(id));
+        }
         for index in 0..self.nodes.len() {
             let id = &self.nodes[index].node_id;
             let is_reached = self.nodes.iter().any(|other| other.reaches.contains(id));
@@ -99,10 +109,15 @@ impl Overview {
             }
         }
         // Each key has several replicas, and some may not have reported.
+        // A replica that is behind lowers the average, but not below what a single node holds.
         let once = |sum: KeyspaceReport| {
             let share = f64::from(self.partitions) / f64::from(sum.partitions.max(1));
-            let scaled = |count: u64| (count as f64 * share).round() as u64;
-            let (keys, data_bytes) = (scaled(sum.keys), scaled(sum.data_bytes));
+            let size = |figure: fn(&KeyspaceReport) -> u64| {
+                let own = self.nodes.iter().flat_map(|node| &node.keyspaces);
+                let most = own.filter(|it| it.name == sum.name).map(figure).max().unwrap_or(0);
+                most.max((figure(&sum) as f64 * share).round() as u64)
+            };
+            let (keys, data_bytes) = (size(|it| it.keys), size(|it| it.data_bytes));
             KeyspaceReport { keys, data_bytes, partitions: self.partitions, ..sum }
         };
         self.keyspaces = keyspaces.into_values().map(once).collect();

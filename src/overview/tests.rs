@@ -30,7 +30,7 @@ pub(crate) fn cluster(members: usize) -> Overview {
 }
 
 pub(crate) fn concluded(mut overview: Overview) -> Overview {
-    overview.conclude();
+    overview.conclude("id1");
     overview
 }
 
@@ -69,8 +69,8 @@ const FAULTS: [(Fault, &str); 14] = [
         "the link between n1 and n3 is cut; both nodes are up",
     ),
     (
-        |nodes| (nodes[1].disk_full, nodes[1].disk_free_bytes) = (true, 5 << 20),
-        "the disk of n2 is full (5.0 MiB free): it refuses writes",
+        |nodes| (nodes[1].disk_full, nodes[1].disk_reserve_bytes) = (true, 5 << 20),
+        "the disk of n2 is full: 0 B are free, and 5.0 MiB are reserved",
     ),
     (
         |nodes| (nodes[2].disk_sync_us, nodes[0].finds_slow) = (40_000, vec!["id3".to_owned()]),
@@ -133,6 +133,21 @@ fn cut_links_are_told_by_the_node_that_they_share() {
     assert_eq!(findings[0].text, "the links from n5 to n2, n3 and n4 are cut; all are up");
 }
 
+/// This once was "All is well".
+#[test]
+fn nodes_that_are_lost_while_their_reports_are_awaited_are_down() {
+    let mut overview = cluster(3);
+    (1..3).for_each(|index| mute(&mut overview.nodes, index, "down"));
+    assert_eq!(concluded(overview).findings[0].nodes, ["n2", "n3"]);
+}
+
+#[test]
+fn a_cluster_of_drained_nodes_serves_nothing() {
+    let mut overview = cluster(3);
+    overview.nodes.iter_mut().for_each(|node| node.standing = "drained".to_owned());
+    assert_eq!(concluded(overview).health, "outage");
+}
+
 #[test]
 fn an_outage_always_has_a_finding() {
     let overview = concluded(Overview { partitions_writable: 7, ..cluster(3) });
@@ -145,8 +160,10 @@ fn each_key_counts_once_though_a_replica_does_not_report() {
     let own = KeyspaceReport { partitions: 8, keys: 100, data_bytes: 900, ..Default::default() };
     overview.nodes.iter_mut().for_each(|node| node.keyspaces = vec![own.clone()]);
     kill(&mut overview.nodes, 2);
-    let KeyspaceReport { keys, data_bytes, .. } = concluded(overview).keyspaces[0];
+    let KeyspaceReport { keys, data_bytes, .. } = concluded(overview.clone()).keyspaces[0];
     assert_eq!((keys, data_bytes), (100, 900));
+    overview.nodes[1].keyspaces[0].keys = 0;
+    assert_eq!(concluded(overview).keyspaces[0].keys, 100, "a replica is behind");
 }
 
 fn counters(second: u64, reads: u64, bucket: usize) -> Counters {

@@ -4,6 +4,7 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
+use crate::enrolment::{by_owner, start_secure};
 use crate::harness::{Cluster, NodeProcess, PATIENCE, coterie, wait_for, wait_until};
 
 /// Waits until `coterie status` ends with this code and has these words; its page.
@@ -76,6 +77,36 @@ fn a_sound_node_names_the_slow_disk_the_late_clock_and_the_full_disk_of_others()
             findings.as_array().is_some_and(|all| all.contains(&finding))
         };
         if causes.iter().all(is_named) { Ok(()) } else { Err(findings) }
+    });
+}
+
+#[test]
+fn full_disks_that_leave_no_write_quorum_are_an_outage() {
+    let cluster = Cluster::start_with(3, &["--partitions=8"]);
+    for node in &cluster.nodes[1..] {
+        let reserve = u64::MAX.to_string();
+        assert_eq!(coterie(node, &["config", "set", "disk-reserve-bytes", &reserve]).0, 0);
+    }
+    let words = ["OUTAGE:  the disk of n2 is full", "8 without n2 and n3: not writable"];
+    await_status(&cluster.nodes[0], 4, &words);
+}
+
+#[test]
+fn hot_keys_are_named_only_to_those_who_may_read_them() {
+    let cluster = start_secure(Cluster::prepare(1, &["--partitions=4"]));
+    let node = &cluster.nodes[0];
+    let run = |command: &str| by_owner(node, node, &command.split(' ').collect::<Vec<_>>()).1;
+    run("user create watcher --role observer");
+    let token = cluster.root.path().join("token").display().to_string();
+    std::fs::write(&token, run("token create watcher")).expect("a file");
+    let ca = node.spec.data_dir.join("keys/ca.pem").display().to_string();
+    wait_until("the owner sees a hot key, and the observer does not", PATIENCE, || {
+        run("bench -k default --keys 1 --op get --operations 500 --warmup 0s -c 4");
+        let before = run("status --verbose");
+        let observed = coterie(node, &["--ca", &ca, "--token-file", &token, "status", "-v"]).1;
+        assert!(observed.contains("In the background") && !observed.contains("Hot keys"));
+        let is_hot = [before, run("status --verbose")].iter().all(|it| it.contains("Hot keys"));
+        if is_hot { Ok(()) } else { Err(observed) }
     });
 }
 

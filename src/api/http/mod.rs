@@ -124,8 +124,8 @@ fn readiness(serving: Serving, quorums: Option<Quorums>) -> Response {
     (status, Json(body)).into_response()
 }
 
-pub(crate) async fn status(State(node): State<Arc<Node>>) -> Json<NodeStatus> {
-    Json(node.status())
+pub(crate) async fn status(State(node): State<Arc<Node>>, request: Request) -> Json<NodeStatus> {
+    Json(node.status_for(rights::caller(request.extensions()).as_deref()))
 }
 
 /// The whole cluster at a glance, with its load of the last minutes.

@@ -103,7 +103,7 @@ fn programs_get_no_sentences() {
 
 #[test]
 fn a_picture_is_cut_to_its_screen_and_charts_scale_to_their_greatest_value() {
-    assert_eq!(fitted("abcdef\nghi\njkl\n", (3, 4)), "abcd\nghi\n");
+    assert_eq!(fitted("abcdef\nghi\njkl\n", (3, 4)), "abc…\nghi\n");
     assert_eq!(plain(&chart(&[0.0, 50.0, 100.0])), "▁▅█");
     assert_eq!(plain(&chart(&[0.0, 0.0])), "▁▁");
 }

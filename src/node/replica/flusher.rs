@@ -232,7 +232,7 @@ fn room(free: u64, reusable: u64, waiting: u64, reserve: u64) -> Room {
     let for_deletes = if has_some { waiting.max(reserve / 8) } else { reserve / 2 };
     let for_writes = match has_much {
         true => reserve / 4 + waiting,
-        false => (reserve / 2).max(reserve.saturating_sub(reusable)) + 2 * waiting,
+        false => (reserve / 2).max(reserve.saturating_sub(reusable)).saturating_add(2 * waiting),
     };
     match free {
         _ if free < for_deletes => Room::None,
@@ -263,5 +263,6 @@ mod tests {
         for ((free, reusable, waiting), expected) in cases {
             assert_eq!(room(free, reusable, waiting, 100), expected, "{free} {reusable} {waiting}");
         }
+        assert_eq!(room(100, 0, 10, u64::MAX), Room::None, "an operator may set any reserve");
     }
 }

@@ -19,6 +19,7 @@ use crate::overview::{KeyspaceReport, NodeReport, Overview};
 use crate::protocol::compatibility::ProtocolVersion;
 use crate::protocol::message::{Chore, Class, Message};
 use crate::protocol::system::keyspace::Mode;
+use crate::types::NodeId;
 
 /// How long a member's report is waited for.
 const REPORT_TIME_MAX: Duration = Duration::from_secs(1);
@@ -32,16 +33,25 @@ const WITH_HISTORY: &[u8] = b"history";
 impl Node {
     /// The whole cluster at a glance. Takes a second if a member does not answer.
     pub(crate) async fn overview(&self, with_history: bool) -> Overview {
-        let own = self.report(with_history);
         let cluster = self.local.identity.get().cluster;
         let mut overview = Overview {
             cluster_id: cluster.map(|it| it.cluster_id.to_string()).unwrap_or_default(),
             answered_by: self.config.name.clone(),
             ..Overview::default()
         };
-        let members = self.attached().map(|attached| (attached, report::members(self, attached)));
-        if let Ok((attached, members)) = members {
-            let (quorums, shortages) = quorums::with_shortages(self, attached);
+        if let Ok(attached) = self.attached() {
+            let members = report::members(self, attached);
+            let ids: Vec<NodeId> = members.iter().map(|member| member.node_id).collect();
+            let each = members.into_iter().map(|member| self.ask(attached, member, with_history));
+            overview.nodes = join_all(each).await;
+            // The quorums go by these very answers, so that no line contradicts another.
+            let those = |fits: fn(&NodeReport) -> bool| {
+                let fitting = ids.iter().zip(&overview.nodes).filter(|(_, node)| fits(node));
+                fitting.map(|(id, _)| *id).collect()
+            };
+            let up = those(|node| node.state == "up");
+            let writers = those(|node| node.state == "up" && !node.disk_full && !node.failed);
+            let (quorums, shortages) = quorums::among(self, attached, up, writers);
             let topology = attached.topology.load();
             overview = Overview {
                 epoch: topology.epoch.0,
@@ -52,14 +62,54 @@ impl Node {
                 shortages,
                 ..overview
             };
-            let each = members.into_iter().map(|it| ask(attached, it, &own, with_history));
-            overview.nodes = join_all(each).await;
         }
-        if !overview.nodes.iter().any(|node| node.node_id == own.node_id) {
-            overview.nodes.push(own);
+        let own = self.local.identity.node_id().to_string();
+        if !overview.nodes.iter().any(|node| node.node_id == own) {
+            overview.nodes.push(self.report(with_history));
         }
-        overview.conclude();
+        overview.conclude(&own);
         overview
+    }
+
+    /// A member as this node knows it, with its own report if it gives one.
+    async fn ask(
+        &self,
+        attached: &Attached,
+        member: MemberStatus,
+        with_history: bool,
+    ) -> NodeReport {
+        let id = member.node_id;
+        let speaks = attached.members.sighting(id).map(|sighting| sighting.facts.speaks);
+        let (state, report) = match speaks {
+            _ if member.is_self => ("up", Some(self.report(with_history))),
+            _ if !member.connected => ("down", None),
+            Some(older) if older < REPORTS_SINCE => ("up", None),
+            _ => {
+                let body = Bytes::from_static(if with_history { WITH_HISTORY } else { b"" });
+                let question = |request| Message::Report(Chore { request, body });
+                let reply = match attached.calls.send(id, Class::Client, question) {
+                    Ok(call) => attached.calls.reply(call, REPORT_TIME_MAX).await,
+                    Err(refusal) => Err(refusal),
+                };
+                match reply {
+                    Ok(Message::ReportReply(reply)) => ("up", NodeReport::from_bytes(&reply.body)),
+                    _ if attached.transport.is_connected(id) => ("silent", None),
+                    _ => ("down", None),
+                }
+            }
+        };
+        NodeReport {
+            node_id: id.to_string(),
+            name: member.name,
+            zone: member.zone,
+            client_address: member.client_address.to_string(),
+            state: state.to_owned(),
+            standing: member.standing.to_owned(),
+            partitions: member.partitions,
+            down_for_ms: attached.members.down_for(id).map(|time| time.as_millis() as u64),
+            protocol_version: speaks.map_or(0, |version| version.0),
+            ..report.unwrap_or_default()
+        }
     }
 
     /// This node's report. It never waits for the disk, which may be what is wrong.
@@ -91,6 +141,7 @@ impl Node {
             disk_used_bytes: local.store.engine_stats().disk_bytes
                 + local.committer.wal_stats().bytes,
             disk_free_bytes: local.metrics.disk_free_bytes.get(),
+            disk_reserve_bytes: local.live.disk_reserve_bytes.get(),
             disk_full: local.health.is_disk_full(),
             disk_sync_us: history.sync_us(),
             clock_error_ms: local.clock.fault_ms(),
@@ -210,46 +261,5 @@ async fn sample(node: Weak<Node>) {
         let rest = node.local.env.sleep_until(node.local.env.now() + SAMPLE_INTERVAL);
         drop(node);
         rest.await;
-    }
-}
-
-/// A member as this node knows it, with its own report if it gives one.
-async fn ask(
-    attached: &Attached,
-    member: MemberStatus,
-    own: &NodeReport,
-    with_history: bool,
-) -> NodeReport {
-    let id = member.node_id;
-    let speaks = attached.members.sighting(id).map(|sighting| sighting.facts.speaks);
-    let (state, report) = match speaks {
-        _ if member.is_self => ("up", Some(own.clone())),
-        _ if !member.connected => ("down", None),
-        Some(older) if older < REPORTS_SINCE => ("up", None),
-        _ => {
-            let body = Bytes::from_static(if with_history { WITH_HISTORY } else { b"" });
-            let question = |request| Message::Report(Chore { request, body });
-            let reply = match attached.calls.send(id, Class::Client, question) {
-                Ok(call) => attached.calls.reply(call, REPORT_TIME_MAX).await,
-                Err(refusal) => Err(refusal),
-            };
-            match reply {
-                Ok(Message::ReportReply(reply)) => ("up", NodeReport::from_bytes(&reply.body)),
-                _ if attached.transport.is_connected(id) => ("silent", None),
-                _ => ("down", None),
-            }
-        }
-    };
-    NodeReport {
-        node_id: id.to_string(),
-        name: member.name,
-        zone: member.zone,
-        client_address: member.client_address.to_string(),
-        state: state.to_owned(),
-        standing: member.standing.to_owned(),
-        partitions: member.partitions,
-        down_for_ms: attached.members.down_for(id).map(|time| time.as_millis() as u64),
-        protocol_version: speaks.map_or(0, |version| version.0),
-        ..report.unwrap_or_default()
     }
 }

@@ -18,6 +18,7 @@ use crate::node::context::status::{
 use crate::node::service::upgrade;
 use crate::node::service::{Attached, Node};
 use crate::node::topology::{Placement, Topology};
+use crate::protocol::access::{Caller, Demand};
 use crate::protocol::membership::Member;
 use crate::protocol::system::keyspace::DEFAULT_NAME;
 use crate::protocol::system::placing::partition_ids;
@@ -49,6 +50,20 @@ impl Node {
             activities: activities(self, attached),
             warnings: lacking.into_iter().chain(warnings(self, attached)).collect(),
         }
+    }
+
+    /// The status for a caller who may observe: it names only hot keys that the caller may read.
+    pub(crate) fn status_for(&self, caller: Option<&Caller>) -> NodeStatus {
+        let mut status = self.status();
+        status.hot_keys.retain(|hot| {
+            let target = self.attached().and_then(|attached| attached.target(&hot.keyspace));
+            target.is_ok_and(|target| {
+                let (keyspace, prefix) = (target.keyspace(), hot.key.as_bytes());
+                let demand = Demand::Keys { keyspace, prefix, reads: true, writes: false };
+                self.permit(caller, demand).is_ok()
+            })
+        });
+        status
     }
 
     /// The ring, member by member and partition by partition.

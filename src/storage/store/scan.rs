@@ -206,7 +206,7 @@ fn listed(
         after = Some(prefix);
     }
     let (mut page, mut bytes, mut read_bytes) = (Page::default(), 0, 0);
-    // One row more than wanted tells whether the page is the last.
+    // The row behind the last one that is wanted tells that more follow.
     for found in first.into_iter().chain(store.walk(place, after)) {
         let (key, Found { record, damage }) = found?;
         let is_full = page.rows.len() >= range.rows_max as usize

@@ -27,18 +27,24 @@ impl Node {
 
 /// The quorums as this node sees them now.
 pub(super) fn quorums(node: &Node, attached: &Attached) -> Quorums {
-    with_shortages(node, attached).0
+    let reached = reached(attached);
+    among(node, attached, reached.clone(), reached).0
 }
 
-/// The quorums, and the partitions that lack replicas: those without a quorum first.
-pub(crate) fn with_shortages(node: &Node, attached: &Attached) -> (Quorums, Vec<Shortage>) {
+/// The quorums among the nodes that answer and those that take writes, and the partitions that lack
+/// replicas: those without a quorum first.
+pub(crate) fn among(
+    node: &Node,
+    attached: &Attached,
+    answering: BTreeSet<NodeId>,
+    writers: BTreeSet<NodeId>,
+) -> (Quorums, Vec<Shortage>) {
     let topology = attached.topology.load();
-    let writers = reached(attached);
     let refills = |id: NodeId| match id == attached.gate.own {
         true => node.local.health.is_rebuilding(),
         false => attached.members.sighting(id).is_some_and(|it| !it.facts.complete),
     };
-    let readers = writers.iter().copied().filter(|id| !refills(*id)).collect();
+    let readers = answering.into_iter().filter(|id| !refills(*id)).collect();
     let leaderless = attached.groups.gateway.census().leaderless_long.into_iter().collect();
     let replicas = Replicas { readers, writers, sloppy: node.config.sloppy, leaderless };
     let state = attached.groups.gateway.system();
@@ -106,7 +112,9 @@ impl Replicas {
             quorums.readable += u32::from(readable);
             quorums.writable += u32::from(writable);
             let owners = placements.iter().flat_map(|it| it.keepers(partition));
-            missing.extend(owners.filter(|node| !self.readers.contains(node)));
+            let is_whole =
+                |node: &NodeId| self.readers.contains(node) && self.writers.contains(node);
+            missing.extend(owners.filter(|node| !is_whole(node)));
             if !(readable && writable && missing.is_empty()) {
                 let lack = Lack { readable, writable, missing };
                 lacks.entry(lack).or_default().push(partition.0.into());
