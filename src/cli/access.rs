@@ -330,7 +330,7 @@ mod tests {
         let text = tokens_table(&tokens, 2 * DAY_MS + 90_000);
         let lines: Vec<&str> = text.lines().map(str::trim_end).collect();
         let expected = [
-            "ID    USER   MADE    ENDS       NOTES",
+            "ID    USER   MADE     ENDS       NOTES",
             "12ab  alice  1 d ago  in 87 d",
             "12ab  alice  1 d ago  has ended  join token for 3 more nodes",
             "12ab  alice  1 d ago  never      login code",

@@ -1,5 +1,5 @@
-use std::net::{IpAddr, Ipv4Addr, UdpSocket};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::net::{IpAddr, Ipv4Addr, TcpListener, UdpSocket};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
 use chitchat::ChitchatMessage;
 use chitchat::transport::Transport;
@@ -43,9 +43,21 @@ pub(crate) fn facts(node: u64) -> NodeFacts {
     }
 }
 
-fn free_address() -> SocketAddr {
-    let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
-    socket.local_addr().unwrap()
+/// Ports that the system gives to nobody by itself: another one might be taken before the node has
+/// it.
+const PORTS: std::ops::Range<u32> = 28_000..32_000;
+
+/// An address whose port is free for TCP and UDP.
+pub(crate) fn free_address() -> SocketAddr {
+    static TRIED: AtomicU32 = AtomicU32::new(0);
+    loop {
+        let number = std::process::id() + TRIED.fetch_add(1, Ordering::Relaxed);
+        let port = PORTS.start + number % (PORTS.end - PORTS.start);
+        let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port as u16));
+        if UdpSocket::bind(address).is_ok() && TcpListener::bind(address).is_ok() {
+            return address;
+        }
+    }
 }
 
 /// The keys of a cluster that has made so many. With three it takes nothing in clear.

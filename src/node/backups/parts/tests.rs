@@ -1,6 +1,5 @@
 use std::fs::{self, Permissions};
 use std::future::{pending, ready};
-use std::net::{Ipv4Addr, UdpSocket};
 use std::os::unix::fs::PermissionsExt;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 
@@ -8,6 +7,7 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::config::{Config, Replication};
+use crate::net::gossip::tests::free_address;
 use crate::node::launch::launch;
 use crate::node::service::Node;
 use crate::protocol::kv::{Reply, SetUpdate};
@@ -33,12 +33,11 @@ impl Place {
         let key_file = folder.path().join("key");
         fs::write(&key_file, "0f".repeat(32)).unwrap();
         fs::set_permissions(&key_file, Permissions::from_mode(0o600)).unwrap();
-        let address = || UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap().local_addr().unwrap();
         let config = Config {
             name: "n".to_owned(),
             data_dir: folder.path().join("data"),
-            listen: address(),
-            peer_listen: address(),
+            listen: free_address(),
+            peer_listen: free_address(),
             partitions: PARTITIONS.into(),
             replication: Some(Replication::majority_of(1)),
             backup_key_file: Some(key_file),

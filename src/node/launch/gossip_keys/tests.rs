@@ -1,11 +1,11 @@
 use std::collections::BTreeSet;
-use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
+use std::net::{Ipv4Addr, UdpSocket};
 use std::path::Path;
 use std::process::Command;
-use std::sync::atomic::{AtomicU32, Ordering};
 
 use super::*;
 use crate::config::Config;
+use crate::net::gossip::tests::free_address;
 use crate::node::launch::launch;
 use crate::protocol::access::ADMIN_ROLE;
 use crate::tls::NODE_NAME;
@@ -13,22 +13,6 @@ use crate::tls::tests::Authority;
 
 /// Generous: only a failing test waits this long.
 const DEADLINE: Duration = Duration::from_secs(60);
-
-/// Ports that the system gives to nobody by itself: another one might be taken before the node has
-/// it.
-const PORTS: std::ops::Range<u32> = 28_000..32_000;
-
-fn free_address() -> SocketAddr {
-    static TRIED: AtomicU32 = AtomicU32::new(0);
-    loop {
-        let number = std::process::id() + TRIED.fetch_add(1, Ordering::Relaxed);
-        let port = PORTS.start + number % (PORTS.end - PORTS.start);
-        let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port as u16));
-        if UdpSocket::bind(address).is_ok() && TcpListener::bind(address).is_ok() {
-            return address;
-        }
-    }
-}
 
 /// A node that keeps its data here, at addresses of its own.
 async fn start(authority: &Authority, directory: &Path, seeds: &[String]) -> Arc<Node> {
