@@ -99,9 +99,9 @@ fn check_all(cluster: &mut Cluster, crew: &mut [Writer], when: &str) {
 
 fn make_well(cluster: &mut Cluster, when: &str) {
     wait_until(&format!("{when}: the node is well again"), PATIENCE, || {
-        check_well(&mut cluster.nodes[VICTIM])
+        // The damage may be met at any moment of this wait.
+        check_well(&mut cluster.nodes[VICTIM]).and_then(|()| cluster.check_formed())
     });
-    cluster.wait_formed();
 }
 
 /// Starts the node again and damages it: before that in one place, since all is read anew then, or
