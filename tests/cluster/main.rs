@@ -25,6 +25,7 @@ mod identity;
 mod inspection;
 mod introspection;
 mod keyspaces;
+mod large_writes;
 mod leaders;
 mod listing;
 mod logs;

@@ -34,6 +34,13 @@ use crate::types::{GroupId, LogIndex, NodeId, ReplicaId, Row, Term};
 
 pub(crate) const UNCOMMITTED_BYTES_MAX: usize = 16 << 20;
 
+/// Bytes of applied entries that a log keeps. All logs of a node lie in its memory, and are written
+/// anew at each checkpoint.
+const KEPT_BYTES: usize = 128 << 10;
+
+/// Bytes of applied entries that a leader keeps for a follower that lacks them.
+const KEPT_FOR_FOLLOWERS_BYTES: usize = 4 << 20;
+
 /// Replicas whose nodes are remembered beside those of the membership: more than a group ever has.
 const HEARD_MAX: usize = 64;
 
@@ -77,6 +84,8 @@ pub(crate) struct Group {
     logged: LogIndex,
     /// The last entry whose outcome is durable.
     durable: LogIndex,
+    /// Bytes of entries up to `durable` that have come since the log was last cut by its bytes.
+    unweighed_bytes: usize,
     leader_before: (Term, Option<ReplicaId>),
     /// The table is of no single moment, for a snapshot's rows are on their way into it: nothing is
     /// applied meanwhile.
@@ -117,6 +126,7 @@ impl Group {
             heard: BTreeMap::new(),
             logged: durable,
             durable,
+            unweighed_bytes: KEPT_BYTES,
             leader_before: (Term::default(), None),
             installing,
             incoming: None,
@@ -237,18 +247,31 @@ impl Group {
     pub(crate) fn on_outcome(&mut self, outcome: &Outcome) {
         self.overlay.published = self.overlay.published.max(outcome.revision);
         self.trim();
+        let entries = self.raft.log().entries_from(self.durable.next()).iter();
+        let applied = entries.take_while(|entry| entry.index <= outcome.applied);
+        self.unweighed_bytes += applied.map(|entry| entry.cost_bytes()).sum::<usize>();
         self.durable = self.durable.max(outcome.applied);
     }
 
-    /// Cuts the log where it has grown long: a record that says where it begins from now on.
+    /// Cuts the log where it has grown long or large, and returns the record of its new start.
     ///
     /// Not while the end of a snapshot is on its way to the log, which then begins further on.
     pub(crate) fn compact(&mut self, limits: GroupOptions) -> Option<LogRecord> {
-        let log = self.raft.log();
-        if self.sealed || self.durable.0 < log.start().index.0 + limits.log_entries_max {
+        if self.sealed {
             return None;
         }
-        let start = log.start_at(LogIndex(self.durable.0 - limits.log_entries_kept))?;
+        let log = self.raft.log();
+        let mut cut = log.start().index;
+        if self.durable.0 >= cut.0 + limits.log_entries_max {
+            cut = LogIndex(self.durable.0 - limits.log_entries_kept);
+        }
+        if self.unweighed_bytes >= KEPT_BYTES / 2 {
+            self.unweighed_bytes = 0;
+            let matched = self.raft.progress().map(|(_, follower)| follower.matched);
+            let unneeded = matched.fold(log.cut_keeping(self.durable, KEPT_BYTES), LogIndex::min);
+            cut = cut.max(unneeded).max(log.cut_keeping(self.durable, KEPT_FOR_FOLLOWERS_BYTES));
+        }
+        let start = (cut > log.start().index).then(|| log.start_at(cut))??;
         self.raft.compact(start.position.index);
         Some(self.start_record(start))
     }

@@ -220,6 +220,20 @@ impl Log {
         self.entries.get(self.offset(index)?)
     }
 
+    /// The index through which to compact so that the entries left up to `through` have at most
+    /// `bytes_kept`.
+    pub fn cut_keeping(&self, through: LogIndex, bytes_kept: usize) -> LogIndex {
+        let (mut cut, mut bytes) = (through, 0);
+        while let Some(entry) = self.entry(cut) {
+            bytes += entry.cost_bytes();
+            if bytes > bytes_kept {
+                break;
+            }
+            cut = LogIndex(cut.0 - 1);
+        }
+        cut
+    }
+
     /// The held entries from `from` on.
     pub fn entries_from(&self, from: LogIndex) -> &[Entry] {
         let first = self.offset(from).unwrap_or(0).min(self.entries.len());

@@ -246,6 +246,14 @@ fn compaction_keeps_the_membership_in_force_and_those_behind_it() {
 }
 
 #[test]
+fn a_cut_by_bytes_keeps_the_latest_entries_that_fit() {
+    let (log, each) = (log(&[1; 6]), entry(1, 1).cost_bytes());
+    let cuts =
+        [0, each - 1, each, 3 * each, 9 * each].map(|kept| log.cut_keeping(LogIndex(5), kept));
+    assert_eq!(cuts, [5, 5, 4, 2, 0].map(LogIndex));
+}
+
+#[test]
 fn only_a_write_of_what_the_log_still_holds_makes_it_stable() {
     let mut log = log(&[1]);
     for index in 2..5 {
