@@ -17,8 +17,8 @@ use crate::backup::manifest::Piece;
 use crate::storage::record_codec;
 use crate::types::{Key, Record, Sha256};
 
-/// Bytes of rows after which a file is full.
-const FULL_BYTES: usize = 16 << 20;
+/// Bytes of rows after which a file is full, on a node that has time.
+pub(crate) const FULL_BYTES: u32 = 16 << 20;
 
 /// The most bytes of rows that a file can have: it was almost full, and then came the largest row.
 const ROWS_BYTES_MAX: usize = 80 << 20;
@@ -43,8 +43,8 @@ impl PieceWriter {
     }
 
     /// Whether the file has enough rows, and the next ones belong to another.
-    pub(crate) fn is_full(&self) -> bool {
-        self.rows.len() >= FULL_BYTES
+    pub(crate) fn is_full(&self, full_bytes: u32) -> bool {
+        self.rows.len() >= full_bytes as usize
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -215,8 +215,9 @@ mod tests {
     fn a_file_is_full_at_sixteen_mebibytes() {
         let record = Record::new(Version::NONE, Some(vec![0_u8; 1 << 20].into()));
         let mut writer = PieceWriter::default();
-        let rows =
-            std::iter::from_fn(|| (!writer.is_full()).then(|| writer.add(&"k".into(), &record)));
+        let rows = std::iter::from_fn(|| {
+            (!writer.is_full(FULL_BYTES)).then(|| writer.add(&"k".into(), &record))
+        });
         assert_eq!(rows.count(), 16);
     }
 }

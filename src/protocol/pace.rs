@@ -63,6 +63,12 @@ impl Pace {
         is_late
     }
 
+    /// The pace of work that is in no hurry: the square of this one, and a sixteenth at least. A
+    /// node settles at a pace that doubles its clients' 99th percentile; they hardly feel this one.
+    pub(crate) fn unhurried(self) -> Pace {
+        Pace(self.part_of(self.0).max(LEAST))
+    }
+
     /// The cost of an item of so many bytes against a rate of which only this part may be used.
     pub(crate) fn cost(self, bytes: u64) -> u64 {
         let cost = u128::from(bytes) * u128::from(WHOLE) / u128::from(self.0.max(1));
@@ -236,6 +242,12 @@ mod tests {
         assert!((10..=20).contains(&settled), "after a late one it is at {settled} %");
         let rising = after(std::iter::repeat_with(hundred).take(50).flatten().chain([IN_TIME; 99]));
         assert!((20..=40).contains(&rising.percent()), "{rising:?}");
+    }
+
+    #[test]
+    fn unhurried_work_has_all_of_an_idle_node_and_less_of_a_busy_one() {
+        let paces = [WHOLE, WHOLE / 2, WHOLE / 4, LEAST].map(|part| Pace(part).unhurried());
+        assert_eq!(paces, [WHOLE, WHOLE / 4, LEAST, LEAST].map(Pace));
     }
 
     #[test]

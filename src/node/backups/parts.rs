@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::backup::catalogue::Repository;
 use crate::backup::manifest::Part;
-use crate::backup::piece::{PieceWriter, name_of};
+use crate::backup::piece::{FULL_BYTES, PieceWriter, name_of};
 use crate::config::Limits;
 use crate::node::backups::{Backups, FileWork};
 use crate::node::context::env::run_blocking;
@@ -147,7 +147,8 @@ impl Backups {
                 self.coordinator.list(&self.lists, (keyspace.id, partition), range.clone(), how)
             });
             let Merged { mut rows, reached, .. } = page.await?;
-            self.rate.pay(rows.iter().map(|(key, record)| cost_bytes(key, record) as u64).sum());
+            let bytes = rows.iter().map(|(key, record)| cost_bytes(key, record) as u64).sum();
+            self.rate.pay_unhurried(bytes);
             rows.retain(|(_, record)| match since {
                 None => !is_gone(record, now_ms),
                 Some(since) => record.version.timestamp > since,
@@ -197,7 +198,7 @@ impl Backups {
             if !copy.is_led() {
                 return Err(refused(ForwardRefusal::NotLeader { leader: gateway.leader(group) }));
             }
-            self.rate.pay(page.cost_bytes());
+            self.rate.pay_unhurried(page.cost_bytes());
             (after, done) = (page.rows.last().map(|(key, _)| key.clone()), page.done);
             page.rows.retain(|(_, record)| match since {
                 None => record.value.is_some(),
@@ -406,9 +407,12 @@ struct PartWriter<'b> {
 
 impl PartWriter<'_> {
     async fn add(&mut self, rows: Vec<(Key, Record)>) -> Result<(), String> {
+        // A file is compressed, hashed and synced in one go, and clients wait meanwhile. So a busy
+        // node writes smaller ones.
+        let full_bytes = self.backups.rate.part_of(FULL_BYTES);
         for (key, record) in rows {
             self.piece.add(&key, &record);
-            if self.piece.is_full() {
+            if self.piece.is_full(full_bytes) {
                 self.store_piece().await?;
             }
         }

@@ -124,6 +124,12 @@ impl PacedRate {
         self.throttle.lock().take(cost, self.pacing.env.now());
     }
 
+    /// As [`PacedRate::pay`], of work that is in no hurry: it yields sooner on a busy node.
+    pub(crate) fn pay_unhurried(&self, bytes: u64) {
+        let cost = self.pacing.pace().unhurried().cost(bytes);
+        self.throttle.lock().take(cost, self.pacing.env.now());
+    }
+
     /// This rate's part of a size.
     pub(crate) fn part_of(&self, bytes: u32) -> u32 {
         self.pacing.pace().part_of(bytes)
