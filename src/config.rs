@@ -228,6 +228,8 @@ with_defaults! {
         pub memtable_bytes_max: usize = 32 << 20,
         /// Age of the in-memory table from which on it is fed to the engine.
         pub memtable_age_max: Duration = Duration::from_secs(30),
+        /// The engine; `None` takes that of the data directory, and sled for a new one.
+        pub engine: Option<EngineKind> = None,
         /// Bytes of engine cache.
         pub engine_cache_bytes: u64 = 64 << 20,
         /// Free bytes of the file system below which writes are refused.
@@ -301,6 +303,15 @@ pub struct EnrolmentOptions {
     pub join_token_file: Option<PathBuf>,
     /// Where a member writes a join token when it starts.
     pub join_token_out: Option<PathBuf>,
+}
+
+/// The storage engine of a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum EngineKind {
+    /// A B-tree, for data that fits into memory.
+    Sled,
+    /// A log-structured merge tree, for more data.
+    Fjall,
 }
 
 /// How logs are written.

@@ -13,8 +13,9 @@ use crate::config::{LogFormat, LogOptions};
 use crate::node::context::audit::escaped;
 
 /// Libraries log only that something is wrong. Gossip's would warn of each datagram of another
-/// cluster, five times a second, and that of TLS of whatever strangers send.
-const LIBRARIES: &str = "warn,chitchat=error,chitchat::server=warn,rustls=error";
+/// cluster, five times a second, and that of TLS of whatever strangers send. The engine tells
+/// the errors of its tree itself, which counts a merge that a stop ends as one.
+const LIBRARIES: &str = "warn,chitchat=error,chitchat::server=warn,rustls=error,lsm_tree=off";
 
 const LEVELS: [&str; 5] = ["error", "warn", "info", "debug", "trace"];
 

@@ -10,6 +10,7 @@ mod connection;
 mod credentials;
 mod data;
 mod dev;
+mod engine;
 mod failure;
 mod groups;
 mod inspect;
@@ -183,6 +184,9 @@ enum Command {
     /// Make, show and end the tokens by which users are known.
     #[command(subcommand)]
     Token(access::TokenCommand),
+    /// Work on the storage engine of a stopped node.
+    #[command(subcommand)]
+    Engine(engine::EngineCommand),
     /// Load a cluster and measure throughput and latency.
     Bench(bench::args::BenchArgs),
     /// Print a completion script for a shell.
@@ -311,7 +315,7 @@ fn empty_name(matches: &ArgMatches) -> Option<String> {
 fn idle_option(grammar: &clap::Command, matches: &ArgMatches) -> Option<String> {
     let command = matches.subcommand_name()?;
     let is_idle = |arg: &&Arg| match command {
-        "dev" => arg.is_global_set() && arg.get_long() != Some("output"),
+        "dev" | "engine" => arg.is_global_set() && arg.get_long() != Some("output"),
         "serve" | "completions" => arg.is_global_set(),
         _ => false,
     };
@@ -339,7 +343,11 @@ fn run(cli: Cli) -> Result<()> {
     }
     match command {
         // A login says itself whom to trust, and a local cluster may make its certificates first.
-        Command::Serve(_) | Command::Dev(_) | Command::Completions { .. } | Command::Login(_) => {}
+        Command::Serve(_)
+        | Command::Dev(_)
+        | Command::Completions { .. }
+        | Command::Login(_)
+        | Command::Engine(_) => {}
         _ => {
             client.security.check_as_node()?;
             let login = login::find(&client.nodes, &client.security)?;
@@ -349,6 +357,7 @@ fn run(cli: Cli) -> Result<()> {
     match command {
         Command::Serve(args) => serve::run(&args),
         Command::Dev(args) => dev::run(args, client.output),
+        Command::Engine(command) => engine::run(command, client.output),
         Command::Bench(args) => {
             bench::args::run(args, &client.nodes, client.timeout, client.output)
         }
@@ -408,6 +417,7 @@ fn ask(client: &ClientArgs, command: Command) -> Result<()> {
             // They ask no cluster in this way.
             Command::Serve(_)
             | Command::Dev(_)
+            | Command::Engine(_)
             | Command::Bench(_)
             | Command::Completions { .. } => Ok(()),
         };

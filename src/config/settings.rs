@@ -13,7 +13,7 @@ use clap::ValueEnum;
 
 use crate::config::live::LiveSettings;
 use crate::config::units::{parse_duration, parse_size, show_duration, show_size};
-use crate::config::{Config, LogOptions, Replication, TlsUse};
+use crate::config::{Config, EngineKind, LogOptions, Replication, TlsUse};
 use crate::protocol::compatibility::ProtocolVersion;
 
 /// The name of the log level, which the logger keeps and not the node.
@@ -261,6 +261,8 @@ settings! {
             "Bytes of the in-memory table from which on it is fed to the engine";
         "memtable-age-max" "DURATION" config.storage.memtable_age_max as DURATION,
             "Age of the in-memory table from which on it is fed to the engine";
+        "engine" "sled|fjall" config.storage.engine as ENGINE,
+            "The storage engine of a new node, sled when not set; fjall for data beyond memory";
         "engine-cache-bytes" "SIZE" config.storage.engine_cache_bytes as SIZE,
             "Bytes of engine cache";
         "disk-reserve-bytes" "SIZE" config.storage.disk_reserve_bytes as SIZE,
@@ -333,6 +335,8 @@ const FILE: Kind<Option<PathBuf>> = Kind {
 const COLLECTOR: Kind<Option<String>> = Kind { read: collector, show: or_empty };
 const TLS_USE: Kind<Option<TlsUse>> =
     Kind { read: |text| chosen(text).map(Some), show: |usage| or_empty(&usage.as_ref().map(word)) };
+const ENGINE: Kind<Option<EngineKind>> =
+    Kind { read: |text| chosen(text).map(Some), show: |kind| or_empty(&kind.as_ref().map(word)) };
 const LOG_LEVEL: Kind<Option<String>> =
     Kind { read: NAME.read, show: |level| level.as_deref().unwrap_or("info").to_owned() };
 const OTHER_ADDRESS: Kind<Option<SocketAddr>> =

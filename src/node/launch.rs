@@ -4,6 +4,7 @@ mod activities;
 pub mod assembly;
 mod enrolment;
 mod gossip_keys;
+pub(crate) mod migration;
 mod removal_check;
 
 use std::collections::BTreeSet;
@@ -38,8 +39,8 @@ use crate::protocol::membership::{Member, MemberSet};
 use crate::storage::data_keys;
 use crate::storage::disk::DiskFiles;
 use crate::storage::encryption::Random;
+use crate::storage::engine_folder::EngineFolder;
 use crate::storage::identity::Identity;
-use crate::storage::sled::SledEngine;
 use crate::tls::authority::{Application, Papers};
 use crate::types::{ClusterId, NodeId};
 
@@ -58,9 +59,6 @@ const ASKERS_MAX: usize = 8;
 /// Open files that are not for clients' connections: some thirty for storage and sockets, one or
 /// two for each peer, and those of operators; half of all, where there are few.
 const FILES_RESERVED: usize = 256;
-
-/// Where in the data directory the engine lies.
-const ENGINE_FOLDER: &str = "engine";
 
 /// Starts a node: opens its data directory, recovers, listens to peers, and joins or founds its
 /// cluster in the background ([`Node::serving`] tells when it is ready).
@@ -144,14 +142,14 @@ fn lock(config: &Config, env: &Arc<Machine>) -> Result<(DiskFiles, Option<Identi
 }
 
 fn open(config: Config, files: DiskFiles, env: Arc<Machine>) -> Result<Arc<Node>, StartError> {
-    let engine_path = config.data_dir.join(ENGINE_FOLDER);
-    let (engine, quarantine) = SledEngine::open(&engine_path, config.storage.engine_cache_bytes)
+    let (engine, quarantine) = EngineFolder::of(&config.data_dir, config.storage)
+        .and_then(|folder| folder.open())
         .map_err(|error| StartError::new("cannot open the storage engine", &error))?;
     let engine_lost = quarantine.map(|quarantine| {
         let (path, reason) = (quarantine.path.display().to_string(), quarantine.reason);
         format!("the storage engine could not be opened ({reason}) and was set aside as {path}")
     });
-    let parts = Parts { env, files: Arc::new(files), engine: Arc::new(engine), engine_lost };
+    let parts = Parts { env, files: Arc::new(files), engine, engine_lost };
     let node = Node::assemble(config, parts)?;
     enrolment::check_encrypted(&node)?;
     Ok(node)

@@ -117,23 +117,28 @@ impl Files for DiskFiles {
         self.folder(folder)?.sync_all()
     }
 
-    #[allow(unsafe_code, reason = "statvfs has no safe counterpart in the standard library")]
-    #[allow(clippy::unnecessary_cast, reason = "the fields' widths differ between platforms")]
     fn free_bytes(&self) -> io::Result<u64> {
-        let path = CString::new(self.dir.as_os_str().as_bytes())?;
-        let mut stat = std::mem::MaybeUninit::<libc::statvfs>::uninit();
-        // SAFETY: `path` ends in a zero byte and `stat` has room for what the call writes.
-        if unsafe { libc::statvfs(path.as_ptr(), stat.as_mut_ptr()) } != 0 {
-            return Err(io::Error::last_os_error());
-        }
-        // SAFETY: the call succeeded, so it filled `stat`.
-        let stat = unsafe { stat.assume_init() };
-        Ok(stat.f_bavail as u64 * stat.f_frsize as u64)
+        free_bytes(&self.dir)
     }
 
     fn cipher(&self) -> Option<&Arc<Cipher>> {
         self.cipher.as_ref()
     }
+}
+
+/// Bytes that the file system of a directory has free.
+#[allow(unsafe_code, reason = "statvfs has no safe counterpart in the standard library")]
+#[allow(clippy::unnecessary_cast, reason = "the fields' widths differ between platforms")]
+pub(crate) fn free_bytes(dir: &Path) -> io::Result<u64> {
+    let path = CString::new(dir.as_os_str().as_bytes())?;
+    let mut stat = std::mem::MaybeUninit::<libc::statvfs>::uninit();
+    // SAFETY: `path` ends in a zero byte and `stat` has room for what the call writes.
+    if unsafe { libc::statvfs(path.as_ptr(), stat.as_mut_ptr()) } != 0 {
+        return Err(io::Error::last_os_error());
+    }
+    // SAFETY: the call succeeded, so it filled `stat`.
+    let stat = unsafe { stat.assume_init() };
+    Ok(stat.f_bavail as u64 * stat.f_frsize as u64)
 }
 
 impl FileHandle for File {

@@ -4,12 +4,20 @@
 //! write-ahead log holds everything since the last one. It stores bytes; records, versions and
 //! checksums are the business of [`crate::storage::store`].
 
+pub(crate) mod guard;
+mod notes;
+
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 
 use bytes::Bytes;
 
 use crate::protocol::message::Page;
 use crate::types::{Key, KeyspaceId, Lsn, PartitionId, Place};
+
+/// A page ends once its values reach this many bytes, however many rows were asked for: 256 rows
+/// of the largest values would be 256 MiB.
+pub(crate) const PAGE_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// Why an engine did not do what it was asked.
 #[derive(Debug, thiserror::Error)]
@@ -61,6 +69,20 @@ pub struct EngineStats {
     pub checkpoints: u64,
     /// How often it was helped on because a call took long; 0 in memory.
     pub nudges: u64,
+    /// Merges of its tables since it was opened; 0 if it has none.
+    pub merges: u64,
+    /// Bytes that the disk lacks for a merge that is due; 0 if it lacks none.
+    pub room_lacking_bytes: u64,
+}
+
+/// A damaged directory that was set aside. A node that sees this must refill from its replicas
+/// before it counts as one.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Quarantine {
+    /// Where it is now.
+    pub path: PathBuf,
+    /// The damage that was found.
+    pub reason: String,
 }
 
 /// A table of rows, by keyspace, partition and key. A keyspace that was not made reads as empty.

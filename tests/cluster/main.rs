@@ -13,6 +13,7 @@ mod certify;
 mod connections;
 mod draining;
 mod encryption;
+mod engines;
 mod enrolment;
 mod expiry;
 mod failures;

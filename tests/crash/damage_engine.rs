@@ -8,7 +8,8 @@ use std::path::{Path, PathBuf};
 use coterie::proto::v1::Level;
 
 use crate::dice::Dice;
-use crate::harness::{Cluster, NodeProcess, PATIENCE, wait_until};
+use crate::disk::names;
+use crate::harness::{Cluster, NodeProcess, PATIENCE, wait_for, wait_until};
 use crate::ledger::check_none;
 use crate::load::{Load, Shape, Writer, acknowledged, read_back, writers};
 use crate::plan::{Plan, end, pass, stop};
@@ -135,10 +136,21 @@ fn filled(dice: &mut Dice) -> (Cluster, Vec<Writer>) {
     (cluster, crew)
 }
 
+/// The files with rows: that of sled, or the tables of fjall.
+fn files_of_rows(engine: &Path) -> Vec<PathBuf> {
+    let names = names(engine).into_iter();
+    let of_rows = names.filter(|name| name.starts_with("db") || name.starts_with("tables"));
+    of_rows.map(|name| engine.join(name)).collect()
+}
+
 /// Damage that cannot be overlooked.
 fn ruin(engine: &Path, dice: &mut Dice) -> String {
-    let path = engine.join("db");
-    let file = File::options().write(true).open(&path).expect("the engine's file");
+    let each = files_of_rows(engine).into_iter().map(|path| ruin_file(&path, dice));
+    each.collect::<Vec<String>>().join(", ")
+}
+
+fn ruin_file(path: &Path, dice: &mut Dice) -> String {
+    let file = File::options().write(true).open(path).expect("the engine's file");
     let bytes = file.metadata().expect("a size").len();
     if dice.chance(500) {
         let kept = bytes * dice.between(1, 50) / 100;
@@ -156,9 +168,11 @@ fn ruin(engine: &Path, dice: &mut Dice) -> String {
 
 /// Damage that may be met at once, later or never.
 fn hurt(engine: &Path, places: usize, crew: &[Writer], dice: &mut Dice) -> String {
-    let path = engine.join("db");
-    let bytes = fs::read(&path).expect("the engine's file");
-    let file = File::options().write(true).open(&path).expect("the engine's file");
+    let (bytes, file) = wait_for("no merge takes the largest file away", PATIENCE, || {
+        let size = |path: &PathBuf| path.metadata().map_or(0, |file| file.len());
+        let path = files_of_rows(engine).into_iter().max_by_key(size).unwrap_or_default();
+        std::io::Result::Ok((fs::read(&path)?, File::options().write(true).open(&path)?))
+    });
     let value = crew[dice.index(crew.len())].ledger.longest_value();
     let value_at = find(&bytes, &value);
     let mut done = Vec::new();

@@ -5,8 +5,10 @@
 //! node cannot keep to that, it says so and stops serving what it would get wrong.
 //!
 //! Every test prints its seed and the command that runs it again. `COTERIE_CRASH_ROUNDS` says how
-//! many rounds each takes (`full`, or a number); without it they take few. Preloading a library
-//! ([`disk`]) needs Linux and a C compiler, `cc`.
+//! many rounds each takes (`full`, or a number); without it they take few. Nodes inherit
+//! `COTERIE_ENGINE`, so that all tests run with either engine.
+//!
+//! Preloading a library ([`disk`]) needs Linux and a C compiler, `cc`.
 #![cfg(target_os = "linux")]
 #![allow(clippy::disallowed_methods, reason = "real processes live by the real clock")]
 

@@ -13,11 +13,11 @@ use crate::config::{Config, EnrolmentOptions};
 use crate::net::peer::enrolment::{NotEnrolled, apply};
 use crate::node::context::env::Env;
 use crate::node::context::start_error::StartError;
-use crate::node::launch::ENGINE_FOLDER;
 use crate::node::raft::open::system_state;
 use crate::node::service::Node;
 use crate::protocol::access::join_token::JoinToken;
 use crate::storage::disk::close_to_others;
+use crate::storage::engine_folder;
 use crate::storage::identity::{self, Identity};
 use crate::storage::wal;
 use crate::tls::authority::Authority;
@@ -111,7 +111,7 @@ fn check_flags(config: &Config, is_certified: bool, is_member: bool) -> Result<(
 /// Checks that a new node does not begin with the data of another, as after an incomplete restore:
 /// a new one has its certificate before it writes any data.
 fn check_new(data_dir: &Path) -> Result<(), StartError> {
-    if ![ENGINE_FOLDER, wal::FOLDER].iter().any(|folder| data_dir.join(folder).exists()) {
+    if ![engine_folder::NAME, wal::FOLDER].iter().any(|folder| data_dir.join(folder).exists()) {
         return Ok(());
     }
     let (identity, node) = (data_dir.join(identity::NAME), KeyFolder::of(data_dir).node());
@@ -382,7 +382,9 @@ mod tests {
         let mut config = Config { data_dir: data_dir.path().to_owned(), ..Config::default() };
         config.enrolment.join_token = Some("none".to_owned());
         let missing = ["identity.json", "keys/node.pem", "empty data directory"];
-        for (folder, told) in [(None, &["join token"][..]), (Some(ENGINE_FOLDER), &missing[..])] {
+        for (folder, told) in
+            [(None, &["join token"][..]), (Some(engine_folder::NAME), &missing[..])]
+        {
             if let Some(folder) = folder {
                 std::fs::create_dir(data_dir.path().join(folder)).expect("made");
             }

@@ -238,8 +238,13 @@ fn engine_activity(node: &Node) -> Activity {
         0 => String::new(),
         nudges => format!(", {nudges} times a call took so long that it was helped on"),
     };
+    let merges = match (stats.merges, stats.room_lacking_bytes) {
+        (0, 0) => String::new(),
+        (merges, 0) => format!(", {merges} merges of tables"),
+        (_, lacking) => format!(", a merge waits for {} more room", about_size(lacking)),
+    };
     let detail = format!(
-        "{} in memory, {} being fed, {} checkpoints, {} on disk, {} of it reusable{helped}",
+        "{} in memory, {} being fed, {} checkpoints, {} on disk, {} of it reusable{merges}{helped}",
         about_size(store.active_bytes() as u64),
         about_size(frozen as u64),
         stats.checkpoints,

@@ -1,7 +1,9 @@
 //! Tests that every engine must pass, and that each engine runs: see [`conformance_tests`].
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
 use std::hash::{BuildHasher, RandomState};
+use std::path::Path;
 
 use bytes::Bytes;
 use rand::rngs::StdRng;
@@ -9,7 +11,7 @@ use rand::{RngExt, SeedableRng};
 
 use super::{Change, Engine, EngineError};
 use crate::protocol::message::Page;
-use crate::types::{Key, KeyspaceId, Lsn, PartitionId};
+use crate::types::{Key, KeyspaceId, Lsn, PartitionId, Place};
 
 /// An engine under test, and the power to crash it.
 pub(crate) trait Harness {
@@ -73,6 +75,20 @@ pub(crate) fn value_of(seed: u64, len: usize) -> Bytes {
     (0..len).map(|_| random.random::<u8>()).collect()
 }
 
+/// Copies the files of an engine.
+pub(crate) fn copy_dir(from: &Path, to: &Path) {
+    fs::create_dir_all(to).unwrap();
+    for entry in fs::read_dir(from).unwrap() {
+        let path = entry.unwrap().path();
+        let target = to.join(path.file_name().unwrap());
+        if path.is_dir() {
+            copy_dir(&path, &target);
+        } else {
+            fs::copy(&path, &target).unwrap();
+        }
+    }
+}
+
 const A: KeyspaceId = KeyspaceId(1);
 const B: KeyspaceId = KeyspaceId(2);
 const FIRST: PartitionId = PartitionId(0);
@@ -100,6 +116,20 @@ fn get(engine: &dyn Engine, keyspace: KeyspaceId, part: PartitionId, key: &str) 
 }
 
 /// All rows of a partition, read in pages of `rows_max`.
+/// All rows of a partition, in pages as large as the engine makes them.
+pub(crate) fn try_scan_all(
+    engine: &dyn Engine,
+    place: Place,
+) -> Result<Vec<(Key, Bytes)>, EngineError> {
+    let mut page = engine.scan(place, None, usize::MAX)?;
+    let mut rows = page.rows;
+    while let Some(after) = page.reached {
+        page = engine.scan(place, Some(&after), usize::MAX)?;
+        rows.extend(page.rows);
+    }
+    Ok(rows)
+}
+
 fn scan_all(
     engine: &dyn Engine,
     keyspace: KeyspaceId,

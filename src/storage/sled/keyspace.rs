@@ -12,10 +12,10 @@ use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use ::sled::{IVec, Tree};
 use bytes::{Bytes, BytesMut};
 
-use super::failure::During;
 use super::layout::{self, CHUNK_BYTES, Manifest, Stored};
 use crate::protocol::message::Page;
-use crate::storage::engine::{Change, EngineError};
+use crate::storage::engine::guard::During;
+use crate::storage::engine::{Change, EngineError, PAGE_BYTES_MAX};
 use crate::types::{Key, PartitionId};
 
 #[derive(Clone)]
@@ -174,7 +174,3 @@ impl Keyspace {
         Ok((value.len() as u64 == manifest.len).then(|| value.freeze()))
     }
 }
-
-/// A page ends once its values reach this many bytes, however many rows were asked for: 256 rows
-/// of the largest values would be 256 MiB.
-const PAGE_BYTES_MAX: usize = 4 * 1024 * 1024;

@@ -1,13 +1,11 @@
-//! The engine on files: sled 0.34.7, held so that it keeps what it promises.
+//! The default engine: sled 0.34.7, held so that it keeps what it promises.
 //!
 //! As shipped, sled's flush survives no power loss, a flipped bit makes it panic or drop rows in
 //! silence, and large values go to files that it never syncs. What is done about each:
-//! `durability` replaces the system call beneath its flush; `failure` turns its panics into
-//! errors; `watch` notices calls that never return; `notes` tells of rows that a shortened log took
-//! along; `keyspace` cuts large values up; and a directory that does not open whole is set aside
-//! under a new name, so that the node comes up without it and refills from its replicas. Damage
-//! that is met only later is noted (`notes`) and has the directory set aside at the next
-//! opening. A row that is still wrong fails the checksum of `crate::storage::record_codec`.
+//! `durability` replaces the system call beneath its flush; `watch` notices calls that never
+//! return; `keyspace` cuts large values up; and `crate::storage::engine::guard` turns its panics
+//! into errors and tells of rows that a shortened log took along. A row that is still wrong fails
+//! the checksum of `crate::storage::record_codec`.
 //!
 //! One tree per keyspace, in the layout that `layout` describes. Rows are inserted one by one in
 //! key order: measured on a million rows in sorted slices of 1,000, that takes 9 CPU-µs a row,
@@ -24,12 +22,10 @@ mod durability;
 mod failure;
 mod keyspace;
 mod layout;
-mod notes;
 mod open;
 mod watch;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -38,12 +34,11 @@ use ::sled::{Db, Tree};
 use bytes::Bytes;
 use parking_lot::RwLock;
 
-use self::failure::{During, guarded};
 use self::keyspace::Keyspace;
-use self::notes::Notes;
 use self::open::SEGMENT_BYTES;
 use self::watch::Watch;
 use crate::protocol::message::Page;
+use crate::storage::engine::guard::{During, Guard};
 use crate::storage::engine::{Change, Engine, EngineError, EngineStats};
 use crate::types::{Key, KeyspaceId, Lsn, Place};
 
@@ -54,15 +49,7 @@ pub struct SledEngine {
     keyspaces: RwLock<BTreeMap<KeyspaceId, Keyspace>>,
     applied: AtomicU64,
     next_generation: AtomicU64,
-    notes: Notes,
-    /// A write or checkpoint failed: nothing written since is known to be on disk, or whole.
-    failed: AtomicBool,
-    /// Counts beginnings and ends of changes, to tell whether all of them are durable.
-    changes: AtomicU64,
-    /// How many had been counted when the last flush that has ended began. A change that went on
-    /// then is counted once more at its end.
-    changes_settled: AtomicU64,
-    checkpoints: AtomicU64,
+    guard: Guard,
     disk_bytes: AtomicU64,
     /// Of this thread's clone of the database nothing must be left behind, so it goes last.
     watch: Watch,
@@ -78,42 +65,6 @@ fn give_up(waited: Duration) {
     std::process::abort();
 }
 
-/// A damaged directory that was set aside. A node that sees this must refill from its replicas
-/// before it counts as one.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Quarantine {
-    /// Where it is now.
-    pub path: PathBuf,
-    /// The damage that was found.
-    pub reason: String,
-}
-
-impl SledEngine {
-    /// Opens the engine in a directory, which is made if need be. Damage is set aside and
-    /// reported, not an error: the engine is then empty. `cache_bytes` bounds the pages that sled
-    /// keeps in memory.
-    ///
-    /// # Errors
-    /// `EngineError::Failed` when the directory cannot be used for another reason (locked by
-    /// another process, rights, a full disk, a later format), or when the flush is not durable.
-    pub fn open(
-        dir: &Path,
-        cache_bytes: u64,
-    ) -> Result<(SledEngine, Option<Quarantine>), EngineError> {
-        let reason = match Self::open_sound(dir, cache_bytes) {
-            Err(EngineError::Damaged { detail }) => detail,
-            opened => return Ok((opened?, None)),
-        };
-        let path = open::set_aside(dir)?;
-        tracing::error!(
-            dir = %dir.display(), quarantine = %path.display(), reason,
-            "engine is damaged and was set aside; starting with an empty one",
-        );
-        let engine = Self::open_sound(dir, cache_bytes)?;
-        Ok((engine, Some(Quarantine { path, reason })))
-    }
-}
-
 impl Engine for SledEngine {
     fn create_keyspace(&self, keyspace: KeyspaceId) -> Result<(), EngineError> {
         let mut keyspaces = self.keyspaces.write();
@@ -121,6 +72,7 @@ impl Engine for SledEngine {
             return Ok(());
         }
         let made = self
+            .guard
             .changing("made a keyspace", || open::open_keyspace(&self.db, &self.meta, keyspace))?;
         keyspaces.insert(keyspace, made);
         Ok(())
@@ -138,7 +90,7 @@ impl Engine for SledEngine {
             return Ok(());
         }
         drop(known);
-        self.changing("dropped a keyspace", || {
+        self.guard.changing("dropped a keyspace", || {
             for prefix in [layout::ROWS, layout::CHUNKS] {
                 let tree = layout::tree_name(prefix, keyspace);
                 self.db.drop_tree(tree).during("dropped a keyspace")?;
@@ -151,7 +103,7 @@ impl Engine for SledEngine {
     fn apply(&self, batch: &[Change], last_lsn: Lsn) -> Result<(), EngineError> {
         let keyspaces = self.keyspaces.read();
         let _call = self.watch.enter();
-        self.changing("applied a batch", || {
+        self.guard.changing("applied a batch", || {
             self.write_rows(&keyspaces, batch)?;
             self.note_applied(last_lsn)
         })
@@ -165,13 +117,13 @@ impl Engine for SledEngine {
         let keyspaces = self.keyspaces.read();
         let Some(trees) = keyspaces.get(&place.0) else { return Ok(None) };
         let _call = self.watch.enter();
-        self.noting(guarded("read a row", || trees.get(&layout::row_key(place.1, key))))
+        self.guard.reading("read a row", || trees.get(&layout::row_key(place.1, key)))
     }
 
     /// sled reads a page from its file if it has let go of it, and only once the file has all of
     /// it for good: the reader itself then flushes what is written so far, up to a whole segment.
     fn may_wait(&self) -> bool {
-        self.changes_settled.load(Ordering::Acquire) != self.changes.load(Ordering::Acquire)
+        self.guard.is_unsettled()
     }
 
     fn scan(
@@ -183,21 +135,20 @@ impl Engine for SledEngine {
         let keyspaces = self.keyspaces.read();
         let Some(trees) = keyspaces.get(&place.0) else { return Ok(Page::default()) };
         let _call = self.watch.enter();
-        self.noting(guarded("scanned a partition", || trees.scan(place.1, after, rows_max)))
+        self.guard.reading("scanned a partition", || trees.scan(place.1, after, rows_max))
     }
 
     fn delete_partition(&self, place: Place, rows_max: usize) -> Result<bool, EngineError> {
         let keyspaces = self.keyspaces.read();
         let Some(trees) = keyspaces.get(&place.0) else { return Ok(true) };
         let _call = self.watch.enter();
-        self.changing("deleted a partition", || trees.delete_partition(place.1, rows_max))
+        self.guard.changing("deleted a partition", || trees.delete_partition(place.1, rows_max))
     }
 
     fn checkpoint(&self) -> Result<(), EngineError> {
         let covered = self.applied_lsn();
         let _call = self.watch.enter();
-        let changes = self.changes.load(Ordering::Acquire);
-        self.carefully("made a checkpoint", || {
+        self.guard.checkpoint(covered, || {
             for (keyspace, trees) in &*self.keyspaces.read() {
                 let held = trees.held_bytes().to_be_bytes();
                 let noted = self.meta.insert(layout::held_key(*keyspace), &held);
@@ -205,11 +156,7 @@ impl Engine for SledEngine {
             }
             self.db.flush().during("flushed")?;
             let_go_of_garbage();
-            self.changes_settled.store(changes, Ordering::Release);
-            // The mark may only follow what it vouches for.
-            self.notes.note_checkpoint(covered).during("wrote its checkpoint mark")?;
             self.disk_bytes.store(self.db.size_on_disk().unwrap_or(0), Ordering::Relaxed);
-            self.checkpoints.fetch_add(1, Ordering::Relaxed);
             Ok(())
         })
     }
@@ -220,15 +167,16 @@ impl Engine for SledEngine {
         EngineStats {
             disk_bytes,
             reusable_bytes: reusable_bytes(disk_bytes, held_bytes),
-            checkpoints: self.checkpoints.load(Ordering::Relaxed),
+            checkpoints: self.guard.checkpoints(),
             nudges: self.watch.nudges(),
+            ..EngineStats::default()
         }
     }
 }
 
 impl Drop for SledEngine {
     fn drop(&mut self) {
-        if self.failed.load(Ordering::Acquire) {
+        if self.guard.is_failed() {
             // Dropping sled flushes it, which may hang or panic after a failure. One reference
             // that is never dropped prevents that; the process is about to end anyway.
             std::mem::forget(self.db.clone());
@@ -237,42 +185,6 @@ impl Drop for SledEngine {
 }
 
 impl SledEngine {
-    fn changing<T>(
-        &self,
-        during: &'static str,
-        work: impl FnOnce() -> Result<T, EngineError>,
-    ) -> Result<T, EngineError> {
-        self.changes.fetch_add(1, Ordering::AcqRel);
-        let outcome = self.carefully(during, work);
-        self.changes.fetch_add(1, Ordering::AcqRel);
-        outcome
-    }
-
-    /// Does work that changes files; after one failure all further such work is refused.
-    fn carefully<T>(
-        &self,
-        during: &'static str,
-        work: impl FnOnce() -> Result<T, EngineError>,
-    ) -> Result<T, EngineError> {
-        if self.failed.load(Ordering::Acquire) {
-            let detail = "an earlier write or checkpoint failed".to_owned();
-            return Err(EngineError::Failed { during, detail });
-        }
-        let outcome = self.noting(guarded(during, work));
-        if !matches!(outcome, Ok(_) | Err(EngineError::UnknownKeyspace { .. })) {
-            self.failed.store(true, Ordering::Release);
-        }
-        outcome
-    }
-
-    /// Notes damage, which opening may not meet, for the next opening.
-    fn noting<T>(&self, outcome: Result<T, EngineError>) -> Result<T, EngineError> {
-        if let Err(EngineError::Damaged { detail }) = &outcome {
-            self.notes.note_damage(detail);
-        }
-        outcome
-    }
-
     /// Writes the last change of every key, in the order of the trees. The sort is stable, and
     /// nearly free for the sorted batches that it is given.
     fn write_rows(

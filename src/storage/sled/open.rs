@@ -1,23 +1,22 @@
-//! Opening sled's directory: prove it whole and durable, or set it aside.
+//! Opening sled's directory: prove it whole and durable.
 
 use std::collections::BTreeMap;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64};
+use std::sync::atomic::{AtomicI64, AtomicU64};
 use std::time::Duration;
 
 use ::sled::{Db, Tree};
 use parking_lot::RwLock;
 
-use super::failure::{During, guarded, on_opening};
+use super::failure::on_opening;
 use super::keyspace::Keyspace;
 use super::layout::{self, APPLIED_KEY, CHUNKS, FORMAT, FORMAT_KEY, LIVES_KEY, META_TREE, ROWS};
-use super::notes::Notes;
 use super::watch::{Patience, Watch};
 use super::{SledEngine, durability, give_up};
-use crate::storage::disk::sync_parent;
 use crate::storage::engine::EngineError;
+use crate::storage::engine::guard::{During, Guard, guarded};
 use crate::types::{KeyspaceId, Lsn};
 
 #[cfg(not(test))]
@@ -30,10 +29,15 @@ const PATIENCE: Patience = super::tests::PATIENCE;
 const GENERATIONS_PER_LIFE_BITS: u32 = 40;
 
 impl SledEngine {
-    /// Opens a directory that is not damaged, or makes it.
-    pub(super) fn open_sound(dir: &Path, cache_bytes: u64) -> Result<Self, EngineError> {
-        let notes = Notes::in_dir(dir);
-        notes.check_undamaged()?;
+    /// Opens the engine in a directory, which is made if need be. `cache_bytes` bounds the pages
+    /// that sled keeps in memory.
+    ///
+    /// # Errors
+    /// `EngineError::Damaged` when the files contradict themselves. `EngineError::Failed` when the
+    /// directory cannot be used for another reason (locked by another process, rights, a full disk,
+    /// a later format), or when the flush is not durable.
+    pub fn open(dir: &Path, cache_bytes: u64) -> Result<Self, EngineError> {
+        let guard = Guard::of(dir)?;
         remove_unfinished_snapshots(dir).during("removed an unfinished snapshot")?;
         let db = guarded("opened", || open_once_unlocked(&config(dir, cache_bytes)))?;
         // The walk may panic. By then `db` lives out here, so that unwinding does not drop it,
@@ -41,12 +45,13 @@ impl SledEngine {
         guarded("walked its trees", || {
             let meta = db.open_tree(META_TREE).during("opened its meta tree")?;
             let applied = Lsn(read_number(&meta, APPLIED_KEY)?.unwrap_or(0));
-            check_format(&meta, &notes, applied)?;
+            guard.check_whole(applied)?;
+            check_format(&meta, applied)?;
             walk(&db)?;
             let keyspaces = RwLock::new(keyspaces(&db, &meta)?);
             let lives = prove_durable(&db, &meta)?;
             // That flush synced the whole file, so what was recovered is durable as well.
-            notes.note_checkpoint(applied).during("wrote its checkpoint mark")?;
+            guard.note_durable(applied)?;
             durability::sync_created(dir).during("synced its directory")?;
             // A flush meets the failure that others wait behind, and wakes them. What it says
             // itself is said to whoever writes or flushes next.
@@ -59,11 +64,7 @@ impl SledEngine {
                 keyspaces,
                 applied: AtomicU64::new(applied.0),
                 next_generation: AtomicU64::new(lives << GENERATIONS_PER_LIFE_BITS),
-                notes,
-                failed: AtomicBool::new(false),
-                changes: AtomicU64::new(0),
-                changes_settled: AtomicU64::new(0),
-                checkpoints: AtomicU64::new(0),
+                guard,
                 disk_bytes: AtomicU64::new(db.size_on_disk().unwrap_or(0)),
                 watch: watch.during("began to watch its calls")?,
             })
@@ -87,23 +88,6 @@ pub(super) fn open_keyspace(
     };
     let held_bytes = Arc::new(AtomicI64::new(i64::try_from(held).unwrap_or(i64::MAX)));
     Ok(Keyspace { rows, chunks, held_bytes })
-}
-
-/// Renames a damaged directory to `<dir>.quarantined-<n>`, with the first number that is free.
-pub(super) fn set_aside(dir: &Path) -> Result<PathBuf, EngineError> {
-    let named = |n: u32| {
-        let mut name = dir.as_os_str().to_owned();
-        name.push(format!(".quarantined-{n}"));
-        PathBuf::from(name)
-    };
-    let mut number = 1;
-    while named(number).exists() {
-        number += 1;
-    }
-    let path = named(number);
-    std::fs::rename(dir, &path).during("set its damaged directory aside")?;
-    sync_parent(dir).during("set its damaged directory aside")?;
-    Ok(path)
 }
 
 /// Opening writes a snapshot of sled's page table under a name of its own, and renames it when it
@@ -162,13 +146,7 @@ fn config(dir: &Path, cache_bytes: u64) -> ::sled::Config {
     config.segment_size(SEGMENT_BYTES).cache_capacity(cache_bytes)
 }
 
-fn check_format(meta: &Tree, notes: &Notes, applied: Lsn) -> Result<(), EngineError> {
-    let durable = notes.checkpoint().during("read its checkpoint mark")?.unwrap_or_default();
-    if applied < durable {
-        let (held, durable) = (applied.0, durable.0);
-        let detail = format!("it holds rows up to LSN {held}, but {durable} had been made durable");
-        return Err(EngineError::Damaged { detail });
-    }
+fn check_format(meta: &Tree, applied: Lsn) -> Result<(), EngineError> {
     let stored = meta.get(FORMAT_KEY).during("read its format")?;
     match stored.as_deref().map(|bytes| bytes.first_chunk().copied().map(u16::from_be_bytes)) {
         None if applied == Lsn(0) => {

@@ -1,13 +1,16 @@
 //! Tests for the engine on files alone: the conformance suite is shared with the other engine.
 
 use std::fs;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use tempfile::TempDir;
 
 use super::watch::Patience;
 use super::*;
-use crate::storage::engine::conformance::{Harness, conformance_tests, value_of};
+use crate::storage::engine::Quarantine;
+use crate::storage::engine::conformance::{Harness, conformance_tests, copy_dir, value_of};
+use crate::storage::engine::guard::open_or_set_aside;
 use crate::types::PartitionId;
 
 const CACHE_BYTES: u64 = 8 * 1024 * 1024;
@@ -36,10 +39,14 @@ impl Files {
     }
 
     fn open(&mut self) -> Option<Quarantine> {
-        let (engine, quarantine) = SledEngine::open(&self.path(), CACHE_BYTES).unwrap();
+        let (engine, quarantine) = open(&self.path()).unwrap();
         self.engine = Some(engine);
         quarantine
     }
+}
+
+fn open(dir: &Path) -> Result<(SledEngine, Option<Quarantine>), EngineError> {
+    open_or_set_aside(dir, || SledEngine::open(dir, CACHE_BYTES))
 }
 
 impl Harness for Files {
@@ -64,19 +71,6 @@ impl Harness for Files {
 }
 
 conformance_tests!(Files);
-
-pub(crate) fn copy_dir(from: &Path, to: &Path) {
-    fs::create_dir_all(to).unwrap();
-    for entry in fs::read_dir(from).unwrap() {
-        let path = entry.unwrap().path();
-        let target = to.join(path.file_name().unwrap());
-        if path.is_dir() {
-            copy_dir(&path, &target);
-        } else {
-            fs::copy(&path, &target).unwrap();
-        }
-    }
-}
 
 fn put(key: &str, value: Bytes) -> Change {
     Change { keyspace: KEYSPACE, partition: PARTITION, key: Key::from(key), value: Some(value) }
@@ -112,11 +106,11 @@ fn a_clean_stop_loses_nothing() {
 fn damage_met_while_running_has_the_directory_set_aside_at_the_next_opening() {
     let mut files = start_with_rows();
     let failed = EngineError::Failed { during: "flushed", detail: "no room".to_owned() };
-    assert!(files.sled().noting::<()>(Err(failed)).is_err());
+    assert!(files.sled().guard.reading::<()>("read", || Err(failed)).is_err());
     files.stop();
     assert_eq!(files.open(), None, "a failure is no damage");
     let damaged = EngineError::Damaged { detail: "page 7 is gone".to_owned() };
-    assert!(files.sled().noting::<()>(Err(damaged)).is_err());
+    assert!(files.sled().guard.reading::<()>("read", || Err(damaged)).is_err());
     files.stop();
     let quarantine = files.open().expect("a quarantine");
     assert!(quarantine.reason.contains("page 7 is gone"), "{}", quarantine.reason);
@@ -128,7 +122,7 @@ fn damage_met_while_running_has_the_directory_set_aside_at_the_next_opening() {
 #[test]
 fn a_second_opener_is_refused_and_nothing_is_set_aside() {
     let files = start_with_rows();
-    let error = SledEngine::open(&files.path(), CACHE_BYTES).err().unwrap();
+    let error = open(&files.path()).err().unwrap();
     assert!(matches!(error, EngineError::Failed { .. }), "{error}");
     assert!(files.sled().get((KEYSPACE, PARTITION), &Key::from("007")).unwrap().is_some());
     assert_eq!(fs::read_dir(files.dir.path()).unwrap().count(), 1, "a quarantine was made");
@@ -148,14 +142,14 @@ fn a_checkpoint_reaches_fdatasync() {
 fn an_engine_that_lost_its_tail_is_set_aside() {
     let mut files = start_with_rows();
     files.stop();
-    Notes::in_dir(&files.path()).note_checkpoint(Lsn(501)).unwrap();
+    Guard::of(&files.path()).unwrap().note_durable(Lsn(501)).unwrap();
     let quarantine = files.open().unwrap();
     assert!(quarantine.reason.contains("but 501 had been"), "{}", quarantine.reason);
     assert_eq!(quarantine.path, files.dir.path().join("engine.quarantined-1"));
     assert!(quarantine.path.join("db").exists());
     assert_eq!(files.sled().applied_lsn(), Lsn(0));
     files.stop();
-    Notes::in_dir(&files.path()).note_checkpoint(Lsn(1)).unwrap();
+    Guard::of(&files.path()).unwrap().note_durable(Lsn(1)).unwrap();
     let second = files.open().unwrap();
     assert_eq!(second.path, files.dir.path().join("engine.quarantined-2"));
 }
@@ -194,7 +188,7 @@ fn a_later_format_is_refused_and_not_set_aside() {
     let later = (layout::FORMAT + 1).to_be_bytes();
     files.sled().meta.insert(layout::FORMAT_KEY, &later).unwrap();
     files.stop();
-    let error = SledEngine::open(&files.path(), CACHE_BYTES).err().unwrap();
+    let error = open(&files.path()).err().unwrap();
     assert!(error.to_string().contains("format 2 is unknown"), "{error}");
     assert_eq!(fs::read_dir(files.dir.path()).unwrap().count(), 1, "a quarantine was made");
 }
@@ -202,7 +196,7 @@ fn a_later_format_is_refused_and_not_set_aside() {
 #[test]
 fn after_a_failed_write_all_later_ones_are_refused() {
     let files = start_with_rows();
-    let broken: Result<(), _> = files.sled().changing("tried", || panic!("as sled does"));
+    let broken: Result<(), _> = files.sled().guard.changing("tried", || panic!("as sled does"));
     assert!(matches!(broken, Err(EngineError::Damaged { .. })));
     let refused = [
         files.sled().apply(&[put("k", value_of(1, 1))], Lsn(999)),

@@ -39,6 +39,8 @@ impl Node {
         metrics.engine_disk_bytes.set(engine.disk_bytes);
         metrics.engine_reusable_bytes.set(engine.reusable_bytes);
         raise(&metrics.engine_nudges, engine.nudges);
+        raise(&metrics.engine_merges, engine.merges);
+        metrics.engine_room_lacking_bytes.set(engine.room_lacking_bytes);
         let hottest = local.hot_keys.hottest_per_second(local.env.now());
         metrics.hottest_key_requests_per_second.set(hottest);
         metrics.watches_open.set(self.watches.open() as u64);

@@ -8,8 +8,10 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::*;
-use crate::storage::engine::conformance::{seed, value_of};
-use crate::storage::sled::SledEngine;
+use crate::config::{EngineKind, StorageOptions};
+use crate::storage::engine::Quarantine;
+use crate::storage::engine::conformance::{copy_dir, seed, try_scan_all, value_of};
+use crate::storage::engine_folder::EngineFolder;
 
 const ROWS: u64 = 3000;
 const CACHE_BYTES: u64 = 4 * 1024 * 1024;
@@ -25,12 +27,18 @@ fn rows() -> Vec<Record> {
     (0..ROWS).map(row).collect()
 }
 
+fn open(dir: &Path, kind: EngineKind) -> (Arc<dyn Engine>, Option<Quarantine>) {
+    let (engine, engine_cache_bytes) = (Some(kind), CACHE_BYTES);
+    let options = StorageOptions { engine, engine_cache_bytes, ..StorageOptions::default() };
+    EngineFolder::of(dir, options).unwrap().open().unwrap()
+}
+
 /// A directory into which the rows went over two lives, with a checkpoint in each.
-fn make(dir: &Path, rows: &[Record]) {
+fn make(dir: &Path, kind: EngineKind, rows: &[Record]) {
     let mut lsn = 0;
     for half in rows.chunks(rows.len() / 2) {
-        let (engine, _) = SledEngine::open(dir, CACHE_BYTES).unwrap();
-        let store = Store::new(Arc::new(engine)).unwrap();
+        let (engine, _) = open(dir, kind);
+        let store = Store::new(engine).unwrap();
         store.create_keyspace(KEYSPACE).unwrap();
         for record in half {
             publish(&store, lsn + 1, &[row(&lsn.to_string(), record.clone())]);
@@ -46,16 +54,20 @@ fn files_in(dir: &Path) -> Vec<PathBuf> {
     let mut files: Vec<PathBuf> = fs::read_dir(dir)
         .unwrap()
         .map(|entry| entry.unwrap().path())
-        .filter(|path| path.is_file())
+        .filter(|path| path.is_file() && path.metadata().unwrap().len() > 0)
         .collect();
     files.sort();
     files
 }
 
-/// Damages one file, most often that with the rows; says what was done.
+/// Damages one file, most often one with rows; says what was done.
 fn damage(dir: &Path, random: &mut StdRng) -> String {
     let files = files_in(dir);
-    let rows = dir.join("db");
+    let rows = match dir.join("tables") {
+        tables if tables.exists() => files_in(&tables),
+        _ => vec![dir.join("db")],
+    };
+    let rows = rows[random.random_range(0..rows.len())].clone();
     let other = files[random.random_range(0..files.len())].clone();
     let path = if random.random_bool(0.7) { rows } else { other };
     let at = used_offset(&path, random);
@@ -114,13 +126,18 @@ struct Outcome {
     lost: u64,
 }
 
-fn outcome(dir: &Path, rows: &[Record], what: &str) -> Outcome {
-    let (engine, quarantine) = SledEngine::open(dir, CACHE_BYTES).unwrap();
+fn outcome(dir: &Path, kind: EngineKind, rows: &[Record], what: &str) -> Outcome {
+    let (engine, quarantine) = open(dir, kind);
     let mut outcome = Outcome { quarantined: quarantine.is_some(), ..Outcome::default() };
     if outcome.quarantined {
         return outcome;
     }
-    let store = Store::new(Arc::new(engine)).unwrap();
+    let store = match Store::new(Arc::clone(&engine)) {
+        Err(StoreError::Engine(EngineError::Damaged { .. })) => {
+            return Outcome { refused: 1, ..outcome };
+        }
+        store => store.unwrap(),
+    };
     for (n, expected) in rows.iter().enumerate() {
         let key = n.to_string();
         match store.read((KEYSPACE, partition_of(&key)), &Key::from(key.as_str())) {
@@ -132,32 +149,45 @@ fn outcome(dir: &Path, rows: &[Record], what: &str) -> Outcome {
             Err(error) => panic!("{what}: {error}"),
         }
     }
+    if outcome.refused == 0 {
+        outcome.lost += unlisted(&*engine, rows.len());
+    }
     outcome
 }
 
+/// Rows that scans of all partitions lack without a word.
+fn unlisted(engine: &dyn Engine, rows: usize) -> u64 {
+    let partitions: BTreeSet<_> = (0..rows).map(|n| partition_of(&n.to_string())).collect();
+    let scan = |partition| try_scan_all(engine, (KEYSPACE, partition)).map(|rows| rows.len());
+    let listed: Result<usize, _> = partitions.into_iter().map(scan).sum();
+    listed.map_or(0, |listed| rows.abs_diff(listed) as u64)
+}
+
 #[test]
-fn damaged_files_never_make_a_wrong_value() {
+fn damaged_files_of_sled_never_make_a_wrong_value() {
+    check_damages(EngineKind::Sled);
+}
+
+#[test]
+fn damaged_files_of_fjall_never_make_a_wrong_value() {
+    check_damages(EngineKind::Fjall);
+}
+
+fn check_damages(kind: EngineKind) {
     let mut random = StdRng::seed_from_u64(seed());
     let sound = tempfile::tempdir().unwrap();
     let rows = rows();
-    make(&sound.path().join("engine"), &rows);
+    make(sound.path(), kind, &rows);
     let mut noticed = 0;
     for _ in 0..20 {
         let copy = tempfile::tempdir().unwrap();
         let dir = copy.path().join("engine");
-        copy_files(&sound.path().join("engine"), &dir);
+        copy_dir(&sound.path().join("engine"), &dir);
         let what = damage(&dir, &mut random);
-        let outcome = outcome(&dir, &rows, &what);
+        let outcome = outcome(copy.path(), kind, &rows, &what);
         println!("{what}: {outcome:?}");
         assert_eq!(outcome.lost, 0, "{what}: rows are missing and nobody says so");
         noticed += u64::from(outcome.quarantined || outcome.refused > 0);
     }
     assert!(noticed > 0, "none of the damages hit anything");
-}
-
-fn copy_files(from: &Path, to: &Path) {
-    fs::create_dir_all(to.join("blobs")).unwrap();
-    for path in files_in(from) {
-        fs::copy(&path, to.join(path.file_name().unwrap())).unwrap();
-    }
 }

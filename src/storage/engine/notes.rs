@@ -1,4 +1,4 @@
-//! Notes that the engine keeps beside sled's files, for its next opening.
+//! Notes that an engine keeps beside its library's files, for its next opening.
 //!
 //! **How far the last durable checkpoint reached.** sled takes a damaged spot in its log for the
 //! end of the log and goes on without what followed. The rows are then gone silently, but so is the
@@ -15,9 +15,7 @@ use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use super::failure::During;
 use crate::storage::disk::sync_dir;
-use crate::storage::engine::EngineError;
 use crate::types::Lsn;
 
 const CHECKPOINT_MARK: &str = "checkpoint-mark";
@@ -53,14 +51,10 @@ impl Notes {
         file.sync_data()
     }
 
-    /// Refuses a directory in which damage was noted.
-    pub(super) fn check_undamaged(&self) -> Result<(), EngineError> {
-        match read(&self.dir.join(DAMAGE_FOUND)).during("looked for a note of damage")? {
-            Some(noted) => Err(EngineError::Damaged {
-                detail: format!("found while it ran: {}", String::from_utf8_lossy(&noted)),
-            }),
-            None => Ok(()),
-        }
+    /// The damage that was noted, if any was.
+    pub(super) fn damage(&self) -> io::Result<Option<String>> {
+        let noted = read(&self.dir.join(DAMAGE_FOUND))?;
+        Ok(noted.map(|noted| String::from_utf8_lossy(&noted).into_owned()))
     }
 
     /// Notes damage, durably; the first note stays. That it cannot be written is logged: the error
@@ -137,11 +131,9 @@ mod tests {
     fn the_first_damage_noted_is_what_opening_hears() {
         let dir = tempfile::tempdir().unwrap();
         let notes = Notes::in_dir(dir.path());
-        assert!(notes.check_undamaged().is_ok());
+        assert_eq!(notes.damage().unwrap(), None);
         notes.note_damage("a page is gone");
         notes.note_damage("another is too");
-        let refusal = Notes::in_dir(dir.path()).check_undamaged().unwrap_err();
-        assert!(matches!(&refusal, EngineError::Damaged { .. }));
-        assert!(refusal.to_string().contains("found while it ran: a page is gone"), "{refusal}");
+        assert_eq!(Notes::in_dir(dir.path()).damage().unwrap().unwrap(), "a page is gone");
     }
 }

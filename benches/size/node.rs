@@ -1,0 +1,91 @@
+//! One real node that holds each key once, and what it takes of the machine.
+
+use std::net::SocketAddr;
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+use coterie::Client;
+use coterie::client::Keyspace;
+use tempfile::TempDir;
+
+use crate::AnyError;
+use crate::process::{CpuTime, Owned, free_address, until};
+
+/// The node; it is killed, and its data deleted, when dropped.
+pub(crate) struct Node {
+    process: Owned,
+    command: Command,
+    address: SocketAddr,
+    directory: TempDir,
+}
+
+impl Node {
+    pub(crate) async fn start(engine: &str) -> Result<Self, AnyError> {
+        let (directory, address) = (tempfile::tempdir()?, free_address()?);
+        let mut command = Command::new(env!("CARGO_BIN_EXE_coterie"));
+        command
+            .args(["serve", "--replication-factor=1", "--log-level=error", "--engine", engine])
+            // A stall is to show as latency, and not as an error.
+            .arg("--request-timeout=60s")
+            .arg(format!("--data-dir={}", directory.path().display()))
+            .args([format!("--listen={address}"), format!("--peer-listen={}", free_address()?)])
+            .stdin(Stdio::null())
+            .stdout(Stdio::null());
+        let node = Node { process: Owned(command.spawn()?), command, address, directory };
+        node.wait_ready().await?;
+        Ok(node)
+    }
+
+    async fn wait_ready(&self) -> Result<(), AnyError> {
+        let url = format!("http://{}/readyz", self.address);
+        until("the node does not serve", async || ureq::get(&url).call().is_ok()).await
+    }
+
+    /// Kills the node, and tells how long it takes from its next start until it serves.
+    pub(crate) async fn kill_and_start(&mut self) -> Result<Duration, AnyError> {
+        self.process.0.kill()?;
+        self.process.0.wait()?;
+        let began = Instant::now();
+        self.process = Owned(self.command.spawn()?);
+        self.wait_ready().await?;
+        Ok(began.elapsed())
+    }
+
+    pub(crate) fn keyspace(&self) -> Result<Keyspace, AnyError> {
+        Ok(Client::builder().nodes([self.address.to_string()]).connect()?.keyspace("default"))
+    }
+
+    pub(crate) fn cpu_time(&self) -> Result<CpuTime, AnyError> {
+        CpuTime::of(self.process.0.id())
+    }
+
+    /// Bytes that the process has written to files, the log among them.
+    pub(crate) fn written_bytes(&self) -> Result<u64, AnyError> {
+        self.figure("io", "write_bytes:")
+    }
+
+    /// The most memory that the process has had resident.
+    pub(crate) fn memory_bytes_max(&self) -> Result<u64, AnyError> {
+        Ok(self.figure("status", "VmHWM:")? * 1024)
+    }
+
+    fn figure(&self, file: &str, name: &str) -> Result<u64, AnyError> {
+        let text = std::fs::read_to_string(format!("/proc/{}/{file}", self.process.0.id()))?;
+        let line = text.lines().find_map(|line| line.strip_prefix(name));
+        Ok(line.and_then(|line| line.split_whitespace().next()).ok_or(name)?.parse()?)
+    }
+
+    /// Bytes of the engine's files.
+    pub(crate) fn engine_bytes(&self) -> u64 {
+        bytes_below(&self.directory.path().join("engine"))
+    }
+}
+
+/// Files that go meanwhile count for nothing.
+fn bytes_below(path: &Path) -> u64 {
+    match std::fs::read_dir(path) {
+        Ok(entries) => entries.flatten().map(|entry| bytes_below(&entry.path())).sum(),
+        Err(_) => path.metadata().map_or(0, |file| file.len()),
+    }
+}

@@ -1,0 +1,204 @@
+//! Tests for this engine alone; the conformance suite is shared with the others.
+#![allow(clippy::disallowed_methods, reason = "the thread that merges lives by the real clock")]
+
+use std::fs;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use tempfile::TempDir;
+
+use super::*;
+use crate::storage::engine::conformance::{
+    Harness, conformance_tests, copy_dir, try_scan_all, value_of,
+};
+use crate::types::PartitionId;
+
+const MIB: u64 = 1 << 20;
+const KEPT: Place = (KeyspaceId(5), PartitionId(7));
+const OTHER: Place = (KeyspaceId(6), PartitionId(7));
+
+struct Files {
+    engine: Option<FjallEngine>,
+    dir: TempDir,
+    reserve_bytes: u64,
+}
+
+impl Files {
+    fn with_reserve_bytes(reserve_bytes: u64) -> Self {
+        let mut files = Files { engine: None, dir: tempfile::tempdir().unwrap(), reserve_bytes };
+        files.reopen().unwrap();
+        files
+    }
+
+    fn path(&self) -> PathBuf {
+        self.dir.path().join("engine")
+    }
+
+    fn fjall(&self) -> &FjallEngine {
+        self.engine.as_ref().unwrap()
+    }
+
+    fn reopen(&mut self) -> Result<(), EngineError> {
+        self.engine = None;
+        self.engine = Some(FjallEngine::open(&self.path(), 8 * MIB, self.reserve_bytes)?);
+        Ok(())
+    }
+
+    /// Gives so many rows values of a size, or removes them, and makes a checkpoint.
+    fn write(&self, (keyspace, partition): Place, rows: usize, bytes: Option<usize>) {
+        let (engine, value) = (self.fjall(), bytes.map(|bytes| value_of(1, bytes)));
+        let change = |n| Change { keyspace, partition, key: key(n), value: value.clone() };
+        engine.create_keyspace(keyspace).unwrap();
+        let batch: Vec<Change> = (0..rows).map(change).collect();
+        engine.apply(&batch, Lsn(engine.applied_lsn().0 + 1)).unwrap();
+        engine.checkpoint().unwrap();
+    }
+
+    fn lengths(&self, place: Place) -> Vec<usize> {
+        try_scan_all(self.fjall(), place).unwrap().iter().map(|(_, value)| value.len()).collect()
+    }
+
+    /// Bytes of the tables' files, as the file system sees them.
+    fn bytes_on_disk(&self) -> u64 {
+        let tables = fs::read_dir(self.path().join("tables")).unwrap();
+        tables.filter_map(|table| table.ok()?.metadata().ok()).map(|table| table.len()).sum()
+    }
+}
+
+impl Harness for Files {
+    fn start() -> Self {
+        Files::with_reserve_bytes(0)
+    }
+
+    fn engine(&self) -> &dyn Engine {
+        self.fjall()
+    }
+
+    /// Closing writes nothing and breaks off a merge, as `kill -9` does.
+    fn crash(&mut self) {
+        self.reopen().unwrap();
+    }
+}
+
+conformance_tests!(Files);
+
+fn key(number: usize) -> Key {
+    Key::from(format!("{number:05}"))
+}
+
+fn wait_until(what: &str, holds: impl Fn() -> bool) {
+    let began = Instant::now();
+    while !holds() {
+        assert!(began.elapsed() < Duration::from_secs(120), "never true: {what}");
+        std::thread::park_timeout(Duration::from_millis(10));
+    }
+}
+
+#[test]
+fn room_comes_back_after_deletes_and_after_smaller_values() {
+    for (bytes, left) in [(None, 100), (Some(10), 1000)] {
+        let files = Files::start();
+        files.write(KEPT, 1000, Some(10_000));
+        assert!(files.bytes_on_disk() > 10_000_000);
+        files.write(KEPT, 900, bytes);
+        wait_until("the files have shrunk", || files.bytes_on_disk() < 1_500_000);
+        assert_eq!(files.lengths(KEPT).len(), left);
+    }
+}
+
+#[test]
+fn room_comes_back_after_a_drop_even_if_a_crash_follows() {
+    let mut files = Files::with_reserve_bytes(u64::MAX);
+    files.write(KEPT, 100, Some(10_000));
+    files.write(OTHER, 1000, Some(10_000));
+    files.fjall().drop_keyspace(OTHER.0).unwrap();
+    files.reserve_bytes = 0;
+    files.crash();
+    files.write(OTHER, 1, Some(7));
+    wait_until("the files have shrunk", || files.bytes_on_disk() < 1_500_000);
+    assert_eq!((files.lengths(KEPT), files.lengths(OTHER)), (vec![10_000; 100], vec![7]));
+}
+
+#[test]
+fn no_merge_begins_without_room_and_the_lack_is_told() {
+    let files = Files::with_reserve_bytes(u64::MAX);
+    (0..5).for_each(|_| files.write(KEPT, 500, Some(10_000)));
+    wait_until("room is lacking", || files.fjall().stats().room_lacking_bytes > 4 * MIB);
+    assert_eq!((files.fjall().stats().merges, files.lengths(KEPT).len()), (0, 500));
+}
+
+/// One more run than the list of tables can count would ruin the list.
+#[test]
+fn tables_that_are_never_merged_end_in_an_error_and_not_in_damage() {
+    let mut files = Files::with_reserve_bytes(u64::MAX);
+    files.write(KEPT, 1, Some(1));
+    let flush = |lsn| files.fjall().apply(&[], Lsn(lsn)).and_then(|()| files.fjall().checkpoint());
+    let error = (2..300).find_map(|lsn| flush(lsn).err()).expect("an error");
+    assert!(error.to_string().contains("no room to merge"), "{error}");
+    files.reserve_bytes = 0;
+    files.crash();
+    wait_until("they are merged", || files.fjall().tree.lsm.l0_run_count() == 0);
+    files.write(KEPT, 2, Some(1));
+}
+
+#[test]
+fn a_page_of_large_values_ends_early() {
+    let files = Files::start();
+    files.write(KEPT, 6, Some(MIB as usize));
+    assert_eq!(files.fjall().scan(KEPT, None, 100).unwrap().reached, Some(key(3)));
+}
+
+#[test]
+fn rows_that_come_while_their_partition_is_deleted_go_with_it() {
+    let files = Files::start();
+    files.write(KEPT, 10, Some(1));
+    assert!(!files.fjall().delete_partition(KEPT, 5).unwrap());
+    files.write(KEPT, 2, Some(1));
+    while !files.fjall().delete_partition(KEPT, 5).unwrap() {}
+    assert_eq!(files.lengths(KEPT), [0; 0]);
+}
+
+/// The library itself would open many of these lists, and delete tables.
+#[test]
+fn every_flipped_byte_in_the_list_of_tables_is_damage() {
+    let mut files = Files::with_reserve_bytes(u64::MAX);
+    (1..4).for_each(|rows| files.write(KEPT, rows, Some(1)));
+    files.engine = None;
+    let paths = fs::read_dir(files.path()).unwrap().map(|entry| entry.unwrap().path());
+    let is_list = |path: &PathBuf| path.file_name().unwrap().to_string_lossy().starts_with('v');
+    let [list] = &paths.filter(is_list).collect::<Vec<PathBuf>>()[..] else { panic!("one list") };
+    let sound = fs::read(list).unwrap();
+    for at in 0..sound.len() {
+        let mut damaged = sound.clone();
+        damaged[at] ^= 1;
+        fs::write(list, damaged).unwrap();
+        assert!(matches!(files.reopen(), Err(EngineError::Damaged { .. })), "byte {at}");
+    }
+    fs::write(list, sound).unwrap();
+    files.reopen().unwrap();
+    assert_eq!(files.lengths(KEPT).len(), 3);
+}
+
+#[test]
+fn an_earlier_state_of_the_files_is_damage() {
+    let mut files = Files::with_reserve_bytes(u64::MAX);
+    files.write(KEPT, 1, Some(1));
+    let earlier = tempfile::tempdir().unwrap();
+    copy_dir(&files.path(), earlier.path());
+    fs::remove_file(earlier.path().join("checkpoint-mark")).unwrap();
+    files.write(KEPT, 2, Some(1));
+    files.engine = None;
+    copy_dir(earlier.path(), &files.path());
+    let error = files.reopen().unwrap_err().to_string();
+    assert!(error.contains("up to LSN 1, but 2 had been made durable"), "{error}");
+}
+
+#[test]
+fn a_later_format_is_refused_and_is_no_damage() {
+    let mut files = Files::start();
+    files.fjall().tree.put_number(layout::FORMAT_KEY, layout::FORMAT + 1);
+    files.fjall().checkpoint().unwrap();
+    let error = files.reopen().unwrap_err();
+    assert!(matches!(error, EngineError::Failed { .. }), "{error}");
+    assert!(error.to_string().contains("format 2 is unknown"), "{error}");
+}

@@ -1,0 +1,212 @@
+//! The LSM tree with its keyspaces: how it is opened, written and flushed.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::panic::AssertUnwindSafe;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use lsm_tree::compaction::filter::Context;
+use lsm_tree::compaction::{CompactionFilter, Factory, ItemAccessor, Verdict};
+use lsm_tree::config::PinningPolicy;
+use lsm_tree::{
+    AbstractTree, AnyTree, Cache, Config, DescriptorTable, Guard as _, SeqNo,
+    SequenceNumberCounter, Slice,
+};
+use parking_lot::RwLock;
+
+use super::layout::{self, Area, OWN_AREA};
+use crate::storage::disk::sync_parent;
+use crate::storage::engine::EngineError;
+use crate::storage::engine::guard::{During, Guard, guarded, says_damage};
+use crate::types::{KeyspaceId, Lsn};
+
+/// Every read sees the newest version of a key, and merging keeps no other one.
+pub(super) const NEWEST: SeqNo = SeqNo::MAX;
+
+/// The file that names the list of tables, with its checksum.
+pub(super) const CURRENT_FILE: &str = "current";
+
+/// Tables that stay open. Others are opened when they are read.
+const OPEN_TABLES_MAX: usize = 128;
+
+/// The list of tables has one byte for the number of runs in a level.
+const RUNS_MAX: usize = 250;
+
+/// The tree, shared by the engine and the thread that merges its tables.
+pub(super) struct Tree {
+    pub(super) dir: PathBuf,
+    pub(super) lsm: AnyTree,
+    pub(super) guard: Guard,
+    pub(super) live: Arc<Live>,
+    /// Numbers writes and areas. An area is lower than the numbers of its rows, so none is given
+    /// again while the tree has such a row.
+    pub(super) numbers: SequenceNumberCounter,
+}
+
+/// The state that a merge asks for.
+#[derive(Default)]
+pub(super) struct Live {
+    pub(super) areas: RwLock<BTreeMap<KeyspaceId, Area>>,
+    pub(super) is_closing: AtomicBool,
+}
+
+impl Tree {
+    /// Opens a directory that is not damaged, or makes it. Tells the LSN that it has applied.
+    pub(super) fn open(dir: &Path, cache_bytes: u64) -> Result<(Self, Lsn), EngineError> {
+        let guard = Guard::of(dir)?;
+        check_list_of_tables(dir)?;
+        let (numbers, live) = (SequenceNumberCounter::new(1), Arc::<Live>::default());
+        // Only the newest tables keep whole indexes and filters in memory. Those of the others are
+        // read in small blocks through the cache, so that memory does not grow with the data.
+        let config = Config::new(dir, numbers.clone(), SequenceNumberCounter::default())
+            .use_cache(Arc::new(Cache::with_capacity_bytes(cache_bytes)))
+            .use_descriptor_table(Some(Arc::new(DescriptorTable::new(OPEN_TABLES_MAX))))
+            .index_block_pinning_policy(PinningPolicy::new([true, false]))
+            .index_block_partitioning_policy(PinningPolicy::new([false, true]))
+            .filter_block_partitioning_policy(PinningPolicy::new([false, true]))
+            .with_compaction_filter_factory(Some(Arc::new(Sieves(AssertUnwindSafe(live.clone())))));
+        guarded("opened", || {
+            let lsm = config.open().during("opened")?;
+            numbers.fetch_max(lsm.get_highest_persisted_seqno().map_or(1, |highest| highest + 1));
+            let tree = Tree { dir: dir.to_owned(), lsm, guard, live, numbers };
+            let applied = Lsn(tree.number_at(layout::APPLIED_KEY)?.unwrap_or(0));
+            tree.guard.check_whole(applied)?;
+            tree.check_format()?;
+            *tree.live.areas.write() = tree.read_areas()?;
+            sync_parent(dir).during("synced its directory")?;
+            Ok((tree, applied))
+        })
+    }
+
+    fn check_format(&self) -> Result<(), EngineError> {
+        let ours = layout::FORMAT;
+        match self.number_at(layout::FORMAT_KEY)? {
+            None if self.lsm.table_count() == 0 => self.put_number(layout::FORMAT_KEY, ours),
+            None => return Err(damaged("its format is missing")),
+            Some(found) if found == ours => {}
+            Some(found) => {
+                let detail = format!("format {found} is unknown; this program reads format {ours}");
+                return Err(EngineError::Failed { during: "read its format", detail });
+            }
+        }
+        Ok(())
+    }
+
+    fn read_areas(&self) -> Result<BTreeMap<KeyspaceId, Area>, EngineError> {
+        let each = self.lsm.prefix(layout::KEYSPACES_PREFIX, NEWEST, None).map(|row| {
+            let (key, area) = row.into_inner().during("read its keyspaces")?;
+            let keyspace = layout::keyspace_of(&key).ok_or_else(|| damaged("an id is cut off"))?;
+            Ok((keyspace, number_in(&area)?))
+        });
+        each.collect()
+    }
+
+    fn number_at(&self, key: &[u8]) -> Result<Option<u64>, EngineError> {
+        let stored = self.lsm.get(key, NEWEST).during("read its own keys")?;
+        stored.as_ref().map(number_in).transpose()
+    }
+
+    pub(super) fn put_number(&self, key: &[u8], number: u64) {
+        self.put(key, Some(&number.to_be_bytes()));
+    }
+
+    /// Writes to the table in memory; no value removes the key.
+    pub(super) fn put(&self, key: &[u8], value: Option<&[u8]>) {
+        match value {
+            Some(value) => self.lsm.insert(key, value, self.numbers.next()),
+            None => self.lsm.remove(key, self.numbers.next()),
+        };
+    }
+
+    /// Writes the table in memory to files, durably. A crash keeps all of it or nothing.
+    pub(super) fn flush(&self) -> Result<(), EngineError> {
+        let one_at_a_time = self.lsm.get_flush_lock();
+        if self.lsm.l0_run_count() >= RUNS_MAX {
+            let detail = format!("the disk has had no room to merge {RUNS_MAX} new tables");
+            return Err(EngineError::Failed { during: "flushed", detail });
+        }
+        self.lsm.rotate_memtable();
+        self.lsm.flush(&one_at_a_time, NEWEST).during("flushed").map(drop)
+    }
+
+    /// The areas that have live rows, and a number above every area so far.
+    pub(super) fn live_areas(&self) -> (BTreeSet<Area>, Area) {
+        let areas = self.live.areas.read();
+        (areas.values().copied().chain([OWN_AREA]).collect(), self.numbers.get())
+    }
+}
+
+/// The library stores a checksum of its list of tables, and does not check it. With a damaged list
+/// it would delete the tables that are missing there.
+fn check_list_of_tables(dir: &Path) -> Result<(), EngineError> {
+    const DURING: &str = "read its list of tables";
+    let current = match std::fs::read(dir.join(CURRENT_FILE)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        current => current.during(DURING)?,
+    };
+    let cut_off = || damaged("the name of its list of tables is cut off");
+    let (number, rest) = current.split_first_chunk().ok_or_else(cut_off)?;
+    let checksum = u128::from_le_bytes(*rest.first_chunk().ok_or_else(cut_off)?);
+    let list = std::fs::read(dir.join(format!("v{}", u64::from_le_bytes(*number))));
+    let list = list.map_err(lsm_tree::Error::Io).during(DURING)?;
+    let is_sound = xxhash_rust::xxh3::xxh3_128(&list) == checksum;
+    is_sound.then_some(()).ok_or_else(|| damaged("its list of tables fails its checksum"))
+}
+
+fn number_in(stored: &Slice) -> Result<u64, EngineError> {
+    let bytes = stored[..].try_into().map_err(|_| damaged("one of its own keys has no number"))?;
+    Ok(u64::from_be_bytes(bytes))
+}
+
+fn damaged(detail: &str) -> EngineError {
+    EngineError::Damaged { detail: format!("fjall: {detail}") }
+}
+
+impl<T> During<T> for lsm_tree::Result<T> {
+    fn during(self, during: &'static str) -> Result<T, EngineError> {
+        self.map_err(|error| match error {
+            lsm_tree::Error::Io(error) if !says_damage(&error) && !is_of_bad_offset(&error) => {
+                EngineError::Failed { during, detail: error.to_string() }
+            }
+            error => EngineError::Damaged { detail: format!("fjall, while it {during}: {error}") },
+        })
+    }
+}
+
+/// A table that was cut short, or has a wrong offset, makes the library seek outside of it.
+fn is_of_bad_offset(error: &io::Error) -> bool {
+    error.kind() == io::ErrorKind::InvalidInput
+}
+
+/// Makes a [`Sieve`] for each merge.
+struct Sieves(AssertUnwindSafe<Arc<Live>>);
+
+impl Factory for Sieves {
+    fn name(&self) -> &str {
+        "dropped keyspaces"
+    }
+
+    fn make_filter(&self, _: &Context) -> Box<dyn CompactionFilter> {
+        let areas = self.0.areas.read().values().copied().chain([OWN_AREA]).collect();
+        Box::new(Sieve { areas, live: Arc::clone(&self.0) })
+    }
+}
+
+/// Leaves the rows of dropped keyspaces out of a merge, and ends the merge when the engine closes.
+struct Sieve {
+    /// The live areas when the merge had chosen its tables. These have no rows of later areas.
+    areas: BTreeSet<Area>,
+    live: Arc<Live>,
+}
+
+impl CompactionFilter for Sieve {
+    fn filter_item(&mut self, row: ItemAccessor<'_>, _: &Context) -> lsm_tree::Result<Verdict> {
+        if self.live.is_closing.load(Ordering::Relaxed) {
+            return Err(io::Error::other("the engine closes").into());
+        }
+        let is_live = layout::area_of(row.key()).is_none_or(|area| self.areas.contains(&area));
+        Ok(if is_live { Verdict::Keep } else { Verdict::Destroy })
+    }
+}
