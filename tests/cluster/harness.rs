@@ -323,7 +323,6 @@ impl Cluster {
         wait_until("all nodes see each other", PATIENCE, || self.check_formed());
     }
 
-    /// One look of [`Cluster::wait_formed`].
     pub(crate) fn check_formed(&self) -> Result<(), String> {
         for node in &self.nodes {
             for other in &self.nodes {
