@@ -35,7 +35,10 @@ pub(crate) fn run(command: EngineCommand, out: Output) -> Result<()> {
     out.print(
         || json!({"engine": to, "migrated": copied.is_some(), "rows": rows, "bytes": bytes}),
         || match copied {
-            Some(_) => format!("{dir} has {to} now: {rows} rows, {}\n", about_size(bytes)),
+            Some(_) => {
+                let bytes = about_size(bytes);
+                format!("{dir} has {to} now: {rows} rows, {bytes}; newer ones stay in its log\n")
+            }
             None => format!("{dir} has {to} already\n"),
         },
     )

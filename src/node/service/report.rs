@@ -325,6 +325,13 @@ pub(super) fn other_warnings(node: &Node, attached: Option<&Attached>) -> Vec<St
     warnings.extend(node.openness_warning().map(str::to_owned));
     warnings.extend(node.denied_warning());
     warnings.extend(node.backup_warnings());
+    let lacking = node.local.store.engine_stats().room_lacking_bytes;
+    warnings.extend((lacking > 0).then(|| {
+        let lacking = about_size(lacking);
+        format!(
+            "the disk lacks {lacking} for the engine to merge its tables: make room, or it fails"
+        )
+    }));
     if let Some(attached) = attached {
         let topology = attached.topology.load();
         let placement = topology.default_placement();

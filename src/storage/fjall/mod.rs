@@ -68,7 +68,7 @@ impl FjallEngine {
 
     /// Whether a directory has files of this engine.
     pub(crate) fn is_in(dir: &Path) -> bool {
-        [tree::CURRENT_FILE, "tables"].iter().any(|name| dir.join(name).exists())
+        [tree::CURRENT_FILE, tree::TABLES_FOLDER].iter().any(|name| dir.join(name).exists())
     }
 
     fn area_of(&self, keyspace: KeyspaceId) -> Option<Area> {

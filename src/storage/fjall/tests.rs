@@ -180,6 +180,19 @@ fn every_flipped_byte_in_the_list_of_tables_is_damage() {
 }
 
 #[test]
+fn tables_without_their_list_are_damage_and_stay() {
+    let mut files = Files::start();
+    files.write(KEPT, 10, Some(1000));
+    files.engine = None;
+    let before = files.bytes_on_disk();
+    fs::remove_file(files.path().join(tree::CURRENT_FILE)).unwrap();
+    for _ in 0..2 {
+        assert!(matches!(files.reopen(), Err(EngineError::Damaged { .. })));
+    }
+    assert_eq!(files.bytes_on_disk(), before);
+}
+
+#[test]
 fn an_earlier_state_of_the_files_is_damage() {
     let mut files = Files::with_reserve_bytes(u64::MAX);
     files.write(KEPT, 1, Some(1));

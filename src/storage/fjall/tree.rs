@@ -28,6 +28,8 @@ pub(super) const NEWEST: SeqNo = SeqNo::MAX;
 /// The file that names the list of tables, with its checksum.
 pub(super) const CURRENT_FILE: &str = "current";
 
+pub(super) const TABLES_FOLDER: &str = "tables";
+
 /// Tables that stay open. Others are opened when they are read.
 const OPEN_TABLES_MAX: usize = 128;
 
@@ -143,7 +145,12 @@ impl Tree {
 fn check_list_of_tables(dir: &Path) -> Result<(), EngineError> {
     const DURING: &str = "read its list of tables";
     let current = match std::fs::read(dir.join(CURRENT_FILE)) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        // The library would begin an empty list.
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            let tables = std::fs::read_dir(dir.join(TABLES_FOLDER));
+            let has_tables = tables.is_ok_and(|mut tables| tables.next().is_some());
+            return if has_tables { Err(damaged("its list of tables is missing")) } else { Ok(()) };
+        }
         current => current.during(DURING)?,
     };
     let cut_off = || damaged("the name of its list of tables is cut off");
