@@ -208,6 +208,12 @@ impl Quest {
                 let message = format!("{}; {}", refused.message, self.unreachable());
                 Heard { message, ..refused }
             }
+            // A read that fails is repeated until its time is up, which may cut the last attempt.
+            (Witness::Loss, Some(refused))
+                if self.effect == Effect::Read && refused.outcome == Some(Outcome::Failed) =>
+            {
+                Heard { message: format!("{}; then {}", refused.message, heard.message), ..refused }
+            }
             _ => heard,
         };
         let Heard { witness, code: status, word: code, message, condition, .. } = heard;

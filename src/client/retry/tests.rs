@@ -245,3 +245,13 @@ fn a_nodes_refusal_is_not_hidden_by_another_that_cannot_be_reached() {
     assert_eq!((error.code(), error.outcome()), ("no_leader", Outcome::NotAttempted));
     assert_eq!(error.to_string(), "said; cannot reach b:1 (refused)");
 }
+
+#[test]
+fn the_failure_of_a_read_is_not_hidden_by_a_last_attempt_that_had_no_time() {
+    let mut quest = Quest::new(Effect::Read, Patience::Lasting);
+    let failed = said(Code::Aborted, "context_not_reached", Some(Outcome::Failed));
+    quest.judge(&node("a:1"), &failed, 2, 0);
+    quest.judge(&node("b:1"), &Heard::late(), 2, 0);
+    let error = quest.error(Heard::late());
+    assert_eq!((error.code(), error.outcome()), ("context_not_reached", Outcome::Failed));
+}
