@@ -416,7 +416,8 @@ impl From<GroupStatus> for v1::Group {
             v1::GroupReplica { replica: id.0, node_id: node.told(), voter, matched }
         };
         same_fields!(v1::Group, status =>
-            group replica role term leader commit applied waiting installing last_term has_majority,
+            group replica role term leader commit applied waiting installing last_term has_majority
+            replicas_decided,
             first_index: status.log.0.told(),
             last_index: status.log.1.told(),
             replicas: status.replicas.iter().map(replica).collect(),
@@ -530,6 +531,7 @@ mod tests {
             installing: true,
             last_term: 10,
             has_majority: true,
+            replicas_decided: true,
         };
         assert_eq!(v1::Group::from(status()), expected);
     }

@@ -125,6 +125,7 @@ fn wait_whole(cluster: &Cluster) {
     });
 }
 
+/// None count while the replicas change: until then the group needs its former voters, too.
 fn votes(group: &coterie::proto::v1::Group) -> usize {
-    group.replicas.iter().filter(|replica| replica.voter).count()
+    group.replicas.iter().filter(|replica| replica.voter && group.replicas_decided).count()
 }
