@@ -2,11 +2,13 @@
 //!
 //! `settings` lists every setting once, for all three sources; `load` merges them; `validate` says
 //! what does not fit together; `changed_files` has files read again. `running` shows and
-//! changes the settings of a running node, which reads the changeable ones from `live`.
+//! changes the settings of a running node, which reads the changeable ones from `live`. `memory`
+//! divides a node's memory among its parts.
 
 pub(crate) mod changed_files;
 pub(crate) mod live;
 pub(crate) mod load;
+pub(crate) mod memory;
 pub(crate) mod running;
 pub(crate) mod settings;
 pub(crate) mod units;
@@ -66,6 +68,8 @@ with_defaults! {
         pub name: String = String::new(),
         /// Where everything that survives a restart lies.
         pub data_dir: PathBuf = PathBuf::from("coterie-data"),
+        /// Bytes of memory that the process is to stay below; `None` where nobody watches that.
+        pub memory: Option<u64> = None,
         /// The key that encrypts what clients write there; in clear without one.
         pub encryption_key_file: Option<PathBuf> = None,
         /// The key that encrypts backups; in clear without one.
@@ -138,6 +142,9 @@ with_defaults! {
         pub scrub_interval: Duration = Duration::from_secs(7 * 24 * 3600),
         /// Bytes of rows per second that this node copies, either way.
         pub bytes_per_second: u64 = 4 << 20,
+        /// Bytes of rows per second that this node reads for comparisons that are not urgent, and
+        /// as many for reaping.
+        pub read_bytes_per_second: u64 = 16 << 20,
         /// How old a delete, or a value that has expired, must be before it can be reaped; zero for
         /// never. Longer than the hint window.
         pub reap_after: Duration = Duration::from_secs(6 * 3600),
@@ -230,7 +237,7 @@ with_defaults! {
         pub memtable_age_max: Duration = Duration::from_secs(30),
         /// The engine; `None` takes that of the data directory, and sled for a new one.
         pub engine: Option<EngineKind> = None,
-        /// Bytes of engine cache.
+        /// Bytes of memory that the engine's cache takes.
         pub engine_cache_bytes: u64 = 64 << 20,
         /// Free bytes of the file system below which writes are refused.
         pub disk_reserve_bytes: u64 = 256 << 20,
@@ -250,6 +257,13 @@ impl Config {
         let draft = settings::Draft { config: self.clone(), ..settings::Draft::default() };
         let alike = settings::all().filter(|setting| ALIKE.contains(&setting.name));
         alike.map(|setting| (setting.name.to_owned(), (setting.show)(&draft))).collect()
+    }
+}
+
+impl Limits {
+    /// The bytes that may be pending in effect: two values of the largest size fit in any case.
+    pub(crate) fn pending_bytes(&self) -> usize {
+        self.pending_bytes_max.max(2 * self.value_bytes_max)
     }
 }
 

@@ -4,7 +4,7 @@
 //! seconds, bytes and ratios.
 
 mod histogram;
-mod process;
+pub(crate) mod process;
 mod requests;
 
 use std::collections::BTreeSet;
@@ -121,6 +121,7 @@ metrics! {
     group_log_entries: Reading, "Entries that the write-ahead log holds of Raft groups";
     group_log_bytes: Reading, "Bytes of the entries that the write-ahead log holds of Raft groups";
     memtable_bytes: Reading, "Bytes of acknowledged rows that the engine does not have yet";
+    memory_bytes_max: Reading, "Bytes of memory that the process is to stay below (--memory)";
     engine_rows_fed: Counter, "Rows fed to the engine";
     engine_checkpoints: Counter, "Durable checkpoints of the engine";
     engine_disk_bytes: Reading, "Bytes of the engine's files";

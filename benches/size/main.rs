@@ -8,6 +8,8 @@
 //! all rows, overwrite, `kill -9` and start, get, scan, delete half of the rows. It prints two
 //! tables in Markdown: speed, and what the node takes of disk and memory. The load comes from 64
 //! callers of `coterie::Client` on the same machine. Data directories lie in `TMPDIR`.
+//!
+//! With `--upkeep-rows 250000,1000000,4000000` it times the work that reads all rows instead.
 #![allow(clippy::disallowed_methods, reason = "real processes live by the real clock")]
 
 mod load;
@@ -15,6 +17,7 @@ mod node;
 #[allow(dead_code, reason = "the ceiling asks a process for other figures than this benchmark")]
 #[path = "../ceiling/process.rs"]
 mod process;
+mod upkeep;
 
 use std::error::Error;
 use std::sync::Arc;
@@ -47,9 +50,18 @@ struct Args {
     /// Sizes of a value.
     #[arg(long, value_delimiter = ',', default_value = "100,1024,16384")]
     value_bytes: Vec<u64>,
-    /// Amounts of data. The node's table and cache hold about 100.
-    #[arg(long, value_delimiter = ',', default_value = "10,200,2000")]
+    /// The memory that the node may use.
+    #[arg(long, default_value = "256MiB")]
+    memory: String,
+    /// Amounts of data: by default a tenth of the memory, twice as much, and twenty times.
+    #[arg(long, value_delimiter = ',', default_value = "27,540,5400")]
     megabytes: Vec<u64>,
+    /// Cases with more rows than this are left out.
+    #[arg(long, default_value_t = 6_000_000)]
+    rows_max: u64,
+    /// Numbers of rows with which starts, listings, transfers, scrubs and repairs are timed.
+    #[arg(long, value_delimiter = ',')]
+    upkeep_rows: Vec<u64>,
     /// How long overwrites, gets and scans are measured, each.
     #[arg(long, default_value_t = 10)]
     seconds: u64,
@@ -64,13 +76,22 @@ struct Args {
 #[tokio::main]
 async fn main() -> Result<(), AnyError> {
     let args = Args::parse();
+    if !args.upkeep_rows.is_empty() {
+        return upkeep::print(&args).await;
+    }
     let (mut speeds, mut costs) = (Vec::new(), Vec::new());
     for &value_bytes in &args.value_bytes {
         for engine in &args.engines {
             for &megabytes in &args.megabytes {
                 let name = format!("| {value_bytes} B | {engine} | {megabytes} MB |");
-                let node = Node::start(engine).await?;
                 let rows = (megabytes * 1_000_000 / value_bytes).max(2);
+                if rows > args.rows_max {
+                    eprintln!("{name} left out: {rows} rows are more than --rows-max");
+                    continue;
+                }
+                let settings =
+                    ["--replication-factor=1", "--engine", engine, "--memory", &args.memory];
+                let node = Node::start(&settings).await?;
                 let (speed, cost) = Case { args: &args, node, rows, value_bytes }.run().await?;
                 eprintln!("{name} {} | {} |", speed.join(" | "), cost.join(" | "));
                 speeds.push(format!("{name} {} |", speed.join(" | ")));

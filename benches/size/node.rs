@@ -1,4 +1,4 @@
-//! One real node that holds each key once, and what it takes of the machine.
+//! One real node, and what it takes of the machine.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -17,22 +17,26 @@ pub(crate) struct Node {
     process: Owned,
     command: Command,
     address: SocketAddr,
+    pub(crate) peer_address: SocketAddr,
     directory: TempDir,
 }
 
 impl Node {
-    pub(crate) async fn start(engine: &str) -> Result<Self, AnyError> {
-        let (directory, address) = (tempfile::tempdir()?, free_address()?);
+    pub(crate) async fn start(arguments: &[&str]) -> Result<Self, AnyError> {
+        let directory = tempfile::tempdir()?;
+        let (address, peer_address) = (free_address()?, free_address()?);
         let mut command = Command::new(env!("CARGO_BIN_EXE_coterie"));
         command
-            .args(["serve", "--replication-factor=1", "--log-level=error", "--engine", engine])
+            .args(["serve", "--log-level=error"])
+            .args(arguments)
             // A stall is to show as latency, and not as an error.
             .arg("--request-timeout=60s")
             .arg(format!("--data-dir={}", directory.path().display()))
-            .args([format!("--listen={address}"), format!("--peer-listen={}", free_address()?)])
+            .args([format!("--listen={address}"), format!("--peer-listen={peer_address}")])
             .stdin(Stdio::null())
             .stdout(Stdio::null());
-        let node = Node { process: Owned(command.spawn()?), command, address, directory };
+        let process = Owned(command.spawn()?);
+        let node = Node { process, command, address, peer_address, directory };
         node.wait_ready().await?;
         Ok(node)
     }
@@ -50,6 +54,15 @@ impl Node {
         self.process = Owned(self.command.spawn()?);
         self.wait_ready().await?;
         Ok(began.elapsed())
+    }
+
+    /// Runs a command of the CLI against this node, and tells how long it took.
+    pub(crate) fn time_of(&self, arguments: &[&str]) -> Result<Duration, AnyError> {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_coterie"));
+        let began = Instant::now();
+        let ended = command.args(["--node", &self.address.to_string()]).args(arguments).output()?;
+        let error = || format!("{arguments:?}: {}", String::from_utf8_lossy(&ended.stderr)).into();
+        ended.status.success().then(|| began.elapsed()).ok_or_else(error)
     }
 
     pub(crate) fn keyspace(&self) -> Result<Keyspace, AnyError> {

@@ -25,6 +25,7 @@ use crate::config::running::{RunningSettings, SetLogLevel};
 use crate::config::settings::{self, Setting};
 use crate::node::launch::launch;
 use crate::node::service::Node;
+use crate::telemetry::process::resident_bytes;
 
 /// How long a node that is drained may take to stop; the data is safe without it, so it need not be
 /// waited for.
@@ -35,6 +36,9 @@ const BACKLOG: u32 = 1024;
 const THREADS_TIME_MAX: Duration = Duration::from_secs(1);
 /// How often a node that is starting is asked whether it serves.
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// How often the process looks at how much memory it uses.
+const TRIM_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Runs a node until it is asked to stop.
 pub(crate) fn run(args: &ServeArgs) -> Result<()> {
@@ -51,6 +55,7 @@ pub(crate) fn run(args: &ServeArgs) -> Result<()> {
 async fn serve(loaded: Loaded, set_log_level: SetLogLevel) -> Result<()> {
     let config = loaded.config.clone();
     let mut signals = StopSignals::new()?;
+    let _until_it_ends = config.memory.map(|max| tokio::spawn(give_memory_back(max)));
     let (socket, address) = (bind(config.listen)?, config.listen);
     let addresses = addresses(&config);
     let name = config.name.clone();
@@ -76,6 +81,25 @@ async fn serve(loaded: Loaded, set_log_level: SetLogLevel) -> Result<()> {
     }
     stop.send(()).unwrap_or(());
     stop_within_bounds(&mut signals, &node, server).await
+}
+
+/// Has the allocator give its free memory back while the process uses more than half of its limit.
+/// glibc keeps up to eight heaps for each core, and each would stay as large as it ever was.
+#[allow(unsafe_code, reason = "the allocator is asked through C")]
+async fn give_memory_back(bytes_max: u64) {
+    let mut after_last = 0;
+    loop {
+        tokio::time::sleep(TRIM_INTERVAL).await;
+        // Giving back costs page faults later, so it waits until there may be something to gain.
+        let (used, gain) = (resident_bytes().unwrap_or(0), bytes_max / 16);
+        if used > (bytes_max / 2).max(after_last + gain).min(bytes_max - gain) {
+            // SAFETY: the call takes a number, and touches only memory that is free.
+            #[cfg(target_env = "gnu")]
+            let _ended = tokio::task::spawn_blocking(|| unsafe { libc::malloc_trim(0) }).await;
+            after_last = resident_bytes().unwrap_or(0);
+        }
+        after_last = after_last.min(used);
+    }
 }
 
 /// Takes the address for clients. Until the node listens there, connections are refused, so that
@@ -269,6 +293,14 @@ mod tests {
         assert_eq!(config.limits.value_bytes_max, 2 << 20);
         assert_eq!(config.hints.window.as_secs(), 3600);
         assert_eq!(config.replication.map(|r| r.read_quorum), Some(1));
+    }
+
+    #[test]
+    fn settings_follow_the_memory_unless_they_are_given() {
+        let loaded = parse("--memory 512MiB --engine-cache-bytes 1GiB").expect("loads");
+        let storage = loaded.config.storage;
+        assert_eq!((storage.memtable_bytes_max, storage.engine_cache_bytes), (16 << 20, 1 << 30));
+        assert!(loaded.warnings[0].ends_with("but memory is 512MiB"), "{:?}", loaded.warnings);
     }
 
     #[test]

@@ -61,6 +61,8 @@ live_settings! {
     "anti-entropy-interval" anti_entropy_interval: Duration = anti_entropy.interval;
     "anti-entropy-bytes-per-second"
         anti_entropy_bytes_per_second: u64 = anti_entropy.bytes_per_second;
+    "anti-entropy-read-bytes-per-second"
+        anti_entropy_read_bytes_per_second: u64 = anti_entropy.read_bytes_per_second;
     "scrub-interval" scrub_interval: Duration = anti_entropy.scrub_interval;
     "hint-window" hint_window: Duration = hints.window;
     "hint-bytes-per-target-max" hint_bytes_per_target_max: u64 = hints.bytes_per_target_max;

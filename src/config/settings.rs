@@ -12,6 +12,7 @@ use std::time::Duration;
 use clap::ValueEnum;
 
 use crate::config::live::LiveSettings;
+use crate::config::memory::SHARES;
 use crate::config::units::{parse_duration, parse_size, show_duration, show_size};
 use crate::config::{Config, EngineKind, LogOptions, Replication, TlsUse};
 use crate::protocol::compatibility::ProtocolVersion;
@@ -62,6 +63,9 @@ impl Setting {
 
     /// The value that holds when nobody sets one; empty when there is none.
     pub(crate) fn default_text(&self) -> String {
+        if SHARES.iter().any(|share| share.setting == self.name) {
+            return "by --memory".to_owned();
+        }
         (self.show)(&Draft::default())
     }
 
@@ -126,6 +130,8 @@ settings! {
             "The node of this name founds the cluster if all seeds answer that they are new";
         "worker-threads" "COUNT" worker_threads as THREADS,
             "Threads that serve requests; one per core when not set";
+        "memory" "SIZE" config.memory as OTHER_SIZE,
+            "Memory for tables, caches and queues; a quarter of the machine's when not set";
     }
     "tls" {
         "tls-cert" "FILE" config.tls.cert as FILE,
@@ -192,6 +198,9 @@ settings! {
             "How often each partition is compared with its other replicas; 0s for on demand only";
         "anti-entropy-bytes-per-second" "SIZE" config.anti_entropy.bytes_per_second as SIZE,
             "Bytes of rows per second that this node copies when replicas differ";
+        "anti-entropy-read-bytes-per-second" "SIZE" config.anti_entropy.read_bytes_per_second
+            as SIZE,
+            "Bytes per second that this node reads for scheduled comparisons, and for reaping";
         "scrub-interval" "DURATION" config.anti_entropy.scrub_interval as DURATION,
             "How often all rows of a partition are read and checked; 0s for never";
         "reap-after" "DURATION" config.anti_entropy.reap_after as DURATION,
@@ -264,7 +273,7 @@ settings! {
         "engine" "sled|fjall" config.storage.engine as ENGINE,
             "The storage engine of a new node, sled when not set; fjall for data beyond memory";
         "engine-cache-bytes" "SIZE" config.storage.engine_cache_bytes as SIZE,
-            "Bytes of engine cache";
+            "Bytes of memory that the engine's cache takes";
         "disk-reserve-bytes" "SIZE" config.storage.disk_reserve_bytes as SIZE,
             "Free bytes of the file system below which writes are refused";
         "encryption-key-file" "FILE" config.encryption_key_file as FILE,
@@ -341,6 +350,8 @@ const LOG_LEVEL: Kind<Option<String>> =
     Kind { read: NAME.read, show: |level| level.as_deref().unwrap_or("info").to_owned() };
 const OTHER_ADDRESS: Kind<Option<SocketAddr>> =
     Kind { read: |text| address(text).map(Some), show: or_empty };
+const OTHER_SIZE: Kind<Option<u64>> =
+    Kind { read: |text| parse_size(text).map(Some), show: |bytes| or_empty(&bytes.map(show_size)) };
 const THREADS: Kind<Option<usize>> =
     Kind { read: |text| worker_threads(text).map(Some), show: or_empty };
 const FACTOR: Kind<Option<u32>> = Kind {

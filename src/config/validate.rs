@@ -4,7 +4,8 @@ use std::fmt::Display;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use crate::config::units::{show_duration, show_size};
+use crate::config::memory::MEMORY_BYTES_MIN;
+use crate::config::units::{about_size, show_duration, show_size};
 use crate::config::{AuditOptions, Config, EnrolmentOptions, Replication, TlsOptions, TlsUse};
 use crate::protocol::ring::{PARTITIONS_MAX, VNODES_MAX};
 use crate::protocol::system::settings::LABEL_BYTES_MAX;
@@ -20,7 +21,7 @@ const KEY_BYTES_MAX: usize = 32 << 10;
 /// The longest group commit interval: a write waits that long for others.
 const GROUP_COMMIT_INTERVAL_MAX: Duration = Duration::from_millis(100);
 /// Bytes of the in-memory table and of the engine's cache at least.
-const MEMORY_BYTES_MIN: u64 = 1 << 20;
+const PART_BYTES_MIN: u64 = 1 << 20;
 
 /// Checks a whole configuration and tells what is allowed but worth a warning, or else the first
 /// setting that cannot be used, on its own or beside another.
@@ -169,11 +170,14 @@ fn check_times(config: &Config) -> Result<(), String> {
     let right = "give more than 0";
     rule(hints.replay_bytes_per_second > 0, "hint-replay-bytes-per-second", 0, right)?;
     rule(config.transfer_bytes_per_second > 0, "transfer-bytes-per-second", 0, right)?;
+    rule(anti_entropy.read_bytes_per_second > 0, "anti-entropy-read-bytes-per-second", 0, right)?;
     rule(anti_entropy.bytes_per_second > 0, "anti-entropy-bytes-per-second", 0, right)
 }
 
 fn check_storage(config: &Config) -> Result<(), String> {
-    let storage = &config.storage;
+    let (storage, memory) = (&config.storage, config.memory.unwrap_or(u64::MAX));
+    let right = format!("give at least {}", show_size(MEMORY_BYTES_MIN));
+    rule(memory >= MEMORY_BYTES_MIN, "memory", show_size(memory), right)?;
     let sizes = WAL_SEGMENT_BYTES_MIN..=WAL_SEGMENT_BYTES_MAX;
     let right = format!("give {} to {}", show_size(*sizes.start()), show_size(*sizes.end()));
     let segment = storage.wal_segment_bytes;
@@ -187,11 +191,11 @@ fn check_storage(config: &Config) -> Result<(), String> {
     let right = format!("give at least twice the largest row ({})", show_size(row as u64));
     let wide = queue >= row.saturating_mul(2);
     rule(wide, "wal-queue-bytes-max", show_size(queue as u64), right)?;
-    let right = format!("give at least {}", show_size(MEMORY_BYTES_MIN));
+    let right = format!("give at least {}", show_size(PART_BYTES_MIN));
     let memtable = storage.memtable_bytes_max as u64;
-    rule(memtable >= MEMORY_BYTES_MIN, "memtable-bytes-max", show_size(memtable), &right)?;
+    rule(memtable >= PART_BYTES_MIN, "memtable-bytes-max", show_size(memtable), &right)?;
     let cache = storage.engine_cache_bytes;
-    rule(cache >= MEMORY_BYTES_MIN, "engine-cache-bytes", show_size(cache), &right)?;
+    rule(cache >= PART_BYTES_MIN, "engine-cache-bytes", show_size(cache), &right)?;
     rule(!storage.memtable_age_max.is_zero(), "memtable-age-max", "0ms", "give more than 0")
 }
 
@@ -202,6 +206,18 @@ fn warnings(config: &Config, replication: Replication) -> Vec<String> {
         warnings.push(format!(
             "read-quorum {read_quorum} + write-quorum {write_quorum} is not above \
              replication-factor {factor}: a read may miss the newest acknowledged write"
+        ));
+    }
+    let Config { storage, limits, groups, .. } = config;
+    let tables = storage.memtable_bytes_max.saturating_mul(4);
+    let parts = [tables, storage.wal_queue_bytes_max, limits.pending_bytes_max];
+    let parts = parts.into_iter().chain([groups.watch_history.bytes_max]).map(|it| it as u64);
+    let sum = parts.fold(storage.engine_cache_bytes, u64::saturating_add);
+    if let Some(memory) = config.memory.filter(|memory| sum > *memory) {
+        warnings.push(format!(
+            "the tables, queues and caches that are set take up to {}, but memory is {}",
+            about_size(sum),
+            show_size(memory)
         ));
     }
     if config.limits.value_bytes_warn > config.limits.value_bytes_max {
@@ -269,6 +285,7 @@ mod tests {
             (|c| c.limits.request_timeout = Duration::from_secs(61), "request-timeout is 61s"),
             (|c| c.limits.request_timeout = Duration::ZERO, "request-timeout is 0ms"),
             (|c| c.storage.wal_queue_bytes_max = 1 << 20, "wal-queue-bytes-max is 1MiB"),
+            (|c| c.memory = Some(1 << 20), "memory is 1MiB: give at least 256MiB"),
             (|c| c.storage.memtable_bytes_max = 1, "memtable-bytes-max is 1B"),
             (|c| c.storage.group_commit_interval = Duration::from_secs(1), "group-commit-interval"),
             (|c| c.hints.replay_bytes_per_second = 0, "hint-replay-bytes-per-second is 0"),

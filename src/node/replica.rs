@@ -128,17 +128,17 @@ impl Replica {
         // Asked before the row is: what is complete then stays so.
         let complete = self.is_complete();
         let record = self.store.read((*keyspace, *partition), key).map_err(|e| self.refuse(&e))?;
-        Ok(found(record, lookup.want, complete))
+        self.found(record, lookup.want, complete)
     }
 
-    /// Reads this node's copy of a key; `None` where that may have to wait for the disk's sync.
+    /// Reads this node's copy of a key; `None` where that may have to wait for the disk.
     pub(crate) fn read_at_once(&self, lookup: &Lookup) -> Result<Option<Found>, Refusal> {
         let Lookup { keyspace, partition, key, .. } = lookup;
         self.check_keyspace(*keyspace)?;
         let complete = self.is_complete();
         let read = self.store.read_at_once((*keyspace, *partition), key);
         let record = read.map_err(|error| self.refuse(&error))?;
-        Ok(record.map(|record| found(record, lookup.want, complete)))
+        record.map(|record| self.found(record, lookup.want, complete)).transpose()
     }
 
     /// False while this node may lack rows that it should have.
@@ -221,12 +221,16 @@ impl Replica {
         self.health.fail(format!("the storage engine failed: {error}"));
         Refusal::Storage
     }
-}
 
-fn found(record: Option<Record>, want: Want, complete: bool) -> Found {
-    let holding = record.map(|record| match want {
-        Want::Value => Holding::Record(record),
-        Want::Version => Holding::Version(record.version),
-    });
-    Found { holding, complete }
+    fn found(&self, record: Option<Record>, want: Want, complete: bool) -> Result<Found, Refusal> {
+        let holding = match (record, want) {
+            (None, _) => None,
+            (Some(record), Want::Version) => Some(Holding::Version(record.version)),
+            (Some(record), Want::Value) => {
+                let value = record.value.map(|value| self.admission.hold_value(value));
+                Some(Holding::Record(Record { value: value.transpose()?, ..record }))
+            }
+        };
+        Ok(Found { holding, complete })
+    }
 }

@@ -20,7 +20,9 @@
 //! Every pair of a partition and another replica of it is compared once an interval. Only one of
 //! the two replicas does so; otherwise both would go through the same rows for the same answer.
 //! Pairs that somebody asked for, or of which a hint was lost, come first. A pair that could not be
-//! compared is tried again soon, and holds up no other pair.
+//! compared is tried again soon, and holds up no other pair. A comparison reads its whole
+//! partition, so the schedule rests for what was read. With much data a round takes longer than
+//! the interval.
 
 #[cfg(test)]
 mod tests;
@@ -315,13 +317,18 @@ pub(crate) struct Schedule {
     pairs: BTreeMap<Pair, Due>,
     /// Pairs in the order in which they come: the urgent ones, then the others.
     queues: [BTreeSet<(Moment, Pair)>; 2],
+    /// Until then only urgent pairs are compared.
+    rests_until: Moment,
+    /// The rest that each of the last comparisons has cost.
+    rest_each: Duration,
 }
 
 impl Schedule {
     /// Nothing is to be compared yet; later each pair whose peer has a higher id than `own` once
     /// an `interval`, if there is one.
     pub(crate) fn new(own: NodeId, interval: Option<Duration>) -> Schedule {
-        Schedule { interval, own, pairs: BTreeMap::new(), queues: Default::default() }
+        let (pairs, queues, rests_until, rest_each) = Default::default();
+        Schedule { interval, own, pairs, queues, rests_until, rest_each }
     }
 
     /// These are the pairs that there are. New ones come one after another in the course of an
@@ -366,7 +373,20 @@ impl Schedule {
     pub(crate) fn due(&self, most: usize, now: Moment) -> Vec<Pair> {
         let is_due = |(at, _): &&(Moment, Pair)| *at <= now;
         let [urgent, others] = self.queues.each_ref().map(|queue| queue.iter().take_while(is_due));
+        let fitting = BURST.as_millis() / self.rest_each.as_millis().max(1);
+        let others = others.take(if self.is_resting(now) { 0 } else { fitting.max(1) as usize });
         urgent.chain(others).map(|(_, pair)| *pair).take(most).collect()
+    }
+
+    /// Notes that so many comparisons, which began at that time, have read the rows that the
+    /// node's rate allows in `cost`.
+    pub(crate) fn on_read(&mut self, comparisons: usize, began: Moment, cost: Duration) {
+        self.rests_until = began + cost;
+        self.rest_each = cost / comparisons.max(1) as u32;
+    }
+
+    pub(crate) fn is_resting(&self, now: Moment) -> bool {
+        now < self.rests_until
     }
 
     pub(crate) fn next_deadline(&self) -> Option<Moment> {
@@ -414,6 +434,9 @@ impl Schedule {
         }
     }
 }
+
+/// Comparisons that run at once cost about this much rest at most.
+const BURST: Duration = Duration::from_secs(8);
 
 const NEVER: Moment = Moment(u64::MAX);
 

@@ -138,6 +138,10 @@ impl Engine for EncryptedEngine {
         self.engine.applied_lsn()
     }
 
+    fn is_unsettled(&self) -> bool {
+        self.engine.is_unsettled()
+    }
+
     fn may_wait(&self) -> bool {
         self.engine.may_wait()
     }

@@ -110,8 +110,10 @@ pub trait Engine: Send + Sync {
     /// The bytes stored for a key.
     fn get(&self, place: Place, key: &Key) -> Result<Option<Bytes>, EngineError>;
 
-    /// Whether [`Engine::get`] may wait until changes are durable that were applied a moment ago,
-    /// by whichever caller.
+    /// Whether it has changes that no checkpoint has made durable.
+    fn is_unsettled(&self) -> bool;
+
+    /// Whether [`Engine::get`] is likely to wait for the disk now.
     fn may_wait(&self) -> bool;
 
     /// Rows of a partition above `after`, in key order, at most `rows_max` (at least one).

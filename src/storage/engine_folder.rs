@@ -78,10 +78,9 @@ impl EngineFolder {
     }
 
     fn open_at(&self, path: &Path, kind: EngineKind) -> Result<Arc<dyn Engine>, EngineError> {
-        let StorageOptions { engine_cache_bytes: cache, disk_reserve_bytes, .. } = self.options;
         Ok(match kind {
-            EngineKind::Sled => Arc::new(SledEngine::open(path, cache)?),
-            EngineKind::Fjall => Arc::new(FjallEngine::open(path, cache, disk_reserve_bytes)?),
+            EngineKind::Sled => Arc::new(SledEngine::open(path, self.options.engine_cache_bytes)?),
+            EngineKind::Fjall => Arc::new(FjallEngine::open(path, &self.options)?),
         })
     }
 

@@ -195,7 +195,7 @@ impl Store {
     }
 
     /// As [`Store::read`], where it can be told at once; `None` where telling it may wait for the
-    /// disk's sync.
+    /// disk.
     pub fn read_at_once(
         &self,
         place: Place,
@@ -274,7 +274,7 @@ impl Store {
 
     /// Whether the engine has changes that are not durable yet.
     pub fn is_unsettled(&self) -> bool {
-        self.engine.may_wait()
+        self.engine.is_unsettled()
     }
 
     /// Makes durable what was fed to the engine. Log records up to the LSN that is returned are

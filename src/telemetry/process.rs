@@ -19,7 +19,7 @@ pub(super) struct Process;
 impl Collector for Process {
     fn encode(&self, mut encoder: DescriptorEncoder) -> fmt::Result {
         let read = |path| fs::read_to_string(path).unwrap_or_default();
-        let (stat, status) = (read("/proc/self/stat"), read("/proc/self/status"));
+        let stat = read("/proc/self/stat");
         // Fields are numbered as in proc(5). The second is the program's name, and may have spaces.
         let after_name = stat.rsplit(')').next().unwrap_or_default();
         let field = |at: usize| after_name.split_whitespace().nth(at - 3)?.parse::<f64>().ok();
@@ -32,7 +32,7 @@ impl Collector for Process {
         }
         let booted = number_after(&read("/proc/stat"), "btime");
         let started = booted.zip(field(22)).map(|(booted, at)| booted + at / TICKS_PER_SECOND);
-        let resident = number_after(&status, "VmRSS:").map(|kibibytes| kibibytes * 1024.0);
+        let resident = resident_bytes().map(|bytes| bytes as f64);
         let open = fs::read_dir("/proc/self/fd").ok().map(|files| files.count() as f64);
         let open_max = Resource::NOFILE.get_soft().ok().map(|files| files as f64);
         let gauges = [
@@ -47,6 +47,12 @@ impl Collector for Process {
             figure.map_or(Ok(()), |figure| put(name, help, &ConstGauge::new(figure)))
         })
     }
+}
+
+/// Bytes of memory that this process has in use.
+pub(crate) fn resident_bytes() -> Option<u64> {
+    let kibibytes = number_after(&fs::read_to_string("/proc/self/status").ok()?, "VmRSS:")?;
+    Some(kibibytes as u64 * 1024)
 }
 
 fn number_after(text: &str, label: &str) -> Option<f64> {

@@ -108,9 +108,13 @@ impl Engine for MemoryEngine {
         Ok(image.partition(place).and_then(|rows| rows.get(key).cloned()))
     }
 
+    fn is_unsettled(&self) -> bool {
+        self.unsettled.load(Ordering::Relaxed)
+    }
+
     /// It never waits, and says when an engine on files might.
     fn may_wait(&self) -> bool {
-        self.unsettled.load(Ordering::Relaxed)
+        self.is_unsettled()
     }
 
     fn scan(

@@ -24,6 +24,8 @@ use crate::cli::runtime_of_this_thread;
 use crate::cli::serve::ServeArgs;
 use crate::cli::signal::StopSignals;
 use crate::config::load::Loaded;
+use crate::config::memory::share_of_memory;
+use crate::config::units::show_size;
 use crate::config::{TlsOptions, share_of_cores};
 use crate::tls::key_folder::KeyFolder;
 
@@ -88,7 +90,7 @@ async fn run_cluster(args: &DevArgs, loaded: &Loaded, layout: &Layout, out: Outp
     layout.prepare()?;
     let owner = owner(args, layout, &loaded.config.tls)?;
     let mut cluster = LocalCluster { nodes: Vec::new(), args, owner, out };
-    let serve_args = with_share_of_cores(&args.serve_args, args.nodes, loaded.worker_threads);
+    let serve_args = with_shares(&args.serve_args, args.nodes, loaded);
     let ended = tokio::select! { biased;
         _ = signals.recv() => {
             tell(out, "\nstopping (again Ctrl-C: at once)");
@@ -121,11 +123,14 @@ fn owner(args: &DevArgs, layout: &Layout, tls: &TlsOptions) -> Result<Option<Sec
     Ok(is_secure.then(|| SecurityArgs::of_node(&founder)))
 }
 
-/// Arguments of every node: its share of the cores, unless its threads are set already.
-fn with_share_of_cores(serve_args: &[String], nodes: u16, threads: Option<usize>) -> Vec<String> {
-    let share = share_of_cores(usize::from(nodes));
-    let share = threads.is_none().then(|| format!("--worker-threads={share}"));
-    share.into_iter().chain(serve_args.iter().cloned()).collect()
+/// Arguments of every node: its shares of the cores and of the memory, unless they are set already.
+fn with_shares(serve_args: &[String], nodes: u16, loaded: &Loaded) -> Vec<String> {
+    let threads = ("worker-threads", share_of_cores(usize::from(nodes)).to_string());
+    let memory = ("memory", show_size(share_of_memory(u64::from(nodes))));
+    let is_given = |name: &str| loaded.given.iter().any(|given| given.setting.name == name);
+    let shares = [threads, memory].into_iter().filter(|(name, _)| !is_given(name));
+    let shares = shares.map(|(name, share)| format!("--{name}={share}"));
+    shares.chain(serve_args.iter().cloned()).collect()
 }
 
 /// Tells how things go: programs that read JSON from stdout are not told there.
@@ -307,11 +312,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nodes_share_the_cores_unless_their_threads_are_said() {
-        let given = [String::from("--vnodes=8")];
-        let share = format!("--worker-threads={}", share_of_cores(32));
-        assert_eq!(with_share_of_cores(&given, 32, None), [share.as_str(), "--vnodes=8"]);
-        assert_eq!(with_share_of_cores(&given, 32, Some(7)), given);
+    fn nodes_share_the_cores_and_the_memory_unless_theirs_are_said() {
+        let of = |given: &[&str]| {
+            let given: Vec<String> = given.iter().map(|it| it.to_string()).collect();
+            let line = [&["serve".to_owned()], &given[..]].concat();
+            with_shares(&given, u16::MAX, &ServeArgs::of(&line, &[]).load().expect("loads"))
+        };
+        assert_eq!(of(&["--vnodes=8"]), ["--worker-threads=1", "--memory=256MiB", "--vnodes=8"]);
+        let both = ["--worker-threads=7", "--memory=1GiB"];
+        assert_eq!(of(&both), both);
         assert_eq!(share_of_cores(usize::MAX), 1);
     }
 

@@ -1,9 +1,8 @@
 //! Where reads wait for the disk, off the threads that serve.
 //!
-//! From when the engine is fed until that is durable, a read of it may find a page that it has let
-//! go of before it was written, and then the reader waits for the flush of a whole segment
-//! ([`Engine::may_wait`](crate::storage::engine::Engine::may_wait)). Whoever would stand in the way
-//! of others meanwhile reads here.
+//! Most reads find their row in memory, and are done at once. But where the data is larger than
+//! the machine's memory, or while sled has changes that are not durable, a read may wait for the
+//! disk ([`Engine::may_wait`](crate::storage::engine::Engine::may_wait)). It is then done here.
 
 use std::sync::Arc;
 

@@ -7,7 +7,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
-use crate::config::{ClusterSettings, Config, Limits};
+use crate::config::{ClusterSettings, Config};
 use crate::net::budget::ByteBudget;
 use crate::net::connections::Connections;
 use crate::net::transport::{Discovery, Inbox, NodeFacts, Transport};
@@ -78,10 +78,9 @@ impl Node {
         };
         let audit = config.audit.log.as_ref().map(open).transpose()?;
         let local = Replica::open(&config, parts, tls.name().map(|name| name.node))?;
-        let Limits { connections_max, pending_bytes_max, value_bytes_max, .. } = config.limits;
-        let pending = ByteBudget::new(pending_bytes_max.max(2 * value_bytes_max));
+        let pending = ByteBudget::new(config.limits.pending_bytes());
         Ok(Arc::new(Node {
-            clients: Connections::new(connections_max, pending),
+            clients: Connections::new(config.limits.connections_max, pending),
             watches: Watches::new(local.live.watches_max.clone()),
             config,
             settings: OnceLock::new(),

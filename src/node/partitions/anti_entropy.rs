@@ -146,7 +146,7 @@ impl AntiEntropy {
                 false => Vec::new(),
             };
             if !due.is_empty() {
-                join_all(due.into_iter().map(|pair| self.attend(pair))).await;
+                self.attend_all(due).await;
                 continue;
             }
             let wake_at = self.wake_at();
@@ -203,6 +203,17 @@ impl AntiEntropy {
         self.runs.lock().retain(&pairs);
         drop(schedule);
         self.findings.lock().retain(&pairs);
+    }
+
+    /// Compares pairs at once, and has the schedule rest for the rows that were read meanwhile.
+    async fn attend_all(&self, pairs: Vec<Pair>) {
+        let (replica, began) = (&self.gate.replica, self.gate.env.now());
+        let before = replica.store.compared_bytes();
+        join_all(pairs.iter().map(|pair| self.attend(*pair))).await;
+        let read = replica.store.compared_bytes() - before;
+        let rate = replica.live.anti_entropy_read_bytes_per_second.get().max(1);
+        let cost = Duration::from_millis(read.saturating_mul(1000) / rate);
+        self.schedule.lock().on_read(pairs.len(), began, cost);
     }
 
     /// Compares a pair and takes down what came of it.

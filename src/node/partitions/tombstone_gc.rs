@@ -28,18 +28,23 @@ use crate::node::replica::committer::ReplyTo;
 use crate::node::replica::ownership_check::OwnershipCheck;
 use crate::node::topology::Topology;
 use crate::protocol::message::{Class, Refusal};
+use crate::protocol::pace::Throttle;
 use crate::protocol::planted::{Planted, planted};
 use crate::protocol::reaping::{FENCE_STEPS, ReapFloor, Share, shared_partitions};
 use crate::protocol::system::SystemCommand;
 use crate::protocol::system::placing::partition_ids;
+use crate::storage::store::StoreError;
 use crate::storage::wal::LogRecord;
-use crate::types::{PartitionId, Place, Timestamp};
+use crate::types::{Key, Moment, PartitionId, Place, Timestamp};
 
 /// The least and the most time between two looks whether there is something to tell.
 const LOOK_INTERVALS: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(30));
 
 /// Rows that are looked at in one turn of a blocking thread.
 const TURN_ROWS: usize = 1024;
+
+/// The time whose rows may be read at once.
+const SWEEP_BURST: Duration = Duration::from_millis(100);
 
 /// The failure that a node reports when its rows are of no use any more.
 const OUTDATED: &str = "this node's rows are older than deletes that were reaped since: its data \
@@ -55,6 +60,14 @@ pub(crate) struct Seen {
     told: BTreeMap<PartitionId, Share>,
 }
 
+/// The way through all rows. It begins anew at each start and whenever floors rise, so with much
+/// data it never ends, and has to keep to a rate.
+struct Sweep {
+    rate: Throttle,
+    /// The place at which the rate has stopped it, its floor when it was begun, and the last key.
+    begun: Option<(Place, ReapFloor, Option<Key>)>,
+}
+
 pub(crate) struct TombstoneGc {
     pub(crate) gate: Arc<OwnershipCheck>,
     pub(crate) anti_entropy: Arc<AntiEntropy>,
@@ -68,6 +81,8 @@ impl TombstoneGc {
         let mut topologies = self.gate.topology.follow();
         let mut next_look = self.gate.env.now();
         let reap_after = self.gate.fence.reap_after;
+        let rate = self.gate.replica.live.anti_entropy_read_bytes_per_second.get();
+        let mut sweep = Sweep { rate: Throttle::new(rate, SWEEP_BURST), begun: None };
         while !stop.is_requested() {
             let topology = self.gate.topology.load();
             self.take_floors(&topology);
@@ -78,11 +93,12 @@ impl TombstoneGc {
                 next_look = self.gate.env.now() + interval;
                 self.tell().await;
             }
-            stop.or(self.free()).await;
+            let goes_on_at = stop.or(self.free(&mut sweep)).await.flatten();
+            let wake_at = goes_on_at.map_or(next_look, |at| at.min(next_look));
             tokio::select! { biased;
                 () = stop.requested() => {}
                 changed = topologies.changed() => if changed.is_err() { return },
-                () = self.gate.env.sleep_until(next_look) => {}
+                () = self.gate.env.sleep_until(wake_at) => {}
             }
         }
     }
@@ -220,40 +236,60 @@ impl TombstoneGc {
         Ok(news)
     }
 
-    async fn free(&self) {
+    /// Frees what is reaped, the places first that have waited longest, as far as the rate allows.
+    /// Returns when it allows more, if anything is left.
+    async fn free(&self, sweep: &mut Sweep) -> Option<Moment> {
         let waiting: Vec<(Place, ReapFloor)> = {
             let seen = self.seen.lock();
             let floors = seen.floors.iter().filter(|it| seen.freed.get(it.0) != Some(it.1));
-            floors.map(|(place, floor)| (*place, *floor)).collect()
+            let mut floors: Vec<_> = floors.map(|(place, floor)| (*place, *floor)).collect();
+            let begun = sweep.begun.as_ref().map(|(place, ..)| *place);
+            let freed_at = |place| seen.freed.get(&place).map(|floor| floor.at);
+            floors.sort_by_key(|(place, _)| (Some(*place) != begun, freed_at(*place)));
+            floors
         };
         // Rows that were accepted before their floor was known may lie below it.
         if waiting.is_empty() || self.gate.replica.settle().await.is_err() {
-            return;
+            return None;
         }
         for (place, floor) in waiting {
-            match self.free_place(place).await {
-                Ok(()) => drop(self.seen.lock().freed.insert(place, floor)),
+            match self.free_place(place, floor, sweep).await {
+                Ok(true) => {}
+                Ok(false) => return Some(sweep.rate.ready_at() + SWEEP_BURST / 2),
                 Err(error) => {
                     self.gate.replica.health.fail(format!("the storage engine failed: {error}"));
-                    return;
+                    break;
                 }
             }
         }
+        None
     }
 
-    async fn free_place(&self, place: Place) -> Result<(), crate::storage::store::StoreError> {
-        let mut after = None;
-        loop {
-            self.gate.replica.admission.wait(Class::AntiEntropy).await;
-            let store = Arc::clone(&self.gate.replica.store);
-            let from = after.take();
-            let turn = move || store.reap(place, from.as_ref(), TURN_ROWS);
-            let reaped = run_blocking(&*self.gate.env, turn).await?;
-            self.gate.replica.metrics.rows_reaped.inc_by(reaped.rows);
+    /// Goes on through a place; false if the rate has stopped it before its end.
+    async fn free_place(
+        &self,
+        place: Place,
+        floor: ReapFloor,
+        sweep: &mut Sweep,
+    ) -> Result<bool, StoreError> {
+        let (replica, env) = (&self.gate.replica, &self.gate.env);
+        let begun = sweep.begun.take().filter(|(of, ..)| *of == place);
+        let (floor, mut after) = begun.map_or((floor, None), |(_, floor, after)| (floor, after));
+        sweep.rate.set_rate(replica.live.anti_entropy_read_bytes_per_second.get(), env.now());
+        while sweep.rate.is_ready(env.now()) {
+            replica.admission.wait(Class::AntiEntropy).await;
+            let store = Arc::clone(&replica.store);
+            let turn = move || store.reap(place, after.as_ref(), TURN_ROWS);
+            let reaped = run_blocking(&**env, turn).await?;
+            replica.metrics.rows_reaped.inc_by(reaped.rows);
+            sweep.rate.take(reaped.read_bytes, env.now());
             after = reaped.after;
             if after.is_none() {
-                return Ok(());
+                self.seen.lock().freed.insert(place, floor);
+                return Ok(true);
             }
         }
+        sweep.begun = Some((place, floor, after));
+        Ok(false)
     }
 }

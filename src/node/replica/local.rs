@@ -6,6 +6,7 @@ use parking_lot::Mutex;
 
 use crate::config::live::LiveSettings;
 use crate::config::{ClusterSettings, Config, ROW_BYTES_MAX};
+use crate::net::budget::ByteBudget;
 use crate::node::context::clock::Clock;
 use crate::node::context::env::Env;
 use crate::node::context::health::Health;
@@ -88,6 +89,7 @@ impl Replica {
             committer: Arc::clone(&committer),
             requests: Default::default(),
             requests_max: live.requests_in_flight_max.clone(),
+            values: ByteBudget::new(config.limits.pending_bytes()),
             pacing: Arc::new(Pacing::new(Arc::clone(&env), Arc::clone(metrics))),
         };
         Ok(Arc::new(Replica {

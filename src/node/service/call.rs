@@ -7,6 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::net::budget::ByteShare;
 use crate::node::context::audit::Deed;
 use crate::node::context::traces::RequestSpan;
 use crate::node::raft::strong::{TRANSACTION_BYTES_MAX, check_outcome, check_room};
@@ -69,7 +70,7 @@ impl Node {
         request.check_mode(request.options.keyspace_name(), target.mode())?;
         let id = target.keyspace();
         self.permit_keys(attached, &target, &request)?;
-        self.admit(id, &request)?;
+        let _until_it_is_done = self.admit(id, &request)?;
         let reply = match target {
             // In a box each, as the future of a request is copied several times before it begins.
             Target::Quorum(keyspace) => {
@@ -136,8 +137,12 @@ impl Node {
     }
 
     /// Counts a request for keys of a keyspace, and lets it through unless the keyspace has used up
-    /// what this node may do for it.
-    fn admit(&self, keyspace: KeyspaceId, request: &Request) -> Result<(), RequestError> {
+    /// what this node may do for it, or the node holds too many bytes of requests.
+    fn admit(
+        &self,
+        keyspace: KeyspaceId,
+        request: &Request,
+    ) -> Result<Option<ByteShare>, RequestError> {
         // The clock is read only for those who want to know: most requests go by.
         let now = || self.local.env.now();
         let mut cost = Cost { operations: 0, bytes: 0 };
@@ -147,7 +152,9 @@ impl Node {
             cost = Cost { operations: cost.operations + operations, bytes: cost.bytes + bytes };
             Ok::<(), RequestError>(())
         })?;
-        self.pay(keyspace, cost, &request.options)
+        let held = self.local.admission.hold(usize::try_from(cost.bytes).unwrap_or(usize::MAX))?;
+        self.pay(keyspace, cost, &request.options)?;
+        Ok(held)
     }
 
     /// Has a keyspace pay for what is about to be done.

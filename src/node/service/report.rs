@@ -23,6 +23,7 @@ use crate::protocol::membership::Member;
 use crate::protocol::system::keyspace::DEFAULT_NAME;
 use crate::protocol::system::placing::partition_ids;
 use crate::protocol::system::state::Standing;
+use crate::telemetry::process::resident_bytes;
 use crate::types::{GroupId, KeyspaceId, NodeId, PartitionId};
 
 impl Node {
@@ -186,6 +187,7 @@ fn activities(node: &Node, attached: Option<&Attached>) -> Vec<Activity> {
     let tls = Activity { name: "encryption", state, detail };
     let mut activities =
         vec![log_activity(node), engine_activity(node), client_activity(node), tls];
+    activities.extend(memory_activity(node));
     activities.push(node.local.encryption_activity());
     activities.extend(node.audit.as_ref().map(|audit| audit.activity()));
     activities.extend(node.local.tracer.as_ref().map(|tracer| tracer.queue.activity()));
@@ -252,6 +254,19 @@ fn engine_activity(node: &Node) -> Activity {
         about_size(stats.reusable_bytes)
     );
     Activity { name: "engine", state, detail }
+}
+
+/// The bytes of memory that the process has in use, and its limit.
+fn memory(node: &Node) -> Option<(u64, u64)> {
+    node.config.memory.and_then(|max| Some((resident_bytes()?, max)))
+}
+
+fn memory_activity(node: &Node) -> Option<Activity> {
+    let ((used, max), held) = (memory(node)?, &node.local.admission.values);
+    let [used, max, held, held_max] =
+        [used, max, held.used() as u64, held.bytes_max as u64].map(about_size);
+    let detail = format!("{used} of {max} in use; {held} of {held_max} in requests under way");
+    Some(Activity { name: "memory", state: "idle", detail })
 }
 
 fn gossip_activity(attached: &Attached) -> Activity {
@@ -325,6 +340,9 @@ pub(super) fn other_warnings(node: &Node, attached: Option<&Attached>) -> Vec<St
     warnings.extend(node.openness_warning().map(str::to_owned));
     warnings.extend(node.denied_warning());
     warnings.extend(node.backup_warnings());
+    warnings.extend(memory(node).filter(|(used, max)| used > max).map(|(used, max)| {
+        format!("it uses {} of memory, but --memory is {}", about_size(used), about_size(max))
+    }));
     let lacking = node.local.store.engine_stats().room_lacking_bytes;
     warnings.extend((lacking > 0).then(|| {
         let lacking = about_size(lacking);

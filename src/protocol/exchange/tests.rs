@@ -257,3 +257,22 @@ proptest! {
         prop_assert_eq!(&stage.there, &newest);
     }
 }
+
+#[test]
+fn large_partitions_are_compared_one_by_one_with_rests_unless_they_are_urgent() {
+    let at = |seconds: u64| Moment(seconds * 1_000_000);
+    let pair = |number| Pair {
+        keyspace: KeyspaceId::DEFAULT,
+        partition: PartitionId(number),
+        peer: NodeId(2),
+    };
+    let mut schedule = Schedule::new(NodeId(1), Some(Duration::from_secs(1)));
+    schedule.set_pairs(&(0..20).map(pair).collect(), at(0));
+    for (cost_seconds, at_once) in [(0, 16), (32, 4), (1000, 1)] {
+        schedule.on_read(16, at(10), Duration::from_secs(cost_seconds));
+        assert_eq!(schedule.due(16, at(9 + cost_seconds)), []);
+        assert_eq!(schedule.due(16, at(10 + cost_seconds)).len(), at_once);
+    }
+    schedule.hurry(|it| *it == pair(7), at(11));
+    assert_eq!(schedule.due(16, at(11)), [pair(7)]);
+}

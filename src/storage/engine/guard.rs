@@ -4,6 +4,7 @@
 //! * After one failed change, all later ones are refused.
 //! * Damage is noted for the next opening, which sets the directory aside.
 //! * Changes are counted, to tell whether all of them are durable.
+//! * Reads of single rows are timed, to tell whether they wait for the disk.
 
 use std::any::Any;
 use std::io;
@@ -11,11 +12,23 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
 
 use super::notes::Notes;
 use super::{EngineError, Quarantine};
 use crate::storage::disk::sync_parent;
 use crate::types::Lsn;
+
+/// A read of one row that takes longer than this has most likely waited for the disk.
+const SLOW_READ: Duration = Duration::from_micros(150);
+
+/// A slow read adds this much to the score of slowness, and a fast one takes 1 off. So the score
+/// rises where more than a fifth of the reads are slow, and a thread that was preempted once does
+/// not count.
+const SLOW_SCORE: u64 = 4;
+
+/// From half of this score on, reads are expected to wait.
+const SLOW_SCORE_MAX: u64 = 128;
 
 /// Stands between an engine and the calls of its library.
 #[derive(Debug)]
@@ -29,6 +42,7 @@ pub(crate) struct Guard {
     /// on then is counted once more at its end.
     changes_settled: AtomicU64,
     checkpoints: AtomicU64,
+    slow_score: AtomicU64,
 }
 
 impl Guard {
@@ -41,8 +55,8 @@ impl Guard {
         if let Some(noted) = notes.damage().during("looked for a note of damage")? {
             return Err(EngineError::Damaged { detail: format!("found while it ran: {noted}") });
         }
-        let (changes, changes_settled, checkpoints) = Default::default();
-        Ok(Guard { notes, failure: OnceLock::new(), changes, changes_settled, checkpoints })
+        let (changes, changes_settled, checkpoints, slow_score, failure) = Default::default();
+        Ok(Guard { notes, failure, changes, changes_settled, checkpoints, slow_score })
     }
 
     /// Refuses an engine that has opened with less than a checkpoint had made durable.
@@ -72,6 +86,33 @@ impl Guard {
             self.notes.note_damage(detail);
         }
         outcome
+    }
+
+    /// As [`Guard::reading`], of a read of one row.
+    #[allow(clippy::disallowed_methods, reason = "times a disk that no simulation has")]
+    pub(crate) fn reading_a_row<T>(
+        &self,
+        work: impl FnOnce() -> Result<T, EngineError>,
+    ) -> Result<T, EngineError> {
+        let began = Instant::now();
+        let outcome = self.reading("read a row", work);
+        self.note_read(began.elapsed());
+        outcome
+    }
+
+    fn note_read(&self, took: Duration) {
+        // Readers may undo each other's notes, which the next reads make up for.
+        let score = self.slow_score.load(Ordering::Relaxed);
+        if took > SLOW_READ {
+            self.slow_score.store((score + SLOW_SCORE).min(SLOW_SCORE_MAX), Ordering::Relaxed);
+        } else if score > 0 {
+            self.slow_score.store(score - 1, Ordering::Relaxed);
+        }
+    }
+
+    /// Whether many of the latest reads have waited for the disk.
+    pub(crate) fn are_reads_slow(&self) -> bool {
+        self.slow_score.load(Ordering::Relaxed) >= SLOW_SCORE_MAX / 2
     }
 
     /// Does work that writes files; after one failure all further such work is refused.
@@ -228,5 +269,17 @@ mod tests {
         assert!(guard.writing("merged tables", full).is_err());
         let refusal = guard.checkpoint(Lsn(1), || Ok(())).unwrap_err().to_string();
         assert!(refusal.contains("merged tables: no room"), "{refusal}");
+    }
+
+    #[test]
+    fn reads_count_as_slow_while_many_of_them_are() {
+        let dir = tempfile::tempdir().unwrap();
+        let guard = Guard::of(dir.path()).unwrap();
+        for (one_in, is_slow) in [(10, false), (3, true), (1, true), (100, false)] {
+            for read in 1..=1000 {
+                guard.note_read(if read % one_in == 0 { 100 * SLOW_READ } else { SLOW_READ / 10 });
+            }
+            assert_eq!(guard.are_reads_slow(), is_slow, "one in {one_in}");
+        }
     }
 }

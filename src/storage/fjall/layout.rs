@@ -4,6 +4,7 @@
 //! |---|---|
 //! | area 0, `f` | the format |
 //! | area 0, `l` | the applied LSN |
+//! | area 0, `g` | the estimate of garbage, in bytes |
 //! | area 0, `k`, keyspace id | the keyspace's area |
 //! | area, partition, the user's key | the row |
 //!
@@ -23,6 +24,7 @@ pub(super) const OWN_AREA: Area = 0;
 pub(super) const FORMAT: u64 = 1;
 pub(super) const FORMAT_KEY: &[u8] = b"\0\0\0\0\0\0\0\0f";
 pub(super) const APPLIED_KEY: &[u8] = b"\0\0\0\0\0\0\0\0l";
+pub(super) const GARBAGE_KEY: &[u8] = b"\0\0\0\0\0\0\0\0g";
 pub(super) const KEYSPACES_PREFIX: &[u8] = b"\0\0\0\0\0\0\0\0k";
 
 /// Bytes of a row's key before the user's key.

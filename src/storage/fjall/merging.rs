@@ -2,7 +2,7 @@
 //!
 //! * After each flush it does the library's *leveled* merges, which follow the bytes written.
 //! * A small delete hides a large row, and a dropped keyspace writes nothing. Leveled merges would
-//!   leave these on disk for long. So when a fifth of the bytes may be garbage, the thread does a
+//!   leave these on disk for long. So when a quarter of the bytes are garbage, the thread does a
 //!   *full* merge of all tables. It spends a tenth of its time on those at most.
 //!
 //! A merge needs room for its result before it frees its tables. None begins without that room.
@@ -16,19 +16,21 @@ use lsm_tree::compaction::{CompactionStrategy, Leveled, PullDown};
 use lsm_tree::{AbstractTree, Guard as _, Table};
 use parking_lot::{Condvar, Mutex};
 
+use super::NEWEST;
 use super::layout::{self, Area};
-use super::tree::{NEWEST, Tree};
+use super::tree::{ROW_OVERHEAD_BYTES, Tree};
+use crate::config::StorageOptions;
 use crate::storage::disk::free_bytes;
 use crate::storage::engine::EngineError;
 use crate::storage::engine::guard::During;
 
 const DURING: &str = "merged tables";
 
-/// Bytes of the tables that merges write.
-const TABLE_BYTES: u64 = 64 << 20;
+/// So many new tables are merged at once. With the library's 4, rows are written more often.
+const NEW_TABLES: u8 = 16;
 
-/// Bytes that a leveled merge takes from the lower levels, about: one table and ten below it.
-const STEP_BYTES: u64 = 16 * TABLE_BYTES;
+/// Tables that a leveled merge takes from the lower levels at most, about.
+const STEP_TABLES: u64 = 32;
 
 /// From so many new runs on, they are merged with each other if there is no room for more.
 const RUNS_CROWDED: usize = 32;
@@ -39,9 +41,6 @@ const RUNS_WAITING: usize = 64;
 /// Less garbage than this is not worth a full merge.
 const GARBAGE_BYTES_MIN: u64 = 4 << 20;
 
-/// Bytes that a row takes in a table beside its key and value, at most.
-const ROW_OVERHEAD_BYTES: u64 = 24;
-
 /// How often the thread looks for work that no flush has announced.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
@@ -50,6 +49,8 @@ pub(super) struct Merger {
     tree: Arc<Tree>,
     /// Free bytes of the disk below which the node refuses writes.
     reserve_bytes: u64,
+    /// Bytes of the tables that merges write: as many as a flush writes.
+    table_bytes: u64,
     state: Mutex<State>,
     changed: Condvar,
     pub(super) merges: AtomicU64,
@@ -65,9 +66,11 @@ struct State {
 }
 
 impl Merger {
-    pub(super) fn new(tree: Arc<Tree>, reserve_bytes: u64) -> Self {
+    pub(super) fn new(tree: Arc<Tree>, options: &StorageOptions) -> Self {
+        let reserve_bytes = options.disk_reserve_bytes;
+        let table_bytes = (options.memtable_bytes_max as u64).clamp(8 << 20, 64 << 20);
         let (state, changed, merges, room_lacking_bytes) = Default::default();
-        Merger { tree, reserve_bytes, state, changed, merges, room_lacking_bytes }
+        Merger { tree, reserve_bytes, table_bytes, state, changed, merges, room_lacking_bytes }
     }
 
     /// Has the thread look for work now.
@@ -95,6 +98,7 @@ impl Merger {
     pub(super) fn run(&self) {
         let is_closing = || self.tree.live.is_closing.load(Ordering::Relaxed);
         let mut full_merge_from = Instant::now();
+        yield_to_clients();
         while !is_closing() {
             let working = State { is_working: true, ..State::default() };
             let State { has_dropped, .. } = std::mem::replace(&mut *self.state.lock(), working);
@@ -123,10 +127,14 @@ impl Merger {
         let (lsm, room) = (&self.tree.lsm, self.room()?);
         let before = lsm.current_version();
         let bytes_in = |level| before.level(level).map_or(0, |level| level.size());
-        let needed = lsm.disk_space().min(bytes_in(0) + STEP_BYTES);
+        let needed = lsm.disk_space().min(bytes_in(0) + STEP_TABLES * self.table_bytes);
         let is_crowded = before.l0().run_count() >= RUNS_CROWDED;
         let strategy: Arc<dyn CompactionStrategy> = match room {
-            _ if needed <= room => Arc::new(Leveled::default().with_table_target_size(TABLE_BYTES)),
+            _ if needed <= room => Arc::new(
+                Leveled::default()
+                    .with_table_target_size(self.table_bytes)
+                    .with_l0_threshold(NEW_TABLES),
+            ),
             _ if is_crowded && bytes_in(0) + bytes_in(1) <= room => Arc::new(PullDown(0, 1)),
             _ => {
                 self.room_lacking_bytes.fetch_max(needed - room, Ordering::Relaxed);
@@ -136,9 +144,17 @@ impl Merger {
         lsm.compact(strategy, NEWEST).during(DURING)?;
         // A flush only adds tables, while a merge takes some away or moves them down.
         let after = lsm.current_version();
-        let mut levels = before.iter_levels().zip(after.iter_levels());
-        let is_merged = levels.any(|(was, is)| !was.list_ids().is_subset(&is.list_ids()));
-        self.merges.fetch_add(u64::from(is_merged), Ordering::Relaxed);
+        let is_merged = (before.iter_levels().zip(after.iter_levels()))
+            .any(|(was, is)| !was.list_ids().is_subset(&is.list_ids()));
+        if is_merged {
+            // Tables that were flushed meanwhile lie in level 0, and have higher ids.
+            let newest = before.iter_tables().map(Table::id).max();
+            let flushed = after.l0().iter().flat_map(|run| run.iter());
+            let flushed = flushed.filter(|table| Some(table.id()) > newest);
+            let all = bytes_of(before.iter_tables()) + bytes_of(flushed);
+            self.tree.on_merged(all.saturating_sub(bytes_of(after.iter_tables())));
+            self.merges.fetch_add(1, Ordering::Relaxed);
+        }
         Ok(is_merged)
     }
 
@@ -146,7 +162,8 @@ impl Merger {
     /// is worth it and has room.
     fn free_garbage(&self) -> Result<(), EngineError> {
         let lsm = &self.tree.lsm;
-        let mut garbage = self.hidden_bytes();
+        let hidden = self.tree.garbage.lock().bytes;
+        let mut garbage = hidden;
         for dropped in self.dropped_areas()? {
             let keys = layout::keys_in(&dropped);
             let is_within = |table: &Table| {
@@ -156,38 +173,28 @@ impl Merger {
             if lsm.current_version().iter_tables().any(is_within) {
                 lsm.drop_range(keys.clone()).during(DURING)?;
                 // The library keeps the former list of tables, and so their files.
-                let mut lists = lsm.get_version_history_lock();
-                lists.maintenance(&self.tree.dir, NEWEST).during(DURING)?;
+                lsm.get_version_history_lock()
+                    .maintenance(&self.tree.dir, NEWEST)
+                    .during(DURING)?;
+                self.tree.on_merged(0);
             }
             let bounds = (Bound::Included(&keys.start[..]), Bound::Excluded(&keys.end[..]));
             let version = lsm.current_version();
-            let tables = version.iter_tables().map(|table| &table.metadata);
-            let touched = tables.filter(|table| table.key_range.overlaps_with_bounds(&bounds));
-            garbage += touched.map(|table| table.file_size).sum::<u64>();
+            let is_touched = |it: &&Table| it.metadata.key_range.overlaps_with_bounds(&bounds);
+            garbage = garbage.saturating_add(bytes_of(version.iter_tables().filter(is_touched)));
         }
         let (all, room) = (lsm.disk_space(), self.room()?);
-        let is_due = garbage >= GARBAGE_BYTES_MIN.max(all / 5);
+        let is_due = garbage >= GARBAGE_BYTES_MIN.max(all / 4);
         let needed = if is_due && all > room { self.live_bytes()? } else { 0 };
         self.room_lacking_bytes.store(needed.saturating_sub(room), Ordering::Relaxed);
         if is_due && needed <= room {
-            lsm.major_compact(TABLE_BYTES, NEWEST).during(DURING)?;
+            lsm.major_compact(self.table_bytes, NEWEST).during(DURING)?;
+            self.tree.on_merged(hidden);
             self.merges.fetch_add(1, Ordering::Relaxed);
+            // With the estimate from before, the next start would merge again.
+            self.tree.flush()?;
         }
         Ok(())
-    }
-
-    /// Estimates the bytes of rows that newer ones hide: each row outside the largest run may hide
-    /// one within it.
-    fn hidden_bytes(&self) -> u64 {
-        let version = self.tree.lsm.current_version();
-        let runs = version.iter_levels().flat_map(|level| level.iter()).map(|run| {
-            let tables = run.iter().map(|table| &table.metadata);
-            tables.fold((0, 0), |(bytes, rows), it| (bytes + it.file_size, rows + it.item_count))
-        });
-        let runs: Vec<(u64, u64)> = runs.collect();
-        let (bytes, rows) = runs.iter().copied().max().unwrap_or_default();
-        let others = runs.iter().map(|(_, rows)| rows).sum::<u64>() - rows;
-        (bytes / rows.max(1)).saturating_mul(others)
     }
 
     /// The areas between live ones that still have rows.
@@ -227,5 +234,19 @@ impl Merger {
         let nearly_full = self.reserve_bytes.saturating_add(self.reserve_bytes / 4);
         let left_free = if free < nearly_full { self.reserve_bytes / 2 } else { nearly_full };
         Ok(free.saturating_sub(left_free) / 8 * 7)
+    }
+}
+
+fn bytes_of<'t>(tables: impl Iterator<Item = &'t Table>) -> u64 {
+    tables.map(|table| table.metadata.file_size).sum()
+}
+
+/// Lowers the priority of this thread. On a busy core it then gets a quarter of the time.
+#[allow(unsafe_code, reason = "the priority is set through C")]
+fn yield_to_clients() {
+    // Elsewhere the call would lower the priority of the whole process.
+    if cfg!(target_os = "linux") {
+        // SAFETY: the call takes a number. If it fails, the priority stays.
+        unsafe { libc::nice(5) };
     }
 }

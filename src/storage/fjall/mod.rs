@@ -5,12 +5,15 @@
 //! files, and a crash keeps all of it or nothing. So the engine always holds a prefix of what it
 //! was fed, with the applied LSN that belongs to it.
 //!
-//! All keyspaces lie in one tree, as `layout` describes. `tree` opens and flushes it, and `merging`
-//! keeps its files few and small. Decision 0033 has the reasons.
+//! All keyspaces lie in one tree, as `layout` describes. `tree` opens and flushes it, `view` reads
+//! single rows, and `merging` keeps its files few and small, by the estimate of `garbage`. Decision
+//! 0033 has the reasons.
 
+mod garbage;
 mod layout;
 mod merging;
 mod tree;
+mod view;
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -19,19 +22,20 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::JoinHandle;
 
 use bytes::Bytes;
-use lsm_tree::{AbstractTree, Guard as _};
+use lsm_tree::{AbstractTree, Guard as _, SeqNo};
 use parking_lot::Mutex;
 
 use self::layout::{Area, PREFIX_BYTES};
 use self::merging::Merger;
-use self::tree::{NEWEST, Tree};
+use self::tree::Tree;
+use crate::config::StorageOptions;
 use crate::protocol::message::Page;
 use crate::storage::engine::guard::During;
 use crate::storage::engine::{Change, Engine, EngineError, EngineStats, PAGE_BYTES_MAX};
 use crate::types::{Key, KeyspaceId, Lsn, Place};
 
-/// The table in memory is flushed from this size on, whether or not a checkpoint comes.
-const MEMTABLE_BYTES_MAX: u64 = 64 << 20;
+/// Every read sees the newest version of a key, and merging keeps no other one.
+const NEWEST: SeqNo = SeqNo::MAX;
 
 /// An `Engine` in a directory of sorted tables.
 pub struct FjallEngine {
@@ -39,6 +43,8 @@ pub struct FjallEngine {
     merger: Arc<Merger>,
     thread: Option<JoinHandle<()>>,
     applied: AtomicU64,
+    /// The table in memory is flushed from this size on, whether or not a checkpoint comes.
+    memtable_bytes_max: u64,
     /// Held while a keyspace is made, so that a second maker returns only once it is written.
     making: Mutex<()>,
     /// The partition that is being deleted, and the key up to which it is empty. Without it, each
@@ -48,22 +54,24 @@ pub struct FjallEngine {
 
 impl FjallEngine {
     /// Opens the engine in a directory, which is made if need be, and which no other process may
-    /// use. `cache_bytes` bounds the blocks in memory. `reserve_bytes` is the disk's reserve.
+    /// use.
     ///
     /// # Errors
     /// `EngineError::Damaged` when the files contradict themselves; `EngineError::Failed` when the
     /// directory cannot be used for another reason (rights, a full disk, a later format).
-    pub fn open(dir: &Path, cache_bytes: u64, reserve_bytes: u64) -> Result<Self, EngineError> {
-        let (tree, applied) = Tree::open(dir, cache_bytes)?;
+    pub fn open(dir: &Path, options: &StorageOptions) -> Result<Self, EngineError> {
+        let (tree, applied) = Tree::open(dir, options.engine_cache_bytes)?;
         let tree = Arc::new(tree);
-        let merger = Arc::new(Merger::new(Arc::clone(&tree), reserve_bytes));
+        let merger = Arc::new(Merger::new(Arc::clone(&tree), options));
         let merging = Arc::clone(&merger);
         let thread =
             std::thread::Builder::new().name("merging".into()).spawn(move || merging.run());
         let thread = Some(thread.during("began to merge tables")?);
         let applied = AtomicU64::new(applied.0);
         let (making, deleted) = Default::default();
-        Ok(FjallEngine { tree, merger, thread, applied, making, deleted })
+        // One table of the store fits, so that a checkpoint makes one file.
+        let memtable_bytes_max = (options.memtable_bytes_max as u64).saturating_mul(2);
+        Ok(FjallEngine { tree, merger, thread, applied, memtable_bytes_max, making, deleted })
     }
 
     /// Whether a directory has files of this engine.
@@ -83,7 +91,7 @@ impl FjallEngine {
     }
 
     fn flush_if_large(&self) -> Result<(), EngineError> {
-        let is_large = self.tree.lsm.active_memtable().size() >= MEMTABLE_BYTES_MAX;
+        let is_large = self.tree.lsm.active_memtable().size() >= self.memtable_bytes_max;
         if is_large { self.flush() } else { Ok(()) }
     }
 
@@ -137,7 +145,7 @@ impl Engine for FjallEngine {
             return Ok(());
         }
         self.tree.guard.changing("dropped a keyspace", || {
-            self.tree.put(&layout::keyspace_key(keyspace), None);
+            self.tree.put_number(&layout::keyspace_key(keyspace), None);
             // Merges may take the rows only once no crash can bring the keyspace back.
             self.flush()?;
             self.tree.live.areas.write().remove(&keyspace);
@@ -153,7 +161,8 @@ impl Engine for FjallEngine {
             for Change { keyspace, partition, key, value } in batch {
                 let unknown = EngineError::UnknownKeyspace { keyspace: *keyspace };
                 let area = self.area_of(*keyspace).ok_or(unknown)?;
-                self.tree.put(&layout::row_key(area, *partition, key.as_bytes()), value.as_deref());
+                let key = layout::row_key(area, *partition, key.as_bytes());
+                self.tree.put(&key, value.as_deref())?;
             }
             if last_lsn > self.applied_lsn() {
                 self.tree.put_number(layout::APPLIED_KEY, last_lsn.0);
@@ -169,15 +178,18 @@ impl Engine for FjallEngine {
 
     fn get(&self, place: Place, key: &Key) -> Result<Option<Bytes>, EngineError> {
         let Some(area) = self.area_of(place.0) else { return Ok(None) };
-        self.tree.guard.reading("read a row", || {
-            let stored = self.tree.lsm.get(layout::row_key(area, place.1, key.as_bytes()), NEWEST);
+        self.tree.guard.reading_a_row(|| {
+            let stored = self.tree.view.read().get(&layout::row_key(area, place.1, key.as_bytes()));
             Ok(stored.during("read a row")?.as_deref().map(Bytes::copy_from_slice))
         })
     }
 
-    /// Reads wait while a checkpoint syncs the new list of tables.
-    fn may_wait(&self) -> bool {
+    fn is_unsettled(&self) -> bool {
         self.tree.guard.is_unsettled()
+    }
+
+    fn may_wait(&self) -> bool {
+        self.tree.guard.are_reads_slow()
     }
 
     fn scan(
@@ -198,7 +210,7 @@ impl Engine for FjallEngine {
             let after = deleted.take().filter(|(of, _)| *of == place).map(|(_, key)| key);
             let page = self.page((area, place), after.as_ref(), rows_max, |_| ())?;
             for (key, ()) in &page.rows {
-                self.tree.put(&layout::row_key(area, place.1, key.as_bytes()), None);
+                self.tree.put(&layout::row_key(area, place.1, key.as_bytes()), None)?;
             }
             *deleted = page.reached.map(|key| (place, key));
             self.flush_if_large()?;
@@ -212,7 +224,7 @@ impl Engine for FjallEngine {
 
     fn stats(&self) -> EngineStats {
         EngineStats {
-            disk_bytes: self.tree.lsm.disk_space(),
+            disk_bytes: self.tree.view.read().disk_bytes,
             checkpoints: self.tree.guard.checkpoints(),
             merges: self.merger.merges.load(Ordering::Relaxed),
             room_lacking_bytes: self.merger.room_lacking_bytes.load(Ordering::Relaxed),

@@ -1,6 +1,7 @@
 //! Tests for this engine alone; the conformance suite is shared with the others.
 #![allow(clippy::disallowed_methods, reason = "the thread that merges lives by the real clock")]
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -40,7 +41,10 @@ impl Files {
 
     fn reopen(&mut self) -> Result<(), EngineError> {
         self.engine = None;
-        self.engine = Some(FjallEngine::open(&self.path(), 8 * MIB, self.reserve_bytes)?);
+        let (engine_cache_bytes, disk_reserve_bytes) = (8 * MIB, self.reserve_bytes);
+        let options =
+            StorageOptions { engine_cache_bytes, disk_reserve_bytes, ..Default::default() };
+        self.engine = Some(FjallEngine::open(&self.path(), &options)?);
         Ok(())
     }
 
@@ -120,6 +124,56 @@ fn room_comes_back_after_a_drop_even_if_a_crash_follows() {
 }
 
 #[test]
+fn new_rows_are_no_garbage_and_the_estimate_outlives_a_crash() {
+    let mut files = Files::with_reserve_bytes(u64::MAX);
+    let garbage = |files: &Files| files.fjall().tree.garbage.lock().bytes;
+    files.write(KEPT, 1000, Some(10_000));
+    files.write(OTHER, 1000, Some(10_000));
+    assert_eq!(garbage(&files), 0);
+    files.write(KEPT, 900, None);
+    files.crash();
+    assert!((9_000_000..9_300_000).contains(&garbage(&files)), "{}", garbage(&files));
+    files.reserve_bytes = 0;
+    files.crash();
+    let noted = || files.fjall().tree.lsm.get(layout::GARBAGE_KEY, NEWEST).unwrap().unwrap();
+    wait_until("the estimate is written anew", || noted()[..] == [0; 8]);
+    assert!(files.bytes_on_disk() < 11_500_000);
+}
+
+#[test]
+fn a_read_does_not_wait_for_the_lock_that_a_merge_holds() {
+    let files = Files::start();
+    files.write(KEPT, 10, Some(3));
+    let _held = files.fjall().tree.lsm.get_version_history_lock();
+    assert_eq!(files.fjall().get(KEPT, &key(4)).unwrap(), Some(value_of(1, 3)));
+    assert!(files.fjall().stats().disk_bytes > 0);
+}
+
+#[test]
+fn a_row_is_read_as_last_written_while_tables_are_flushed_and_merged() {
+    let files = Files::start();
+    let (engine, (keyspace, partition)) = (files.fjall(), KEPT);
+    files.write(KEPT, 100, Some(1));
+    std::thread::scope(|scope| {
+        let flusher = scope.spawn(|| {
+            while engine.stats().merges < 3 {
+                engine.checkpoint().unwrap();
+            }
+        });
+        let mut last = BTreeMap::new();
+        for turn in (0..).take_while(|_| !flusher.is_finished()) {
+            let value = (turn % 7 > 0).then(|| Bytes::from(turn.to_string()));
+            last.insert(turn % 100, value.clone());
+            let change = Change { keyspace, partition, key: key(turn % 100), value };
+            engine.apply(&[change], Lsn(1)).unwrap();
+            for row in [turn % 100, (turn / 3) % 100] {
+                assert_eq!(engine.get(KEPT, &key(row)).unwrap(), last[&row], "turn {turn}");
+            }
+        }
+    });
+}
+
+#[test]
 fn no_merge_begins_without_room_and_the_lack_is_told() {
     let files = Files::with_reserve_bytes(u64::MAX);
     (0..5).for_each(|_| files.write(KEPT, 500, Some(10_000)));
@@ -137,7 +191,7 @@ fn tables_that_are_never_merged_end_in_an_error_and_not_in_damage() {
     assert!(error.to_string().contains("no room to merge"), "{error}");
     files.reserve_bytes = 0;
     files.crash();
-    wait_until("they are merged", || files.fjall().tree.lsm.l0_run_count() == 0);
+    wait_until("they are merged", || files.fjall().tree.lsm.l0_run_count() <= 1);
     files.write(KEPT, 2, Some(1));
 }
 

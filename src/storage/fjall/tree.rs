@@ -11,27 +11,28 @@ use lsm_tree::compaction::filter::Context;
 use lsm_tree::compaction::{CompactionFilter, Factory, ItemAccessor, Verdict};
 use lsm_tree::config::PinningPolicy;
 use lsm_tree::{
-    AbstractTree, AnyTree, Cache, Config, DescriptorTable, Guard as _, SeqNo,
+    AbstractTree, AnyTree, Cache, Config, DescriptorTable, Guard as _, Memtable,
     SequenceNumberCounter, Slice,
 };
-use parking_lot::RwLock;
+use parking_lot::{Mutex, MutexGuard, RwLock};
+use rlimit::Resource;
 
+use super::NEWEST;
+use super::garbage::Garbage;
 use super::layout::{self, Area, OWN_AREA};
+use super::view::View;
 use crate::storage::disk::sync_parent;
 use crate::storage::engine::EngineError;
 use crate::storage::engine::guard::{During, Guard, guarded, says_damage};
 use crate::types::{KeyspaceId, Lsn};
-
-/// Every read sees the newest version of a key, and merging keeps no other one.
-pub(super) const NEWEST: SeqNo = SeqNo::MAX;
 
 /// The file that names the list of tables, with its checksum.
 pub(super) const CURRENT_FILE: &str = "current";
 
 pub(super) const TABLES_FOLDER: &str = "tables";
 
-/// Tables that stay open. Others are opened when they are read.
-const OPEN_TABLES_MAX: usize = 128;
+/// Bytes that a row takes in a table beside its key and value, at most.
+pub(super) const ROW_OVERHEAD_BYTES: u64 = 24;
 
 /// The list of tables has one byte for the number of runs in a level.
 const RUNS_MAX: usize = 250;
@@ -45,6 +46,10 @@ pub(super) struct Tree {
     /// Numbers writes and areas. An area is lower than the numbers of its rows, so none is given
     /// again while the tree has such a row.
     pub(super) numbers: SequenceNumberCounter,
+    /// Its lock is also held while a row is written, and while the view is replaced. So the view
+    /// has every row that was written.
+    pub(super) garbage: Mutex<Garbage>,
+    pub(super) view: RwLock<View>,
 }
 
 /// The state that a merge asks for.
@@ -64,7 +69,7 @@ impl Tree {
         // read in small blocks through the cache, so that memory does not grow with the data.
         let config = Config::new(dir, numbers.clone(), SequenceNumberCounter::default())
             .use_cache(Arc::new(Cache::with_capacity_bytes(cache_bytes)))
-            .use_descriptor_table(Some(Arc::new(DescriptorTable::new(OPEN_TABLES_MAX))))
+            .use_descriptor_table(Some(Arc::new(DescriptorTable::new(open_tables_max()))))
             .index_block_pinning_policy(PinningPolicy::new([true, false]))
             .index_block_partitioning_policy(PinningPolicy::new([false, true]))
             .filter_block_partitioning_policy(PinningPolicy::new([false, true]))
@@ -72,10 +77,12 @@ impl Tree {
         guarded("opened", || {
             let lsm = config.open().during("opened")?;
             numbers.fetch_max(lsm.get_highest_persisted_seqno().map_or(1, |highest| highest + 1));
-            let tree = Tree { dir: dir.to_owned(), lsm, guard, live, numbers };
+            let (garbage, view) = (Mutex::default(), RwLock::new(View::of(&lsm, None)));
+            let tree = Tree { dir: dir.to_owned(), lsm, guard, live, numbers, garbage, view };
             let applied = Lsn(tree.number_at(layout::APPLIED_KEY)?.unwrap_or(0));
             tree.guard.check_whole(applied)?;
             tree.check_format()?;
+            *tree.garbage.lock() = Garbage::of(tree.number_at(layout::GARBAGE_KEY)?.unwrap_or(0));
             *tree.live.areas.write() = tree.read_areas()?;
             sync_parent(dir).during("synced its directory")?;
             Ok((tree, applied))
@@ -106,16 +113,30 @@ impl Tree {
     }
 
     fn number_at(&self, key: &[u8]) -> Result<Option<u64>, EngineError> {
-        let stored = self.lsm.get(key, NEWEST).during("read its own keys")?;
+        let stored = self.view.read().get(key).during("read its own keys")?;
         stored.as_ref().map(number_in).transpose()
     }
 
-    pub(super) fn put_number(&self, key: &[u8], number: u64) {
-        self.put(key, Some(&number.to_be_bytes()));
+    /// Writes one of the engine's own keys; no number removes it.
+    pub(super) fn put_number(&self, key: &[u8], number: impl Into<Option<u64>>) {
+        let number = number.into().map(u64::to_be_bytes);
+        self.write(&self.garbage.lock(), key, number.as_ref().map(|bytes| &bytes[..]));
     }
 
-    /// Writes to the table in memory; no value removes the key.
-    pub(super) fn put(&self, key: &[u8], value: Option<&[u8]>) {
+    /// Writes a row to the table in memory; no value removes it.
+    pub(super) fn put(&self, key: &[u8], value: Option<&[u8]>) -> Result<(), EngineError> {
+        let row_bytes = |value: &[u8]| (key.len() + value.len()) as u64 + ROW_OVERHEAD_BYTES;
+        let mut garbage = self.garbage.lock();
+        garbage.on_write(|| {
+            let hidden = self.view.read().get(key).during("read a row")?;
+            let delete_bytes = if value.is_none() { row_bytes(b"") } else { 0 };
+            Ok(hidden.as_deref().map_or(0, row_bytes) + delete_bytes)
+        })?;
+        self.write(&garbage, key, value);
+        Ok(())
+    }
+
+    fn write(&self, _held: &Garbage, key: &[u8], value: Option<&[u8]>) {
         match value {
             Some(value) => self.lsm.insert(key, value, self.numbers.next()),
             None => self.lsm.remove(key, self.numbers.next()),
@@ -129,8 +150,34 @@ impl Tree {
             let detail = format!("the disk has had no room to merge {RUNS_MAX} new tables");
             return Err(EngineError::Failed { during: "flushed", detail });
         }
-        self.lsm.rotate_memtable();
-        self.lsm.flush(&one_at_a_time, NEWEST).during("flushed").map(drop)
+        let noted = self.number_at(layout::GARBAGE_KEY)?.unwrap_or(0);
+        let mut garbage = self.garbage.lock();
+        if garbage.with_unflushed() != noted {
+            let bytes = garbage.with_unflushed().to_be_bytes();
+            self.write(&garbage, layout::GARBAGE_KEY, Some(&bytes));
+        }
+        let new_garbage = garbage.take_unflushed();
+        self.show(garbage, self.lsm.rotate_memtable());
+        self.lsm.flush(&one_at_a_time, NEWEST).during("flushed")?;
+        let mut garbage = self.garbage.lock();
+        garbage.bytes = garbage.bytes.saturating_add(new_garbage);
+        self.show(garbage, None);
+        Ok(())
+    }
+
+    /// Has reads see the tables that a merge has left, which has freed so many bytes of garbage.
+    pub(super) fn on_merged(&self, freed_bytes: u64) {
+        let mut garbage = self.garbage.lock();
+        garbage.bytes = garbage.bytes.saturating_sub(freed_bytes);
+        let sealed = self.view.read().sealed.clone();
+        self.show(garbage, sealed);
+    }
+
+    fn show(&self, held: MutexGuard<'_, Garbage>, sealed: Option<Arc<Memtable>>) {
+        let view = View::of(&self.lsm, sealed);
+        let former = std::mem::replace(&mut *self.view.write(), view);
+        // The former view frees memory and deletes files when it goes. Nobody is to wait for that.
+        drop((held, former));
     }
 
     /// The areas that have live rows, and a number above every area so far.
@@ -138,6 +185,13 @@ impl Tree {
         let areas = self.live.areas.read();
         (areas.values().copied().chain([OWN_AREA]).collect(), self.numbers.get())
     }
+}
+
+/// Tables that stay open; others are opened when they are read. Clients come first: only a process
+/// that may open very many files keeps more than 128 tables open.
+fn open_tables_max() -> usize {
+    let spare = Resource::NOFILE.get_soft().unwrap_or(0).saturating_sub(16_384);
+    (spare / 8).clamp(128, 8192) as usize
 }
 
 /// The library stores a checksum of its list of tables, and does not check it. With a damaged list

@@ -117,13 +117,17 @@ impl Engine for SledEngine {
         let keyspaces = self.keyspaces.read();
         let Some(trees) = keyspaces.get(&place.0) else { return Ok(None) };
         let _call = self.watch.enter();
-        self.guard.reading("read a row", || trees.get(&layout::row_key(place.1, key)))
+        self.guard.reading_a_row(|| trees.get(&layout::row_key(place.1, key)))
+    }
+
+    fn is_unsettled(&self) -> bool {
+        self.guard.is_unsettled()
     }
 
     /// sled reads a page from its file if it has let go of it, and only once the file has all of
     /// it for good: the reader itself then flushes what is written so far, up to a whole segment.
     fn may_wait(&self) -> bool {
-        self.guard.is_unsettled()
+        self.guard.is_unsettled() || self.guard.are_reads_slow()
     }
 
     fn scan(

@@ -8,17 +8,21 @@
 
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
+
 use super::{Store, StoreError};
 use crate::protocol::reaping::ReapFloor;
 use crate::storage::engine::Change;
 use crate::storage::record_codec;
-use crate::types::{Key, Moment, Place, Record, Timestamp};
+use crate::types::{Key, Moment, Place, ROW_OVERHEAD_BYTES, Record, Timestamp};
 
 /// The result of one call of [`Store::reap`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Reaped {
     /// Rows that were removed.
     pub rows: u64,
+    /// Bytes of the rows that were looked at.
+    pub read_bytes: u64,
     /// The last row that was looked at; `None` when that was the partition's last.
     pub after: Option<Key>,
 }
@@ -56,9 +60,11 @@ impl Store {
         // Nobody else changes the engine meanwhile.
         let _feeding = self.feeding.lock();
         let page = self.engine.scan(place, after, rows_max)?;
+        let cost = |(key, bytes): &(Key, Bytes)| key.0.len() + bytes.len() + ROW_OVERHEAD_BYTES;
+        let read_bytes = page.rows.iter().map(cost).sum::<usize>() as u64;
         let floor = self.floor(place);
         let tables = self.tables.read();
-        let is_reaped = |(key, bytes): &(Key, bytes::Bytes)| {
+        let is_reaped = |(key, bytes): &(Key, Bytes)| {
             record_codec::decode(key, bytes).is_ok_and(|record| floor.reaps(&record))
                 && tables.look_up(place, key).0.is_none()
         };
@@ -73,7 +79,7 @@ impl Store {
         if rows > 0 {
             self.engine.apply(&gone, self.engine.applied_lsn())?;
         }
-        Ok(Reaped { rows, after: page.reached })
+        Ok(Reaped { rows, read_bytes, after: page.reached })
     }
 
     /// Drops the rows in memory with stamps up to this one. To be called after the log was

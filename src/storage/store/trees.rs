@@ -6,6 +6,7 @@
 //! was lost with the process, is made again by one pass over the partition's rows.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 
@@ -13,7 +14,7 @@ use super::{Store, StoreError};
 use crate::protocol::merkle::{Buckets, Refresh, Tree, bucket_of};
 use crate::protocol::message::Page;
 use crate::protocol::planted::{Planted, planted};
-use crate::types::{Key, KeyspaceId, PartitionId, Place, Row, Version};
+use crate::types::{Key, KeyspaceId, PartitionId, Place, Record, Row, Version, cost_bytes};
 
 /// Trees that are kept: 32 MiB of them. At the founders' 256 partitions on three nodes, sixteen
 /// keyspaces have theirs at hand; of more, those asked for longest ago are made anew each time.
@@ -27,6 +28,8 @@ const LIST_LOOKED_AT_MAX: usize = 64 << 10;
 /// How much of a tree is hashed anew.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Pass {
+    /// Nothing, unless the tree is new: it stays as its last pass has left it.
+    Kept,
     /// The buckets that writes have marked.
     Stale,
     /// All of them; what no write has told of comes to light, such as rows that are damaged.
@@ -48,6 +51,7 @@ pub struct Hashed {
 struct Held {
     tree: Tree,
     asked: u64,
+    has_had_a_pass: bool,
 }
 
 #[derive(Default)]
@@ -55,6 +59,7 @@ pub(super) struct Trees {
     held: Mutex<BTreeMap<Place, Held>>,
     /// One pass at a time, which counts them: peers that ask at once do not void each other's.
     passes: Mutex<u64>,
+    read_bytes: AtomicU64,
 }
 
 /// The bucket of a row that is about to be published.
@@ -77,6 +82,10 @@ impl Trees {
         }
     }
 
+    fn note_read(&self, key: &Key, record: &Record) {
+        self.read_bytes.fetch_add(cost_bytes(key, record) as u64, Ordering::Relaxed);
+    }
+
     pub(super) fn forget(&self, place: Place) {
         self.held.lock().remove(&place);
     }
@@ -97,8 +106,9 @@ impl Trees {
         let one = held.entry(place).or_default();
         one.asked = asked;
         let refresh = match pass {
+            Pass::Kept if one.has_had_a_pass => None,
             Pass::Stale if one.tree.is_fresh() => None,
-            Pass::Stale => Some(one.tree.refresh()),
+            Pass::Kept | Pass::Stale => Some(one.tree.refresh()),
             Pass::All => Some(one.tree.verify()),
         };
         (one.tree.clone(), refresh)
@@ -109,13 +119,14 @@ impl Trees {
         let mut held = self.held.lock();
         let one = held.get_mut(&place)?;
         let wrong_buckets = one.tree.finish(refresh)?;
+        one.has_had_a_pass = true;
         Some((one.tree.clone(), wrong_buckets))
     }
 }
 
 impl Store {
-    /// The hash tree of a partition, right for every row that was visible when this was called. Its
-    /// rows are gone through if writes have marked any bucket, or all are to be looked at. Blocks.
+    /// The hash tree of a partition, right for every row that was visible when its last pass
+    /// began. A pass goes through all rows, however few buckets are hashed anew. Blocks.
     pub fn hashed(&self, place: Place, pass: Pass) -> Result<Hashed, StoreError> {
         let mut passes = self.trees.passes.lock();
         let mut rows = 0;
@@ -127,6 +138,7 @@ impl Store {
             };
             for row in self.sound_rows(place, None) {
                 let (key, record) = row?;
+                self.trees.note_read(&key, &record);
                 refresh.add(&key, record.version);
                 rows += 1;
             }
@@ -135,6 +147,11 @@ impl Store {
                 return Ok(Hashed { tree, rows, wrong_buckets });
             }
         }
+    }
+
+    /// Bytes of the rows that were read for trees and for lists of buckets, since the start.
+    pub fn compared_bytes(&self) -> u64 {
+        self.trees.read_bytes.load(Ordering::Relaxed)
     }
 
     /// The rows of some buckets of a partition above `after`, by version and in key order; a
@@ -148,6 +165,7 @@ impl Store {
         let mut list = Page::default();
         for (looked_at, row) in (1..).zip(self.sound_rows(place, after)) {
             let (key, record) = row?;
+            self.trees.note_read(&key, &record);
             if buckets.contains(bucket_of(&key)) {
                 list.rows.push((key.clone(), record.version));
             }

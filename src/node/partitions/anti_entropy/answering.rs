@@ -109,8 +109,12 @@ impl Scrubs {
     /// How much is looked at to answer a question. A partition that was never looked at counts as
     /// looked at just now: its tree is made of all rows anyway.
     fn pass(&self, place: Place, question: &Question, now: Moment) -> Pass {
+        // The root was asked for a moment ago. Under writes, each question would cost a pass.
+        if *question != Question::Root {
+            return Pass::Kept;
+        }
         let interval = self.interval.get();
-        if interval.is_zero() || *question != Question::Root {
+        if interval.is_zero() {
             return Pass::Stale;
         }
         let mut last = self.last.lock();
@@ -136,7 +140,7 @@ mod tests {
         let pass =
             |question, seconds: u64| scrubs.pass(PLACE, &question, Moment(seconds * 1_000_000));
         assert_eq!(pass(Question::Root, 5), Pass::Stale, "its tree is new");
-        assert_eq!(pass(Question::Branches, 6), Pass::Stale);
+        assert_eq!(pass(Question::Branches, 6), Pass::Kept);
         assert_eq!(pass(Question::Root, 6), Pass::All);
         assert_eq!(pass(Question::Root, 6), Pass::Stale);
     }

@@ -64,6 +64,7 @@ impl AntiEntropy {
         );
         let state = match schedule.urgent() {
             0 if self.gate.replica.live.anti_entropy_interval.get().is_zero() => "off",
+            0 if schedule.is_resting(self.gate.env.now()) => "throttled",
             0 => "idle",
             _ => "busy",
         };

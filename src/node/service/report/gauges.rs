@@ -35,6 +35,7 @@ impl Node {
         drop(group_logs);
         let table_bytes = local.store.active_bytes() + local.store.frozen_bytes();
         metrics.memtable_bytes.set(table_bytes as u64);
+        metrics.memory_bytes_max.set(self.config.memory.unwrap_or(0));
         let engine = local.store.engine_stats();
         metrics.engine_disk_bytes.set(engine.disk_bytes);
         metrics.engine_reusable_bytes.set(engine.reusable_bytes);

@@ -76,6 +76,10 @@ impl Engine for Probe {
         self.inner.get(place, key)
     }
 
+    fn is_unsettled(&self) -> bool {
+        self.inner.is_unsettled()
+    }
+
     fn may_wait(&self) -> bool {
         self.inner.may_wait()
     }
