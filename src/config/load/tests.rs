@@ -34,7 +34,10 @@ fn toml_error(text: &str) -> String {
 #[test]
 fn nothing_given_is_the_defaults() {
     let loaded = load(None, &[]).expect("defaults");
-    assert_eq!(loaded.config, Config { name: "node-7401".into(), ..Config::default() });
+    let memory = share_of_memory(1);
+    let mut expected = Config { name: "node-7401".into(), ..Config::default() };
+    SHARES.iter().for_each(|share| (share.set)(&mut expected, memory));
+    assert_eq!(loaded.config, Config { memory: Some(memory), ..expected });
     assert_eq!(loaded.log, LogOptions::default());
     assert!(loaded.warnings.is_empty());
 }
@@ -136,10 +139,11 @@ fn quorums_default_to_majorities_once_any_of_the_three_is_given() {
 
 #[test]
 fn every_setting_accepts_its_own_default() {
-    for setting in settings::all().filter(|setting| !setting.default_text().is_empty()) {
+    let fixed = settings::all().filter(|it| SHARES.iter().all(|share| share.setting != it.name));
+    for setting in fixed.filter(|setting| !setting.default_text().is_empty()) {
         let given = flags(&[(setting.name, &setting.default_text())]);
         let loaded = load(None, &given).unwrap_or_else(|error| panic!("{error}"));
-        let plain = Config { name: "node-7401".into(), ..Config::default() };
+        let plain = load(None, &[]).expect("defaults").config;
         let replication = loaded.config.replication.or(plain.replication);
         assert!(replication.is_none() || replication == Some(Replication::default()));
         assert_eq!(Config { replication: None, ..loaded.config }, plain, "{}", setting.name);

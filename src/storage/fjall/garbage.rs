@@ -12,7 +12,7 @@ const WRITES_PER_STEP: u64 = 64;
 pub(super) struct Garbage {
     /// Bytes that rows in files hide, or that deletes take.
     pub(super) bytes: u64,
-    /// The same for the writes since the last flush.
+    /// Bytes of garbage that the writes since the last flush make.
     unflushed_bytes: u64,
     writes: u64,
     next_look: u64,

@@ -203,6 +203,10 @@ async fn where_room_is_short_the_oldest_idle_connection_goes_and_silent_ones_fir
 #[tokio::test]
 async fn where_all_are_busy_a_few_more_are_accepted_and_told_apart() {
     let port = Port::open(1, DEADLINE).await;
+    // The port's first tick comes at once. It would end a spare connection that has not asked yet.
+    while port.connections.seconds.load(Ordering::Relaxed) == 0 {
+        tokio::task::yield_now().await;
+    }
     let mut busy = port.connect().await;
     busy.post(2, 1).await;
     while port.connections.count() != (1, 0) {
