@@ -6,14 +6,17 @@
 //! was fed, with the applied LSN that belongs to it.
 //!
 //! All keyspaces lie in one tree, as `layout` describes. `tree` opens and flushes it, `view` reads
-//! single rows, and `merging` keeps its files few and small, by the estimate of `garbage`. Decision
-//! 0033 has the reasons.
+//! single rows, and `cache` keeps those that are read most. `merging` keeps its files few and
+//! small, by the estimate of `garbage`. `writeback` keeps new files from holding up the log.
+//! Decision 0033 has the reasons.
 
+mod cache;
 mod garbage;
 mod layout;
 mod merging;
 mod tree;
 mod view;
+mod writeback;
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -178,10 +181,12 @@ impl Engine for FjallEngine {
 
     fn get(&self, place: Place, key: &Key) -> Result<Option<Bytes>, EngineError> {
         let Some(area) = self.area_of(place.0) else { return Ok(None) };
-        self.tree.guard.reading_a_row(|| {
-            let stored = self.tree.view.read().get(&layout::row_key(area, place.1, key.as_bytes()));
-            Ok(stored.during("read a row")?.as_deref().map(Bytes::copy_from_slice))
-        })
+        let key = layout::row_key(area, place.1, key.as_bytes());
+        let read = || {
+            let stored = self.tree.view.read().get(&key).during("read a row")?;
+            Ok(stored.as_deref().map(Bytes::copy_from_slice))
+        };
+        self.tree.rows.get(&key, || self.tree.guard.reading_a_row(read))
     }
 
     fn is_unsettled(&self) -> bool {

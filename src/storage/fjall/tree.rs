@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::panic::AssertUnwindSafe;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use lsm_tree::compaction::filter::Context;
 use lsm_tree::compaction::{CompactionFilter, Factory, ItemAccessor, Verdict};
@@ -18,9 +18,11 @@ use parking_lot::{Mutex, MutexGuard, RwLock};
 use rlimit::Resource;
 
 use super::NEWEST;
+use super::cache::RowCache;
 use super::garbage::Garbage;
 use super::layout::{self, Area, OWN_AREA};
 use super::view::View;
+use super::writeback::Writeback;
 use crate::storage::disk::sync_parent;
 use crate::storage::engine::EngineError;
 use crate::storage::engine::guard::{During, Guard, guarded, says_damage};
@@ -50,6 +52,7 @@ pub(super) struct Tree {
     /// has every row that was written.
     pub(super) garbage: Mutex<Garbage>,
     pub(super) view: RwLock<View>,
+    pub(super) rows: RowCache,
 }
 
 /// The state that a merge asks for.
@@ -57,6 +60,8 @@ pub(super) struct Tree {
 pub(super) struct Live {
     pub(super) areas: RwLock<BTreeMap<KeyspaceId, Area>>,
     pub(super) is_closing: AtomicBool,
+    /// Set once the tree is open.
+    writeback: OnceLock<Writeback>,
 }
 
 impl Tree {
@@ -64,11 +69,13 @@ impl Tree {
     pub(super) fn open(dir: &Path, cache_bytes: u64) -> Result<(Self, Lsn), EngineError> {
         let guard = Guard::of(dir)?;
         check_list_of_tables(dir)?;
+        // One half for rows, and one for blocks: those of indexes take a hundredth of the data.
+        let (rows, blocks) = (RowCache::new(cache_bytes / 2), cache_bytes / 2);
         let (numbers, live) = (SequenceNumberCounter::new(1), Arc::<Live>::default());
         // Only the newest tables keep whole indexes and filters in memory. Those of the others are
         // read in small blocks through the cache, so that memory does not grow with the data.
         let config = Config::new(dir, numbers.clone(), SequenceNumberCounter::default())
-            .use_cache(Arc::new(Cache::with_capacity_bytes(cache_bytes)))
+            .use_cache(Arc::new(Cache::with_capacity_bytes(blocks)))
             .use_descriptor_table(Some(Arc::new(DescriptorTable::new(open_tables_max()))))
             .index_block_pinning_policy(PinningPolicy::new([true, false]))
             .index_block_partitioning_policy(PinningPolicy::new([false, true]))
@@ -77,8 +84,12 @@ impl Tree {
         guarded("opened", || {
             let lsm = config.open().during("opened")?;
             numbers.fetch_max(lsm.get_highest_persisted_seqno().map_or(1, |highest| highest + 1));
+            if let AnyTree::Standard(opened) = &lsm {
+                let tables = opened.table_id_counter.clone();
+                live.writeback.get_or_init(|| Writeback::new(dir.join(TABLES_FOLDER), tables));
+            }
             let (garbage, view) = (Mutex::default(), RwLock::new(View::of(&lsm, None)));
-            let tree = Tree { dir: dir.to_owned(), lsm, guard, live, numbers, garbage, view };
+            let tree = Tree { dir: dir.to_owned(), lsm, guard, live, numbers, garbage, view, rows };
             let applied = Lsn(tree.number_at(layout::APPLIED_KEY)?.unwrap_or(0));
             tree.guard.check_whole(applied)?;
             tree.check_format()?;
@@ -133,6 +144,7 @@ impl Tree {
             Ok(hidden.as_deref().map_or(0, row_bytes) + delete_bytes)
         })?;
         self.write(&garbage, key, value);
+        self.rows.forget(key);
         Ok(())
     }
 
@@ -145,7 +157,7 @@ impl Tree {
 
     /// Writes the table in memory to files, durably. A crash keeps all of it or nothing.
     pub(super) fn flush(&self) -> Result<(), EngineError> {
-        let one_at_a_time = self.lsm.get_flush_lock();
+        let _one_at_a_time = self.lsm.get_flush_lock();
         if self.lsm.l0_run_count() >= RUNS_MAX {
             let detail = format!("the disk has had no room to merge {RUNS_MAX} new tables");
             return Err(EngineError::Failed { during: "flushed", detail });
@@ -157,12 +169,27 @@ impl Tree {
             self.write(&garbage, layout::GARBAGE_KEY, Some(&bytes));
         }
         let new_garbage = garbage.take_unflushed();
-        self.show(garbage, self.lsm.rotate_memtable());
-        self.lsm.flush(&one_at_a_time, NEWEST).during("flushed")?;
+        let sealed = self.lsm.rotate_memtable();
+        self.show(garbage, sealed.clone());
+        sealed.map(|sealed| self.write_tables(&sealed)).transpose().during("flushed")?;
         let mut garbage = self.garbage.lock();
         garbage.bytes = garbage.bytes.saturating_add(new_garbage);
         self.show(garbage, None);
         Ok(())
+    }
+
+    /// Puts files in the place of a table in memory.
+    fn write_tables(&self, sealed: &Memtable) -> lsm_tree::Result<()> {
+        let (mut writeback, mut last_key) = (self.live.writeback.get().cloned(), None);
+        // The newest version of a key comes first.
+        let newest = sealed.iter().filter(|row| {
+            last_key.replace(row.key.user_key.clone()).is_none_or(|last| last != row.key.user_key)
+        });
+        let rows = newest.inspect(|row| {
+            writeback.iter_mut().for_each(|it| it.on_row(row.key.user_key.len() + row.value.len()));
+        });
+        let Some((tables, _)) = self.lsm.flush_to_tables(rows.map(Ok))? else { return Ok(()) };
+        self.lsm.register_tables(&tables, None, None, &[sealed.id], NEWEST)
     }
 
     /// Has reads see the tables that a merge has left, which has freed so many bytes of garbage.
@@ -251,15 +278,21 @@ impl Factory for Sieves {
 
     fn make_filter(&self, _: &Context) -> Box<dyn CompactionFilter> {
         let areas = self.0.areas.read().values().copied().chain([OWN_AREA]).collect();
-        Box::new(Sieve { areas, live: Arc::clone(&self.0) })
+        Box::new(Sieve {
+            areas,
+            live: Arc::clone(&self.0),
+            writeback: self.0.writeback.get().cloned(),
+        })
     }
 }
 
-/// Leaves the rows of dropped keyspaces out of a merge, and ends the merge when the engine closes.
+/// Leaves the rows of dropped keyspaces out of a merge, has the others go to the disk bit by bit,
+/// and ends the merge when the engine closes.
 struct Sieve {
     /// The live areas when the merge had chosen its tables. These have no rows of later areas.
     areas: BTreeSet<Area>,
     live: Arc<Live>,
+    writeback: Option<Writeback>,
 }
 
 impl CompactionFilter for Sieve {
@@ -268,6 +301,9 @@ impl CompactionFilter for Sieve {
             return Err(io::Error::other("the engine closes").into());
         }
         let is_live = layout::area_of(row.key()).is_none_or(|area| self.areas.contains(&area));
+        if is_live && let Some(writeback) = &mut self.writeback {
+            writeback.on_row(row.key().len() + row.value()?.len());
+        }
         Ok(if is_live { Verdict::Keep } else { Verdict::Destroy })
     }
 }
