@@ -40,12 +40,16 @@ const READY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How often the process looks at how much memory it uses.
 const TRIM_INTERVAL: Duration = Duration::from_millis(250);
 
+/// The allocator gets one heap for each so many bytes of the node's memory.
+const BYTES_PER_HEAP: u64 = 128 << 20;
+
 /// Runs a node until it is asked to stop.
 pub(crate) fn run(args: &ServeArgs) -> Result<()> {
     let mut loaded = args.load()?;
     let set_log_level = logging::start(&loaded.log)?;
     logging::note_rust_log(&mut loaded);
     loaded.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+    loaded.config.memory.into_iter().for_each(bound_heaps);
     let runtime = runtime(loaded.worker_threads)?;
     let ended = runtime.block_on(serve(loaded, set_log_level));
     runtime.shutdown_timeout(THREADS_TIME_MAX);
@@ -83,8 +87,19 @@ async fn serve(loaded: Loaded, set_log_level: SetLogLevel) -> Result<()> {
     stop_within_bounds(&mut signals, &node, server).await
 }
 
+/// Has the allocator keep no more heaps than the node's memory affords. glibc would keep eight for
+/// each core, and the free memory of one is of no use to the others.
+#[allow(unsafe_code, reason = "the allocator is set through C")]
+fn bound_heaps(bytes_max: u64) {
+    let cores = std::thread::available_parallelism().map_or(1, usize::from) as u64;
+    let _heaps = i32::try_from((bytes_max / BYTES_PER_HEAP).min(8 * cores)).unwrap_or(i32::MAX);
+    // SAFETY: the call takes two numbers, and no other thread allocates yet.
+    #[cfg(target_env = "gnu")]
+    let _or_it_keeps_its_own = unsafe { libc::mallopt(libc::M_ARENA_MAX, _heaps) };
+}
+
 /// Has the allocator give its free memory back while the process uses more than half of its limit.
-/// glibc keeps up to eight heaps for each core, and each would stay as large as it ever was.
+/// Each of its heaps would stay as large as it ever was.
 #[allow(unsafe_code, reason = "the allocator is asked through C")]
 async fn give_memory_back(bytes_max: u64) {
     let mut after_last = 0;

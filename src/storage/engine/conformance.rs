@@ -322,7 +322,7 @@ pub(crate) fn the_applied_lsn_never_falls<H: Harness>() {
 }
 
 pub(crate) fn values_of_every_size_come_back<H: Harness>() {
-    const CHUNK: usize = 128 * 1024;
+    const CHUNK: usize = 17 * 1024;
     let mut harness = start_with::<H>(&[A]);
     let sizes =
         [0, 1, 21, 22, 23, CHUNK - 1, CHUNK, CHUNK + 1, 2 * CHUNK, 2 * CHUNK + 1, 1024 * 1024];

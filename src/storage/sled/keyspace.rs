@@ -18,6 +18,9 @@ use crate::storage::engine::guard::During;
 use crate::storage::engine::{Change, EngineError, PAGE_BYTES_MAX};
 use crate::types::{Key, PartitionId};
 
+/// Each so many bytes of a value count as one access of sled's cache.
+const ACCESS_BYTES: usize = 1024;
+
 #[derive(Clone)]
 pub(super) struct Keyspace {
     /// Row key to tagged value or manifest.
@@ -55,7 +58,7 @@ impl Keyspace {
 
     pub(super) fn get(&self, row_key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         let mut missing = None;
-        while let Some(stored) = self.rows.get(row_key).during("read a row")? {
+        while let Some(stored) = read(&self.rows, row_key).during("read a row")? {
             let manifest = match layout::read_stored(stored, row_key)? {
                 Stored::Inline(value) => return Ok(Some(value)),
                 Stored::Chunked(manifest) => manifest,
@@ -87,6 +90,7 @@ impl Keyspace {
                 return Ok(page);
             }
             let (row_key, stored) = row.during("scanned a partition")?;
+            hasten_eviction(&self.rows, &row_key, stored.len()).during("scanned a partition")?;
             let value = match layout::read_stored(stored, &row_key)? {
                 Stored::Inline(value) => Some(value),
                 Stored::Chunked(_) => self.get(&row_key)?,
@@ -127,6 +131,7 @@ impl Keyspace {
         let bytes = |value: &[u8]| (key.len() + value.len()) as i64;
         let change = value.map_or(0, bytes) - old.as_deref().map_or(0, bytes);
         self.held_bytes.fetch_add(change, Ordering::Relaxed);
+        hasten_eviction(tree, key, value.or(old.as_deref()).map_or(0, <[u8]>::len))?;
         Ok(old)
     }
 
@@ -165,7 +170,7 @@ impl Keyspace {
         let mut index = 0;
         while (value.len() as u64) < manifest.len {
             let key = layout::chunk_key(&prefix, manifest.generation, index);
-            match self.chunks.get(key).during("read a chunk")? {
+            match read(&self.chunks, &key).during("read a chunk")? {
                 Some(chunk) if !chunk.is_empty() => value.extend_from_slice(&chunk),
                 _ => return Ok(None),
             }
@@ -173,4 +178,24 @@ impl Keyspace {
         }
         Ok((value.len() as u64 == manifest.len).then(|| value.freeze()))
     }
+}
+
+fn read(tree: &Tree, key: &[u8]) -> ::sled::Result<Option<IVec>> {
+    let value = tree.get(key)?;
+    hasten_eviction(tree, key, value.as_deref().map_or(0, <[u8]>::len))?;
+    Ok(value)
+}
+
+/// Keeps sled's cache near its size after a large value was read or written.
+///
+/// Each of the cache's 256 shards evicts only after 64 accesses, however large the leaves are. And
+/// an evicted leaf is freed only with 63 other pieces of garbage. So a large value counts as
+/// several accesses, and its garbage is handed in at once.
+fn hasten_eviction(tree: &Tree, key: &[u8], value_bytes: usize) -> ::sled::Result<()> {
+    let accesses = value_bytes / ACCESS_BYTES;
+    if accesses > 1 {
+        (1..accesses).try_for_each(|_| tree.contains_key(key).map(drop))?;
+        ::sled::pin().flush();
+    }
+    Ok(())
 }

@@ -30,8 +30,9 @@ pub(super) fn held_key(keyspace: KeyspaceId) -> String {
 }
 
 /// Values above this many bytes are stored in chunks of as many. A leaf of sled holds up to 16
-/// rows, and one above a quarter of a segment (4 MiB) goes to a file that sled never syncs.
-pub(super) const CHUNK_BYTES: usize = 128 * 1024;
+/// rows, and its cache keeps at least 256 leaves: 68 MiB. A value of 16 KiB fits with its version.
+/// Chunks of any other size can be read.
+pub(super) const CHUNK_BYTES: usize = 17 * 1024;
 
 /// A row's value as it lies in the tree of rows.
 pub(super) enum Stored {

@@ -14,6 +14,9 @@ use crate::storage::engine::guard::open_or_set_aside;
 use crate::types::PartitionId;
 
 const CACHE_BYTES: u64 = 8 * 1024 * 1024;
+/// Sizes of values whose last chunk is not full.
+const TWO_CHUNKS: usize = layout::CHUNK_BYTES + 100;
+const THREE_CHUNKS: usize = 2 * layout::CHUNK_BYTES + 100;
 const KEYSPACE: KeyspaceId = KeyspaceId(5);
 const PARTITION: PartitionId = PartitionId(7);
 
@@ -268,10 +271,10 @@ fn chunks_go_with_the_value_that_they_belonged_to() {
         engine.apply(&[change], Lsn(600)).unwrap();
         chunks_left(engine)
     };
-    assert_eq!(chunks_after(put("k", value_of(1, 300_000))), 3);
-    assert_eq!(chunks_after(put("k", value_of(2, 140_000))), 2);
+    assert_eq!(chunks_after(put("k", value_of(1, THREE_CHUNKS))), 3);
+    assert_eq!(chunks_after(put("k", value_of(2, TWO_CHUNKS))), 2);
     assert_eq!(chunks_after(put("k", value_of(3, 10))), 0);
-    assert_eq!(chunks_after(put("k", value_of(4, 140_000))), 2);
+    assert_eq!(chunks_after(put("k", value_of(4, TWO_CHUNKS))), 2);
     assert_eq!(chunks_after(Change { value: None, ..put("k", Bytes::new()) }), 0);
 }
 
@@ -284,7 +287,7 @@ fn chunks_without_a_manifest_go_when_the_key_is_given_a_large_value_or_with_the_
         trees.chunks.insert(layout::chunk_key(&prefix, 1, 9), b"left by a crash").unwrap();
     };
     orphan("k");
-    files.sled().apply(&[put("k", value_of(1, 140_000))], Lsn(600)).unwrap();
+    files.sled().apply(&[put("k", value_of(1, TWO_CHUNKS))], Lsn(600)).unwrap();
     assert_eq!(chunks_left(files.sled()), 2);
     (0..10).for_each(|n| orphan(&format!("other-{n}")));
     while !files.sled().delete_partition((KEYSPACE, PARTITION), 100).unwrap() {}
@@ -346,7 +349,7 @@ fn what_a_keyspace_holds_is_counted_and_the_count_survives_a_stop() {
     let held = |files: &Files| files.sled().keyspaces.read()[&KEYSPACE].held_bytes();
     let before = held(&files);
     assert!((500 * 100..500 * 120).contains(&before), "{before}");
-    for bytes in [10, 300_000, 140_000] {
+    for bytes in [10, THREE_CHUNKS, TWO_CHUNKS] {
         files.sled().apply(&[put("k", value_of(1, bytes))], Lsn(600)).unwrap();
         let more = held(&files) - before;
         assert!((bytes as u64..bytes as u64 + 200).contains(&more), "{more} for {bytes}");
