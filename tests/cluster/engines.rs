@@ -40,9 +40,40 @@ fn a_stopped_node_is_migrated_and_has_its_rows_without_the_others() {
     assert!(node.spec.data_dir.join("engine/tables").exists());
 }
 
+#[test]
+fn a_compaction_gives_back_the_room_of_rows_that_were_deleted_from_sled() {
+    let mut cluster = Cluster::start_with(1, &["--replication-factor=1", "--engine=sled"]);
+    let node = &mut cluster.nodes[0];
+    for key in 0..KEYS {
+        node.put(&format!("/kv/{key}"), &"v".repeat(500_000)).expect(200);
+    }
+    assert!(node.terminate().success());
+    node.start();
+    node.wait_ready();
+    for key in 1..KEYS {
+        assert!(node.delete(&format!("/kv/{key}")).status < 300);
+    }
+    assert!(node.terminate().success());
+
+    let file = node.spec.data_dir.join("engine/db");
+    let file_bytes = || file.metadata().expect("sled's file").len();
+    let before = file_bytes();
+    let (code, out, said) = engine(node, &["compact"]);
+    assert!(code == 0 && out.contains("has new files now"), "{code}: {out} {said}");
+    assert!(file_bytes() < before / 2, "{} bytes of {before} stay", file_bytes());
+    node.start();
+    node.wait_ready();
+    assert_eq!(node.get("/kv/0").expect(200).json()["value"], "v".repeat(500_000));
+    node.get("/kv/1").expect(404);
+}
+
 fn migrate(node: &NodeProcess) -> (i32, String, String) {
+    engine(node, &["migrate", "--to", "fjall"])
+}
+
+fn engine(node: &NodeProcess, arguments: &[&str]) -> (i32, String, String) {
     let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_coterie"));
-    command.args(["engine", "migrate", "--to", "fjall", "--data-dir"]).arg(&node.spec.data_dir);
+    command.arg("engine").args(arguments).arg("--data-dir").arg(&node.spec.data_dir);
     let output = command.output().expect("the coterie binary runs");
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     (output.status.code().expect("an exit code"), text(&output.stdout), text(&output.stderr))

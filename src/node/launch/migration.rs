@@ -1,4 +1,4 @@
-//! Moves a stopped node from one storage engine to the other.
+//! Copies the rows of a stopped node into a new storage engine, of the other kind or the same.
 
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -11,16 +11,17 @@ pub(crate) use crate::storage::engine_folder::Tally;
 use crate::storage::engine_folder::{self, EngineFolder};
 
 /// Has a data directory use the engine `to`, and tells what was copied; `None` if it has that
-/// engine already. `progress` hears what has been copied so far.
+/// engine already. Without `to`, the rows go into new files of the engine that it has. `progress`
+/// hears what has been copied so far.
 ///
 /// # Errors
 /// When a node runs on the directory, when it has no engine, or when an engine fails.
 pub(crate) fn migrate(
     data_dir: &Path,
-    to: EngineKind,
+    to: Option<EngineKind>,
     progress: impl FnMut(Tally),
 ) -> Result<Option<Tally>, StartError> {
-    let what = format!("cannot migrate {}", data_dir.display());
+    let what = format!("cannot {} {}", to.map_or("compact", |_| "migrate"), data_dir.display());
     let no_engine = || StartError::because(&what, "it is no data directory of a node".to_owned());
     let folder = data_dir.join(engine_folder::NAME);
     let found = [folder.clone(), folder.with_extension("migrated")].map(|it| it.try_exists());
@@ -32,7 +33,7 @@ pub(crate) fn migrate(
     let folder = EngineFolder::of(data_dir, StorageOptions::default());
     let folder = folder.map_err(|error| StartError::new(&what, &error))?;
     let from = folder.kind().ok_or_else(no_engine)?;
-    let copied = (from != to).then(|| folder.migrate((from, to), progress));
+    let copied = (Some(from) != to).then(|| folder.migrate((from, to.unwrap_or(from)), progress));
     copied.transpose().map_err(|error| StartError::new(&what, &error))
 }
 
@@ -61,7 +62,7 @@ mod tests {
     fn a_folder_that_lies_elsewhere_is_refused() {
         let (dir, elsewhere) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         std::os::unix::fs::symlink(elsewhere.path(), dir.path().join("engine")).unwrap();
-        let error = migrate(dir.path(), EngineKind::Fjall, |_| {}).unwrap_err();
+        let error = migrate(dir.path(), Some(EngineKind::Fjall), |_| {}).unwrap_err();
         assert!(error.to_string().contains("is a link or a mount"), "{error}");
     }
 }
