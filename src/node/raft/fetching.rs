@@ -10,7 +10,7 @@
 //! overlay and the fetched rows together are the rows as they are then, however late the store was
 //! read.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::node::raft::waiting::{ReadWaiting, Sought};
 use crate::protocol::message::{ListPage, ListRange};
@@ -29,8 +29,8 @@ pub(crate) struct RowFetch {
 }
 
 pub(crate) enum Need {
-    /// Rows that the next commands act on.
-    Rows(Since, Vec<(KeyspaceId, Key)>),
+    /// Rows that the next commands act on. Each is fetched once, however many commands name it.
+    Rows(Since, BTreeSet<(KeyspaceId, Key)>),
     /// The key or the range that a client asks for.
     Read(Since, ReadWaiting),
 }

@@ -1,6 +1,8 @@
 //! Applies what is committed and answers reads, as far as memory has the rows for it: what only the
 //! disk has is fetched first.
 
+use std::collections::BTreeSet;
+
 use crate::node::context::observer::Observed;
 use crate::node::raft::batch::Outcome;
 use crate::node::raft::fetching::{Catch, Need, RowFetch, stored};
@@ -71,9 +73,10 @@ impl Group {
     fn fetch_rows(&mut self, store: &Store, effects: &mut Effects) {
         let rows = self.rows(store);
         let next = self.backlog.entries.iter().take(FETCHED_AHEAD_MAX);
-        let keys = next.flat_map(|entry| self.machine.reads(entry));
+        let keys: BTreeSet<_> = next.flat_map(|entry| self.machine.reads(entry)).collect();
         // What is damaged comes to light when it is applied.
         let behind = keys
+            .into_iter()
             .filter(|(keyspace, key)| matches!(rows.record_at_once(*keyspace, key), Ok(None)))
             .collect();
         if let Some(since) = self.fetching.begin_rows(self.overlay.published) {

@@ -352,3 +352,21 @@ fn values_that_end_are_searched_for_anew_only_behind_a_snapshot() {
     // The next replica here goes on with the rows of this one.
     assert!(replica.group.succeeded_by(ReplicaId(2)).ends.is_searched);
 }
+
+#[test]
+fn a_row_that_many_commands_act_on_is_fetched_once() {
+    let mut replica = Replica::new();
+    for key in ["a", "b"] {
+        replica.append(key, "1");
+        replica.settle();
+    }
+    replica.feed();
+    for key in ["a", "b", "b", "b"] {
+        replica.append(key, "2");
+        replica.pass();
+    }
+    let fetched = replica.fetch();
+    replica.take(fetched);
+    let [errand] = replica.errands.as_slice() else { panic!("one for all that wait") };
+    assert!(matches!(&errand.need, Need::Rows(_, keys) if keys.len() == 1));
+}
