@@ -251,7 +251,7 @@ serve! { Kv for KvService as (node, origin):
         let watch = node.watch(WatchRequest { selection, from }, options).await?;
         let news = Some(WireNews::Created(v1::WatchCreated {}));
         let created = v1::WatchResponse { news, token: watch.token() };
-        Box::pin(messages(watch, Ok(created), response)) as BoxStream<v1::WatchResponse>
+        Box::pin(messages(watch, created)) as BoxStream<v1::WatchResponse>
     }
 
     with async fn pipeline(
@@ -376,17 +376,16 @@ fn page(listing: Listing) -> v1::ListResponse {
     v1::ListResponse { rows, cursor: listing.cursor.unwrap_or_default() }
 }
 
-/// The messages of a watch as an interface tells them; the first says where it begins.
-pub(crate) fn messages<T: Send + 'static>(
+/// The messages of a watch; the first says where it begins.
+fn messages(
     watch: Watch,
-    created: T,
-    tell: fn(WatchMessage) -> T,
-) -> impl Stream<Item = T> + Send {
+    created: v1::WatchResponse,
+) -> impl Stream<Item = Result<v1::WatchResponse, Status>> + Send {
     let following = stream::unfold(watch, move |mut watch| async move {
         let message = watch.next().await?;
-        Some((tell(message), watch))
+        Some((response(message), watch))
     });
-    stream::once(async { created }).chain(following)
+    stream::once(async { Ok(created) }).chain(following)
 }
 
 fn response(message: WatchMessage) -> Result<v1::WatchResponse, Status> {

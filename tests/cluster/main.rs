@@ -31,6 +31,7 @@ mod leaders;
 mod listing;
 mod logs;
 mod membership;
+mod memory;
 mod mergeable;
 mod monitoring;
 mod overload;

@@ -9,20 +9,24 @@ use axum::http::request::Parts;
 use axum::http::{Method, header};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
-use futures_util::StreamExt;
+use futures_util::{StreamExt, stream};
 use serde::Serialize;
 
 use crate::api::http::reply::{HttpError, ValueBody};
 use crate::api::http::uri;
-use crate::api::kv::{events, messages};
-use crate::api::rights;
+use crate::api::kv::events;
+use crate::api::{error, rights};
+use crate::net::budget::ByteBudget;
 use crate::node::service::Node;
-use crate::node::service::watch::{LostPosition, News, WatchMessage};
+use crate::node::service::watch::{LostPosition, News, Watch, WatchMessage};
 use crate::protocol::kv::{RequestError, RequestOptions};
 use crate::types::Key;
 
 /// One JSON object on each line.
 const LINES: &str = "application/x-ndjson";
+
+/// A watch that goes on, and the budget of unread answers.
+type Watching = Option<(Watch, Arc<ByteBudget>)>;
 
 /// Watches one key, or without one the keys that begin with what the query says.
 pub(crate) async fn watch(
@@ -41,8 +45,22 @@ pub(crate) async fn watch(
     let watch = node.watch(asked, options).await?;
     let headers = [(header::CONTENT_TYPE, LINES), (header::CACHE_CONTROL, "no-store")];
     let created = line(&Line::Created { token: watch.token() });
-    let lines = messages(watch, created, |message| line(&Line::of(message)));
+    let following = stream::unfold(Some((watch, Arc::clone(&node.clients.pending))), next_line);
+    let lines = stream::once(async { created }).chain(following);
     Ok((headers, Body::from_stream(lines.map(Ok::<_, Infallible>))).into_response())
+}
+
+/// The next line of a watch. Where unread answers leave no room for it, the watch ends instead,
+/// with the token from which its client can go on.
+async fn next_line(watching: Watching) -> Option<(Bytes, Watching)> {
+    let (mut watch, budget) = watching?;
+    let token = watch.token();
+    let next = line(&Line::of(watch.next().await?));
+    if budget.admits(next.len()) {
+        return Some((next, Some((watch, budget))));
+    }
+    let news = News::Ended(error::unsent(true, budget.bytes_max));
+    Some((line(&Line::of(WatchMessage { news, token })), None))
 }
 
 fn line(line: &Line) -> Bytes {
