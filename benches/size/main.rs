@@ -1,7 +1,7 @@
 //! One node with little data and with much, on each storage engine.
 //!
 //! ```text
-//! cargo bench --bench size -- --engines sled,fjall --value-bytes 1024 --megabytes 10,5000
+//! cargo bench --bench size -- --engines sled,fjall --value-bytes 1024 --megabytes 10,1000
 //! ```
 //!
 //! For each engine, size of a value and amount of data it starts a new node, and does in turn: put
@@ -19,12 +19,12 @@ mod node;
 mod process;
 mod upkeep;
 
+use std::collections::BTreeSet;
 use std::error::Error;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use clap::Parser;
-use coterie::cli::bench::{Monitor, Plan, Stop, run};
+use coterie::cli::bench::{Plan, Stop, run};
 
 use crate::load::{Load, Work};
 use crate::node::Node;
@@ -42,6 +42,9 @@ const DISK_JUDGED_FROM_BYTES: u64 = 100_000_000;
 /// The disk's use is awaited to fall to this many times the data.
 const KEPT_AIM: f64 = 1.5;
 
+/// A node that writes less than this in a second has ended its merges.
+const QUIET_BYTES: u64 = 1 << 20;
+
 #[derive(Debug, Parser)]
 struct Args {
     /// Engines to measure.
@@ -56,21 +59,32 @@ struct Args {
     /// Amounts of data: by default a tenth of the memory, twice as much, and twenty times.
     #[arg(long, value_delimiter = ',', default_value = "27,540,5400")]
     megabytes: Vec<u64>,
-    /// Cases with more rows than this are left out.
-    #[arg(long, default_value_t = 6_000_000)]
+    /// The most rows of a case. With small values it has less data than was asked for.
+    #[arg(long, default_value_t = 2_000_000)]
     rows_max: u64,
     /// Numbers of rows with which starts, listings, transfers, scrubs and repairs are timed.
     #[arg(long, value_delimiter = ',')]
     upkeep_rows: Vec<u64>,
     /// How long overwrites, gets and scans are measured, each.
-    #[arg(long, default_value_t = 10)]
+    #[arg(long, default_value_t = 5)]
     seconds: u64,
     /// How long the disk's use is awaited to fall, at most.
     #[arg(long, default_value_t = 120)]
     settle_seconds: u64,
+    /// Also measures overwrites and gets with one gRPC call for each.
+    #[arg(long)]
+    unary: bool,
     /// Cargo passes this.
     #[arg(long, hide = true)]
     bench: bool,
+}
+
+impl Args {
+    /// The numbers of rows that are measured with values of a size.
+    fn rows(&self, value_bytes: u64) -> BTreeSet<u64> {
+        let asked = self.megabytes.iter().map(|megabytes| megabytes * 1_000_000 / value_bytes);
+        asked.map(|rows| rows.min(self.rows_max).max(2)).collect()
+    }
 }
 
 #[tokio::main]
@@ -82,17 +96,15 @@ async fn main() -> Result<(), AnyError> {
     let (mut speeds, mut costs) = (Vec::new(), Vec::new());
     for &value_bytes in &args.value_bytes {
         for engine in &args.engines {
-            for &megabytes in &args.megabytes {
+            for rows in args.rows(value_bytes) {
+                let megabytes = (rows * value_bytes + 500_000) / 1_000_000;
                 let name = format!("| {value_bytes} B | {engine} | {megabytes} MB |");
-                let rows = (megabytes * 1_000_000 / value_bytes).max(2);
-                if rows > args.rows_max {
-                    eprintln!("{name} left out: {rows} rows are more than --rows-max");
-                    continue;
-                }
                 let settings =
                     ["--replication-factor=1", "--engine", engine, "--memory", &args.memory];
                 let node = Node::start(&settings).await?;
-                let (speed, cost) = Case { args: &args, node, rows, value_bytes }.run().await?;
+                let (shrinks, is_unary) = (engine != "sled", false);
+                let case = Case { args: &args, node, rows, value_bytes, shrinks, is_unary };
+                let (speed, cost) = case.run().await?;
                 eprintln!("{name} {} | {} |", speed.join(" | "), cost.join(" | "));
                 speeds.push(format!("{name} {} |", speed.join(" | ")));
                 costs.push(format!("{name} {} |", cost.join(" | ")));
@@ -100,9 +112,14 @@ async fn main() -> Result<(), AnyError> {
         }
     }
     println!("Thousands a second / p99 in ms / the node's CPU-µs for each:\n");
-    print_table(&["put", "overwrite", "get", "get, Zipfian", "scan, rows", "delete"], &speeds);
+    let mut columns = vec!["put", "overwrite", "get", "get, Zipfian", "scan, rows", "delete"];
+    if args.unary {
+        columns.extend(["unary overwrite", "unary get", "unary get, Zipfian"]);
+    }
+    print_table(&columns, &speeds);
     println!("Bytes of the disk for each byte of data, memory, and the start after `kill -9`:\n");
-    print_table(&["written", "kept", "kept after deletes", "memory at most", "start"], &costs);
+    let columns = ["written", "kept", "kept after deletes", "read during gets", "memory", "start"];
+    print_table(&columns, &costs);
     Ok(())
 }
 
@@ -117,6 +134,10 @@ struct Case<'a> {
     node: Node,
     rows: u64,
     value_bytes: u64,
+    /// Whether its engine gives room back while it runs.
+    shrinks: bool,
+    /// Whether each operation is a call of its own now.
+    is_unary: bool,
 }
 
 impl Case<'_> {
@@ -129,25 +150,48 @@ impl Case<'_> {
         let overwrite = self.measure(Work::Put, a_while, None).await?;
         let memory_before = self.node.memory_bytes_max()?;
         let start = self.node.kill_and_start().await?;
-        let kept = self.kept(data_bytes).await?;
-        let get = self.measure(Work::Get, a_while, None).await?;
-        let zipfian = self.measure(Work::Get, a_while, Some(SKEW)).await?;
+        let kept = self.settle(data_bytes).await?;
+        let ((get, read), (zipfian, _)) = (self.get(None).await?, self.get(Some(SKEW)).await?);
         let scan = self.scan().await?;
+        let unary = if self.args.unary { self.unary(a_while).await? } else { Vec::new() };
         let delete = self.measure(Work::DeleteEach, Stop::Operations(self.rows / 2), None).await?;
-        let kept_later = self.kept(data_bytes / 2).await?;
+        let kept_later = self.settle(data_bytes / 2).await?;
         let memory = memory_before.max(self.node.memory_bytes_max()?) >> 20;
         let (memory, start) = (format!("{memory} MiB"), format!("{:.1} s", start.as_secs_f64()));
-        let costs = vec![format!("{written:.1}"), kept, kept_later, memory, start];
-        Ok((vec![put, overwrite, get, zipfian, scan, delete], costs))
+        let costs = vec![format!("{written:.1}"), kept, kept_later, read, memory, start];
+        Ok(([vec![put, overwrite, get, zipfian, scan, delete], unary].concat(), costs))
+    }
+
+    async fn unary(&mut self, a_while: Stop) -> Result<Vec<String>, AnyError> {
+        self.is_unary = true;
+        let (get, zipfian) = (self.get(None).await?.0, self.get(Some(SKEW)).await?.0);
+        let overwrite = self.measure(Work::Put, a_while, None).await?;
+        self.is_unary = false;
+        Ok(vec![overwrite, get, zipfian])
+    }
+
+    /// Gets rows once to fill the caches, and then measures it. Also tells how fast the node
+    /// read from the disk meanwhile.
+    async fn get(&self, skew: Option<f64>) -> Result<(String, String), AnyError> {
+        let a_while = Duration::from_secs(self.args.seconds);
+        self.measure(Work::Get, Stop::After(a_while / 2), skew).await?;
+        let before = self.node.read_bytes()?;
+        let cell = self.measure(Work::Get, Stop::After(a_while), skew).await?;
+        let read = (self.node.read_bytes()? - before) / self.args.seconds.max(1);
+        Ok((cell, format!("{} MB/s", read / 1_000_000)))
     }
 
     async fn measure(&self, work: Work, stop: Stop, skew: Option<f64>) -> Result<String, AnyError> {
-        let load = Load::new(self.node.keyspace()?, work, self.value_bytes as usize);
+        let mut load = Load::new(self.node.keyspace()?, work, self.value_bytes as usize);
+        if self.is_unary {
+            load.unary = Some(self.node.grpc().await?);
+        }
         let (keys, callers, warmup) = (self.rows, CALLERS, Duration::ZERO);
-        let (read_ratio, rate, preload, seed) = (0.0, None, false, 1);
+        // With one seed, each load would find the keys of the load before it in memory.
+        let (read_ratio, rate, preload, seed) = (0.0, None, false, rand::random());
         let plan = Plan { read_ratio, keys, skew, rate, callers, stop, warmup, preload, seed };
         let before = self.node.cpu_time()?;
-        let report = run(&plan, &load, &Arc::new(Monitor::default())).await;
+        let report = run(&plan, &load, &load.monitor).await;
         if report.failed() + report.missing > 0 {
             let (missing, errors) = (report.missing, &report.errors);
             return Err(format!("{work:?}: {missing} rows are missing; errors: {errors:?}").into());
@@ -172,17 +216,22 @@ impl Case<'_> {
         Ok(cell(rows, began.elapsed().as_secs_f64(), p99, cpu))
     }
 
-    /// The engine's bytes for each byte of values, once they have fallen or the time is over.
-    async fn kept(&self, data_bytes: u64) -> Result<String, AnyError> {
+    /// Waits until the engine has given room back and writes no more, or until the time is over.
+    /// Tells its bytes for each byte of values.
+    async fn settle(&self, data_bytes: u64) -> Result<String, AnyError> {
         if data_bytes < DISK_JUDGED_FROM_BYTES {
             return Ok("–".to_owned());
         }
         let (began, mut looks) = (Instant::now(), tokio::time::interval(Duration::from_secs(1)));
+        let mut written = 0;
         loop {
             looks.tick().await;
-            let (kept, waited) = (self.node.engine_bytes() as f64, began.elapsed().as_secs());
-            if kept <= KEPT_AIM * data_bytes as f64 || waited >= self.args.settle_seconds {
-                return Ok(format!("{:.2} after {waited} s", kept / data_bytes as f64));
+            let before = std::mem::replace(&mut written, self.node.written_bytes()?);
+            let kept = self.node.engine_bytes() as f64 / data_bytes as f64;
+            let is_settled = written - before < QUIET_BYTES && (kept <= KEPT_AIM || !self.shrinks);
+            let waited = began.elapsed().as_secs();
+            if (is_settled && waited > 0) || waited >= self.args.settle_seconds {
+                return Ok(format!("{kept:.2} after {waited} s"));
             }
         }
     }

@@ -7,10 +7,15 @@ use std::time::{Duration, Instant};
 
 use coterie::Client;
 use coterie::client::Keyspace;
+use coterie::proto::v1::kv_client::KvClient;
 use tempfile::TempDir;
+use tonic::transport::Channel;
 
 use crate::AnyError;
 use crate::process::{CpuTime, Owned, free_address, until};
+
+/// How often half a minute is waited for a node: one that joins may take rows over first.
+const READY_WAITS: u32 = 20;
 
 /// The node; it is killed, and its data deleted, when dropped.
 pub(crate) struct Node {
@@ -43,7 +48,13 @@ impl Node {
 
     async fn wait_ready(&self) -> Result<(), AnyError> {
         let url = format!("http://{}/readyz", self.address);
-        until("the node does not serve", async || ureq::get(&url).call().is_ok()).await
+        let ready = || until("the node does not serve", async || ureq::get(&url).call().is_ok());
+        for _ in 1..READY_WAITS {
+            if ready().await.is_ok() {
+                return Ok(());
+            }
+        }
+        ready().await
     }
 
     /// Kills the node, and tells how long it takes from its next start until it serves.
@@ -67,6 +78,16 @@ impl Node {
 
     pub(crate) fn keyspace(&self) -> Result<Keyspace, AnyError> {
         Ok(Client::builder().nodes([self.address.to_string()]).connect()?.keyspace("default"))
+    }
+
+    pub(crate) async fn grpc(&self) -> Result<KvClient<Channel>, AnyError> {
+        let channel = Channel::from_shared(format!("http://{}", self.address))?;
+        Ok(KvClient::new(channel.connect().await?))
+    }
+
+    /// Bytes that the process has read from the disk, and not from the kernel's cache.
+    pub(crate) fn read_bytes(&self) -> Result<u64, AnyError> {
+        self.figure("io", "read_bytes:")
     }
 
     pub(crate) fn cpu_time(&self) -> Result<CpuTime, AnyError> {
