@@ -156,6 +156,8 @@ pub(crate) const SLEEPERS: &[(&str, &str)] = &[
     ("tests/cluster/harness.rs", "asks real processes again and again, up to a deadline"),
     ("tests/containers/crew.rs", "writers that rest when they were refused"),
     ("tests/crash/load.rs", "writers that rest when they were refused"),
+    ("tests/cluster/memory.rs", "callers that rest when they were refused"),
+    ("benches/size/load.rs", "callers that rest when they were refused"),
     ("tests/crash/plan.rs", "lets real nodes work until a random moment, at which they die"),
     ("src/api/batch/tests.rs", "sleeps in virtual time, which stands for the work of an item"),
     ("benches/ceiling/main.rs", "idle cost is cost over time"),
