@@ -1,8 +1,10 @@
 //! Starts, stops, kills and pauses real nodes, and speaks to them.
-//!
 //! Other test binaries include this file by `#[path]`, so it stands alone, and none uses all of it.
 #![allow(dead_code, reason = "each test binary uses its own part")]
 #![allow(clippy::disallowed_methods, reason = "real processes live by the real clock")]
+
+#[path = "signals.rs"]
+pub(crate) mod signals;
 
 use std::fmt::Debug;
 use std::fs::{self, File};
@@ -170,9 +172,7 @@ impl NodeProcess {
 
     /// Sends the process the signal of that name.
     pub(crate) fn signal(&self, name: &str) {
-        let command = format!("kill -{name} {}", self.pid());
-        let status = Command::new("sh").args(["-c", &command]).status();
-        assert!(status.expect("a shell").success(), "cannot signal {}", self.spec.name);
+        signals::signal(self.pid(), name);
     }
 
     /// The URL of a path on this node.

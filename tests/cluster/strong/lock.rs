@@ -10,7 +10,7 @@ use tokio::runtime::Runtime;
 use tokio::time::timeout;
 
 use super::{NAME, path, start};
-use crate::harness::{NodeProcess, PATIENCE, coterie, wait_for};
+use crate::harness::{NodeProcess, PATIENCE, coterie, signals, wait_for};
 
 /// How long the locks of programs outlive them; longer than a busy machine forgets one of them.
 const TTL: &str = "4s";
@@ -40,9 +40,7 @@ impl Holder {
     }
 
     fn signal(&self, name: &str) {
-        let command = format!("kill -{name} {}", self.child.id());
-        let status = Command::new("sh").args(["-c", &command]).status();
-        assert!(status.expect("a shell").success());
+        signals::signal(self.child.id(), name);
     }
 
     /// Waits until it has ended: its exit code, and what it said of it.

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use crate::harness::{Cluster, NodeProcess, PATIENCE, wait_for};
+use crate::harness::{Cluster, NodeProcess, PATIENCE, signals, wait_for};
 use crate::leaders::crew::KEYSPACE;
 use crate::leaders::steering::Steering;
 use crate::leaders::{ARGUMENTS, NODES};
@@ -34,9 +34,7 @@ struct Contender {
 
 impl Contender {
     fn signal(&self, name: &str) {
-        let command = format!("kill -{name} {}", self.child.id());
-        let status = Command::new("sh").args(["-c", &command]).status();
-        assert!(status.expect("a shell").success(), "cannot signal a contender");
+        signals::signal(self.child.id(), name);
     }
 }
 
