@@ -3,16 +3,18 @@
 //! * After each flush it does the library's *leveled* merges, which follow the bytes written.
 //! * A small delete hides a large row, and a dropped keyspace writes nothing. Leveled merges would
 //!   leave these on disk for long. So when a quarter of the bytes are garbage, the thread does a
-//!   *full* merge of all tables. It spends a tenth of its time on those at most.
+//!   *full* merge of all tables. It spends a tenth of its time on those at most. A full merge of
+//!   much data takes long, so new tables are merged with each other meanwhile.
 //!
 //! A merge needs room for its result before it frees its tables. None begins without that room.
 
 use std::ops::{Bound, Range};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::mpsc::RecvTimeoutError;
+use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
-use lsm_tree::compaction::{CompactionStrategy, Leveled, PullDown};
+use lsm_tree::compaction::{CompactionStrategy, Leveled, MoveDown, PullDown};
 use lsm_tree::{AbstractTree, Guard as _, Table};
 use parking_lot::{Condvar, Mutex};
 
@@ -25,6 +27,9 @@ use crate::storage::engine::EngineError;
 use crate::storage::engine::guard::During;
 
 const DURING: &str = "merged tables";
+
+/// New tables lie in level 0, and the oldest rows in this level.
+const LAST_LEVEL: u8 = 6;
 
 /// So many new tables are merged at once. With the library's 4, rows are written more often.
 const NEW_TABLES: u8 = 16;
@@ -188,12 +193,61 @@ impl Merger {
         let needed = if is_due && all > room { self.live_bytes()? } else { 0 };
         self.room_lacking_bytes.store(needed.saturating_sub(room), Ordering::Relaxed);
         if is_due && needed <= room {
-            lsm.major_compact(self.table_bytes, NEWEST).during(DURING)?;
+            match all <= room {
+                true => self.merge_all()?,
+                // One step writes the least, but no other merge runs beside it.
+                false => lsm.major_compact(self.table_bytes, NEWEST).during(DURING)?,
+            }
             self.tree.on_merged(hidden);
             self.merges.fetch_add(1, Ordering::Relaxed);
             // With the estimate from before, the next start would merge again.
             self.tree.flush()?;
         }
+        Ok(())
+    }
+
+    /// Merges all tables into the last level.
+    pub(super) fn merge_all(&self) -> Result<(), EngineError> {
+        let pull_down = |mut levels: Range<u8>| levels.try_for_each(|it| self.pull_down(it));
+        pull_down(0..2)?;
+        self.merge_new_tables_beside(|| pull_down(2..LAST_LEVEL))?;
+        // Leveled merges expect the levels to fill from the last one upwards.
+        pull_down(1..LAST_LEVEL - 1)
+    }
+
+    /// Has another thread do work on the levels from 2 on, and keeps level 0 small meanwhile.
+    pub(super) fn merge_new_tables_beside(
+        &self,
+        work: impl FnOnce() -> Result<(), EngineError> + Send,
+    ) -> Result<(), EngineError> {
+        let (lsm, (ended, outcome)) = (&self.tree.lsm, mpsc::channel());
+        std::thread::scope(|scope| {
+            let thread = std::thread::Builder::new().name("merging-all".into());
+            thread.spawn_scoped(scope, move || ended.send(work())).during(DURING)?;
+            loop {
+                match outcome.recv_timeout(LOOK_EVERY / 10) {
+                    Err(RecvTimeoutError::Timeout) => {}
+                    // Without an outcome the thread has panicked, and so does the scope.
+                    ended => return ended.unwrap_or(Ok(())),
+                }
+                if lsm.l0_run_count() >= RUNS_CROWDED && lsm.disk_space() <= self.room()? {
+                    self.pull_down(0)?;
+                }
+            }
+        })
+    }
+
+    /// Empties a level into the next. The last level is written anew in any case.
+    fn pull_down(&self, level: u8) -> Result<(), EngineError> {
+        let (lsm, next) = (&self.tree.lsm, level + 1);
+        let is_empty = |level: u8| lsm.level_table_count(level.into()).is_none_or(|it| it == 0);
+        let strategy: Arc<dyn CompactionStrategy> = match (is_empty(level), is_empty(next)) {
+            (true, is_next_empty) if is_next_empty || next < LAST_LEVEL => return Ok(()),
+            (false, true) if level > 0 && next < LAST_LEVEL => Arc::new(MoveDown(level, next)),
+            _ => Arc::new(PullDown(level, next)),
+        };
+        lsm.compact(strategy, NEWEST).during(DURING)?;
+        self.tree.on_merged(0);
         Ok(())
     }
 

@@ -173,6 +173,56 @@ fn a_row_is_read_as_last_written_while_tables_are_flushed_and_merged() {
     });
 }
 
+/// A tree whose merges are all begun by the test.
+fn tree_without_thread(dir: &TempDir) -> (Arc<Tree>, Merger) {
+    let tree = Arc::new(Tree::open(dir.path(), MIB).unwrap().0);
+    let options = StorageOptions { disk_reserve_bytes: 0, ..Default::default() };
+    (Arc::clone(&tree), Merger::new(tree, &options))
+}
+
+/// Writes the number of a turn into one of ten rows, and flushes it.
+fn flush_turn(tree: &Tree, turn: u64) {
+    tree.put_number(&[(turn % 10) as u8], turn);
+    tree.put_number(layout::APPLIED_KEY, turn);
+    tree.flush().unwrap();
+}
+
+/// Writes used to be refused after 64 checkpoints, until the full merge had ended.
+#[test]
+fn new_tables_are_merged_while_a_full_merge_goes_on() {
+    let dir = tempfile::tempdir().unwrap();
+    let (tree, merger) = tree_without_thread(&dir);
+    let long_merge = || {
+        (0..40).for_each(|turn| flush_turn(&tree, turn));
+        wait_until("new tables are merged", || tree.lsm.l0_run_count() < 32);
+        Ok(())
+    };
+    merger.merge_new_tables_beside(long_merge).unwrap();
+    assert_eq!(tree.lsm.level_table_count(1), Some(1));
+    merger.merge_all().unwrap();
+    assert_eq!((tree.lsm.table_count(), tree.lsm.level_table_count(6)), (1, Some(1)));
+}
+
+#[test]
+fn full_merges_put_no_old_row_above_a_new_one() {
+    let dir = tempfile::tempdir().unwrap();
+    let (tree, merger) = tree_without_thread(&dir);
+    std::thread::scope(|scope| {
+        let writer = scope.spawn(|| {
+            for turn in 0..150 {
+                flush_turn(&tree, turn);
+                for written in turn.saturating_sub(9)..=turn {
+                    let found = tree.view.read().get(&[(written % 10) as u8]).unwrap();
+                    assert_eq!(found.as_deref(), Some(&written.to_be_bytes()[..]), "turn {turn}");
+                }
+            }
+        });
+        while !writer.is_finished() {
+            merger.merge_all().unwrap();
+        }
+    });
+}
+
 #[test]
 fn no_merge_begins_without_room_and_the_lack_is_told() {
     let files = Files::with_reserve_bytes(u64::MAX);

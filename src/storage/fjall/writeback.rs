@@ -12,8 +12,8 @@ use lsm_tree::SequenceNumberCounter;
 /// Bytes of rows between two waits.
 const STEP_BYTES: usize = 512 << 10;
 
-/// Tables that are written at the same time: one by a flush, and one by a merge.
-const TABLES_AT_ONCE: u64 = 2;
+/// Tables that are written at the same time: one by a flush, and two by merges.
+const TABLES_AT_ONCE: u64 = 3;
 
 /// Counts the bytes of one flush or merge.
 #[derive(Clone)]
