@@ -5,11 +5,13 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::future::Future;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::task::coop::consume_budget;
@@ -17,6 +19,7 @@ use tokio::task::coop::consume_budget;
 use crate::api::error;
 use crate::codec::{self, Result, invalid};
 use crate::config::Limits;
+use crate::net::budget::{ByteBudget, ByteShare};
 use crate::proto::v1;
 use crate::protocol::kv::{Operation, Reply, RequestError};
 use crate::protocol::quorum::Outcome;
@@ -135,16 +138,20 @@ pub(crate) struct ReplyBudget {
     spent_bytes: AtomicUsize,
     max_bytes: usize,
     turns: Semaphore,
+    /// The reply's part of the node's budget for answers that nobody has read.
+    unsent: Mutex<ByteShare>,
+    unsent_bytes_max: usize,
 }
 
 impl ReplyBudget {
     /// The budget of one reply, which always has room for one value.
-    pub(crate) fn new(limits: &Limits) -> Self {
+    pub(crate) fn new(limits: &Limits, pending: &Arc<ByteBudget>) -> Self {
         let one = limits.key_bytes_max + limits.value_bytes_max + MESSAGE_OVERHEAD_BYTES;
         let max_bytes = BATCH_BYTES_MAX.max(one);
         let turns = (max_bytes / one).min(CONCURRENCY_MAX);
         let (spent_bytes, turns) = (AtomicUsize::new(0), Semaphore::new(turns));
-        ReplyBudget { spent_bytes, max_bytes, turns }
+        let (unsent, unsent_bytes_max) = (Mutex::new(pending.share()), pending.bytes_max);
+        ReplyBudget { spent_bytes, max_bytes, turns, unsent, unsent_bytes_max }
     }
 
     /// Waits for a turn to do what must be told, however full the reply is by then. No more have a
@@ -153,9 +160,20 @@ impl ReplyBudget {
         self.turns.acquire().await.expect("invariant: it is never closed")
     }
 
-    /// Fails once the reply is full.
+    /// Fails once the reply is full, or the node has no room for more of it.
     pub(crate) fn check(&self) -> Result<()> {
-        self.spend(0)
+        self.spend(0).and_then(|()| self.hold(0))
+    }
+
+    /// Counts memory that the reply takes, unless all unsent answers together take too much.
+    pub(crate) fn hold(&self, bytes: usize) -> Result<()> {
+        let fits = self.unsent.lock().grow(bytes);
+        if fits { Ok(()) } else { Err(error::no_room(self.unsent_bytes_max)) }
+    }
+
+    /// Counts memory that the reply takes in any case.
+    pub(crate) fn hold_anyway(&self, bytes: usize) {
+        self.unsent.lock().take(bytes);
     }
 
     /// Takes bytes of the reply, or fails because it is full.
@@ -167,7 +185,8 @@ impl ReplyBudget {
 
     /// Admits a result to the reply, or replaces it by an error that names the limit.
     pub(crate) fn admit(&self, result: v1::BatchGetResult) -> v1::BatchGetResult {
-        match self.spend(result.encoded_len()) {
+        let bytes = result.encoded_len();
+        match self.spend(bytes).and_then(|()| self.hold(bytes)) {
             Ok(()) => result,
             Err(error) => get_result(result.key, Err(error::batch_error(&error))),
         }

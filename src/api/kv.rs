@@ -181,7 +181,7 @@ serve! { Kv for KvService as (node, origin):
         batch::admit("keys", keys.len(), node.limits())?;
         let options = codec::options(keyspace, codec::quorum(level, r, None)?, "", origin)?;
         permit(node, &keys, &Operation::Get { one: false }, &options)?;
-        let budget = ReplyBudget::new(node.limits());
+        let budget = ReplyBudget::new(node.limits(), &node.clients.pending);
         let start = async |key: String| {
             let operation = budget.check().map(|()| Operation::Get { one: false });
             let outcome = item(node, &key, operation, &options).await;

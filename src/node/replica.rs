@@ -6,6 +6,7 @@ pub(crate) mod encrypting;
 pub(crate) mod fence;
 pub(crate) mod flusher;
 pub(crate) mod group_rows;
+pub(crate) mod held_values;
 pub mod local;
 pub(crate) mod ownership_check;
 
@@ -227,8 +228,8 @@ impl Replica {
             (None, _) => None,
             (Some(record), Want::Version) => Some(Holding::Version(record.version)),
             (Some(record), Want::Value) => {
-                let value = record.value.map(|value| self.admission.hold_value(value));
-                Some(Holding::Record(Record { value: value.transpose()?, ..record }))
+                let held = self.admission.values.hold_record(record);
+                Some(Holding::Record(held.map_err(|_| Refusal::Overloaded)?))
             }
         };
         Ok(Found { holding, complete })

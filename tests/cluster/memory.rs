@@ -1,6 +1,6 @@
 //! A node stays below `--memory` while it takes and serves more data than that.
 //!
-//! Decision 0034 names the loads under which it does not, such as large values in strong keyspaces.
+//! Decision 0034 names the loads under which it does not.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
@@ -8,7 +8,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coterie::client::{ClientError, Keyspace};
+use coterie::proto::v1;
+use coterie::proto::v1::step::Action;
 use futures_util::future::join_all;
+use tonic::Code;
 
 use crate::harness::{Cluster, NodeProcess, PATIENCE, coterie};
 
@@ -28,20 +31,23 @@ struct Load {
     value_bytes: usize,
     rows: usize,
     callers: usize,
+    mode: &'static str,
 }
 
 /// Many small rows, whose overhead is greatest, and large ones that many callers want at once.
-const LOADS: [Load; 3] = [
-    Load { value_bytes: 100, rows: 200_000, callers: 256 },
-    Load { value_bytes: 16 << 10, rows: 26_000, callers: 64 },
-    Load { value_bytes: 512 << 10, rows: 900, callers: 300 },
+const LOADS: [Load; 4] = [
+    Load { value_bytes: 100, rows: 200_000, callers: 256, mode: "quorum" },
+    Load { value_bytes: 16 << 10, rows: 26_000, callers: 64, mode: "quorum" },
+    Load { value_bytes: 512 << 10, rows: 900, callers: 300, mode: "quorum" },
+    Load { value_bytes: 512 << 10, rows: 900, callers: 300, mode: "strong" },
 ];
+
+const KEYSPACE: &str = "much";
 
 #[test]
 #[ignore = "takes long; .ci/run names it"]
 fn a_node_with_sled_stays_below_its_memory() {
-    // With the largest values it took 360 MiB, which is too near the limit for a test.
-    stays_below("sled", &LOADS[..2]);
+    stays_below("sled", &LOADS);
 }
 
 #[test]
@@ -54,11 +60,8 @@ fn a_node_with_fjall_stays_below_its_memory() {
 #[test]
 fn watchers_that_do_not_read_are_ended_before_they_fill_the_memory() {
     const WATCHERS: usize = 80;
-    let memory = format!("--memory={MEMORY_MIB}MiB");
-    let settings = ["--replication-factor=1", "--request-timeout=20s", &memory];
-    let cluster = Cluster::start_with(1, &settings);
+    let cluster = start("sled", "strong");
     let node = &cluster.nodes[0];
-    assert_eq!(coterie(node, &["keyspace", "create", "much", "--mode", "strong"]).0, 0);
     let watch = |_| {
         let mut socket = TcpStream::connect(node.spec.client_address).expect("the node listens");
         socket.set_read_timeout(Some(PATIENCE)).expect("a socket");
@@ -86,11 +89,64 @@ fn watchers_that_do_not_read_are_ended_before_they_fill_the_memory() {
     assert!(peak_mib(node) < MEMORY_MIB, "the node took {} MiB", peak_mib(node));
 }
 
-fn stays_below(engine: &str, loads: &[Load]) {
+/// Their answers and rows used to be made all at once, whatever memory that took.
+#[test]
+#[ignore = "takes long; .ci/run names it"]
+fn small_requests_for_large_values_stay_below_the_memory() {
+    const TAGS: usize = 50;
+    let cluster = start("fjall", "strong");
+    let (node, keyspace) = (&cluster.nodes[0], || KEYSPACE.to_owned());
+    let keys = |tag: usize| (0..10).map(move |row| format!("{{{}}}{row}", tag % TAGS));
+    let (grpc, value) = (node.grpc(), Bytes::from(vec![7; 1_000_000]));
+    grpc.wait(async {
+        let client = connect(node);
+        for key in (0..TAGS).flat_map(keys) {
+            until_taken(async || client.put(&key, value.clone()).await).await;
+        }
+    });
+    let transaction = async |tag, action: Action| {
+        let step = |key| v1::Step { key, action: Some(action.clone()) };
+        let (keyspace, steps) = (keyspace(), keys(tag).map(step).collect());
+        grpc.kv().transact(v1::TransactRequest { keyspace, steps, session: None }).await.map(drop)
+    };
+    let batch = async |tag| {
+        let (keyspace, keys) = (keyspace(), keys(tag).collect());
+        let asked = v1::BatchGetRequest { keyspace, keys, ..Default::default() };
+        grpc.kv().batch_get(asked).await.map(drop)
+    };
+    println!("puts: {} MiB", peak_mib(node));
+    let mut outcomes = grpc.wait(join_all((0..200).map(batch)));
+    println!("batches: {} MiB", peak_mib(node));
+    for action in [Action::Read(true), Action::Append(Bytes::from("x"))] {
+        outcomes.extend(grpc.wait(join_all((0..50).map(|tag| transaction(tag, action.clone())))));
+        println!("{action:?}: {} MiB", peak_mib(node));
+    }
+    for refusal in outcomes.into_iter().filter_map(Result::err) {
+        // This client takes no answer above 4 MiB.
+        let is_too_large = refusal.code() == Code::OutOfRange;
+        assert!(is_too_large || refusal.message().contains("overloaded"), "{refusal}");
+    }
+    assert!(peak_mib(node) < MEMORY_MIB, "the node took {} MiB", peak_mib(node));
+}
+
+/// One node with a keyspace of a mode.
+fn start(engine: &str, mode: &str) -> Cluster {
     let memory = format!("--memory={MEMORY_MIB}MiB");
     let settings = ["--replication-factor=1", "--request-timeout=60s", &memory, "--engine", engine];
+    let cluster = Cluster::start_with(1, &settings);
+    assert_eq!(coterie(&cluster.nodes[0], &["keyspace", "create", KEYSPACE, "--mode", mode]).0, 0);
+    cluster
+}
+
+fn connect(node: &NodeProcess) -> Keyspace {
+    let nodes = [node.spec.client_address.to_string()];
+    let client = coterie::Client::builder().nodes(nodes).timeout(Duration::from_secs(60));
+    client.connect().expect("a client").keyspace(KEYSPACE)
+}
+
+fn stays_below(engine: &str, loads: &[Load]) {
     let peaks = loads.iter().map(|&load| {
-        let cluster = Cluster::start_with(1, &settings);
+        let cluster = start(engine, load.mode);
         let node = &cluster.nodes[0];
         node.grpc().wait(put_and_get(node, load));
         let peak = peak_mib(node);
@@ -102,12 +158,7 @@ fn stays_below(engine: &str, loads: &[Load]) {
 }
 
 async fn put_and_get(node: &NodeProcess, load: Load) {
-    let connect = |_| {
-        let nodes = [node.spec.client_address.to_string()];
-        let client = coterie::Client::builder().nodes(nodes).timeout(Duration::from_secs(60));
-        client.connect().expect("a client").keyspace("default")
-    };
-    let clients: [Keyspace; CLIENTS] = std::array::from_fn(connect);
+    let clients: [Keyspace; CLIENTS] = std::array::from_fn(|_| connect(node));
     let value = Bytes::from(vec![7; load.value_bytes]);
     for reads in [false, true] {
         let (clients, value) = (&clients, &value);

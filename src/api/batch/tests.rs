@@ -100,9 +100,21 @@ fn too_many_items_name_the_limit_and_the_count() {
 }
 
 #[test]
+fn replies_that_are_being_made_share_the_budget_for_unsent_answers() {
+    let (limits, pending) = (Limits::default(), ByteBudget::new(3 << 19));
+    let read = || get_result("k".to_owned(), Ok(answer(Some(vec![b'x'; 1 << 20].into()))));
+    let [first, second] = [(); 2].map(|()| ReplyBudget::new(&limits, &pending));
+    assert!(first.admit(read()).found);
+    let error = second.admit(read()).error.expect("no room");
+    assert!(error.code == "overloaded" && error.message.contains("pending_bytes_max"), "{error:?}");
+    drop(first);
+    assert!(second.admit(read()).found);
+}
+
+#[test]
 fn a_reply_is_full_when_its_bytes_are_spent() {
     let limits = Limits { value_bytes_max: 3 << 20, ..Limits::default() };
-    let budget = ReplyBudget::new(&limits);
+    let budget = ReplyBudget::new(&limits, &ByteBudget::new(limits.pending_bytes()));
     let value = Bytes::from(vec![b'x'; 3 << 20]);
     let read = || get_result("k".to_owned(), Ok(answer(Some(value.clone()))));
     assert!(budget.check().is_ok());
@@ -120,7 +132,7 @@ fn one_value_always_fits_and_its_limit_is_named_when_exceeded() {
     for value_bytes_max in [1 << 10, 1 << 20, 64 << 20] {
         let limits = Limits { value_bytes_max, ..Limits::default() };
         let value = Bytes::from(vec![0xff; value_bytes_max]);
-        let budget = ReplyBudget::new(&limits);
+        let budget = ReplyBudget::new(&limits, &ByteBudget::new(limits.pending_bytes()));
         assert!(budget.admit(get_result("k".to_owned(), Ok(answer(Some(value))))).found);
         assert!(request_bytes_max(&limits) > value_bytes_max + limits.key_bytes_max);
     }

@@ -23,6 +23,8 @@ use crate::protocol::kv::RequestError;
 const JSON_BYTES_PER_BYTE_MAX: usize = 6;
 /// Bytes of JSON around the string.
 const JSON_FRAME_BYTES_MAX: usize = 1024;
+/// Fields and elements of one body of JSON. Each may take hundreds of bytes once it is parsed.
+const JSON_PARTS_MAX: usize = 50_000;
 /// Bytes set aside at once for a body whose length the client has told.
 const RESERVE_BYTES_MAX: usize = 64 << 10;
 /// Bytes of a body above its limit that are read and thrown away before the error is sent. Most
@@ -170,7 +172,26 @@ pub(crate) fn text(body: &[u8]) -> Result<String> {
 
 /// Reads a body of JSON; an error says what would be right.
 pub(crate) fn parse<T: DeserializeOwned>(body: &[u8], right: &str) -> Result<T> {
+    let got = count_parts(body);
+    if got > JSON_PARTS_MAX {
+        let problem = format!("JSON has {JSON_PARTS_MAX} fields and elements at most; got {got}");
+        return Err(invalid("body", format!("{problem}; send fewer at once")));
+    }
     serde_json::from_slice(body).map_err(|error| invalid("body", format!("{error}; {right}")))
+}
+
+/// Counts the fields of objects and the elements of arrays. An empty object or array has one.
+fn count_parts(json: &[u8]) -> usize {
+    let (mut parts, mut is_text, mut bytes) = (0, false, json.iter());
+    while let Some(byte) = bytes.next() {
+        match byte {
+            b'"' => is_text = !is_text,
+            b'\\' => drop(bytes.next()),
+            b'{' | b'[' | b',' if !is_text => parts += 1,
+            _ => {}
+        }
+    }
+    parts
 }
 
 #[cfg(test)]
@@ -178,6 +199,18 @@ mod tests {
     use axum::http::HeaderValue;
 
     use super::*;
+
+    #[test]
+    fn json_of_very_many_parts_is_refused_before_it_is_parsed() {
+        let cases = [(r#"{"a":[1,2],"b":{}}"#, 5), (r#"["{[,","\",[","\\",","]"#, 4), ("7", 0)];
+        for (json, parts) in cases {
+            assert_eq!(count_parts(json.as_bytes()), parts, "{json}");
+        }
+        let zeros = |count| format!("[{}]", vec!["0"; count].join(","));
+        assert!(parse::<Vec<u8>>(zeros(JSON_PARTS_MAX).as_bytes(), "").is_ok());
+        let error = parse::<Vec<u8>>(zeros(JSON_PARTS_MAX + 1).as_bytes(), "").unwrap_err();
+        assert!(error.to_string().contains("50000 fields and elements at most; got 50001"));
+    }
 
     fn too_large(limits: &Limits, got: usize) -> RequestError {
         RequestError::TooLarge { limit: "value_bytes_max", max: limits.value_bytes_max, got }

@@ -157,7 +157,7 @@ pub(crate) async fn serve(node: &Node, parts: &Parts, body: Body) -> Result<Resp
         keys.push(key);
     }
     node.permit_batch(&options, items.iter().cloned())?;
-    let budget = ReplyBudget::new(node.limits());
+    let budget = ReplyBudget::new(node.limits(), &node.clients.pending);
     let start = |item| answer(node, item, &budget);
     let reads: Vec<bool> = items.iter().map(is_read).collect();
     let when_cut_off = |place: usize| if reads[place] { Outcome::Failed } else { Outcome::Unknown };
@@ -189,22 +189,22 @@ async fn answer(node: &Node, item: Request, budget: &ReplyBudget) -> String {
         if tells_value {
             budget.check()?;
         }
-        let reply = node.call(item).await?;
-        if tells_value
-            && let Err(full) = budget.spend(value_bytes(&reply))
-            && is_read
-        {
-            return Err(full);
+        let mut reply = node.call(item).await?;
+        let spent = if tells_value { budget.spend(value_bytes(&reply)) } else { Ok(()) };
+        if is_read {
+            spent?;
         }
-        Ok::<Reply, RequestError>(reply)
+        let body = kv::told(&operation, &key, &mut reply);
+        let text = json(body.status(), body.with(&reply.receipt).0);
+        match tells_value {
+            true if is_read => budget.hold(text.len())?,
+            true => budget.hold_anyway(text.len()),
+            false => {}
+        }
+        Ok::<String, RequestError>(text)
     };
-    match done.await {
-        Ok(mut reply) => {
-            let body = kv::told(&operation, &key, &mut reply);
-            json(body.status(), body.with(&reply.receipt).0)
-        }
-        Err(error) => refusal(&key, error::statuses(&error).1, error::batch_error(&error)),
-    }
+    let refused = |error| refusal(&key, error::statuses(&error).1, error::batch_error(&error));
+    done.await.unwrap_or_else(refused)
 }
 
 fn value_bytes(reply: &Reply) -> usize {

@@ -28,7 +28,7 @@ pub(crate) struct Batch {
     /// Changes by applied entries, by group and in the order of its log: durable and published
     /// once the batch is.
     pub(crate) outcomes: BTreeMap<(GroupId, LogIndex), Outcome>,
-    outcome_bytes: usize,
+    pub(super) outcome_bytes: usize,
     /// Chunks of snapshots whose rows are among them, without these, and the nodes that sent them.
     pub(crate) chunks: Vec<(NodeId, SnapshotChunk)>,
 }

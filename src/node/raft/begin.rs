@@ -93,6 +93,7 @@ fn open_hosts(
     limits.watch_history.bytes_max /= drivers;
     let host = |_| {
         let mut host = Host::new(options(limits.lease_reads), limits, env.random(), now);
+        host.values = local.admission.values.clone();
         host.observing = env.group_observer().map(|observer| {
             let logs = Arc::clone(&local.committer.group_logs);
             Observing { observer, node: own, logs }

@@ -126,6 +126,7 @@ impl Driver {
             // long the process stood still in between.
             let events = self.gateway.inbox(self.number).take();
             self.tick();
+            self.host.backlog = self.seams.local.committer.group_backlog();
             for event in events {
                 self.on_event(event);
             }
@@ -228,7 +229,8 @@ impl Driver {
             self.note_changed(group, &rows);
         }
         for errand in effects.errands {
-            self.fetch(move |store| Event::Fetched(Box::new(errand.run(store))));
+            let values = effects.values.clone();
+            self.fetch(move |store| Event::Fetched(Box::new(errand.run(store, &values))));
         }
         for (group, replica) in effects.snapshots {
             self.begin_snapshot(group, replica);

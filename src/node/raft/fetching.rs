@@ -10,17 +10,37 @@
 //! overlay and the fetched rows together are the rows as they are then, however late the store was
 //! read.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use crate::node::raft::waiting::{ReadWaiting, Sought};
+use crate::node::replica::group_rows::GroupError;
+use crate::node::replica::held_values::HeldValues;
 use crate::protocol::message::{ListPage, ListRange};
 use crate::storage::store::{Store, StoreError};
-use crate::types::{GroupId, Key, KeyspaceId, Place, Record, ReplicaId, Revision};
+use crate::types::{GroupId, Key, KeyspaceId, PartitionId, Place, Record, ReplicaId, Revision};
 
 /// A row as the store had it; the error is of bytes that are no record.
 type FoundRow = Result<Option<Record>, StoreError>;
 
-pub(crate) type Found = BTreeMap<(KeyspaceId, Key), FoundRow>;
+/// Bytes of values from which on a fetch for commands keeps no further rows.
+pub(super) const FOUND_BYTES_MAX: usize = 256 << 10;
+
+/// The keys whose rows commands act on, in the order of the commands. Each is named once.
+#[derive(Default)]
+pub(crate) struct Wanted {
+    pub(crate) next: Vec<(KeyspaceId, Key)>,
+    /// Those of the commands behind the next one.
+    pub(crate) later: Vec<(KeyspaceId, Key)>,
+}
+
+/// Rows that were fetched for commands.
+#[derive(Debug, Default)]
+pub(crate) struct Found {
+    rows: BTreeMap<(KeyspaceId, Key), FoundRow>,
+    /// Whether the next command acts on more rows than were kept. The others were read too, so the
+    /// command finds them in a cache. Otherwise each group could hold all its rows at once.
+    is_cut_short: bool,
+}
 
 pub(crate) struct RowFetch {
     pub(crate) group: GroupId,
@@ -29,8 +49,8 @@ pub(crate) struct RowFetch {
 }
 
 pub(crate) enum Need {
-    /// Rows that the next commands act on. Each is fetched once, however many commands name it.
-    Rows(Since, BTreeSet<(KeyspaceId, Key)>),
+    /// Rows that the next commands act on.
+    Rows(Since, Wanted),
     /// The key or the range that a client asks for.
     Read(Since, ReadWaiting),
 }
@@ -53,39 +73,56 @@ pub(crate) struct Fetched {
 pub(crate) enum Catch {
     Rows(Since, Result<Found, StoreError>),
     /// The rows that a client asks for; of a key, one at most.
-    Read(Since, ReadWaiting, Result<ListPage, StoreError>),
+    Read(Since, ReadWaiting, Result<ListPage, GroupError>),
 }
 
 impl RowFetch {
     /// Fetches it. Waits for the disk.
-    pub(crate) fn run(self, store: &Store) -> Fetched {
+    pub(crate) fn run(self, store: &Store, values: &HeldValues) -> Fetched {
         let RowFetch { group, replica, need } = self;
         let partition = group.partition();
         let catch = match need {
-            Need::Rows(since, keys) => {
-                // One that is damaged is for the command that needs it to meet.
-                let row = |(keyspace, key): (KeyspaceId, Key)| {
-                    let found = store.read_rising((keyspace, partition), &key);
-                    match found {
-                        Err(error) if !error.is_damage() => Err(error),
-                        found => Ok(((keyspace, key), found)),
-                    }
-                };
-                Catch::Rows(since, keys.into_iter().map(row).collect())
-            }
+            Need::Rows(since, wanted) => Catch::Rows(since, wanted.fetch(store, partition)),
             Need::Read(since, read) => {
                 let place = (read.keyspace, partition);
-                let page = match &read.sought {
-                    Sought::Key(key) => store.read_rising(place, key).map(|record| {
+                let page = || match &read.sought {
+                    Sought::Key(key) => {
+                        let record = store.read_rising(place, key)?;
+                        let record = record.map(|it| values.hold_record(it)).transpose()?;
                         let row = record.map(|record| (key.clone(), record));
-                        ListPage { rows: row.into_iter().collect(), reached: None }
-                    }),
-                    Sought::Range(range) => stored(store, place, range),
+                        Ok(ListPage { rows: row.into_iter().collect(), reached: None })
+                    }
+                    Sought::Range(range) => Ok(stored(store, place, range)?),
                 };
+                let page = page();
                 Catch::Read(since, read, page)
             }
         };
         Fetched { group, replica, catch }
+    }
+}
+
+impl Wanted {
+    fn fetch(self, store: &Store, partition: PartitionId) -> Result<Found, StoreError> {
+        let (mut found, mut bytes, needed) = (Found::default(), 0, self.next.len());
+        for (number, (keyspace, key)) in self.next.into_iter().chain(self.later).enumerate() {
+            let is_full = bytes >= FOUND_BYTES_MAX;
+            if is_full && number >= needed {
+                break;
+            }
+            let row = match store.read_rising((keyspace, partition), &key) {
+                Err(error) if !error.is_damage() => return Err(error),
+                // One that is damaged is for the command that needs it to meet.
+                row => row,
+            };
+            found.is_cut_short = is_full;
+            if !is_full {
+                let value = row.as_ref().ok().and_then(|row| row.as_ref()?.value.as_ref());
+                bytes += value.map_or(0, |value| value.len());
+                found.rows.insert((keyspace, key), row);
+            }
+        }
+        Ok(found)
     }
 }
 
@@ -147,7 +184,12 @@ impl Fetching {
     }
 
     pub(super) fn found(&self, keyspace: KeyspaceId, key: &Key) -> Option<&FoundRow> {
-        self.found.as_ref()?.1.get(&(keyspace, key.clone()))
+        self.found.as_ref()?.1.rows.get(&(keyspace, key.clone()))
+    }
+
+    /// Whether the next command is to read the rows itself that were not found.
+    pub(super) fn is_cut_short(&self) -> bool {
+        self.found.as_ref().is_some_and(|(_, found)| found.is_cut_short)
     }
 
     pub(super) fn forget_found(&mut self) {

@@ -21,6 +21,7 @@ use crate::node::raft::report::GroupStatus;
 use crate::node::raft::timers::ticks;
 use crate::node::raft::waiting::{Answer, Asker, ReadWaiting, Waiting};
 use crate::node::replica::group_rows::GroupError;
+use crate::node::replica::held_values::HeldValues;
 use crate::protocol::consistency::Consistency;
 use crate::protocol::group::ends::Ends;
 use crate::protocol::group::stored::AppliedState;
@@ -48,6 +49,12 @@ const HEARD_MAX: usize = 64;
 #[derive(Default)]
 pub(crate) struct Effects {
     pub(crate) record_bytes_max: usize,
+    /// Counts the values in answers.
+    pub(crate) values: HeldValues,
+    /// Bytes of rows that entries may still change. `None` for any number.
+    pub(crate) room_bytes: Option<usize>,
+    /// Whether the last group has left entries unapplied for want of that room.
+    pub(crate) is_held_back: bool,
     pub(crate) messages: Vec<(NodeId, GroupMessage)>,
     pub(crate) batch: Batch,
     pub(crate) answers: Vec<(Asker, Answer)>,

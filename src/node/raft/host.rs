@@ -6,12 +6,16 @@
 //! which they were made, since one that fails for want of room is tried again before any other.
 //! Outcomes for which nobody waits go alone at most once a tick.
 //!
+//! A small command may change large rows, as an append does. So groups apply entries only while few
+//! changed rows wait for the log and for the engine. Those that were held back go on first.
+//!
 //! A group that cannot go on stops alone: its replica says nothing more until the node starts
 //! again, as what it has promised may be in memory only.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
+use std::time::Duration;
 
 use crate::config::GroupOptions;
 use crate::node::context::observer::{Observing, Sight};
@@ -19,16 +23,25 @@ use crate::node::raft::batch::Batch;
 use crate::node::raft::fetching::{Catch, Fetched};
 use crate::node::raft::group::{Beginning, Effects, Group};
 use crate::node::raft::machine::GroupMachine;
-use crate::node::raft::timers::Timers;
+use crate::node::raft::timers::{Timers, ticks};
 use crate::node::raft::waiting::{Answer, Asker, ReadWaiting, Sought};
 use crate::node::raft::watches::Watches;
 use crate::node::replica::group_rows::GroupError;
+use crate::node::replica::held_values::HeldValues;
+use crate::protocol::admission::Share;
 use crate::protocol::message::{Ask, ForwardRefusal, GroupMessage, SnapshotChunk};
 use crate::protocol::raft::Options;
+use crate::protocol::raft::message::Body;
 use crate::protocol::system::SystemState;
 use crate::storage::store::Store;
 use crate::storage::wal::LogRecord;
 use crate::types::{GroupId, NodeId, ReplicaId};
+
+/// Bytes of changed rows on their way to the log from which on no entry is applied.
+const UNWRITTEN_BYTES_MAX: usize = 8 << 20;
+
+/// A group that has been held back for this long takes no commands until it has caught up.
+const HELD_BACK_MAX: Duration = Duration::from_millis(500);
 
 pub(crate) struct Host {
     options: Options,
@@ -36,7 +49,12 @@ pub(crate) struct Host {
     pub(super) groups: BTreeMap<GroupId, Group>,
     pub(super) timers: Timers,
     pub(super) watches: Watches,
+    pub(super) values: HeldValues,
+    /// Bytes of rows that wait for the engine.
+    pub(super) backlog: Share,
     touched: BTreeSet<GroupId>,
+    /// Groups that wait for room to apply their entries, and the tick since which each does.
+    held_back: BTreeMap<GroupId, u64>,
     /// The batch that is on its way to the log.
     pub(super) in_flight: Option<Batch>,
     /// The batch that follows it.
@@ -63,6 +81,9 @@ impl Host {
             groups: BTreeMap::new(),
             timers: Timers::default(),
             watches: Watches::new(limits.watch_history),
+            values: HeldValues::default(),
+            backlog: Share { used: 0, max: usize::MAX },
+            held_back: BTreeMap::new(),
             touched: BTreeSet::new(),
             gathering: Batch::default(),
             in_flight: None,
@@ -88,6 +109,7 @@ impl Host {
     pub(crate) fn drop_group(&mut self, id: GroupId) -> Option<(Group, Vec<(Asker, Answer)>)> {
         self.timers.remove(id);
         self.touched.remove(&id);
+        self.held_back.remove(&id);
         let mut group = self.groups.remove(&id)?;
         let mut answers = group.waiting.dismiss();
         answers.extend(self.watches.dismiss(id));
@@ -157,6 +179,11 @@ impl Host {
     /// Takes another replica's message; false for one that no replica sends.
     pub(crate) fn on_message(&mut self, from: NodeId, message: GroupMessage) -> bool {
         let (now, GroupMessage { group: id, message }) = (self.now, message);
+        // Entries that are passed over come again.
+        let is_append = matches!(message.body, Body::Append(_));
+        if is_append && id != GroupId::SYSTEM && self.is_engine_far_behind() {
+            return true;
+        }
         let taken = self.with(id, |group| {
             group.raft.tick(now);
             group.on_message(from, message)
@@ -176,13 +203,46 @@ impl Host {
         }
     }
 
+    /// Whether so many rows wait for the engine that a group is to take no commands or snapshots.
+    pub(super) fn is_engine_behind(&self, id: GroupId) -> bool {
+        id != GroupId::SYSTEM && self.backlog.used > self.backlog.max
+    }
+
+    /// Whether groups are to take no entries, and to apply none. Commands are refused before that,
+    /// so that clients slow down before a replica is left behind.
+    fn is_engine_far_behind(&self) -> bool {
+        self.backlog.used / 3 > self.backlog.max / 2
+    }
+
+    /// Bytes of rows that entries may change now.
+    fn room_bytes(&self) -> usize {
+        let batches = self.in_flight.iter().chain([&self.gathering]);
+        let unwritten: usize = batches.map(|batch| batch.outcome_bytes).sum();
+        if self.is_engine_far_behind() { 0 } else { UNWRITTEN_BYTES_MAX.saturating_sub(unwritten) }
+    }
+
+    /// The groups that a pass looks at, in their order.
+    fn take_turns(&mut self) -> Vec<GroupId> {
+        let has_room = self.room_bytes() > 0;
+        let mut turns: Vec<GroupId> = self.held_back.keys().copied().filter(|_| has_room).collect();
+        turns.sort_by_key(|id| self.held_back[id]);
+        let touched = std::mem::take(&mut self.touched).into_iter();
+        turns.extend(touched.filter(|id| !(has_room && self.held_back.contains_key(id))));
+        turns
+    }
+
     /// Takes a client's question; the answer may come at once.
     pub(crate) fn ask(&mut self, id: GroupId, ask: Ask, asker: Asker) -> Option<(Asker, Answer)> {
         let now = self.now;
+        let is_late = self.held_back.get(&id).is_some_and(|at| at + ticks(HELD_BACK_MAX) < now);
+        let is_behind = is_late || self.is_engine_behind(id);
         let Some(group) = self.group_mut(id) else {
             return Some((asker, Err(ForwardRefusal::NotReplica)));
         };
         let (keyspace, sought, consistency) = match ask {
+            Ask::Propose(_) if is_behind && group.raft.is_leader() => {
+                return Some((asker, Err(ForwardRefusal::Overloaded)));
+            }
             Ask::Propose(command) => return group.propose(command, asker),
             Ask::Read { keyspace, key, consistency } => (keyspace, Sought::Key(key), consistency),
             Ask::List { keyspace, range, consistency } => {
@@ -212,14 +272,20 @@ impl Host {
 
     /// Lets every group that something happened to do what it wants.
     pub(crate) fn pass(&mut self, store: &Store) -> Effects {
+        let turns = self.take_turns();
         let mut effects = Effects {
+            room_bytes: Some(self.room_bytes()),
             record_bytes_max: self.limits.record_bytes_max,
+            values: self.values.clone(),
             batch: std::mem::take(&mut self.gathering),
             observed: self.observing.as_ref().map(|_| Vec::new()),
             ..Effects::default()
         };
-        for id in std::mem::take(&mut self.touched) {
-            let Some(group) = self.groups.get(&id) else { continue };
+        for id in turns {
+            let Some(group) = self.groups.get(&id) else {
+                self.held_back.remove(&id);
+                continue;
+            };
             self.watches.follow(group);
             let (now, sent_before) = (self.now, effects.messages.len());
             let applied_before = effects.applied.len();
@@ -229,6 +295,10 @@ impl Host {
             });
             // It has had its turn.
             self.touched.remove(&id);
+            match std::mem::take(&mut effects.is_held_back) {
+                true => _ = self.held_back.entry(id).or_insert(now),
+                false => _ = self.held_back.remove(&id),
+            }
             match passed {
                 Some(Err(GroupError::Entry { detail })) => self.stop(id, detail),
                 Some(Err(error)) => {
@@ -315,7 +385,8 @@ impl Host {
 
     /// True when a pass would do something.
     pub(crate) fn is_touched(&self) -> bool {
-        !self.touched.is_empty() || !self.stopped_now.is_empty()
+        let may_go_on = !self.held_back.is_empty() && self.room_bytes() > 0;
+        !self.touched.is_empty() || !self.stopped_now.is_empty() || may_go_on
     }
 }
 

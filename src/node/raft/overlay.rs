@@ -119,6 +119,7 @@ impl GroupRows<'_> {
         match self.fetching.found(keyspace, key) {
             Some(Ok(record)) => Ok(Some(record.clone())),
             Some(Err(_)) => Err(GroupError::Damaged { keyspace, key: key.clone() }),
+            None if self.fetching.is_cut_short() => Ok(Some(self.record(keyspace, key)?)),
             None => Ok(self.store.read_rising_at_once((keyspace, self.partition), key)?),
         }
     }

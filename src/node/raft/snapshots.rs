@@ -149,6 +149,10 @@ impl Driver {
 
     pub(super) fn on_chunk(&mut self, from: NodeId, chunk: SnapshotChunk) {
         let (group, now) = (chunk.group, self.host.now);
+        if self.host.is_engine_behind(group) {
+            // Its sender takes it for lost, and sends it again.
+            return;
+        }
         let is_sound = chunk.rows.iter().all(|row| is_row_of(group, row));
         if !is_sound {
             let what = format!("a snapshot of group {group} with a row");

@@ -9,31 +9,24 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
-use bytes::Bytes;
-
 use crate::config::live::Live;
-use crate::net::budget::{ByteBudget, ByteShare};
 use crate::node::context::pacing::Pacing;
 use crate::node::context::status::Activity;
 use crate::node::replica::committer::Committer;
+use crate::node::replica::held_values::HeldValues;
 use crate::protocol::admission::{Load, Share, admits};
 use crate::protocol::kv::RequestError;
-use crate::protocol::message::{Class, Refusal};
+use crate::protocol::message::Class;
 
 /// How soon work that waits asks again.
 const PAUSE: Duration = Duration::from_millis(100);
-
-/// Values up to this size are not counted: `requests_in_flight_max` bounds them.
-const UNCOUNTED_BYTES: usize = 4 << 10;
 
 pub(crate) struct Admission {
     pub(crate) committer: Arc<Committer>,
     /// Client requests that wait for this node's answer.
     pub(crate) requests: AtomicUsize,
     pub(crate) requests_max: Live<usize>,
-    /// Bytes of the values of requests under way: those that clients have sent to this node, and
-    /// those that it has read from its own rows.
-    pub(crate) values: Arc<ByteBudget>,
+    pub(crate) values: HeldValues,
     /// How fast work that was let in goes on.
     pub(crate) pacing: Arc<Pacing>,
 }
@@ -47,42 +40,7 @@ impl Drop for Permit<'_> {
     }
 }
 
-/// A value that counts against a budget for as long as anybody holds it.
-struct Counted {
-    value: Bytes,
-    _share: ByteShare,
-}
-
-impl AsRef<[u8]> for Counted {
-    fn as_ref(&self) -> &[u8] {
-        &self.value
-    }
-}
-
 impl Admission {
-    /// Counts bytes of a request under way until the share goes, unless there are too many.
-    pub(crate) fn hold(&self, bytes: usize) -> Result<Option<ByteShare>, RequestError> {
-        if bytes <= UNCOUNTED_BYTES {
-            return Ok(None);
-        }
-        // One that is larger than the whole budget passes when it is alone.
-        let max = self.values.bytes_max;
-        if self.values.used() >= max {
-            return Err(RequestError::Overloaded { limit: "pending_bytes_max", max });
-        }
-        let mut share = self.values.share();
-        share.take(bytes);
-        Ok(Some(share))
-    }
-
-    /// Counts a value that was read for as long as it is held, unless there are too many.
-    pub(crate) fn hold_value(&self, value: Bytes) -> Result<Bytes, Refusal> {
-        Ok(match self.hold(value.len()).map_err(|_| Refusal::Overloaded)? {
-            Some(_share) => Bytes::from_owner(Counted { value, _share }),
-            None => value,
-        })
-    }
-
     /// Whether work of a class may begin; counts it as held back if not.
     pub(crate) fn admits(&self, class: Class) -> bool {
         // Most of what asks is a client's write, which is always let in.

@@ -41,6 +41,9 @@ use crate::types::{Lsn, Moment, Row};
 /// The in-memory tables may grow to this many times their limit before writes are refused.
 const BACKLOG_TABLES_MAX: usize = 4;
 
+/// Groups may fill the tables up to this in any case: one of their batches may have as much.
+const GROUP_BACKLOG_BYTES_MIN: usize = 16 << 20;
+
 /// As much of that is there in ordinary operation.
 const ORDINARY_TABLES: usize = 2;
 
@@ -134,7 +137,7 @@ impl Committer {
 
     /// Queues what groups remember and what their commands came to; single rows are not among it.
     /// A crash may leave the first few of the records. However much waits, they are queued: groups
-    /// bound what they have under way.
+    /// bound what they have under way, and keep to [`Committer::group_backlog`].
     ///
     /// # Errors
     /// [`Refusal::LogFailed`], or [`Refusal::NotServing`] once the node has stopped, when nothing
@@ -182,6 +185,13 @@ impl Committer {
             max: table_bytes_max.saturating_mul(BACKLOG_TABLES_MAX - ORDINARY_TABLES),
         };
         (Share { used, max }, tables)
+    }
+
+    /// Bytes of rows that wait for the engine, and the bytes from which on groups take no more.
+    pub(crate) fn group_backlog(&self) -> Share {
+        let max = self.options.memtable_bytes_max.saturating_mul(BACKLOG_TABLES_MAX);
+        let used = self.store.active_bytes() + self.store.frozen_bytes();
+        Share { used, max: max.max(GROUP_BACKLOG_BYTES_MIN) }
     }
 
     pub(crate) fn queued_records(&self) -> usize {

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use crate::node::replica::held_values::Full;
 use crate::protocol::group::StoredError;
 use crate::protocol::group::stored::AppliedState;
 use crate::protocol::system::placing::partition_ids;
@@ -33,6 +34,9 @@ pub(crate) enum GroupError {
     /// Reading it may wait for the disk: it has to be fetched first.
     #[error("a row has to be fetched first")]
     Behind,
+    /// A value was read for a client, and there is no room for it.
+    #[error(transparent)]
+    Full(#[from] Full),
     /// The entry does not follow what was applied.
     #[error("{detail}")]
     Entry { detail: String },

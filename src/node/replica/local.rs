@@ -19,6 +19,7 @@ use crate::node::replica::Replica;
 use crate::node::replica::admission::Admission;
 use crate::node::replica::committer::{Committer, Pen};
 use crate::node::replica::group_rows::give_up;
+use crate::node::replica::held_values::HeldValues;
 use crate::protocol::membership::MemberSet;
 use crate::protocol::ring::Ring;
 use crate::storage::encryption::{Cipher, EncryptedEngine};
@@ -89,7 +90,7 @@ impl Replica {
             committer: Arc::clone(&committer),
             requests: Default::default(),
             requests_max: live.requests_in_flight_max.clone(),
-            values: ByteBudget::new(config.limits.pending_bytes()),
+            values: HeldValues(ByteBudget::new(config.limits.pending_bytes())),
             pacing: Arc::new(Pacing::new(Arc::clone(&env), Arc::clone(metrics))),
         };
         Ok(Arc::new(Replica {

@@ -70,7 +70,7 @@ impl Node {
         request.check_mode(request.options.keyspace_name(), target.mode())?;
         let id = target.keyspace();
         self.permit_keys(attached, &target, &request)?;
-        let _until_it_is_done = self.admit(id, &request)?;
+        let _until_it_is_done = self.admit(&target, &request)?;
         let reply = match target {
             // In a box each, as the future of a request is copied several times before it begins.
             Target::Quorum(keyspace) => {
@@ -138,11 +138,8 @@ impl Node {
 
     /// Counts a request for keys of a keyspace, and lets it through unless the keyspace has used up
     /// what this node may do for it, or the node holds too many bytes of requests.
-    fn admit(
-        &self,
-        keyspace: KeyspaceId,
-        request: &Request,
-    ) -> Result<Option<ByteShare>, RequestError> {
+    fn admit(&self, target: &Target, request: &Request) -> Result<Option<ByteShare>, RequestError> {
+        let keyspace = target.keyspace();
         // The clock is read only for those who want to know: most requests go by.
         let now = || self.local.env.now();
         let mut cost = Cost { operations: 0, bytes: 0 };
@@ -152,7 +149,11 @@ impl Node {
             cost = Cost { operations: cost.operations + operations, bytes: cost.bytes + bytes };
             Ok::<(), RequestError>(())
         })?;
-        let held = self.local.admission.hold(usize::try_from(cost.bytes).unwrap_or(usize::MAX))?;
+        let values = &self.local.admission.values;
+        let full = RequestError::Overloaded { limit: "pending_bytes_max", max: values.0.bytes_max };
+        // A group has a value as a command, and once more as a row.
+        let bytes = cost.bytes * if target.mode() == Mode::Strong { 2 } else { 1 };
+        let held = values.hold(usize::try_from(bytes).unwrap_or(usize::MAX)).or(Err(full))?;
         self.pay(keyspace, cost, &request.options)?;
         Ok(held)
     }

@@ -262,7 +262,7 @@ fn memory(node: &Node) -> Option<(u64, u64)> {
 }
 
 fn memory_activity(node: &Node) -> Option<Activity> {
-    let ((used, max), held) = (memory(node)?, &node.local.admission.values);
+    let ((used, max), held) = (memory(node)?, &node.local.admission.values.0);
     let [used, max, held, held_max] =
         [used, max, held.used() as u64, held.bytes_max as u64].map(about_size);
     let detail = format!("{used} of {max} in use; {held} of {held_max} in requests under way");

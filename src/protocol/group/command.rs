@@ -326,7 +326,8 @@ impl Command {
             }
         });
         put_operation(&self.operation, &mut out);
-        out.into()
+        // The log keeps it, and growing may have left it with twice the room that it needs.
+        out.into_boxed_slice().into()
     }
 
     /// Reads the bytes of an entry.

@@ -82,11 +82,11 @@ pub enum RequestError {
         /// When there is something left again.
         retry_after: Duration,
     },
-    /// A partition's leader, or the node that has it, has as much under way as it admits; nothing
-    /// was begun.
+    /// A partition's leader, or its node, has as much under way as it admits; nothing was begun.
     #[error(
         "overloaded: partition {group} has {uncommitted_bytes_max} bytes that are not committed \
-         yet, or its leader's node has {questions_max} requests waiting, which are the limits"
+         yet, or its leader's node has {questions_max} requests waiting, or pending_bytes_max of \
+         values, or more rows to write than its disk takes"
     )]
     GroupOverloaded {
         /// The partition's group.

@@ -12,6 +12,9 @@ use crate::types::{
     Incarnation, Key, KeyspaceId, Lsn, PartitionId, Place, Record, Timestamp, Version,
 };
 
+/// Bytes of values from which on a slice gets no further row. Each is copied for the engine.
+const SLICE_BYTES_MAX: usize = 1 << 20;
+
 /// The result of one call of [`Store::feed`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Fed {
@@ -138,14 +141,21 @@ impl Cursor {
     }
 
     fn slice(&mut self, frozen: &Memtable, rows_max: usize) -> Vec<(Place, Key, Record)> {
-        let mut rows = Vec::with_capacity(rows_max.min(frozen.totals().rows));
+        let (mut rows, mut bytes) = (Vec::with_capacity(rows_max.min(frozen.totals().rows)), 0);
         while rows.len() < rows_max
             && let Some(&place) = self.places.get(self.at)
         {
             let page = frozen.page(place, self.after.as_ref(), rows_max - rows.len());
+            for (key, record) in page.rows {
+                if bytes >= SLICE_BYTES_MAX {
+                    return rows;
+                }
+                bytes += record.value.as_ref().map_or(0, |value| value.len());
+                self.after = Some(key.clone());
+                rows.push((place, key, record));
+            }
             self.at += usize::from(page.reached.is_none());
             self.after = page.reached;
-            rows.extend(page.rows.into_iter().map(|(key, record)| (place, key, record)));
         }
         rows
     }

@@ -165,6 +165,18 @@ fn an_lsn_counts_as_applied_only_with_the_last_slice() {
 }
 
 #[test]
+fn a_slice_of_large_rows_ends_early_and_the_next_goes_on_behind_it() {
+    let (engine, store) = probed();
+    let value = "v".repeat(600 << 10);
+    let rows: Vec<_> = (0..9).map(|n| row(&n.to_string(), record(1, 1, Some(&value)))).collect();
+    publish(&store, 10, &rows);
+    assert!(store.freeze());
+    let slices = [(); 5].map(|()| store.feed(100).unwrap().rows);
+    assert_eq!((slices, engine.applied_lsn(), store.rows()), ([2, 2, 2, 2, 1], Lsn(10), 0));
+    assert!((0..9).all(|n| read(&store, &n.to_string()).is_some()));
+}
+
+#[test]
 fn a_log_of_other_records_can_be_checkpointed_too() {
     let (_, store) = probed();
     assert!(!store.freeze(), "nothing was published");

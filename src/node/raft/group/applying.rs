@@ -3,17 +3,21 @@
 
 use std::collections::BTreeSet;
 
+use bytes::Bytes;
+
 use crate::node::context::observer::Observed;
 use crate::node::raft::batch::Outcome;
-use crate::node::raft::fetching::{Catch, Need, RowFetch, stored};
+use crate::node::raft::fetching::{Catch, Need, RowFetch, Wanted, stored};
 use crate::node::raft::group::{Effects, Group};
 use crate::node::raft::overlay::GroupRows;
 use crate::node::raft::waiting::{Answer, Asker, ReadWaiting, Sought};
 use crate::node::replica::group_rows::GroupError;
+use crate::node::replica::held_values::HeldValues;
 use crate::protocol::group::stored::Pass;
 use crate::protocol::message::{ForwardRefusal, ListPage, Told};
-use crate::storage::store::{Store, StoreError};
-use crate::types::{LogIndex, Record, Revision, Row};
+use crate::protocol::raft::entry::Entry;
+use crate::storage::store::Store;
+use crate::types::{GroupId, LogIndex, Record, Revision, Row};
 
 const FETCHED_AHEAD_MAX: usize = 256;
 
@@ -31,6 +35,10 @@ impl Group {
                 self.log_outcome(std::mem::take(&mut pass), bytes, effects);
             }
             let Some(entry) = self.backlog.entries.front() else { break };
+            if effects.room_bytes == Some(0) && self.id != GroupId::SYSTEM {
+                effects.is_held_back = true;
+                break;
+            }
             let (overlay, fetching) = (&self.overlay, &self.fetching);
             let rows = GroupRows { store, overlay, fetching, partition: self.id.partition() };
             match self.machine.apply(entry, &rows) {
@@ -38,17 +46,22 @@ impl Group {
                     if let Some(observed) = &mut effects.observed {
                         observed.push(Observed { entry: entry.clone(), reply: reply.clone() });
                     }
+                    let answer = self.answer_to(entry, reply, &rows, &effects.values);
                     if !rows.is_empty() {
                         effects.applied.push((self.id, entry.index, rows.clone()));
                     }
                     self.overlay.add(&rows);
                     self.ends.note(entry.position(), &rows);
-                    pass_bytes += rows.iter().map(Row::cost_bytes).sum::<usize>();
+                    let bytes = rows.iter().map(Row::cost_bytes).sum::<usize>();
+                    pass_bytes += bytes;
+                    effects.room_bytes = effects.room_bytes.map(|room| room.saturating_sub(bytes));
                     pass.add(rows);
-                    let answer = reply.map(Told::Proposed).ok_or(ForwardRefusal::Unknown);
                     let position = entry.position();
                     effects.answers.extend(self.waiting.applied(position, answer));
                     self.backlog.pop();
+                    if self.fetching.is_cut_short() {
+                        self.fetching.forget_found();
+                    }
                 }
                 Err(GroupError::Behind) => {
                     // What was found is fetched with what is missing, or the two would never meet.
@@ -69,16 +82,34 @@ impl Group {
         result
     }
 
+    /// The answer to an entry that has changed these rows, as far as there is room for it.
+    fn answer_to(
+        &self,
+        entry: &Entry,
+        reply: Option<Bytes>,
+        changed: &[Row],
+        values: &HeldValues,
+    ) -> Answer {
+        let is_awaited = self.waiting.proposals.contains_key(&entry.position());
+        let reply = reply.filter(|_| is_awaited).ok_or(ForwardRefusal::Unknown)?;
+        let held = match changed {
+            _ if self.id == GroupId::SYSTEM => Ok(reply),
+            [] => values.hold_value(reply).or(Err(ForwardRefusal::Overloaded)),
+            _ => values.hold_result(reply).or(Err(ForwardRefusal::Unknown)),
+        };
+        held.map(Told::Proposed)
+    }
+
     /// Has the rows fetched that the next commands act on.
     fn fetch_rows(&mut self, store: &Store, effects: &mut Effects) {
-        let rows = self.rows(store);
-        let next = self.backlog.entries.iter().take(FETCHED_AHEAD_MAX);
-        let keys: BTreeSet<_> = next.flat_map(|entry| self.machine.reads(entry)).collect();
-        // What is damaged comes to light when it is applied.
-        let behind = keys
-            .into_iter()
-            .filter(|(keyspace, key)| matches!(rows.record_at_once(*keyspace, key), Ok(None)))
-            .collect();
+        let (rows, mut named, mut behind) = (self.rows(store), BTreeSet::new(), Wanted::default());
+        for (number, entry) in self.backlog.entries.iter().take(FETCHED_AHEAD_MAX).enumerate() {
+            let keys = self.machine.reads(entry).into_iter().filter(|it| named.insert(it.clone()));
+            // What is damaged comes to light when it is applied.
+            let keys = keys
+                .filter(|(keyspace, key)| matches!(rows.record_at_once(*keyspace, key), Ok(None)));
+            if number == 0 { &mut behind.next } else { &mut behind.later }.extend(keys);
+        }
         if let Some(since) = self.fetching.begin_rows(self.overlay.published) {
             let (group, replica) = (self.id, self.replica);
             effects.errands.push(RowFetch { group, replica, need: Need::Rows(since, behind) });
@@ -109,13 +140,16 @@ impl Group {
         let applied = self.applied();
         let mut result = Ok(());
         for read in self.waiting.ripe(applied.0) {
-            match found(&self.rows(store), &read, applied) {
+            match found(&self.rows(store), &read, applied, &effects.values) {
                 Ok(told) => effects.answers.push((read.asker, Ok(told))),
                 Err(GroupError::Behind) => {
                     let since = self.fetching.begin(self.overlay.published);
                     let (group, replica) = (self.id, self.replica);
                     let need = Need::Read(since, read);
                     effects.errands.push(RowFetch { group, replica, need });
+                }
+                Err(GroupError::Full(_)) => {
+                    effects.answers.push((read.asker, Err(ForwardRefusal::Overloaded)));
                 }
                 Err(error) => {
                     self.damaged |= error.is_damage();
@@ -161,11 +195,11 @@ impl Group {
     fn answer_fetched(
         &mut self,
         read: ReadWaiting,
-        page: Result<ListPage, StoreError>,
+        page: Result<ListPage, GroupError>,
     ) -> (Asker, Answer) {
         let ReadWaiting { keyspace, sought, asker } = read;
         let applied = self.applied();
-        let answer = page.map_err(GroupError::from).and_then(|mut page| match sought {
+        let answer = page.and_then(|mut page| match sought {
             Sought::Key(key) => {
                 let stored = page.rows.pop().map(|(_, record)| record);
                 Ok(told(self.overlay.get(keyspace, &key).cloned().or(stored), applied))
@@ -173,6 +207,9 @@ impl Group {
             Sought::Range(range) => Ok(self.overlay.list(keyspace, &range, page, applied.1)?),
         });
         let answer = answer.map_err(|error| {
+            if let GroupError::Full(_) = error {
+                return ForwardRefusal::Overloaded;
+            }
             self.damaged |= error.is_damage();
             tracing::error!(group = %self.id, %error, "what a client asks for cannot be read");
             ForwardRefusal::Storage
@@ -191,12 +228,17 @@ fn told(record: Option<Record>, (applied, revision): Applied) -> Told {
 }
 
 /// The answer to a read, if it can be given at once.
-fn found(rows: &GroupRows<'_>, read: &ReadWaiting, applied: Applied) -> Result<Told, GroupError> {
+fn found(
+    rows: &GroupRows<'_>,
+    read: &ReadWaiting,
+    applied: Applied,
+    values: &HeldValues,
+) -> Result<Told, GroupError> {
     match &read.sought {
         Sought::Key(key) => {
             let record = rows.record_at_once(read.keyspace, key)?;
             let record = record.ok_or(GroupError::Behind)?;
-            Ok(told(record, applied))
+            Ok(told(record.map(|it| values.hold_record(it)).transpose()?, applied))
         }
         Sought::Range(_) if rows.store.is_unsettled() => Err(GroupError::Behind),
         Sought::Range(range) => {

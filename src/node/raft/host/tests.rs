@@ -6,12 +6,12 @@ use tokio::sync::oneshot;
 
 use super::*;
 use crate::node::raft::open::new_group;
-use crate::protocol::group::command::{Command, Operation};
+use crate::protocol::group::command::{Action, Command, Operation, Step};
 use crate::protocol::raft::entry::{Entry, LogPosition, Payload};
 use crate::protocol::raft::membership::Membership;
 use crate::protocol::raft::message::{Append, Body, Message};
 use crate::storage::memory::{MemoryDisk, MemoryEngine};
-use crate::types::{LogIndex, Term, Timestamp};
+use crate::types::{KeyspaceId, LogIndex, Term, Timestamp};
 
 const OWN: ReplicaId = ReplicaId(1);
 const GROUPS: [GroupId; 2] = [GroupId(3), GroupId(4)];
@@ -65,9 +65,13 @@ impl Node {
     }
 
     fn propose(&mut self, group: GroupId) -> oneshot::Receiver<Answer> {
+        self.write(group, Vec::new())
+    }
+
+    fn write(&mut self, group: GroupId, steps: Vec<Step>) -> oneshot::Receiver<Answer> {
         let (sender, receiver) = oneshot::channel();
-        let operation = Operation::Write(Vec::new());
-        let (stamp, value_bytes_max) = (Timestamp(1), 0);
+        let operation = Operation::Write(steps);
+        let (stamp, value_bytes_max) = (Timestamp(1), u32::MAX);
         let command = Command { stamp, value_bytes_max, session: None, operation };
         let (ask, asker) = (Ask::Propose(command.encode()), Asker::Own(sender));
         if let Some((Asker::Own(waiter), answer)) = self.host.ask(group, ask, asker) {
@@ -154,4 +158,68 @@ fn a_replica_that_takes_the_place_of_another_waits_for_what_that_one_has_applied
     assert!(node.host.is_written(one));
     let group = node.host.group(one).unwrap();
     assert_eq!(group.overlay.published, group.machine.applied().revision);
+}
+
+/// Groups used to write on, however many rows waited in memory for the engine.
+#[test]
+fn groups_take_no_more_while_the_engine_is_behind() {
+    let [led, followed] = GROUPS;
+    let mut node = Node::new();
+    node.host.backlog = Share { used: 101, max: 100 };
+    assert_eq!(node.propose(led).try_recv().unwrap(), Err(ForwardRefusal::Overloaded));
+    assert!(!node.host.is_engine_behind(GroupId::SYSTEM));
+
+    let raft = &node.host.group(followed).unwrap().raft;
+    let (previous, term) = (raft.log().last(), Term(raft.term().0 + 1));
+    let entry = Entry { term, index: previous.index.next(), payload: Payload::Empty };
+    for (used, is_taken) in [(160, false), (140, true)] {
+        node.host.backlog.used = used;
+        let (entries, commit) = (vec![entry.clone()], previous.index);
+        let body = Body::Append(Append { previous, entries, commit, round: 1 });
+        let message = Message { from: ReplicaId(2), to: OWN, term, body };
+        node.host.on_message(NodeId(2), GroupMessage { group: followed, message });
+        let last = node.host.group(followed).unwrap().raft.log().last();
+        assert_eq!(last == entry.position(), is_taken, "{used}");
+    }
+
+    node.host.backlog.used = 100;
+    let mut served = node.propose(led);
+    node.settle();
+    assert!(served.try_recv().unwrap().is_ok());
+}
+
+/// A hundred small appends to large values used to be applied at once, and took gigabytes.
+#[test]
+fn groups_apply_entries_only_as_fast_as_their_rows_are_written_and_take_turns() {
+    let [first, second] = GROUPS;
+    let mut node = Node::new();
+    let put = || {
+        let action = Action::Put(vec![7; 300 << 10].into());
+        vec![Step { keyspace: KeyspaceId(4), key: "k".into(), action }]
+    };
+    let mut answers = vec![node.write(second, put())];
+    // The engine falls far behind while this is committed.
+    node.host.backlog = Share { used: 1000, max: 100 };
+    node.settle();
+    node.host.backlog.used = 0;
+    node.host.tick(node.host.now + 1);
+    answers.push(node.write(first, put()));
+    node.host.backlog.used = 1000;
+    node.settle();
+    assert!(answers.iter_mut().all(|answer| answer.try_recv().is_err()), "nothing is applied");
+
+    // Now the engine has caught up, but the log has room for the rows of one entry only.
+    node.host.backlog.used = 0;
+    node.host.gathering.outcome_bytes = UNWRITTEN_BYTES_MAX - 1;
+    node.host.tick(node.host.now + ticks(HELD_BACK_MAX) + 1);
+    assert_eq!(node.propose(first).try_recv().unwrap(), Err(ForwardRefusal::Overloaded));
+    assert!(node.host.is_touched());
+    let applied = node.host.pass(&node.store).applied;
+    assert_eq!(applied.iter().map(|(id, ..)| *id).collect::<Vec<_>>(), [second]);
+    assert!(!node.host.is_touched(), "the other one waits for the log");
+    node.host.take_batch();
+    node.host.on_written();
+    node.settle();
+    assert!(answers[1].try_recv().unwrap().is_ok());
+    assert!(node.propose(first).try_recv().is_err(), "it is taken");
 }

@@ -7,7 +7,8 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 
 use super::*;
-use crate::node::raft::fetching::Fetched;
+use crate::net::budget::ByteBudget;
+use crate::node::raft::fetching::{FOUND_BYTES_MAX, Fetched};
 use crate::node::raft::open::new_group;
 use crate::protocol::group::command::{Action, Command, Expect, Operation, Step};
 use crate::protocol::group::ends::Search;
@@ -27,6 +28,8 @@ struct Replica {
     errands: Vec<RowFetch>,
     unpublished: Vec<(Outcome, Vec<Row>)>,
     lsn: u64,
+    values: HeldValues,
+    answers: Vec<Answer>,
 }
 
 impl Replica {
@@ -46,8 +49,8 @@ impl Replica {
             lease_reads: false,
         };
         let group = Group::new(beginning, options, 1, 0);
-        let (errands, unpublished) = (Vec::new(), Vec::new());
-        let mut replica = Replica { store, group, errands, unpublished, lsn: 0 };
+        let (errands, unpublished, values, answers) = Default::default();
+        let mut replica = Replica { store, group, errands, unpublished, lsn: 0, values, answers };
         for tick in 1..20 {
             replica.group.raft.tick(tick);
             replica.settle();
@@ -59,8 +62,10 @@ impl Replica {
     /// Lets the group do what it wants, with a log that is durable at once.
     fn pass(&mut self) {
         loop {
-            let mut effects = Effects { record_bytes_max: 1 << 20, ..Effects::default() };
+            let values = self.values.clone();
+            let mut effects = Effects { record_bytes_max: 1 << 20, values, ..Effects::default() };
             self.group.pass(&self.store, &mut effects).unwrap();
+            self.answers.extend(effects.answers.into_iter().map(|(_, answer)| answer));
             self.errands.append(&mut effects.errands);
             let rows = |record: LogRecord| match record {
                 LogRecord::Rows(rows) => Some(rows.into_iter().map(|(_, row)| row).collect()),
@@ -114,7 +119,7 @@ impl Replica {
     }
 
     fn order(&mut self, operation: Operation) -> oneshot::Receiver<Answer> {
-        let (stamp, value_bytes_max) = (Timestamp(self.lsn), 1 << 10);
+        let (stamp, value_bytes_max) = (Timestamp(self.lsn), 1 << 20);
         let command = Command { stamp, value_bytes_max, session: None, operation };
         let (asker, answer) = oneshot::channel();
         assert!(self.group.propose(command.encode(), Asker::Own(asker)).is_none());
@@ -132,7 +137,7 @@ impl Replica {
 
     /// Fetches what is to be fetched: each from the store as it is now.
     fn fetch(&mut self) -> Vec<Fetched> {
-        self.errands.drain(..).map(|errand| errand.run(&self.store)).collect()
+        self.errands.drain(..).map(|errand| errand.run(&self.store, &self.values)).collect()
     }
 
     /// Takes it; the answers that come of it at once.
@@ -141,6 +146,15 @@ impl Replica {
         let answers = answers.map(|(_, answer)| answer).collect();
         self.pass();
         answers
+    }
+
+    /// Gives each key a value that fills a fetch by itself.
+    fn put_large(&mut self, keys: &[&str]) {
+        for key in keys {
+            self.propose(&[(key, Action::Put(vec![7; FOUND_BYTES_MAX].into()))]);
+            self.settle();
+        }
+        self.answers.clear();
     }
 
     fn value(&self, key: &str) -> Option<Bytes> {
@@ -194,7 +208,7 @@ fn a_command_waits_for_the_rows_that_it_acts_on_and_those_behind_it_in_their_ord
         replica.pass();
     }
     let [errand] = replica.errands.as_slice() else { panic!("one for all that wait") };
-    assert!(matches!(&errand.need, Need::Rows(_, keys) if keys.len() == 1));
+    assert!(matches!(&errand.need, Need::Rows(_, keys) if keys.next.len() + keys.later.len() == 1));
     let fetched = replica.fetch();
     replica.take(fetched);
     // The others came behind it and were not asked for: now they are, together.
@@ -279,7 +293,7 @@ fn a_command_gets_all_its_rows_although_one_was_fetched_for_another() {
     replica.pass();
     replica.take(fetched);
     let [errand] = replica.errands.as_slice() else { panic!("one for the second command") };
-    assert!(matches!(&errand.need, Need::Rows(_, keys) if keys.len() == 2));
+    assert!(matches!(&errand.need, Need::Rows(_, keys) if keys.next.len() == 2));
     let fetched = replica.fetch();
     replica.take(fetched);
     replica.publish();
@@ -368,5 +382,52 @@ fn a_row_that_many_commands_act_on_is_fetched_once() {
     let fetched = replica.fetch();
     replica.take(fetched);
     let [errand] = replica.errands.as_slice() else { panic!("one for all that wait") };
-    assert!(matches!(&errand.need, Need::Rows(_, keys) if keys.len() == 1));
+    assert!(matches!(&errand.need, Need::Rows(_, keys) if keys.next.len() + keys.later.len() == 1));
+}
+
+#[test]
+fn a_fetch_keeps_few_bytes_and_a_command_that_needs_more_reads_them_itself() {
+    let mut replica = Replica::new();
+    replica.put_large(&["a", "b", "c", "d"]);
+    replica.feed();
+    replica.propose(&[("a", append("1")), ("b", append("1"))]);
+    replica.append("c", "1");
+    replica.append("d", "1");
+    replica.pass();
+    // Each fetch has the rows for one command, and no command reads those of the next.
+    for answers in 1..=3 {
+        let fetched = replica.fetch();
+        replica.take(fetched);
+        assert_eq!(replica.answers.len(), answers);
+    }
+    replica.publish();
+    for key in ["a", "b", "c", "d"] {
+        assert_eq!(replica.value(key).unwrap().len(), FOUND_BYTES_MAX + 1, "{key}");
+    }
+}
+
+#[test]
+fn values_in_answers_are_counted_and_those_without_room_are_refused_truthfully() {
+    use ForwardRefusal::{Overloaded, Unknown};
+    let mut replica = Replica::new();
+    replica.put_large(&["a", "b", "c"]);
+    replica.values = HeldValues(ByteBudget::new(FOUND_BYTES_MAX));
+    replica.ask(Sought::Key(Key::from("a")));
+    replica.ask(Sought::Key(Key::from("a")));
+    replica.propose(&[("a", Action::Read)]);
+    for key in ["b", "c"] {
+        replica.propose(&[(key, Action::GetAndSet(Bytes::new()))]);
+    }
+    replica.settle();
+    let refusals: Vec<_> = replica.answers.iter().map(|it| it.as_ref().err().copied()).collect();
+    assert_eq!(refusals, [None, Some(Overloaded), Some(Overloaded), None, Some(Unknown)]);
+    assert_eq!(replica.value("c"), Some(Bytes::new()), "it was done, though it was not told");
+    replica.answers.clear();
+    assert_eq!(replica.values.0.used(), 0);
+
+    replica.feed();
+    replica.ask(Sought::Key(Key::from("a")));
+    replica.ask(Sought::Key(Key::from("a")));
+    let fetched = replica.fetch();
+    assert!(matches!(replica.take(fetched)[..], [Ok(_), Err(Overloaded)]));
 }
