@@ -35,7 +35,6 @@ use bytes::Bytes;
 use parking_lot::RwLock;
 
 use self::keyspace::Keyspace;
-use self::open::SEGMENT_BYTES;
 use self::watch::Watch;
 use crate::protocol::message::Page;
 use crate::storage::engine::guard::{During, Guard};
@@ -223,8 +222,8 @@ impl SledEngine {
 /// and a call of another thread may stand in the way; the next checkpoint goes on.
 const GARBAGE_TIME_MAX: Duration = Duration::from_millis(250);
 
-/// Segments that are not used again yet although they may be empty.
-const SEGMENTS_IN_USE: u64 = 4;
+/// Bytes of the segments that are not used again yet although they may be empty.
+const SEGMENTS_IN_USE_BYTES: u64 = 64 << 20;
 
 /// Frees what sled has left to be freed by now, or a part of it.
 ///
@@ -251,7 +250,7 @@ fn let_go_of_garbage() {
 /// How much of a file new rows can take before it grows, at least: sled moves the rest of a segment
 /// elsewhere once half of it is empty, so that its rows take up to twice their bytes.
 fn reusable_bytes(disk_bytes: u64, held_bytes: u64) -> u64 {
-    let in_use = held_bytes.saturating_mul(2) + SEGMENTS_IN_USE * SEGMENT_BYTES as u64;
+    let in_use = held_bytes.saturating_mul(2) + SEGMENTS_IN_USE_BYTES;
     disk_bytes.saturating_sub(in_use)
 }
 

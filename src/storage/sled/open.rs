@@ -109,9 +109,15 @@ fn remove_unfinished_snapshots(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Leaves above a quarter of a segment go to files that sled never syncs, so segments are as
-/// large as sled allows.
-pub(super) const SEGMENT_BYTES: usize = 16 * 1024 * 1024;
+/// Leaves above a quarter of a segment go to files that sled never syncs, so segments are large.
+///
+/// sled allows twice this size, but counts a segment's bytes in 24 bits. A write that fills such a
+/// segment to its last byte carries over into the count of writers. The segment is then never
+/// written, and every flush waits for ever.
+const SEGMENT_BYTES: usize = 8 << 20;
+
+/// Earlier programs made directories with that size, and a directory keeps its size.
+pub(super) const FORMER_SEGMENT_BYTES: usize = 16 << 20;
 
 /// An engine that was dropped keeps its files locked until sled's last thread lets go of them,
 /// which was seen to take milliseconds; so may a predecessor that is just being stopped.
@@ -143,7 +149,20 @@ fn says_locked(error: &io::Error) -> bool {
 fn config(dir: &Path, cache_bytes: u64) -> ::sled::Config {
     // Only checkpoints flush: the log holds what the engine would lose.
     let config = ::sled::Config::new().path(dir).flush_every_ms(None);
-    config.segment_size(SEGMENT_BYTES).cache_capacity(cache_bytes)
+    config.segment_size(segment_bytes(dir)).cache_capacity(cache_bytes)
+}
+
+/// The size of a directory's segments. sled itself tells if its settings cannot be read.
+fn segment_bytes(dir: &Path) -> usize {
+    let settings = std::fs::read(dir.join("conf")).unwrap_or_default();
+    if !settings.starts_with(format!("segment_size: {FORMER_SEGMENT_BYTES}\n").as_bytes()) {
+        return SEGMENT_BYTES;
+    }
+    tracing::warn!(
+        "the engine's files have a layout in which sled may stand still under many writes; stop \
+         this node and run `coterie engine compact`",
+    );
+    FORMER_SEGMENT_BYTES
 }
 
 fn check_format(meta: &Tree, applied: Lsn) -> Result<(), EngineError> {

@@ -361,3 +361,16 @@ fn what_a_keyspace_holds_is_counted_and_the_count_survives_a_stop() {
     assert_eq!(held(&files), before);
     assert_eq!(reusable_bytes(1 << 30, before), (1 << 30) - 2 * before - (64 << 20));
 }
+
+/// With segments of 16 MiB, a node stood still after some gigabytes of writes.
+#[test]
+fn a_new_directory_has_segments_whose_bytes_sled_can_count_and_an_earlier_one_opens() {
+    let segment_bytes = |files: &Files| files.sled().db.context.segment_size;
+    assert!(segment_bytes(&Files::start()) < 1 << 24);
+
+    let mut files = Files { dir: tempfile::tempdir().unwrap(), engine: None };
+    let earlier = ::sled::Config::new().path(files.path()).flush_every_ms(None);
+    drop(earlier.segment_size(open::FORMER_SEGMENT_BYTES).open().unwrap());
+    assert_eq!(files.open(), None);
+    assert_eq!(segment_bytes(&files), open::FORMER_SEGMENT_BYTES);
+}
