@@ -76,7 +76,10 @@ impl Group {
                 }
             }
         }
-        self.fetching.forget_found();
+        // A group that is held back keeps its rows, or each of its turns could find them missing.
+        if !effects.is_held_back {
+            self.fetching.forget_found();
+        }
         self.trim();
         self.log_outcome(pass, pass_bytes, effects);
         result

@@ -431,3 +431,22 @@ fn values_in_answers_are_counted_and_those_without_room_are_refused_truthfully()
     let fetched = replica.fetch();
     assert!(matches!(replica.take(fetched)[..], [Ok(_), Err(Overloaded)]));
 }
+
+#[test]
+fn rows_that_come_while_a_group_is_held_back_are_there_for_its_turn() {
+    let mut replica = Replica::new();
+    replica.append("a", "1");
+    replica.settle();
+    replica.feed();
+    replica.append("a", "2");
+    replica.pass();
+    for fetched in replica.fetch() {
+        replica.group.on_fetched(fetched.catch);
+    }
+    let mut effects = Effects { room_bytes: Some(0), ..Effects::default() };
+    replica.group.pass(&replica.store, &mut effects).unwrap();
+    assert!(effects.is_held_back && effects.applied.is_empty());
+    replica.settle();
+    assert_eq!(replica.value("a"), Some(Bytes::from_static(b"12")));
+    assert!(replica.errands.is_empty() && replica.group.overlay.keys().is_empty());
+}
