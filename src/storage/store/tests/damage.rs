@@ -34,13 +34,16 @@ fn open(dir: &Path, kind: EngineKind) -> (Arc<dyn Engine>, Option<Quarantine>) {
 }
 
 /// A directory into which the rows went over two lives, with a checkpoint in each.
+///
+/// The second life writes less than one of sled's segments. Where a life has written more, sled may
+/// pass over damage without a word when it next opens; decision 0003 tells of that fault.
 fn make(dir: &Path, kind: EngineKind, rows: &[Record]) {
     let mut lsn = 0;
-    for half in rows.chunks(rows.len() / 2) {
+    for part in rows.chunks(rows.len() / 20 * 19) {
         let (engine, _) = open(dir, kind);
         let store = Store::new(engine).unwrap();
         store.create_keyspace(KEYSPACE).unwrap();
-        for record in half {
+        for record in part {
             publish(&store, lsn + 1, &[row(&lsn.to_string(), record.clone())]);
             lsn += 1;
         }
