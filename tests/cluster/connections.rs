@@ -4,7 +4,7 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
-use coterie::proto::v1::{BatchGetRequest, GetRequest};
+use coterie::proto::v1::{BatchGetRequest, GetRequest, Step, TransactRequest, step};
 use serde_json::json;
 use tonic::Code;
 
@@ -77,28 +77,49 @@ fn narrow_cluster() -> Cluster {
 const NAMED: &str = "overloaded: pending_bytes_max is 2097152";
 
 #[test]
-fn a_call_whose_answer_is_too_much_is_refused_by_name() {
+fn reads_of_a_batch_that_find_no_room_are_refused_one_by_one() {
     let cluster = narrow_cluster();
     let node = &cluster.nodes[0];
     let grpc = node.grpc();
     let keys = ["1", "2", "3"].map(str::to_owned).to_vec();
     let batch = BatchGetRequest { keys, ..BatchGetRequest::default() };
-    let refused = grpc.wait(grpc.kv().batch_get(batch)).expect_err("too much");
-    assert_eq!((refused.code(), refused.message()), (Code::ResourceExhausted, NAMED));
+    let results = grpc.wait(grpc.kv().batch_get(batch)).expect("an answer").into_inner().results;
+    let refusals: Vec<_> = results.into_iter().filter_map(|result| result.error).collect();
+    assert!((1..3).contains(&refusals.len()), "{refusals:?}");
+    assert!(refusals.iter().all(|refusal| refusal.message == NAMED), "{refusals:?}");
+}
+
+/// A narrow cluster whose strong keyspace `s` has a key `k`. Its large value repeats a byte.
+fn narrow_and_strong(byte: u8) -> Cluster {
+    let cluster = narrow_cluster();
+    let node = &cluster.nodes[0];
+    assert_eq!(coterie(node, &["keyspace", "create", "s", "--mode", "strong"]).0, 0);
+    let raw = [("content-type", "application/octet-stream")];
+    node.http("PUT", "/v1/s/k", &raw, &vec![byte; 800_000]).expect(200);
+    cluster
+}
+
+#[test]
+fn a_call_whose_answer_is_too_much_is_refused_by_name() {
+    let cluster = narrow_and_strong(b'x');
+    let grpc = cluster.nodes[0].grpc();
+    let read = Step { key: "k".to_owned(), action: Some(step::Action::Read(true)) };
+    let asked = TransactRequest { keyspace: "s".to_owned(), steps: vec![read; 3], session: None };
+    let refused = grpc.wait(grpc.kv().transact(asked)).map(drop).expect_err("too much");
+    assert!(refused.code() == Code::Aborted && refused.message().ends_with(NAMED), "{refused}");
 }
 
 /// It was once said not to have been attempted.
 #[test]
 fn a_batch_whose_answer_is_too_much_is_not_said_to_be_undone() {
-    let cluster = narrow_cluster();
+    // JSON takes six bytes for this one.
+    let cluster = narrow_and_strong(1);
     let node = &cluster.nodes[0];
-    let get = |key: &str| json!({ "op": "get", "key": key });
-    let put = json!({ "op": "put", "key": "done", "value": "v" });
-    let body = json!({ "operations": [put, get("1"), get("2"), get("3")] }).to_string();
-    let refused = node.http("POST", "/v1/default?op=batch", &[], body.as_bytes()).expect(504);
+    let body = json!({ "operations": [{ "op": "get-and-set", "key": "k", "value": "v" }] });
+    let refused = node.http("POST", "/v1/s?op=batch", &[], body.to_string().as_bytes()).expect(504);
     assert!(refused.text().contains(NAMED), "{}", refused.text());
     assert_eq!(refused.json()["outcome"], "unknown");
-    node.get("/kv/done").expect(200);
+    assert_eq!(node.get("/v1/s/k").expect(200).json()["value"], "v");
 }
 
 /// Sends all of a large value but its last byte. The node may refuse it before that.
