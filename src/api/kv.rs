@@ -80,8 +80,8 @@ serve! { Kv for KvService as (node, origin):
             .and(codec::fresh(asked.consistency, asked.max_staleness_ms)?)?;
         let options = codec::options(asked.keyspace, guarantee, &asked.context, origin)?;
         let (key, operation) = (codec::key(asked.key.clone())?, Operation::Get { one: asked.one });
-        let Reply { value, siblings, elements, receipt, .. } =
-            ask(node, kv::Request { key, operation, options }).await?;
+        let reply = ask(node, kv::Request { key, operation, options }).await?;
+        let (elements, Reply { value, siblings, receipt, .. }) = (reply.elements(), reply);
         let Some(value) = value else {
             let mut status = error::key_not_found(&asked.key, &receipt);
             name_leader(status.metadata_mut(), leader_address(node, receipt.leader));

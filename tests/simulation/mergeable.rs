@@ -141,5 +141,5 @@ fn total(read: &ReadAnswer) -> i128 {
 }
 
 fn elements(read: &ReadAnswer) -> Values {
-    read.elements.iter().cloned().collect()
+    read.elements().into_iter().collect()
 }

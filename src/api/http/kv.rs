@@ -157,10 +157,11 @@ async fn post(node: &Node, parts: &Parts, body: Body) -> Result<Response, HttpEr
 /// The answer to an operation in JSON, its receipt aside.
 pub(crate) fn told<'a>(operation: &Operation, key: &'a str, done: &mut Reply) -> reply::Body<'a> {
     let body = reply::Body::of(key);
+    let elements = matches!(operation, Operation::Get { .. }).then(|| done.elements());
     match (operation, done.value.take()) {
         (Operation::Get { .. } | Operation::Exists, None) => reply::Body::absent(key),
         (Operation::Get { .. }, Some(value)) => {
-            let (siblings, elements) = (take(&mut done.siblings), take(&mut done.elements));
+            let (siblings, elements) = (take(&mut done.siblings), elements.unwrap_or_default());
             let in_digits = |value: Bytes| reply::Body { former: value.into(), ..body };
             held(key, value, siblings, elements).unwrap_or_else(in_digits)
         }
@@ -217,7 +218,7 @@ fn answer(node: &Node, done: &Reply, body: reply::Body<'_>) -> Response {
 
 /// The reply to a read, in the form that the client accepts.
 fn read_reply(key: &str, answer: Reply, headers: &HeaderMap) -> Result<Response, HttpError> {
-    let Reply { value, siblings, elements, receipt, .. } = answer;
+    let (elements, Reply { value, siblings, receipt, .. }) = (answer.elements(), answer);
     let Some(value) = value else { return Ok(reply::not_found(key, &receipt)) };
     if receipt.version.is_some_and(|version| is_known(version, headers)) {
         return Ok((StatusCode::NOT_MODIFIED, reply::receipt_headers(&receipt)).into_response());

@@ -5,9 +5,10 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 
 use crate::api::redis::plan::{Job, Plan, Prepared, Steps};
-use crate::api::redis::reply::{OK, Value, elements};
+use crate::api::redis::reply::{OK, Value};
 use crate::protocol::group::command::{Action, Expect, SetUpdate};
 use crate::protocol::group::reply::StepResult;
+use crate::protocol::group::value::elements;
 use crate::types::{Expiry, Key};
 
 /// The flags of `EXPIRE` and its kin.
@@ -408,7 +409,7 @@ pub(crate) fn size(arguments: &[Bytes], _now_ms: u64) -> Prepared {
 pub(crate) fn contains(arguments: &[Bytes], _now_ms: u64) -> Prepared {
     let (asked, is_one) = (arguments[2..].to_vec(), upper(&arguments[0]) == "SISMEMBER");
     read_set(arguments, move |array| {
-        let elements = elements(array);
+        let elements: Vec<_> = elements(array).collect();
         let place = |asked: &Bytes| elements.binary_search_by(|it| it.as_bytes().cmp(asked));
         let mut replies = asked.iter().map(|it| Value::Number(place(it).is_ok().into()));
         match replies.next() {

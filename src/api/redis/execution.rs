@@ -378,8 +378,7 @@ impl<'n> Place<'n> {
         let Some(value) = reply.value else { return Ok(None) };
         self.hold(value.len())?;
         let modified = reply.receipt.version.and_then(Revision::of).unwrap_or_default();
-        let is_set = !reply.elements.is_empty() || self.keyspace.merge() == Merge::Set;
-        let (value, expires_at) = (Some(value), reply.receipt.expires_at);
+        let (value, is_set, expires_at) = (Some(value), reply.is_set, reply.receipt.expires_at);
         Ok(Some(Stored { created: modified, modified, value, is_set, expires_at }))
     }
 

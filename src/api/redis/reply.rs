@@ -7,6 +7,7 @@ use bytes::Bytes;
 
 use crate::protocol::access::Denial;
 use crate::protocol::group::ValueProblem;
+use crate::protocol::group::value::elements;
 use crate::protocol::kv::RequestError;
 use crate::protocol::quorum::Outcome;
 
@@ -98,7 +99,7 @@ impl Value {
             Value::Set(array) => {
                 let elements = elements(array);
                 line(if is_resp3 { '~' } else { '*' }, elements.len(), out);
-                elements.into_iter().for_each(|it| Value::text(it).write(is_resp3, out));
+                elements.for_each(|it| Value::text(it.into_owned()).write(is_resp3, out));
             }
             Value::List(values) | Value::Map(values) => {
                 match self {
@@ -109,12 +110,6 @@ impl Value {
             }
         }
     }
-}
-
-/// The elements of a set, in the order of their bytes.
-pub(crate) fn elements(array: &[u8]) -> Vec<String> {
-    // Nodes write it so.
-    serde_json::from_slice(array).unwrap_or_default()
 }
 
 fn line(mark: char, text: impl Display, out: &mut Vec<u8>) {

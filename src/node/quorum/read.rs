@@ -404,14 +404,14 @@ fn read_answer(read: (Option<Record>, Receipt), asked: &Asked<'_>, wall_ms: u64)
     let joined = record.as_ref().filter(|_| merge.joins()).map(Siblings::of_record);
     // What a replica holds for such a row and is none, which nobody writes, is shown as it is.
     if let Some(Ok(row)) = joined {
-        let Reading { value, mut siblings, elements } = Reading::of(&row, merge);
+        let Reading { value, mut siblings } = Reading::of(&row, merge);
         let context = Some(row.context().to_text((asked.keyspace, asked.key)));
         let count = (merge == Merge::Siblings).then_some(siblings.len() as u32);
         let receipt = Receipt { siblings: count, context, ..receipt };
         if siblings.len() == 1 {
             siblings.clear();
         }
-        return Reply { value, siblings, elements, receipt, ..Reply::default() };
+        return Reply { value, siblings, is_set: merge == Merge::Set, receipt, ..Reply::default() };
     }
     let expires_at = record.as_ref().and_then(|record| record.expires_at);
     let living = record.filter(|record| !record.is_expired(wall_ms));

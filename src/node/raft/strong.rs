@@ -204,9 +204,8 @@ impl Strong<'_> {
         let stored = stored.map_err(|_| foreign(group))?;
         let receipt = self.receipt(group, stored.as_ref().map(|it| it.modified), consistency);
         let Some(stored) = stored else { return Ok(Reply { receipt, ..Reply::default() }) };
-        let elements = stored.elements().unwrap_or_default().into_iter().collect();
         let receipt = Receipt { expires_at: stored.expires_at, ..receipt };
-        Ok(Reply { value: stored.value, elements, receipt, ..Reply::default() })
+        Ok(Reply { value: stored.value, is_set: stored.is_set, receipt, ..Reply::default() })
     }
 
     /// The record of a key, and the entry of the log at which it was read.

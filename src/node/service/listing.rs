@@ -241,7 +241,7 @@ fn listed(
     // A row that is none of siblings is one that no sound node has sent.
     let joined = merge.joins().then(|| Siblings::of_record(&record)).transpose().ok()?;
     let Record { version, value, expires_at } = record;
-    let Reading { value, siblings, .. } = match joined {
+    let Reading { value, siblings } = match joined {
         None => Reading { value, ..Reading::default() },
         Some(row) => Reading::of(&row, merge),
     };

@@ -4,7 +4,6 @@
 //! with its elements in the order of their bytes, which is how quorum keyspaces show theirs.
 
 use std::borrow::Cow;
-use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -61,21 +60,15 @@ impl Made {
 }
 
 impl Stored {
-    /// The elements of a set; `None` for any other value.
-    pub(crate) fn elements(&self) -> Option<BTreeSet<String>> {
-        let array = self.value.as_ref().filter(|_| self.is_set)?;
-        serde_json::from_slice(array).ok()
-    }
-
     /// The actions that give a key this content, whatever it holds.
     pub(crate) fn into_actions(self) -> Vec<Action> {
         let end = self.expires_at.map(|end| Action::SetEnd(Some(end)));
-        let mut actions = match self.elements() {
-            None => vec![self.value.map_or(Action::Delete, Action::Put)],
-            Some(elements) => {
-                let add = elements.into_iter().map(Bytes::from).collect();
+        let mut actions = match self.value {
+            Some(array) if self.is_set => {
+                let add = elements(&array).map(|it| Bytes::from(it.into_owned())).collect();
                 vec![Action::Delete, Action::UpdateSet(SetUpdate { add, ..SetUpdate::default() })]
             }
+            value => vec![value.map_or(Action::Delete, Action::Put)],
         };
         actions.extend(end);
         actions
@@ -105,6 +98,13 @@ fn number(held: Option<&Stored>) -> Result<i64, ValueProblem> {
 /// is changed, so nothing is copied that need not be.
 #[derive(PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
 struct Element<'a>(#[serde(borrow)] Cow<'a, str>);
+
+/// The elements in the array that a set is kept as, in the order of their bytes.
+pub(crate) fn elements(array: &[u8]) -> impl ExactSizeIterator<Item = Cow<'_, str>> {
+    // Only nodes write such arrays.
+    let elements: Vec<Element<'_>> = serde_json::from_slice(array).unwrap_or_default();
+    elements.into_iter().map(|Element(it)| it)
+}
 
 fn updated(
     SetUpdate { add, remove, .. }: &SetUpdate,

@@ -4,6 +4,7 @@ use bytes::Bytes;
 use serde::{Serialize, Serializer};
 
 use crate::protocol::group::reply::StepResult;
+use crate::protocol::group::value::elements;
 use crate::types::{Expiry, NodeId, Version};
 
 /// The answer to a request. Each operation fills in what it has to say.
@@ -16,8 +17,8 @@ pub struct Reply {
     /// Of a read: all values of the key, by the time of their writing, where there are several: in
     /// a keyspace that keeps siblings.
     pub siblings: Vec<Bytes>,
-    /// Of a read: the elements of a set, in the order of their bytes.
-    pub elements: Vec<String>,
+    /// Of a read: whether the value is a set.
+    pub is_set: bool,
     /// Of an increment: what the counter stood at then. Of a change of a set: how many elements it
     /// had then. In a quorum keyspace both as far as the owner knew that took the change: changes
     /// that others took at the same time may be missing.
@@ -30,6 +31,12 @@ pub struct Reply {
 }
 
 impl Reply {
+    /// Of a read: the elements of a set, in the order of their bytes. Any other value has none.
+    pub fn elements(&self) -> Vec<String> {
+        let array = self.value.iter().filter(|_| self.is_set);
+        array.flat_map(|array| elements(array)).map(String::from).collect()
+    }
+
     /// Of a transaction: bytes of the value that the key of its last step has now.
     pub fn value_bytes_after(&self) -> u64 {
         self.steps.last().map_or(0, |step| step.value_bytes)

@@ -71,8 +71,6 @@ pub(crate) struct Reading {
     pub(crate) value: Option<Bytes>,
     /// All siblings, by the time of their writing.
     pub(crate) siblings: Vec<Bytes>,
-    /// The elements of a set, in the order of their bytes. They are text, as interfaces take it.
-    pub(crate) elements: Vec<String>,
 }
 
 impl Reading {
@@ -83,7 +81,7 @@ impl Reading {
             Merge::Siblings => {
                 let siblings: Vec<Bytes> = row.values().map(|(_, value)| value.clone()).collect();
                 let value = siblings.last().cloned();
-                Reading { value, siblings, elements: Vec::new() }
+                Reading { value, siblings }
             }
             Merge::Counter => {
                 let is_there = row.values().next().is_some();
@@ -96,7 +94,7 @@ impl Reading {
                 let elements: Vec<String> = elements.into_iter().map(text).collect();
                 let json = serde_json::Value::from(elements.as_slice()).to_string();
                 let value = (!elements.is_empty()).then(|| Bytes::from(json));
-                Reading { value, siblings: Vec::new(), elements }
+                Reading { value, ..Reading::default() }
             }
         }
     }
@@ -220,7 +218,7 @@ mod tests {
         let siblings = Reading::of(&several, Merge::Siblings);
         assert_eq!((siblings.value, siblings.siblings.len()), (Some(text("a")), 2));
         let set = Reading::of(&several, Merge::Set);
-        assert_eq!((set.value, set.elements.len()), (Some(text(r#"["a","b"]"#)), 2));
+        assert_eq!(set.value, Some(text(r#"["a","b"]"#)));
         let counted = counter::added(&Siblings::default(), dot(1), -7).expect("in range");
         assert_eq!(Reading::of(&counted, Merge::Counter).value, Some(text("-7")));
         for merge in Merge::ALL {

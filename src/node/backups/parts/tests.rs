@@ -140,7 +140,7 @@ async fn sets_and_ends_of_strong_keyspaces_are_restored() {
     place.restore("whole", &part, copy).await;
     let read = async |keyspace, key| {
         let read = call(node, keyspace, key, Operation::Get { one: false }).await;
-        (read.value, read.elements, read.receipt.expires_at)
+        (read.value.clone(), read.elements(), read.receipt.expires_at)
     };
     for key in &keys[..2] {
         assert_eq!(read("copy", key).await, read("kinds", key).await, "{key}");

@@ -3,6 +3,7 @@
 use super::*;
 use crate::protocol::group::ValueProblem;
 use crate::protocol::group::command::SetUpdate;
+use crate::protocol::group::value::elements;
 use crate::types::Expiry;
 
 fn update(add: &[&str], remove: &[&str]) -> Action {
@@ -47,7 +48,7 @@ fn numbers_are_added_to_and_sets_are_changed() {
             (count, true, Some(value))
         );
         assert_eq!(
-            stored(&replica, "k").unwrap().elements().unwrap().len(),
+            elements(&stored(&replica, "k").unwrap().value.unwrap()).len(),
             told.elements as usize
         );
     }
