@@ -113,9 +113,8 @@ impl Committer {
         if queue.closed {
             return Err(Refusal::NotServing);
         }
-        let held = self.store.active_bytes() + self.store.frozen_bytes();
-        let held_max = self.options.memtable_bytes_max.saturating_mul(BACKLOG_TABLES_MAX);
-        if queue.bytes > self.options.wal_queue_bytes_max || held > held_max {
+        let backlog = self.backlog();
+        if queue.bytes > self.options.wal_queue_bytes_max || backlog.used > backlog.max {
             return Err(Refusal::Overloaded);
         }
         let (before, bytes_before, waiting) = (queue.records, queue.bytes, queue.waiting.len());
@@ -178,19 +177,21 @@ impl Committer {
     /// that is filled, and the one that is fed from.
     pub(crate) fn fill(&self) -> (Share, Share) {
         let (used, max) = (self.queue.lock().bytes, self.options.wal_queue_bytes_max);
-        let table_bytes_max = self.options.memtable_bytes_max;
-        let held = self.store.active_bytes() + self.store.frozen_bytes();
-        let tables = Share {
-            used: held.saturating_sub(table_bytes_max.saturating_mul(ORDINARY_TABLES)),
-            max: table_bytes_max.saturating_mul(BACKLOG_TABLES_MAX - ORDINARY_TABLES),
-        };
+        let ordinary = self.options.memtable_bytes_max.saturating_mul(ORDINARY_TABLES);
+        let Share { used: held, max: held_max } = self.backlog();
+        let tables = Share { used: held.saturating_sub(ordinary), max: held_max - ordinary };
         (Share { used, max }, tables)
+    }
+
+    /// Bytes of rows that wait for the engine, and the bytes from which on writes are refused.
+    fn backlog(&self) -> Share {
+        let max = self.options.memtable_bytes_max.saturating_mul(BACKLOG_TABLES_MAX);
+        Share { used: self.store.active_bytes() + self.store.frozen_bytes(), max }
     }
 
     /// Bytes of rows that wait for the engine, and the bytes from which on groups take no more.
     pub(crate) fn group_backlog(&self) -> Share {
-        let max = self.options.memtable_bytes_max.saturating_mul(BACKLOG_TABLES_MAX);
-        let used = self.store.active_bytes() + self.store.frozen_bytes();
+        let Share { used, max } = self.backlog();
         Share { used, max: max.max(GROUP_BACKLOG_BYTES_MIN) }
     }
 
