@@ -319,6 +319,13 @@ mod tests {
     }
 
     #[test]
+    fn more_memory_than_the_machine_has_is_warned_of() {
+        let warnings = parse("--memory 100TiB").expect("loads").warnings;
+        assert!(warnings[0].contains("but this process can have"), "{warnings:?}");
+        assert_eq!(parse("--memory 256MiB").expect("loads").warnings, [""; 0]);
+    }
+
+    #[test]
     fn a_bad_flag_is_named_in_one_line() {
         let error = parse("--vnodes many").err().map(|error| error.to_string());
         let error = error.expect("an error");

@@ -5,7 +5,7 @@
 
 use std::path::Path;
 
-use crate::config::memory::{SHARES, share_of_memory};
+use crate::config::memory::{SHARES, more_than_the_machine_has, share_of_memory};
 use crate::config::settings::{self, Draft, Setting};
 use crate::config::{Config, LogOptions, Replication, validate};
 use crate::protocol::quorum::level::majority;
@@ -75,7 +75,8 @@ pub(crate) fn load(file: Option<&Path>, given: &[Given]) -> Result<Loaded, Strin
     let memory = *config.memory.get_or_insert_with(|| share_of_memory(1));
     let not_given = SHARES.iter().filter(|it| given.iter().all(|g| g.setting.name != it.setting));
     not_given.for_each(|share| (share.set)(&mut config, memory));
-    let warnings = validate::check(&config).map_err(|problem| problem + SEE)?;
+    let mut warnings = validate::check(&config).map_err(|problem| problem + SEE)?;
+    warnings.extend(more_than_the_machine_has(memory));
     Ok(Loaded { config, log, worker_threads, given, warnings })
 }
 

@@ -8,6 +8,7 @@ use std::fs;
 use std::path::Path;
 
 use crate::config::Config;
+use crate::config::units::about_size;
 
 const MIB: u64 = 1 << 20;
 
@@ -74,6 +75,13 @@ pub(crate) fn share_of_memory(nodes: u64) -> u64 {
     let machine = machine_bytes(Path::new("/")).unwrap_or(MACHINE_BYTES_UNKNOWN);
     // Whole steps of the least memory keep all shares round.
     (machine / 4 / nodes.max(1) / MEMORY_BYTES_MIN).max(1) * MEMORY_BYTES_MIN
+}
+
+/// A warning if the caches of a node with so much memory would outgrow this machine.
+pub(super) fn more_than_the_machine_has(memory: u64) -> Option<String> {
+    let machine = machine_bytes(Path::new("/")).filter(|machine| memory > *machine)?;
+    let (memory, machine) = (about_size(memory), about_size(machine));
+    Some(format!("memory is {memory}, but this process can have {machine}: it may be killed"))
 }
 
 /// The machine's memory, or the lowest limit of this process's control groups.

@@ -24,6 +24,10 @@ pub(super) fn on_opening(during: &'static str) -> impl FnOnce(::sled::Error) -> 
 fn explain(error: ::sled::Error, during: &'static str) -> EngineError {
     let detail = format!("sled, while it {during}: {error}");
     match error {
+        // Its own words show its inner types.
+        ::sled::Error::Corruption { .. } => {
+            EngineError::Damaged { detail: format!("sled read damaged bytes while it {during}") }
+        }
         ::sled::Error::Io(error) if !says_damage(&error) => {
             EngineError::Failed { during, detail: error.to_string() }
         }
