@@ -61,7 +61,7 @@ pub(crate) struct Seen {
 }
 
 /// The way through all rows. It begins anew at each start and whenever floors rise, so with much
-/// data it never ends, and has to keep to a rate.
+/// data and many deletes it never ends, and has to keep to a rate.
 struct Sweep {
     rate: Throttle,
     /// The place at which the rate has stopped it, its floor when it was begun, and the last key.

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use super::reap::Dues;
 use super::{Store, StoreError};
 use crate::protocol::version::lww::supersedes;
 use crate::storage::engine::{Change, Engine, EngineError};
@@ -30,11 +31,12 @@ pub struct Fed {
 pub(super) struct Feeding {
     watermark: Timestamp,
     cursor: Option<Cursor>,
+    pub(super) dues: Dues,
 }
 
 impl Feeding {
     pub(super) fn idle(watermark: Timestamp) -> Self {
-        Feeding { watermark, cursor: None }
+        Feeding { watermark, cursor: None, dues: Dues::new(watermark == Timestamp(0)) }
     }
 }
 
@@ -59,12 +61,14 @@ impl Store {
         }
         let rows = cursor.slice(&frozen, rows_max);
         let changes = changes_of(self, &frozen, &rows)?;
+        rows.iter().for_each(|(place, _, record)| feeding.dues.note(*place, record));
         let done = cursor.at == cursor.places.len();
         let covered = frozen.totals().highest_lsn.filter(|_| done);
         if done {
             // Before the engine claims to have applied the log's records of it.
             for keyspace in frozen.dropped() {
                 self.engine.drop_keyspace(keyspace)?;
+                feeding.dues.forget(keyspace);
             }
         }
         self.engine.apply(&changes, covered.unwrap_or_else(|| self.engine.applied_lsn()))?;
