@@ -128,6 +128,8 @@ metrics! {
     engine_reusable_bytes: Reading, "Bytes of the engine's files that new rows can take";
     engine_nudges: Counter, "Times that a call of the engine took so long that it was helped on";
     engine_merges: Counter, "Merges of the engine's tables, which only fjall has";
+    engine_cache_hits: Counter, "Reads that the cache of rows has answered, which only fjall has";
+    engine_cache_misses: Counter, "Reads that the cache of rows could not answer";
     engine_room_lacking_bytes: Reading, "Bytes that the disk lacks for a merge that is due";
     corrupt_rows: Counter, "Stored rows that failed their checksum since the start";
     disk_free_bytes: Reading, "Bytes free on the file system of the data directory";

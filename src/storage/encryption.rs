@@ -142,8 +142,8 @@ impl Engine for EncryptedEngine {
         self.engine.is_unsettled()
     }
 
-    fn may_wait(&self) -> bool {
-        self.engine.may_wait()
+    fn may_wait(&self, place: Place, key: &Key) -> bool {
+        self.engine.may_wait(place, key)
     }
 
     fn delete_partition(&self, place: Place, rows_max: usize) -> Result<bool, EngineError> {

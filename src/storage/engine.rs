@@ -73,6 +73,10 @@ pub struct EngineStats {
     pub merges: u64,
     /// Bytes that the disk lacks for a merge that is due; 0 if it lacks none.
     pub room_lacking_bytes: u64,
+    /// Reads that its cache of rows has answered; 0 if it has none.
+    pub cache_hits: u64,
+    /// Reads that this cache could not answer.
+    pub cache_misses: u64,
 }
 
 /// A damaged directory that was set aside. A node that sees this must refill from its replicas
@@ -113,8 +117,8 @@ pub trait Engine: Send + Sync {
     /// Whether it has changes that no checkpoint has made durable.
     fn is_unsettled(&self) -> bool;
 
-    /// Whether [`Engine::get`] is likely to wait for the disk now.
-    fn may_wait(&self) -> bool;
+    /// Whether [`Engine::get`] of this key is likely to wait for the disk now.
+    fn may_wait(&self, place: Place, key: &Key) -> bool;
 
     /// Rows of a partition above `after`, in key order, at most `rows_max` (at least one).
     fn scan(

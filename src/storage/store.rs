@@ -202,7 +202,7 @@ impl Store {
         key: &Key,
     ) -> Result<Option<Option<Record>>, StoreError> {
         let seen = self.tables.read().look_up(place, key);
-        if seen.1 && self.engine.may_wait() {
+        if seen.1 && self.engine.may_wait(place, key) {
             return Ok(None);
         }
         self.complete(seen, place, key).map(Some)

@@ -113,7 +113,7 @@ impl Engine for MemoryEngine {
     }
 
     /// It never waits, and says when an engine on files might.
-    fn may_wait(&self) -> bool {
+    fn may_wait(&self, _: Place, _: &Key) -> bool {
         self.is_unsettled()
     }
 

@@ -100,7 +100,8 @@ impl Guard {
         outcome
     }
 
-    fn note_read(&self, took: Duration) {
+    /// Notes how long a read of one row took.
+    pub(crate) fn note_read(&self, took: Duration) {
         // Readers may undo each other's notes, which the next reads make up for.
         let score = self.slow_score.load(Ordering::Relaxed);
         if took > SLOW_READ {

@@ -3,6 +3,7 @@
 //! The library caches blocks of several rows, and finds a row there only by way of the filters and
 //! indexes of all levels. Here a row takes its own room, and one look.
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -14,7 +15,11 @@ use quick_cache::sync::{Cache, GuardResult};
 const OVERHEAD_BYTES: u64 = 256;
 
 /// A cache that never answers with a value which a finished write has replaced.
-pub(super) struct RowCache(Cache<Vec<u8>, Bytes, RowBytes>);
+pub(super) struct RowCache {
+    rows: Cache<Vec<u8>, Bytes, RowBytes>,
+    pub(super) hits: AtomicU64,
+    pub(super) misses: AtomicU64,
+}
 
 #[derive(Clone)]
 struct RowBytes;
@@ -28,7 +33,8 @@ impl Weighter<Vec<u8>, Bytes> for RowBytes {
 impl RowCache {
     pub(super) fn new(bytes: u64) -> Self {
         let rows = usize::try_from(bytes / (4 * OVERHEAD_BYTES)).unwrap_or(usize::MAX);
-        RowCache(Cache::with_weighter(rows, bytes, RowBytes))
+        let (hits, misses) = Default::default();
+        RowCache { rows: Cache::with_weighter(rows, bytes, RowBytes), hits, misses }
     }
 
     /// The value of a key, from the cache or else by `read`. Waits for no other reader.
@@ -37,7 +43,10 @@ impl RowCache {
         key: &[u8],
         read: impl FnOnce() -> Result<Option<Bytes>, E>,
     ) -> Result<Option<Bytes>, E> {
-        match self.0.get_value_or_guard(key, Some(Duration::ZERO)) {
+        let cached = self.rows.get_value_or_guard(key, Some(Duration::ZERO));
+        let count = if matches!(cached, GuardResult::Value(_)) { &self.hits } else { &self.misses };
+        count.fetch_add(1, Ordering::Relaxed);
+        match cached {
             GuardResult::Value(value) => Ok(Some(value)),
             GuardResult::Timeout => read(),
             GuardResult::Guard(place) => {
@@ -49,9 +58,14 @@ impl RowCache {
         }
     }
 
+    /// Whether [`RowCache::get`] would find the key now.
+    pub(super) fn has(&self, key: &[u8]) -> bool {
+        self.rows.contains_key(key)
+    }
+
     /// To be called after a key was written.
     pub(super) fn forget(&self, key: &[u8]) {
-        self.0.remove(key);
+        self.rows.remove(key);
     }
 }
 

@@ -2,9 +2,9 @@
 //!
 //! * After each flush it does the library's *leveled* merges, which follow the bytes written.
 //! * A small delete hides a large row, and a dropped keyspace writes nothing. Leveled merges would
-//!   leave these on disk for long. So when a quarter of the bytes are garbage, the thread does a
-//!   *full* merge of all tables. It spends a tenth of its time on those at most. A full merge of
-//!   much data takes long, so new tables are merged with each other meanwhile.
+//!   leave these on disk for long. So when a fifth of the bytes are garbage, the thread does a
+//!   *full* merge of all tables. Under many writes it spends a tenth of its time on those at
+//!   most. A full merge of much data takes long, so new tables are merged beside it.
 //!
 //! A merge needs room for its result before it frees its tables. None begins without that room.
 
@@ -45,6 +45,13 @@ const RUNS_WAITING: usize = 64;
 
 /// Less garbage than this is not worth a full merge.
 const GARBAGE_BYTES_MIN: u64 = 4 << 20;
+
+/// A full merge is due when one in so many bytes is garbage. With one in four, the files of 1 KiB
+/// rows could stay above 1.5 times the data: keys, versions and tombstones take room as well.
+const GARBAGE_ONE_IN: u64 = 5;
+
+/// After so long without a flush there are few writes, and a full merge need not wait for its turn.
+const QUIET_AFTER: Duration = Duration::from_secs(10);
 
 /// How often the thread looks for work that no flush has announced.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
@@ -102,14 +109,17 @@ impl Merger {
     #[allow(clippy::disallowed_methods, reason = "paces work that no simulation does")]
     pub(super) fn run(&self) {
         let is_closing = || self.tree.live.is_closing.load(Ordering::Relaxed);
-        let mut full_merge_from = Instant::now();
+        let (mut full_merge_from, mut quiet_from) = (Instant::now(), Instant::now());
         yield_to_clients();
         while !is_closing() {
             let working = State { is_working: true, ..State::default() };
-            let State { has_dropped, .. } = std::mem::replace(&mut *self.state.lock(), working);
+            let asked = std::mem::replace(&mut *self.state.lock(), working);
             let done = self.tree.guard.writing(DURING, || {
                 let began = Instant::now();
-                if has_dropped || began >= full_merge_from {
+                if asked.is_called {
+                    quiet_from = began + QUIET_AFTER;
+                }
+                if asked.has_dropped || began >= full_merge_from.min(quiet_from) {
                     self.free_garbage()?;
                     full_merge_from = began + 10 * began.elapsed();
                 }
@@ -189,7 +199,7 @@ impl Merger {
             garbage = garbage.saturating_add(bytes_of(version.iter_tables().filter(is_touched)));
         }
         let (all, room) = (lsm.disk_space(), self.room()?);
-        let is_due = garbage >= GARBAGE_BYTES_MIN.max(all / 4);
+        let is_due = garbage >= GARBAGE_BYTES_MIN.max(all / GARBAGE_ONE_IN);
         let needed = if is_due && all > room { self.live_bytes()? } else { 0 };
         self.room_lacking_bytes.store(needed.saturating_sub(room), Ordering::Relaxed);
         if is_due && needed <= room {

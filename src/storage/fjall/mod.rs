@@ -193,8 +193,9 @@ impl Engine for FjallEngine {
         self.tree.guard.is_unsettled()
     }
 
-    fn may_wait(&self) -> bool {
-        self.tree.guard.are_reads_slow()
+    fn may_wait(&self, place: Place, key: &Key) -> bool {
+        let is_cached = |area| self.tree.rows.has(&layout::row_key(area, place.1, key.as_bytes()));
+        self.tree.guard.are_reads_slow() && !self.area_of(place.0).is_none_or(is_cached)
     }
 
     fn scan(
@@ -233,6 +234,8 @@ impl Engine for FjallEngine {
             checkpoints: self.tree.guard.checkpoints(),
             merges: self.merger.merges.load(Ordering::Relaxed),
             room_lacking_bytes: self.merger.room_lacking_bytes.load(Ordering::Relaxed),
+            cache_hits: self.tree.rows.hits.load(Ordering::Relaxed),
+            cache_misses: self.tree.rows.misses.load(Ordering::Relaxed),
             ..EngineStats::default()
         }
     }

@@ -110,6 +110,26 @@ fn room_comes_back_after_deletes_and_after_smaller_values() {
     }
 }
 
+/// With so much garbage, the files are 1.5 times the data once keys and tombstones are counted.
+#[test]
+fn room_comes_back_when_less_than_a_quarter_is_deleted() {
+    let files = Files::start();
+    files.write(KEPT, 1000, Some(20_000));
+    files.write(KEPT, 230, None);
+    wait_until("the files have shrunk", || files.bytes_on_disk() < 16_000_000);
+}
+
+#[test]
+fn a_cached_row_is_read_at_once_while_others_wait_for_the_disk() {
+    let files = Files::start();
+    let engine = files.fjall();
+    files.write(KEPT, 2, Some(3));
+    (0..3).for_each(|_| assert!(engine.get(KEPT, &key(0)).unwrap().is_some()));
+    assert_eq!((engine.stats().cache_hits, engine.stats().cache_misses), (2, 1));
+    (0..100).for_each(|_| engine.tree.guard.note_read(Duration::from_secs(1)));
+    assert_eq!([0, 1].map(|row| engine.may_wait(KEPT, &key(row))), [false, true]);
+}
+
 #[test]
 fn room_comes_back_after_a_drop_even_if_a_crash_follows() {
     let mut files = Files::with_reserve_bytes(u64::MAX);

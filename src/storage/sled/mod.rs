@@ -125,7 +125,7 @@ impl Engine for SledEngine {
 
     /// sled reads a page from its file if it has let go of it, and only once the file has all of
     /// it for good: the reader itself then flushes what is written so far, up to a whole segment.
-    fn may_wait(&self) -> bool {
+    fn may_wait(&self, _: Place, _: &Key) -> bool {
         self.guard.is_unsettled() || self.guard.are_reads_slow()
     }
 

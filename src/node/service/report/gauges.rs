@@ -41,6 +41,8 @@ impl Node {
         metrics.engine_reusable_bytes.set(engine.reusable_bytes);
         raise(&metrics.engine_nudges, engine.nudges);
         raise(&metrics.engine_merges, engine.merges);
+        raise(&metrics.engine_cache_hits, engine.cache_hits);
+        raise(&metrics.engine_cache_misses, engine.cache_misses);
         metrics.engine_room_lacking_bytes.set(engine.room_lacking_bytes);
         let hottest = local.hot_keys.hottest_per_second(local.env.now());
         metrics.hottest_key_requests_per_second.set(hottest);

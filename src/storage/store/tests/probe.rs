@@ -80,8 +80,8 @@ impl Engine for Probe {
         self.inner.is_unsettled()
     }
 
-    fn may_wait(&self) -> bool {
-        self.inner.may_wait()
+    fn may_wait(&self, place: Place, key: &Key) -> bool {
+        self.inner.may_wait(place, key)
     }
 
     fn scan(
