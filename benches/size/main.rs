@@ -9,11 +9,13 @@
 //! tables in Markdown: speed, and what the node takes of disk and memory. The load comes from 64
 //! callers of `coterie::Client` on the same machine. Data directories lie in `TMPDIR`.
 //!
-//! With `--upkeep-rows 250000,1000000,4000000` it times the work that reads all rows instead.
+//! With `--pairs 9` it compares the most data with the least instead, on two nodes in turns.
+//! With `--upkeep-rows 250000,1000000,4000000` it times the work that reads all rows.
 #![allow(clippy::disallowed_methods, reason = "real processes live by the real clock")]
 
 mod load;
 mod node;
+mod pairs;
 #[allow(dead_code, reason = "the ceiling asks a process for other figures than this benchmark")]
 #[path = "../ceiling/process.rs"]
 mod process;
@@ -21,6 +23,8 @@ mod upkeep;
 
 use std::collections::BTreeSet;
 use std::error::Error;
+use std::fmt;
+use std::num::NonZeroUsize;
 use std::time::{Duration, Instant};
 
 use clap::Parser;
@@ -62,6 +66,9 @@ struct Args {
     /// The most rows of a case. With small values it has less data than was asked for.
     #[arg(long, default_value_t = 2_000_000)]
     rows_max: u64,
+    /// Compares the most data with the least, in so many pairs of windows for each operation.
+    #[arg(long)]
+    pairs: Option<NonZeroUsize>,
     /// Numbers of rows with which starts, listings, transfers, scrubs and repairs are timed.
     #[arg(long, value_delimiter = ',')]
     upkeep_rows: Vec<u64>,
@@ -93,17 +100,15 @@ async fn main() -> Result<(), AnyError> {
     if !args.upkeep_rows.is_empty() {
         return upkeep::print(&args).await;
     }
+    if let Some(pairs) = args.pairs {
+        return pairs::print(&args, pairs.get()).await;
+    }
     let (mut speeds, mut costs) = (Vec::new(), Vec::new());
     for &value_bytes in &args.value_bytes {
         for engine in &args.engines {
             for rows in args.rows(value_bytes) {
-                let megabytes = (rows * value_bytes + 500_000) / 1_000_000;
-                let name = format!("| {value_bytes} B | {engine} | {megabytes} MB |");
-                let settings =
-                    ["--replication-factor=1", "--engine", engine, "--memory", &args.memory];
-                let node = Node::start(&settings).await?;
-                let (shrinks, is_unary) = (engine != "sled", false);
-                let case = Case { args: &args, node, rows, value_bytes, shrinks, is_unary };
+                let case = Case::start(&args, engine, rows, value_bytes).await?;
+                let name = case.name();
                 let (speed, cost) = case.run().await?;
                 eprintln!("{name} {} | {} |", speed.join(" | "), cost.join(" | "));
                 speeds.push(format!("{name} {} |", speed.join(" | ")));
@@ -132,15 +137,32 @@ fn print_table(columns: &[&str], rows: &[String]) {
 struct Case<'a> {
     args: &'a Args,
     node: Node,
+    engine: &'a str,
     rows: u64,
     value_bytes: u64,
-    /// Whether its engine gives room back while it runs.
-    shrinks: bool,
     /// Whether each operation is a call of its own now.
     is_unary: bool,
 }
 
-impl Case<'_> {
+impl<'a> Case<'a> {
+    /// A new node, without its rows yet.
+    async fn start(
+        args: &'a Args,
+        engine: &'a str,
+        rows: u64,
+        value_bytes: u64,
+    ) -> Result<Self, AnyError> {
+        let settings = ["--replication-factor=1", "--engine", engine, "--memory", &args.memory];
+        let node = Node::start(&settings).await?;
+        Ok(Case { args, node, engine, rows, value_bytes, is_unary: false })
+    }
+
+    /// The first cells of its lines in a table.
+    fn name(&self) -> String {
+        let megabytes = (self.rows * self.value_bytes + 500_000) / 1_000_000;
+        format!("| {} B | {} | {megabytes} MB |", self.value_bytes, self.engine)
+    }
+
     /// Returns the cells of both tables.
     async fn run(mut self) -> Result<(Vec<String>, Vec<String>), AnyError> {
         let a_while = Stop::After(Duration::from_secs(self.args.seconds));
@@ -159,10 +181,11 @@ impl Case<'_> {
         let memory = memory_before.max(self.node.memory_bytes_max()?) >> 20;
         let (memory, start) = (format!("{memory} MiB"), format!("{:.1} s", start.as_secs_f64()));
         let costs = vec![format!("{written:.1}"), kept, kept_later, read, memory, start];
-        Ok(([vec![put, overwrite, get, zipfian, scan, delete], unary].concat(), costs))
+        let speeds = [put, overwrite, get, zipfian, scan, delete].into_iter().chain(unary);
+        Ok((speeds.map(|speed| speed.to_string()).collect(), costs))
     }
 
-    async fn unary(&mut self, a_while: Stop) -> Result<Vec<String>, AnyError> {
+    async fn unary(&mut self, a_while: Stop) -> Result<Vec<Speed>, AnyError> {
         self.is_unary = true;
         let (get, zipfian) = (self.get(None).await?.0, self.get(Some(SKEW)).await?.0);
         let overwrite = self.measure(Work::Put, a_while, None).await?;
@@ -172,16 +195,16 @@ impl Case<'_> {
 
     /// Gets rows once to fill the caches, and then measures it. Also tells how fast the node
     /// read from the disk meanwhile.
-    async fn get(&self, skew: Option<f64>) -> Result<(String, String), AnyError> {
+    async fn get(&self, skew: Option<f64>) -> Result<(Speed, String), AnyError> {
         let a_while = Duration::from_secs(self.args.seconds);
         self.measure(Work::Get, Stop::After(a_while / 2), skew).await?;
         let before = self.node.read_bytes()?;
-        let cell = self.measure(Work::Get, Stop::After(a_while), skew).await?;
+        let speed = self.measure(Work::Get, Stop::After(a_while), skew).await?;
         let read = (self.node.read_bytes()? - before) / self.args.seconds.max(1);
-        Ok((cell, format!("{} MB/s", read / 1_000_000)))
+        Ok((speed, format!("{} MB/s", read / 1_000_000)))
     }
 
-    async fn measure(&self, work: Work, stop: Stop, skew: Option<f64>) -> Result<String, AnyError> {
+    async fn measure(&self, work: Work, stop: Stop, skew: Option<f64>) -> Result<Speed, AnyError> {
         let mut load = Load::new(self.node.keyspace()?, work, self.value_bytes as usize);
         if self.is_unary {
             load.unary = Some(self.node.grpc().await?);
@@ -198,11 +221,11 @@ impl Case<'_> {
         }
         let cpu = self.node.cpu_time()?.since(before);
         let p99_us = report.put.map_or(0, |all| all.latency.p99_us);
-        Ok(cell(report.operations, report.seconds, Duration::from_micros(p99_us), cpu))
+        Ok(Speed::of(report.operations, report.seconds, Duration::from_micros(p99_us), cpu))
     }
 
     /// Lists rows with their values, page by page; the latency is that of a page.
-    async fn scan(&self) -> Result<String, AnyError> {
+    async fn scan(&self) -> Result<Speed, AnyError> {
         let (keyspace, before) = (self.node.keyspace()?, self.node.cpu_time()?);
         let (began, mut rows, mut times, mut cursor) = (Instant::now(), 0, Vec::new(), None);
         while times.is_empty() || began.elapsed().as_secs() < self.args.seconds {
@@ -213,7 +236,7 @@ impl Case<'_> {
         }
         times.sort();
         let (p99, cpu) = (times[times.len() * 99 / 100], self.node.cpu_time()?.since(before));
-        Ok(cell(rows, began.elapsed().as_secs_f64(), p99, cpu))
+        Ok(Speed::of(rows, began.elapsed().as_secs_f64(), p99, cpu))
     }
 
     /// Waits until the engine has given room back and writes no more, or until the time is over.
@@ -226,9 +249,11 @@ impl Case<'_> {
         let mut written = 0;
         loop {
             looks.tick().await;
-            let before = std::mem::replace(&mut written, self.node.written_bytes()?);
+            let before = std::mem::replace(&mut written, self.node.output_bytes()?);
             let kept = self.node.engine_bytes() as f64 / data_bytes as f64;
-            let is_settled = written - before < QUIET_BYTES && (kept <= KEPT_AIM || !self.shrinks);
+            // sled gives no room back while it runs.
+            let has_shrunk = kept <= KEPT_AIM || self.engine == "sled";
+            let is_settled = written - before < QUIET_BYTES && has_shrunk;
             let waited = began.elapsed().as_secs();
             if (is_settled && waited > 0) || waited >= self.args.settle_seconds {
                 return Ok(format!("{kept:.2} after {waited} s"));
@@ -237,7 +262,25 @@ impl Case<'_> {
     }
 }
 
-fn cell(operations: u64, seconds: f64, p99: Duration, cpu: Duration) -> String {
-    let (thousands, p99_ms) = (operations as f64 / seconds / 1e3, p99.as_secs_f64() * 1e3);
-    format!("{thousands:.1} / {p99_ms:.1} / {:.0}", cpu.as_secs_f64() * 1e6 / operations as f64)
+/// The figures of one load.
+#[derive(Clone, Copy)]
+struct Speed {
+    per_second: f64,
+    p99_ms: f64,
+    /// The node's CPU time for one operation.
+    cpu_us: f64,
+}
+
+impl Speed {
+    fn of(operations: u64, seconds: f64, p99: Duration, cpu: Duration) -> Self {
+        let (operations, p99_ms) = (operations as f64, p99.as_secs_f64() * 1e3);
+        let cpu_us = cpu.as_secs_f64() * 1e6 / operations;
+        Speed { per_second: operations / seconds, p99_ms, cpu_us }
+    }
+}
+
+impl fmt::Display for Speed {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(out, "{:.1} / {:.1} / {:.0}", self.per_second / 1e3, self.p99_ms, self.cpu_us)
+    }
 }

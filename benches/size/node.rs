@@ -67,6 +67,13 @@ impl Node {
         Ok(began.elapsed())
     }
 
+    /// Sends the process a signal, such as `STOP`.
+    pub(crate) fn signal(&self, name: &str) -> Result<(), AnyError> {
+        let pid = self.process.0.id().to_string();
+        let sent = Command::new("kill").args(["-s", name, &pid]).status()?.success();
+        sent.then_some(()).ok_or_else(|| format!("the node did not get the signal {name}").into())
+    }
+
     /// Runs a command of the CLI against this node, and tells how long it took.
     pub(crate) fn time_of(&self, arguments: &[&str]) -> Result<Duration, AnyError> {
         let mut command = Command::new(env!("CARGO_BIN_EXE_coterie"));
@@ -97,6 +104,11 @@ impl Node {
     /// Bytes that the process has written to files, the log among them.
     pub(crate) fn written_bytes(&self) -> Result<u64, AnyError> {
         self.figure("io", "write_bytes:")
+    }
+
+    /// Bytes that the process has written anywhere, also to a file system in memory.
+    pub(crate) fn output_bytes(&self) -> Result<u64, AnyError> {
+        self.figure("io", "wchar:")
     }
 
     /// The most memory that the process has had resident.

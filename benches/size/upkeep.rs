@@ -42,8 +42,7 @@ pub(crate) async fn print(args: &Args) -> Result<(), AnyError> {
 async fn measure(args: &Args, engine: &str, rows: u64) -> Result<[Duration; 7], AnyError> {
     let settings = [&["--engine", engine, "--memory", &args.memory], &UNPACED[..]].concat();
     let node = Node::start(&settings).await?;
-    let mut case =
-        Case { args, node, rows, value_bytes: VALUE_BYTES, shrinks: false, is_unary: false };
+    let mut case = Case { args, node, engine, rows, value_bytes: VALUE_BYTES, is_unary: false };
     case.measure(Work::PutEach, Stop::Operations(rows), None).await?;
     let start = case.node.kill_and_start().await?;
     let (page, all) = list(&case.node).await?;
