@@ -65,6 +65,8 @@ pub struct EngineStats {
     pub disk_bytes: u64,
     /// Bytes among those that new rows can take without the files growing, at least; 0 in memory.
     pub reusable_bytes: u64,
+    /// The least reserve of the disk with which it can be stopped before the disk is full.
+    pub reserve_bytes_min: u64,
     /// Durable checkpoints since it was opened.
     pub checkpoints: u64,
     /// How often it was helped on because a call took long; 0 in memory.

@@ -38,6 +38,19 @@ fn a_full_disk_refuses_writes_until_there_is_room() {
     }
 }
 
+/// sled used to meet the full disk with the rows in its buffers, and the node failed.
+#[test]
+fn sled_gets_the_reserve_that_it_needs_whatever_is_set() {
+    let plan = Plan::of("full_disk::sled_gets_the_reserve_that_it_needs_whatever_is_set", 1, 1);
+    let root = tempfile::tempdir().expect("a temporary directory");
+    let mut spec = small_node(root.path());
+    spec.arguments.retain(|it| it != RESERVE);
+    spec.arguments.extend(["--disk-reserve-bytes=1MiB", "--engine=sled"].map(str::to_owned));
+    let disk = Disk::under(&mut spec, false);
+    disk.order("size", &DISK_BYTES.to_string());
+    check_full_disk(&plan, NodeProcess::new(spec));
+}
+
 /// The engine's files keep their size, so what is dropped is room within them.
 #[test]
 fn deletes_and_drops_on_a_full_disk_make_room_for_new_rows() {

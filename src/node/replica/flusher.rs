@@ -115,10 +115,11 @@ impl Replica {
         match self.files.free_bytes() {
             Ok(free) => {
                 self.metrics.disk_free_bytes.set(free);
-                let reusable = self.store.engine_stats().reusable_bytes;
+                let engine = self.store.engine_stats();
+                let reserve = self.live.disk_reserve_bytes.get().max(engine.reserve_bytes_min);
                 // What was acknowledged and waits to be fed will take its room yet.
                 let waiting = (self.store.active_bytes() + self.store.frozen_bytes()) as u64;
-                let room = room(free, reusable, waiting, self.live.disk_reserve_bytes.get());
+                let room = room(free, engine.reusable_bytes, waiting, reserve);
                 self.health.set_room(room);
                 room != Room::None
             }

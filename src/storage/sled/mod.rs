@@ -170,6 +170,7 @@ impl Engine for SledEngine {
         EngineStats {
             disk_bytes,
             reusable_bytes: reusable_bytes(disk_bytes, held_bytes),
+            reserve_bytes_min: RESERVE_BYTES_MIN,
             checkpoints: self.guard.checkpoints(),
             nudges: self.watch.nudges(),
             ..EngineStats::default()
@@ -246,6 +247,10 @@ fn let_go_of_garbage() {
         ::sled::pin().flush();
     }
 }
+
+/// Feeding stops at half of the disk's reserve. sled may then have two segments of 8 MiB in its
+/// buffers, which the free bytes of the disk do not show yet.
+const RESERVE_BYTES_MIN: u64 = 32 << 20;
 
 /// How much of a file new rows can take before it grows, at least: sled moves the rest of a segment
 /// elsewhere once half of it is empty, so that its rows take up to twice their bytes.
