@@ -21,6 +21,7 @@ const DISK_BYTES: usize = 96 * MIB;
 const BALLAST_BYTES: usize = 40 * MIB;
 const RESERVE: &str = "--disk-reserve-bytes=12MiB";
 const WRITERS: usize = 3;
+const FILLINGS_MAX: usize = 20;
 
 /// So many keys that the disk is full before all are written.
 const FILLING: Shape =
@@ -154,12 +155,18 @@ fn check_full_disk(plan: &Plan, mut node: NodeProcess) {
     fs::write(&ballast, vec![1; BALLAST_BYTES]).expect("ballast");
     node.start();
     node.wait_ready();
-    let load = Load::start(std::slice::from_ref(&node), crew, FILLING, false);
-    wait_until("the disk is full", 2 * PATIENCE, || is_full(&node));
-    let (returned, complaints) = load.finish();
-    crew = returned;
-    check_none("while the disk filled up", &complaints);
-    check_refused(&node);
+    // A checkpoint frees segments of the log, so a disk that was full may have some room again.
+    for filling in 0.. {
+        assert!(filling < FILLINGS_MAX, "the disk does not stay full");
+        let load = Load::start(std::slice::from_ref(&node), crew, FILLING, false);
+        wait_until("the disk is full", 2 * PATIENCE, || is_full(&node));
+        let (returned, complaints) = load.finish();
+        crew = returned;
+        check_none("while the disk filled up", &complaints);
+        if is_refused(&node, &format!("refused-{filling}")) {
+            break;
+        }
+    }
     check_none("on a full disk", &read_back(&node, &mut crew, Level::Quorum));
     fs::remove_file(&ballast).expect("ballast");
     wait_until("writes go on", PATIENCE, || {
@@ -181,18 +188,28 @@ fn is_full(node: &NodeProcess) -> Result<(), String> {
     if warnings.contains("disk is full") { Ok(()) } else { Err(warnings) }
 }
 
-/// Both interfaces say that the disk is full, and that the write has no effect.
-fn check_refused(node: &NodeProcess) {
-    let reply = node.put("/kv/refused", "v").expect(507).json();
+/// Whether both interfaces refuse a new key. They must then say that the disk is full, and the
+/// write must have no effect.
+fn is_refused(node: &NodeProcess, key: &str) -> bool {
+    let path = format!("/kv/{key}");
+    let reply = wait_for("the engine has caught up", PATIENCE, || {
+        let reply = node.put(&path, "v");
+        if reply.status == 429 { Err(reply.text()) } else { Ok(reply) }
+    });
+    if reply.status == 200 {
+        return false;
+    }
+    let reply = reply.expect(507).json();
     assert_eq!((&reply["code"], &reply["outcome"]), (&"disk_full".into(), &"failed".into()));
     let grpc = node.grpc();
-    let attempt = Ledger::default().attempt("refused", Some(10));
-    let write = crate::load::write(grpc.kv(), "refused", attempt, Level::Quorum, String::new());
-    let status = grpc.wait(write).expect_err("a refusal");
+    let attempt = Ledger::default().attempt(key, Some(10));
+    let write = crate::load::write(grpc.kv(), key, attempt, Level::Quorum, String::new());
+    let Err(status) = grpc.wait(write) else { return false };
     assert_eq!(status.code(), Code::ResourceExhausted, "{status:?}");
     assert_eq!(status.metadata().get("coterie-code").expect("a trailer"), "disk_full");
     assert_eq!(status.metadata().get("coterie-outcome").expect("a trailer"), "failed");
-    node.get("/kv/refused").expect(404);
+    node.get(&path).expect(404);
+    true
 }
 
 /// A small file system in memory; unmounted when dropped.
