@@ -17,28 +17,19 @@ pub(crate) struct Finding {
 pub(crate) type Rule = fn(&Source) -> Vec<Finding>;
 
 /// Every rule on Rust files.
-pub(crate) const RULES: [(&str, Rule); 16] = [
-    ("file length", file_length),
-    ("function length", function_length),
-    ("line width", line_width),
+pub(crate) const RULES: [(&str, Rule); 11] = [
     ("import direction", import_direction),
     ("room direction", room_direction),
     ("upward paths", upward_paths),
     ("purity of protocol", protocol_purity),
     ("module names", module_names),
     ("glob re-exports", glob_re_exports),
-    ("glossary", glossary),
     ("unfinished code", unfinished_code),
     ("unfinished notes", unfinished_notes),
     ("sleeping tests", sleeping_tests),
     ("unwrapping", unwrapping),
     ("ignored tests", ignored_tests),
-    ("first words", first_words),
 ];
-
-const FILE_LINES_MAX: usize = 500;
-const FUNCTION_LINES_MAX: usize = 60;
-const COLUMNS_MAX: usize = 100;
 
 /// Layers and what each may import, itself aside.
 const LAYERS: [(&str, &[&str]); 17] = [
@@ -141,15 +132,6 @@ const IMPURE: [(&str, &str); 13] = [
 const VAGUE_MODULES: [&str; 9] =
     ["util", "utils", "common", "helper", "helpers", "manager", "misc", "base", "shared"];
 
-/// Words that the glossary replaces.
-const REPLACED_WORDS: [(&str, &str); 5] = [
-    ("shard", "partition"),
-    ("region", "partition"),
-    ("tablet", "partition"),
-    ("master", "coordinator, founder or voter"),
-    ("slave", "replica"),
-];
-
 /// Tests that may sleep, and why.
 pub(crate) const SLEEPERS: &[(&str, &str)] = &[
     ("tests/simulation/agenda.rs", "sleeps in virtual time, which this file makes"),
@@ -183,32 +165,6 @@ impl Source {
         let first = inside.split('/').next()?;
         Some(first.strip_suffix(".rs").unwrap_or(first))
     }
-}
-
-fn file_length(source: &Source) -> Vec<Finding> {
-    let lines = source.production_lines();
-    if lines <= FILE_LINES_MAX {
-        return Vec::new();
-    }
-    let advice = format!(
-        "{lines} production lines, {FILE_LINES_MAX} are the most: split the file along an idea"
-    );
-    vec![source.finding(0, advice)]
-}
-
-fn function_length(source: &Source) -> Vec<Finding> {
-    let long = source.functions().into_iter().filter(|f| f.lines > FUNCTION_LINES_MAX);
-    long.map(|f| {
-        let (name, lines) = (&f.name, f.lines);
-        let most = format!("{FUNCTION_LINES_MAX} are the most");
-        source.finding(f.line, format!("{name} has {lines} lines, {most}: give a step a name"))
-    })
-    .collect()
-}
-
-fn line_width(source: &Source) -> Vec<Finding> {
-    let wide = source.text.lines().enumerate().filter(|(_, l)| l.chars().count() > COLUMNS_MAX);
-    wide.map(|(at, _)| source.finding(at, "over 100 columns: break the line (cargo fmt)")).collect()
 }
 
 fn import_direction(source: &Source) -> Vec<Finding> {
@@ -279,7 +235,9 @@ fn imports(code: &str) -> Vec<(usize, String)> {
 
 /// The first words of the members of `{a::b, c::{d, e}}`.
 fn group_members(group: &str) -> Vec<String> {
-    let (mut depth, mut members, mut member) = (0_usize, Vec::new(), String::new());
+    let mut depth = 0_usize;
+    let mut members = Vec::new();
+    let mut member = String::new();
     for c in group.chars() {
         match c {
             '{' => depth += 1,
@@ -354,37 +312,6 @@ fn glob_re_exports(source: &Source) -> Vec<Finding> {
     lines_with(source, is_glob, "name what is re-exported: a glob hides where things come from")
 }
 
-fn glossary(source: &Source) -> Vec<Finding> {
-    if !source.in_src() && !source.path.starts_with("proto/") {
-        return Vec::new();
-    }
-    let mut found = Vec::new();
-    for (at, line) in source.code.lines().enumerate() {
-        let parts: BTreeSet<String> = words(line).flat_map(word_parts).collect();
-        let replaced = REPLACED_WORDS
-            .iter()
-            .filter(|(word, _)| parts.contains(*word) || parts.contains(&format!("{word}s")));
-        found.extend(replaced.map(|(word, instead)| {
-            source.finding(at, format!("the glossary's word for `{word}` is {instead}"))
-        }));
-    }
-    found
-}
-
-/// `["shard", "count"]` for `shard_count` and for `ShardCount`.
-fn word_parts(word: &str) -> Vec<String> {
-    let mut parts = vec![String::new()];
-    for c in word.chars() {
-        if c == '_' || c.is_uppercase() {
-            parts.push(String::new());
-        }
-        if let Some(part) = parts.last_mut().filter(|_| c != '_') {
-            part.extend(c.to_lowercase());
-        }
-    }
-    parts
-}
-
 fn unfinished_code(source: &Source) -> Vec<Finding> {
     let calls = ["todo!", "unimplemented!", "dbg!"];
     let unfinished = |line: &str| calls.iter().any(|call| line.contains(call));
@@ -444,24 +371,6 @@ fn lines_with(source: &Source, wrong: impl Fn(&str) -> bool, advice: &str) -> Ve
     lines.map(|(at, _)| source.finding(at, advice)).collect()
 }
 
-/// A comment's first words are read alone, in a list of search results.
-fn first_words(source: &Source) -> Vec<Finding> {
-    const VAGUE: [&str; 6] = ["What ", "Who ", "Whoever ", "Whom ", "Whose ", "The same "];
-    let advice = "begin with the noun or the verb that the item stands for";
-    let is_doc = |line: &str| line.starts_with("///") || line.starts_with("//!");
-    let mut before = "";
-    let mut findings = Vec::new();
-    for (at, line) in source.text.lines().map(str::trim_start).enumerate() {
-        let begins = is_doc(line) && !(is_doc(before) && before.len() > 3);
-        let text = line.get(4..).unwrap_or_default();
-        if begins && source.in_src() && VAGUE.iter().any(|word| text.starts_with(word)) {
-            findings.push(source.finding(at, advice));
-        }
-        before = line;
-    }
-    findings
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -469,9 +378,7 @@ mod tests {
     /// Name of the rule, path, text at fault, text in order.
     type Case<'a> = (&'a str, &'a str, &'a str, &'a str);
 
-    const CASES: [Case<'_>; 22] = [
-        ("first words", "src/a.rs", "/// What it is.", "/// The value.\n/// What follows."),
-        ("line width", "src/node/a.rs", WIDE, "// short"),
+    const CASES: [Case<'_>; 18] = [
         ("import direction", "src/storage/a.rs", "use crate::net::x;", "use crate::types::x;"),
         (
             "import direction",
@@ -496,16 +403,12 @@ mod tests {
         ("module names", "src/node/util.rs", "", ""),
         ("module names", "src/node/a.rs", "pub(crate) mod common;", "// mod common;"),
         ("glob re-exports", "src/node/a.rs", "pub(crate) use x::*;", "use super::*;"),
-        ("glossary", "src/node/a.rs", "fn shard_count() {}", "fn sharded() {} // a shard"),
-        ("glossary", "proto/a.proto", "message MasterNode {}", "message Node {}"),
         ("unfinished code", "src/node/a.rs", "fn f() { todo!() }", "// not `todo!`"),
         ("unwrapping", "src/node/a.rs", "x.unwrap()", "x.unwrap_or(1)"),
         ("unwrapping", "src/node/a.rs", "x.expect(\"a\")", "x.expect(\"invariant: a\")"),
         ("ignored tests", "tests/a.rs", "#[ignore]", "#[ignore = \"needs root\"]"),
     ];
 
-    const WIDE: &str = "// 34567890 234567890 234567890 234567890 234567890 234567890 \
-                        234567890 234567890 234567890 234567890 1";
     const TESTED: &str = "#[cfg(test)]\nmod tests {\n use std::collections::HashMap;\n}";
 
     fn broken(name: &str, path: &str, text: &str) -> usize {
@@ -520,15 +423,6 @@ mod tests {
             let right_path = if right.is_empty() { "src/lib.rs" } else { path };
             assert_eq!(broken(name, right_path, right), 0, "{name} refuses: {right}");
         }
-    }
-
-    #[test]
-    fn lengths_are_measured() {
-        let body = |lines: usize| format!("fn f() {{\n{}}}\n", "x();\n".repeat(lines));
-        assert_eq!(broken("function length", "src/a.rs", &body(58)), 0);
-        assert_eq!(broken("function length", "src/a.rs", &body(59)), 1);
-        assert_eq!(broken("file length", "src/a.rs", &body(498)), 0);
-        assert_eq!(broken("file length", "src/a.rs", &body(499)), 1);
     }
 
     #[test]

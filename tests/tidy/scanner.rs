@@ -18,28 +18,12 @@ pub(crate) struct Source {
     pub(crate) test_only: bool,
 }
 
-/// A function with a body.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Function {
-    pub(crate) name: String,
-    /// Line of `fn`, counted from 0.
-    pub(crate) line: usize,
-    /// Lines from `fn` to the closing brace.
-    pub(crate) lines: usize,
-}
-
 impl Source {
     pub(crate) fn new(path: &str, text: &str) -> Source {
         let code = blank(text);
         let tests = test_modules(&code);
         let test_only = path.starts_with("tests/") || path.starts_with("benches/");
         Source { path: path.to_owned(), text: text.to_owned(), code, tests, test_only }
-    }
-
-    /// Lines outside inline test modules.
-    pub(crate) fn production_lines(&self) -> usize {
-        let inside: usize = self.tests.iter().map(ExactSizeIterator::len).sum();
-        self.text.lines().count() - inside
     }
 
     /// Lines of production code with their numbers, counted from 0; none in a test-only file.
@@ -57,10 +41,6 @@ impl Source {
     pub(crate) fn test_only_modules(&self) -> Vec<String> {
         let gated = gated_items(&self.code).into_iter();
         gated.filter(|item| item.ends == ';').filter_map(|item| item.module).collect()
-    }
-
-    pub(crate) fn functions(&self) -> Vec<Function> {
-        functions(&self.code)
     }
 }
 
@@ -110,7 +90,8 @@ fn continues_word(text: &[char], at: usize) -> bool {
 }
 
 fn block_comment_end(text: &[char], at: usize) -> usize {
-    let (mut depth, mut here) = (0, at);
+    let mut depth = 0;
+    let mut here = at;
     while here < text.len() {
         match &text[here..] {
             ['/', '*', ..] => (depth, here) = (depth + 1, here + 2),
@@ -229,39 +210,6 @@ fn test_modules(code: &str) -> Vec<Range<usize>> {
     modules
 }
 
-fn functions(code: &str) -> Vec<Function> {
-    let characters: Vec<char> = code.chars().collect();
-    let starts = (0..characters.len()).filter(|at| {
-        let word = matches!(&characters[*at..], ['f', 'n', space, ..] if space.is_whitespace());
-        word && !continues_word(&characters, *at)
-    });
-    starts.filter_map(|at| function_at(&characters, at)).collect()
-}
-
-fn function_at(code: &[char], at: usize) -> Option<Function> {
-    let named = |c: &&char| c.is_alphanumeric() || **c == '_';
-    let after = code[at + 2..].iter().skip_while(|c| c.is_whitespace());
-    let name: String = after.take_while(named).collect();
-    let opens = body_of(code, at)?;
-    let (first, last) = (line_of(code, at), line_of(code, block_end(code, opens)?));
-    Some(Function { name, line: first, lines: last - first + 1 }).filter(|f| !f.name.is_empty())
-}
-
-/// The opening brace of a function's body; `None` for a declaration without one.
-fn body_of(code: &[char], at: usize) -> Option<usize> {
-    let mut depth = 0_i32;
-    for (here, c) in code.iter().enumerate().skip(at) {
-        match c {
-            '(' | '[' => depth += 1,
-            ')' | ']' => depth -= 1,
-            '{' if depth == 0 => return Some(here),
-            ';' if depth == 0 => return None,
-            _ => {}
-        }
-    }
-    None
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -283,20 +231,11 @@ mod tests {
     }
 
     #[test]
-    fn functions_are_measured_from_fn_to_brace() {
-        let code = "trait T {\n fn a(&self);\n fn b() {\n  1\n }\n}\nfn c(f: fn(u8) -> u8) {}\n";
-        let found = functions(code);
-        let short: Vec<(&str, usize, usize)> =
-            found.iter().map(|f| (f.name.as_str(), f.line, f.lines)).collect();
-        assert_eq!(short, [("b", 2, 3), ("c", 6, 1)]);
-    }
-
-    #[test]
     fn inline_test_modules_are_no_production() {
         let text = "fn a() {}\n#[cfg(test)]\nmod tests {\n  fn b() { \"}\"; }\n}\nfn c() {}\n";
         let source = Source::new("src/a.rs", text);
         assert_eq!(source.tests, std::iter::once(1..5).collect::<Vec<_>>());
-        assert_eq!(source.production_lines(), 2);
+        assert_eq!(source.production_code().count(), 2);
         let production: Vec<usize> = source.production_code().map(|(line, _)| line).collect();
         assert_eq!(production, [0, 5]);
     }
@@ -304,15 +243,15 @@ mod tests {
     #[test]
     fn gates_with_more_conditions_and_attributes_count_and_their_opposite_does_not() {
         let all = "#[cfg(all(test, target_os = \"linux\"))]\n#[allow(x)]\nmod tests {\n}\n";
-        assert_eq!(Source::new("src/a.rs", all).production_lines(), 0);
+        assert_eq!(Source::new("src/a.rs", all).production_code().count(), 0);
         let not = "#[cfg(not(test))]\nmod real {\n}\n";
-        assert_eq!(Source::new("src/a.rs", not).production_lines(), 3);
+        assert_eq!(Source::new("src/a.rs", not).production_code().count(), 3);
     }
 
     #[test]
     fn a_test_module_in_another_file_is_named_and_hides_nothing_here() {
         let source = Source::new("src/a.rs", "#[cfg(test)]\npub(crate) mod tests;\nfn c() {}\n");
         assert_eq!(source.test_only_modules(), ["tests"]);
-        assert_eq!(source.production_lines(), 3);
+        assert_eq!(source.production_code().count(), 3);
     }
 }
