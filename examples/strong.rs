@@ -67,7 +67,8 @@ async fn append(keyspace: &Keyspace) -> Result<(), ClientError> {
 
 /// Both keys have the tag `{bank}`, so they lie in one partition and change together.
 async fn transfer(keyspace: &Keyspace) -> Result<(), ClientError> {
-    let (from, to) = ("{bank}alice", "{bank}bob");
+    let from = "{bank}alice";
+    let to = "{bank}bob";
     keyspace.transact().put(from, "100").put(to, "0").await?;
     let moved = keyspace.transact().check(from, Condition::Value("100".into()));
     let done = moved.put(from, "60").put(to, "40").await?;

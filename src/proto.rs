@@ -44,7 +44,8 @@ mod outcomes {
                     (metadata, Answer::Response(AnyResponse { response: Some(told) }))
                 }
                 Err(mut status) => {
-                    let (code, message) = (status.code().into(), status.message().to_owned());
+                    let code = status.code().into();
+                    let message = status.message().to_owned();
                     let details = Bytes::copy_from_slice(status.details());
                     let error = CallError { code, message, details };
                     (std::mem::take(status.metadata_mut()), Answer::Error(error))

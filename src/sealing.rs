@@ -36,14 +36,16 @@ impl Seal {
 
     /// Encrypts what `buffer` holds from `from` on, and appends the tag.
     pub(crate) fn close(self, context: &[u8], buffer: &mut Vec<u8>, from: usize) {
-        let (nonce, context) = (Nonce::assume_unique_for_key([0; 12]), Aad::from(context));
+        let nonce = Nonce::assume_unique_for_key([0; 12]);
+        let context = Aad::from(context);
         let tag = self.0.seal_in_place_separate_tag(nonce, context, &mut buffer[from..]);
         buffer.extend_from_slice(tag.expect("invariant: it is far below 256 GiB").as_ref());
     }
 
     /// The message that was sealed in this context; `None` for any other bytes.
     pub(crate) fn open(self, context: &[u8], sealed: &[u8]) -> Option<Vec<u8>> {
-        let (nonce, context) = (Nonce::assume_unique_for_key([0; 12]), Aad::from(context));
+        let nonce = Nonce::assume_unique_for_key([0; 12]);
+        let context = Aad::from(context);
         let mut message = sealed.to_vec();
         let length = self.0.open_in_place(nonce, context, &mut message).ok()?.len();
         message.truncate(length);

@@ -51,7 +51,8 @@ macro_rules! metrics {
 
         impl Default for Metrics {
             fn default() -> Self {
-                let (mut registry, requests) = (Registry::with_prefix("coterie"), Arc::default());
+                let mut registry = Registry::with_prefix("coterie");
+                let requests = Arc::default();
                 registry.register_collector(Box::new(RequestSeries(Arc::clone(&requests))));
                 $(
                     let $field = <$kind>::default();
@@ -213,7 +214,8 @@ impl Metrics {
 
     /// All metrics of the node and of its process, in the OpenMetrics format.
     pub fn text(&self) -> String {
-        let (mut text, mut process) = (String::new(), Registry::default());
+        let mut text = String::new();
+        let mut process = Registry::default();
         process.register_collector(Box::new(Process));
         encode_registry(&mut text, &self.registry)
             .and_then(|()| encode(&mut text, &process))
@@ -248,7 +250,8 @@ mod tests {
     fn finished_requests_are_counted_by_keyspace_and_result() {
         let metrics = Metrics::default();
         metrics.requests.label_keyspaces(["a"].into_iter());
-        let (error, took) = (RequestError::not_serving("stops"), Duration::from_millis(2));
+        let error = RequestError::not_serving("stops");
+        let took = Duration::from_millis(2);
         metrics.requests.count(Some("a"), Operation::Put, None, took);
         metrics.requests.count(Some("a"), Operation::Put, Some(&error), took * 1000);
         metrics.wal_sync_seconds.observe(took);

@@ -156,7 +156,8 @@ impl Tls {
     /// clear; one whose certificate is not good is not.
     pub(crate) fn to_peers(&self) -> Connector {
         let tls = self.current.read().as_ref().map(|keys| Arc::clone(&keys.to_peers));
-        let (or_in_clear, trusts_cluster) = (!self.is_required(), self.name().is_some());
+        let or_in_clear = !self.is_required();
+        let trusts_cluster = self.name().is_some();
         let members = self.members();
         Connector { tls, or_in_clear, members, trusts_cluster, ..Connector::default() }
     }
@@ -266,9 +267,11 @@ fn read(options: &TlsOptions) -> Result<Option<Arc<Keys>>, String> {
         return Ok(None);
     };
     // Where a new certificate is found, that of its authority is, too: it is written first.
-    let (own, roots) = (identity(cert, key)?, authorities(ca)?);
+    let own = identity(cert, key)?;
+    let roots = authorities(ca)?;
     check(&roots, &own.0, UnixTime::now()).map_err(|error| {
-        let (cert, ca) = (cert.display(), ca.display());
+        let cert = cert.display();
+        let ca = ca.display();
         format!("other nodes would not take {cert}, with the authorities in {ca}: {error}")
     })?;
     let misfit = |error: rustls::Error| {
@@ -304,7 +307,8 @@ fn check(
 fn ends(roots: &Arc<RootCertStore>, chain: &[CertificateDer<'static>]) -> u64 {
     let now = UnixTime::now().as_secs();
     let after = |hours: u64| now + hours * 3600;
-    let (mut good, mut bad) = (0, HOURS_MAX);
+    let mut good = 0;
+    let mut bad = HOURS_MAX;
     while bad - good > 1 {
         let middle = u64::midpoint(good, bad);
         let then = UnixTime::since_unix_epoch(Duration::from_secs(after(middle)));

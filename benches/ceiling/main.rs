@@ -225,7 +225,8 @@ struct Sample {
 /// A figure that hides errors is worth nothing.
 fn check(load: Load, report: &Report) -> Result<(), AnyError> {
     if report.failed() > 0 || report.operations == 0 || report.missing > 0 {
-        let (errors, missing) = (&report.errors, report.missing);
+        let errors = &report.errors;
+        let missing = report.missing;
         let message = format!("{}: errors {errors:?}, {missing} not found", load.name());
         return Err(message.into());
     }

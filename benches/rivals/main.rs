@@ -189,7 +189,8 @@ fn main() -> Result<(), AnyError> {
 }
 
 async fn measure(args: &Args) -> Result<(), AnyError> {
-    let (etcd, redis) = (program("etcd", &args.etcd), program("redis-server", &args.redis));
+    let etcd = program("etcd", &args.etcd);
+    let redis = program("redis-server", &args.redis);
     let mut bench = Bench {
         args,
         echo: echo::start(0).await?,
@@ -367,7 +368,8 @@ struct Sample {
 /// A figure that hides errors is worth nothing.
 fn check(load: Load, report: &Report) -> Result<(), AnyError> {
     if report.failed() > 0 || report.operations == 0 || report.missing > 0 {
-        let (errors, missing) = (&report.errors, report.missing);
+        let errors = &report.errors;
+        let missing = report.missing;
         return Err(format!("{load}: errors {errors:?}, {missing} not found").into());
     }
     Ok(())

@@ -28,7 +28,8 @@ pub(crate) struct Redis {
 impl Redis {
     /// Starts the server and waits until it serves.
     pub(crate) async fn start(program: &Path) -> Result<Self, AnyError> {
-        let (address, directory) = (free_address()?, tempfile::tempdir()?);
+        let address = free_address()?;
+        let directory = tempfile::tempdir()?;
         let mut command = Command::new(program);
         command
             .args(["--bind", "127.0.0.1", "--port", &address.port().to_string()])

@@ -145,7 +145,8 @@ impl Summary {
         };
         let throughput = shown(self.ratio(own, etcd, |it| it.per_second));
         let p99 = shown(self.ratio(own, etcd, |it| it.p99_us));
-        let (own, etcd) = (told(own), told(etcd));
+        let own = told(own);
+        let etcd = told(etcd);
         format!("| {name} | {callers} | {own} | {etcd} | {throughput} | {p99} |\n")
     }
 }

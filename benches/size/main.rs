@@ -103,7 +103,8 @@ async fn main() -> Result<(), AnyError> {
     if let Some(pairs) = args.pairs {
         return pairs::print(&args, pairs.get()).await;
     }
-    let (mut speeds, mut costs) = (Vec::new(), Vec::new());
+    let mut speeds = Vec::new();
+    let mut costs = Vec::new();
     for &value_bytes in &args.value_bytes {
         for engine in &args.engines {
             for rows in args.rows(value_bytes) {
@@ -173,13 +174,15 @@ impl<'a> Case<'a> {
         let memory_before = self.node.memory_bytes_max()?;
         let start = self.node.kill_and_start().await?;
         let kept = self.settle(data_bytes).await?;
-        let ((get, read), (zipfian, _)) = (self.get(None).await?, self.get(Some(SKEW)).await?);
+        let (get, read) = self.get(None).await?;
+        let (zipfian, _) = self.get(Some(SKEW)).await?;
         let scan = self.scan().await?;
         let unary = if self.args.unary { self.unary(a_while).await? } else { Vec::new() };
         let delete = self.measure(Work::DeleteEach, Stop::Operations(self.rows / 2), None).await?;
         let kept_later = self.settle(data_bytes / 2).await?;
         let memory = memory_before.max(self.node.memory_bytes_max()?) >> 20;
-        let (memory, start) = (format!("{memory} MiB"), format!("{:.1} s", start.as_secs_f64()));
+        let memory = format!("{memory} MiB");
+        let start = format!("{:.1} s", start.as_secs_f64());
         let costs = vec![format!("{written:.1}"), kept, kept_later, read, memory, start];
         let speeds = [put, overwrite, get, zipfian, scan, delete].into_iter().chain(unary);
         Ok((speeds.map(|speed| speed.to_string()).collect(), costs))
@@ -187,7 +190,8 @@ impl<'a> Case<'a> {
 
     async fn unary(&mut self, a_while: Stop) -> Result<Vec<Speed>, AnyError> {
         self.is_unary = true;
-        let (get, zipfian) = (self.get(None).await?.0, self.get(Some(SKEW)).await?.0);
+        let get = self.get(None).await?.0;
+        let zipfian = self.get(Some(SKEW)).await?.0;
         let overwrite = self.measure(Work::Put, a_while, None).await?;
         self.is_unary = false;
         Ok(vec![overwrite, get, zipfian])
@@ -209,14 +213,20 @@ impl<'a> Case<'a> {
         if self.is_unary {
             load.unary = Some(self.node.grpc().await?);
         }
-        let (keys, callers, warmup) = (self.rows, CALLERS, Duration::ZERO);
+        let keys = self.rows;
+        let callers = CALLERS;
+        let warmup = Duration::ZERO;
         // With one seed, each load would find the keys of the load before it in memory.
-        let (read_ratio, rate, preload, seed) = (0.0, None, false, rand::random());
+        let read_ratio = 0.0;
+        let rate = None;
+        let preload = false;
+        let seed = rand::random();
         let plan = Plan { read_ratio, keys, skew, rate, callers, stop, warmup, preload, seed };
         let before = self.node.cpu_time()?;
         let report = run(&plan, &load, &load.monitor).await;
         if report.failed() + report.missing > 0 {
-            let (missing, errors) = (report.missing, &report.errors);
+            let missing = report.missing;
+            let errors = &report.errors;
             return Err(format!("{work:?}: {missing} rows are missing; errors: {errors:?}").into());
         }
         let cpu = self.node.cpu_time()?.since(before);
@@ -226,8 +236,12 @@ impl<'a> Case<'a> {
 
     /// Lists rows with their values, page by page; the latency is that of a page.
     async fn scan(&self) -> Result<Speed, AnyError> {
-        let (keyspace, before) = (self.node.keyspace()?, self.node.cpu_time()?);
-        let (began, mut rows, mut times, mut cursor) = (Instant::now(), 0, Vec::new(), None);
+        let keyspace = self.node.keyspace()?;
+        let before = self.node.cpu_time()?;
+        let began = Instant::now();
+        let mut rows = 0;
+        let mut times = Vec::new();
+        let mut cursor = None;
         while times.is_empty() || began.elapsed().as_secs() < self.args.seconds {
             let asked = Instant::now();
             let page = keyspace.list().limit(1000).cursor(cursor).send().await?;
@@ -235,7 +249,8 @@ impl<'a> Case<'a> {
             (rows, cursor) = (rows + page.rows.len() as u64, page.cursor);
         }
         times.sort();
-        let (p99, cpu) = (times[times.len() * 99 / 100], self.node.cpu_time()?.since(before));
+        let p99 = times[times.len() * 99 / 100];
+        let cpu = self.node.cpu_time()?.since(before);
         Ok(Speed::of(rows, began.elapsed().as_secs_f64(), p99, cpu))
     }
 
@@ -245,7 +260,8 @@ impl<'a> Case<'a> {
         if data_bytes < DISK_JUDGED_FROM_BYTES {
             return Ok("–".to_owned());
         }
-        let (began, mut looks) = (Instant::now(), tokio::time::interval(Duration::from_secs(1)));
+        let began = Instant::now();
+        let mut looks = tokio::time::interval(Duration::from_secs(1));
         let mut written = 0;
         loop {
             looks.tick().await;
@@ -273,7 +289,8 @@ struct Speed {
 
 impl Speed {
     fn of(operations: u64, seconds: f64, p99: Duration, cpu: Duration) -> Self {
-        let (operations, p99_ms) = (operations as f64, p99.as_secs_f64() * 1e3);
+        let operations = operations as f64;
+        let p99_ms = p99.as_secs_f64() * 1e3;
         let cpu_us = cpu.as_secs_f64() * 1e6 / operations;
         Speed { per_second: operations / seconds, p99_ms, cpu_us }
     }

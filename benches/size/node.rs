@@ -29,7 +29,8 @@ pub(crate) struct Node {
 impl Node {
     pub(crate) async fn start(arguments: &[&str]) -> Result<Self, AnyError> {
         let directory = tempfile::tempdir()?;
-        let (address, peer_address) = (free_address()?, free_address()?);
+        let address = free_address()?;
+        let peer_address = free_address()?;
         let mut command = Command::new(env!("CARGO_BIN_EXE_coterie"));
         command
             .args(["serve", "--log-level=error"])

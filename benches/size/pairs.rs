@@ -83,11 +83,14 @@ fn cells(pairs: &[[Speed; 2]]) -> String {
         let mean = |figure: fn(&Speed) -> f64| {
             pairs.iter().map(|pair| figure(&pair[side])).sum::<f64>() / pairs.len() as f64
         };
-        let (p99_ms, cpu_us) = (mean(|it| it.p99_ms), mean(|it| it.cpu_us));
+        let p99_ms = mean(|it| it.p99_ms);
+        let cpu_us = mean(|it| it.cpu_us);
         Speed { per_second: mean(|it| it.per_second), p99_ms, cpu_us }
     });
     let shares = || pairs.iter().map(|[little, much]| much.per_second / little.per_second);
-    let (least, most) = (shares().fold(f64::MAX, f64::min), shares().fold(0.0, f64::max));
-    let (share, slower) = (much.per_second / little.per_second, much.p99_ms / little.p99_ms);
+    let least = shares().fold(f64::MAX, f64::min);
+    let most = shares().fold(0.0, f64::max);
+    let share = much.per_second / little.per_second;
+    let slower = much.p99_ms / little.p99_ms;
     format!("{little} | {much} | {share:.2} ({least:.2} to {most:.2}) | {slower:.1}")
 }

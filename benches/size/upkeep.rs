@@ -47,21 +47,25 @@ async fn measure(args: &Args, engine: &str, rows: u64) -> Result<[Duration; 7], 
     let start = case.node.kill_and_start().await?;
     let (page, all) = list(&case.node).await?;
 
-    let (seed, began) = (case.node.peer_address.to_string(), Instant::now());
+    let seed = case.node.peer_address.to_string();
+    let began = Instant::now();
     let _second =
         Node::start(&[&settings[..], &["--name=second", "--seeds", &seed]].concat()).await?;
     case.node.time_of(&["cluster", "transfers", "--watch", "--for=second"])?;
     let transfer = began.elapsed();
     // The first comparison reads and checks all rows of both nodes, as a scrub does.
-    let (scrub, repair) = (case.node.time_of(&["repair"])?, case.node.time_of(&["repair"])?);
+    let scrub = case.node.time_of(&["repair"])?;
+    let repair = case.node.time_of(&["repair"])?;
     case.measure(Work::Put, Stop::Operations(rows / 100), None).await?;
     Ok([start, page, all, transfer, scrub, repair, case.node.time_of(&["repair"])?])
 }
 
 /// The time of an average page, and of all.
 async fn list(node: &Node) -> Result<(Duration, Duration), AnyError> {
-    let (keyspace, began) = (node.keyspace()?, Instant::now());
-    let (mut pages, mut cursor) = (0, None);
+    let keyspace = node.keyspace()?;
+    let began = Instant::now();
+    let mut pages = 0;
+    let mut cursor = None;
     while pages == 0 || cursor.is_some() {
         cursor = keyspace.list().limit(1000).cursor(cursor).send().await?.cursor;
         pages += 1;

@@ -116,7 +116,8 @@ serve! { Admin for AdminService as (node, origin):
 
     async fn create_keyspace(asked: v1::CreateKeyspaceRequest) -> v1::KeyspaceResponse {
         let limits = limits(asked.limit_operations_per_second, asked.limit_bytes_per_second);
-        let (mode, merge) = (mode_named(&asked.mode)?, merge_named(&asked.merge)?);
+        let mode = mode_named(&asked.mode)?;
+        let merge = merge_named(&asked.merge)?;
         let replication =
             Some(replication(asked.replication_factor, asked.read_quorum, asked.write_quorum));
         let name = asked.name;
@@ -233,7 +234,8 @@ serve! { Admin for AdminService as (node, origin):
 
     async fn change_user(asked: v1::ChangeUserRequest) -> v1::User {
         let v1::ChangeUserRequest { name, create, grant, revoke } = asked;
-        let (grant, revoke) = (grant.into_iter().collect(), revoke.into_iter().collect());
+        let grant = grant.into_iter().collect();
+        let revoke = revoke.into_iter().collect();
         let command = AccessCommand::ChangeUser { name: name.clone(), create, grant, revoke };
         node.change_access(command).await?;
         users::user(&*node.known_system()?, &name)
@@ -250,7 +252,8 @@ serve! { Admin for AdminService as (node, origin):
 
     async fn change_role(asked: v1::ChangeRoleRequest) -> v1::Role {
         let v1::ChangeRoleRequest { name, create, grant, revoke } = asked;
-        let (grant, revoke) = (users::grants(node, grant)?, users::grants(node, revoke)?);
+        let grant = users::grants(node, grant)?;
+        let revoke = users::grants(node, revoke)?;
         let command = AccessCommand::ChangeRole { name: name.clone(), create, grant, revoke };
         node.change_access(command).await?;
         let mut roles = users::roles(&*node.known_system()?).into_iter();
@@ -471,7 +474,8 @@ mod tests {
 
     #[test]
     fn a_way_of_merging_that_does_not_exist_is_named_with_those_that_do() {
-        let (lww, siblings) = (Ok(Merge::Lww), Ok(Merge::Siblings));
+        let lww = Ok(Merge::Lww);
+        let siblings = Ok(Merge::Siblings);
         assert_eq!((merge_named(""), merge_named("siblings")), (lww, siblings));
         let refused = merge_named("newest").expect_err("no such way").to_string();
         assert!(

@@ -98,7 +98,8 @@ pub(crate) async fn run<I, F: Future>(
 /// The places of the items that wait for no other, and for each item that of the next one with its
 /// key.
 fn order(keys: &[String]) -> (VecDeque<usize>, Vec<Option<usize>>) {
-    let (mut ready, mut followers) = (VecDeque::new(), vec![None; keys.len()]);
+    let mut ready = VecDeque::new();
+    let mut followers = vec![None; keys.len()];
     let mut last = BTreeMap::new();
     for (index, key) in keys.iter().enumerate() {
         match last.insert(key, index) {
@@ -149,8 +150,10 @@ impl ReplyBudget {
         let one = limits.key_bytes_max + limits.value_bytes_max + MESSAGE_OVERHEAD_BYTES;
         let max_bytes = BATCH_BYTES_MAX.max(one);
         let turns = (max_bytes / one).min(CONCURRENCY_MAX);
-        let (spent_bytes, turns) = (AtomicUsize::new(0), Semaphore::new(turns));
-        let (unsent, unsent_bytes_max) = (Mutex::new(pending.share()), pending.bytes_max);
+        let spent_bytes = AtomicUsize::new(0);
+        let turns = Semaphore::new(turns);
+        let unsent = Mutex::new(pending.share());
+        let unsent_bytes_max = pending.bytes_max;
         ReplyBudget { spent_bytes, max_bytes, turns, unsent, unsent_bytes_max }
     }
 
@@ -179,7 +182,8 @@ impl ReplyBudget {
     /// Takes bytes of the reply, or fails because it is full.
     pub(crate) fn spend(&self, bytes: usize) -> Result<()> {
         let got = self.spent_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
-        let (limit, max) = ("batch_bytes_max", self.max_bytes);
+        let limit = "batch_bytes_max";
+        let max = self.max_bytes;
         if got > max { Err(RequestError::TooLarge { limit, max, got }) } else { Ok(()) }
     }
 

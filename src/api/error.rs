@@ -156,9 +156,12 @@ mod tests {
     /// Refusals by a keyspace, its facts or its leader, before anything was begun.
     fn refused_by_strong_keyspaces() -> Vec<(RequestError, Code, u16, &'static str)> {
         let name = String::from("lists");
-        let (what, keyspace, mode) = ("an append", String::from("default"), "quorum");
+        let what = "an append";
+        let keyspace = String::from("default");
+        let mode = "quorum";
         let reason = String::from("name is taken");
-        let (user, needed) = (String::from("alice"), String::from("read"));
+        let user = String::from("alice");
+        let needed = String::from("read");
         let no_leader = RequestError::NoLeader { group: GroupId(1), reason: reason.clone() };
         let not_available = RequestError::NotAvailable { what, keyspace, mode };
         vec![
@@ -172,7 +175,8 @@ mod tests {
     }
 
     fn condition_failed() -> RequestError {
-        let (created, modified) = (Revision(3), Revision(7));
+        let created = Revision(3);
+        let modified = Revision(7);
         let value = Some(Bytes::from_static(b"v"));
         let current = Stored { value, created, modified, ..Stored::default() };
         RequestError::ConditionFailed { step: 1, current: Some(current) }
@@ -207,7 +211,9 @@ mod tests {
 
     /// Refusals for what a key holds, and of a group that has too much to do.
     fn refused_by_replicas() -> Vec<(RequestError, Code, u16, &'static str)> {
-        let (group, uncommitted_bytes_max, questions_max) = (GroupId(1), 1, 1);
+        let group = GroupId(1);
+        let uncommitted_bytes_max = 1;
+        let questions_max = 1;
         let busy = RequestError::GroupOverloaded { group, uncommitted_bytes_max, questions_max };
         let several = RequestError::SeveralSiblings { siblings: 2 };
         vec![
@@ -255,7 +261,8 @@ mod tests {
     fn every_error_has_its_statuses_and_its_trailers() {
         for (error, code, http, word) in all() {
             assert_eq!(statuses(&error).1.as_u16(), http, "{error:?}");
-            let (message, outcome) = (error.to_string(), error.outcome().name());
+            let message = error.to_string();
+            let outcome = error.outcome().name();
             let status = Status::from(error);
             assert_eq!(status.code(), code, "{message}");
             assert_eq!(status.message(), message);

@@ -13,7 +13,8 @@ pub(crate) async fn inspect(
     origin: Origin,
 ) -> Result<v1::InspectResponse> {
     let options = codec::options(asked.keyspace, Guarantee::Default, "", origin)?;
-    let (keyspace, key) = (options.keyspace_name().to_owned(), codec::key(asked.key)?);
+    let keyspace = options.keyspace_name().to_owned();
+    let key = codec::key(asked.key)?;
     let found = node.inspect(&key, options).await?;
     let replicas: Vec<_> = found.replicas.into_iter().map(replica).collect();
     Ok(v1::InspectResponse {

@@ -79,15 +79,19 @@ serve! { Kv for KvService as (node, origin):
         let guarantee = codec::quorum(asked.level, asked.r, None)?
             .and(codec::fresh(asked.consistency, asked.max_staleness_ms)?)?;
         let options = codec::options(asked.keyspace, guarantee, &asked.context, origin)?;
-        let (key, operation) = (codec::key(asked.key.clone())?, Operation::Get { one: asked.one });
+        let key = codec::key(asked.key.clone())?;
+        let operation = Operation::Get { one: asked.one };
         let reply = ask(node, kv::Request { key, operation, options }).await?;
-        let (elements, Reply { value, siblings, receipt, .. }) = (reply.elements(), reply);
+        let elements = reply.elements();
+        let Reply { value, siblings, receipt, .. } = reply;
         let Some(value) = value else {
             let mut status = error::key_not_found(&asked.key, &receipt);
             name_leader(status.metadata_mut(), leader_address(node, receipt.leader));
             return Err(status);
         };
-        let (leader, data, told) = (receipt.leader, Some(value.into()), Some(receipt.into()));
+        let leader = receipt.leader;
+        let data = Some(value.into());
+        let told = Some(receipt.into());
         let siblings = siblings.into_iter().map(Into::into).collect();
         let answer = v1::GetResponse { key: asked.key, data, receipt: told, siblings, elements };
         led(node, leader, answer)
@@ -172,7 +176,8 @@ serve! { Kv for KvService as (node, origin):
         batch::admit("steps", steps.len(), node.limits())?;
         let options = codec::options(keyspace, codec::guarded(session, None)?, "", origin)?;
         let Reply { steps, receipt, .. } = ask(node, codec::transaction(steps, options)?).await?;
-        let (leader, results) = (receipt.leader, steps.into_iter().map(Into::into).collect());
+        let leader = receipt.leader;
+        let results = steps.into_iter().map(Into::into).collect();
         led(node, leader, v1::TransactResponse { results, receipt: Some(receipt.into()) })
     }
 
@@ -188,7 +193,8 @@ serve! { Kv for KvService as (node, origin):
             budget.admit(batch::get_result(key, outcome))
         };
         // A read changes nothing, so one that was cut off has failed for certain.
-        let (time, when_cut_off) = (batch_time(node, &options), |_| Outcome::Failed);
+        let time = batch_time(node, &options);
+        let when_cut_off = |_| Outcome::Failed;
         let outputs = batch::run(&keys, keys.clone(), time, when_cut_off, start).await;
         let results = keys
             .into_iter()
@@ -229,7 +235,8 @@ serve! { Kv for KvService as (node, origin):
         // kept for it.
         let node = Arc::clone(node);
         let next = move |rest: Option<ListRequest>| {
-            let (node, options) = (Arc::clone(&node), options.clone());
+            let node = Arc::clone(&node);
+            let options = options.clone();
             async move {
                 let Some(request) = rest else { return Ok::<_, Status>(None) };
                 Ok(Some(next_page(&node, request, options).await?))
@@ -272,7 +279,8 @@ async fn call<T>(
 ) -> Result<Response<T>, Status> {
     let request = kv::Request { key: codec::key(key.clone())?, operation, options };
     let mut reply = ask(node, request).await?;
-    let (leader, receipt) = (reply.receipt.leader, Some(take(&mut reply.receipt).into()));
+    let leader = reply.receipt.leader;
+    let receipt = Some(take(&mut reply.receipt).into());
     Ok(led(node, leader, answer(key, reply, receipt)))
 }
 
@@ -313,7 +321,8 @@ async fn item(
 ) -> Result<Reply, v1::Error> {
     let reply = async {
         let operation = operation?;
-        let (key, options) = (codec::key(key.to_owned())?, options.clone());
+        let key = codec::key(key.to_owned())?;
+        let options = options.clone();
         node.call(kv::Request { key, operation, options }).await
     };
     reply.await.map_err(|error| error::batch_error(&error))
@@ -327,7 +336,8 @@ fn permit(
     options: &RequestOptions,
 ) -> Result<()> {
     let item = |key: &String| {
-        let (key, operation) = (Key::from(key.as_str()), operation.clone());
+        let key = Key::from(key.as_str());
+        let operation = operation.clone();
         kv::Request { key, operation, options: options.clone() }
     };
     node.permit_batch(options, keys.iter().map(item))

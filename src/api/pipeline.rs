@@ -238,12 +238,15 @@ impl<K: Kv + Clone> Pipeline<K> {
             room.take(CALL_BYTES + request_bytes);
             (self.turns.take(asked), room)
         });
-        let (limits, came) = (self.node.limits(), self.came);
+        let limits = self.node.limits();
+        let came = self.came;
         let time = match timeout_ms {
             0 => self.node.request_timeout(),
             _ => deadline::granted(Duration::from_millis(timeout_ms), limits),
         };
-        let (kv, node, caller) = (self.kv.clone(), Arc::clone(&self.node), self.caller.clone());
+        let kv = self.kv.clone();
+        let node = Arc::clone(&self.node);
+        let caller = self.caller.clone();
         self.running.push(Box::pin(async move {
             let _until_it_is_done = match turn {
                 Some((turn, _room)) => Some(turn.come().await),
@@ -265,7 +268,8 @@ impl<K: Kv + Clone> Pipeline<K> {
 
     /// The next message to the client.
     fn message(&mut self) -> v1::PipelineResponse {
-        let (mut answers, mut message_bytes) = (Vec::new(), 0);
+        let mut answers = Vec::new();
+        let mut message_bytes = 0;
         while let Some((answer, bytes)) = self.ready.pop_front() {
             if !answers.is_empty() && message_bytes + bytes > MESSAGE_BYTES {
                 self.ready.push_front((answer, bytes));
@@ -304,7 +308,8 @@ fn late(waited: Duration) -> RequestError {
 
 /// An answer that may be sent, or an error where there is no room for it.
 fn counted(node: &Node, answer: v1::PipelinedAnswer, only_reads: bool) -> Counted {
-    let (bytes, budget) = (answer.encoded_len(), &node.clients.pending);
+    let bytes = answer.encoded_len();
+    let budget = &node.clients.pending;
     if budget.admits(bytes) {
         return (answer, bytes);
     }

@@ -192,7 +192,8 @@ impl Handler for Dispatch {
         let limits = if is_data { &self.data } else { &self.operation };
         let is_open = !is_data && rights::need(path) == Need::Nothing;
         let body_limits = if is_open { &self.open } else { limits };
-        let (is_pipeline, refuse_answer) = (path == pipeline::PATH, refusal_of_answer(path));
+        let is_pipeline = path == pipeline::PATH;
+        let refuse_answer = refusal_of_answer(path);
         if is_pipeline {
             request.extensions_mut().insert(Taken::default());
             request.extensions_mut().insert(Arc::clone(from));
@@ -239,7 +240,8 @@ impl Handler for Dispatch {
     }
 
     fn converse(&self, client: RedisClient) -> Conversation {
-        let (node, cursors) = (Arc::clone(&self.node), Arc::clone(&self.cursors));
+        let node = Arc::clone(&self.node);
+        let cursors = Arc::clone(&self.cursors);
         Box::pin(connection::serve(node, cursors, Arc::clone(&self.open.budget), client))
     }
 }
@@ -273,7 +275,8 @@ fn answer_with<B>(error: RequestError, request: &Request<B>) -> Reply {
 /// the clothes of a form. An origin that equals the host is no better: a page's own name may be
 /// made to lead to the node.
 fn refuse_page<B>(request: &Request<B>) -> Option<Response> {
-    let (path, headers) = (request.uri().path(), request.headers());
+    let path = request.uri().path();
+    let headers = request.headers();
     // `/{package}.{Service}/{Method}`.
     let service = path.strip_prefix('/').and_then(|path| path.split_once('/'));
     let is_call = service.is_some_and(|(service, _)| service.contains('.'));
@@ -414,7 +417,8 @@ mod tests {
 
     #[test]
     fn what_a_page_can_send_unasked_changes_nothing() {
-        let (grpc, page) = ("application/grpc", "http://evil.example");
+        let grpc = "application/grpc";
+        let page = "http://evil.example";
         let cases: [Case; 14] = [
             ("POST", DROP, grpc, "", None),
             ("POST", DROP, "application/grpc+proto", "", None),

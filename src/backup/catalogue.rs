@@ -99,7 +99,8 @@ impl Repository {
 /// # Errors
 /// Names one that is missing, cannot be read or was never completed.
 pub(crate) fn lineage(backups: &Catalogue, name: &str) -> Result<Vec<String>, String> {
-    let (mut found, mut next) = (Vec::new(), Some(name));
+    let mut found = Vec::new();
+    let mut next = Some(name);
     while let Some(name) = next {
         let backup = backups.get(name).ok_or_else(|| format!("there is no backup {name:?}"))?;
         if !backup.problem.is_empty() {
@@ -238,7 +239,8 @@ mod tests {
     }
 
     fn unreadable(name: &str, problem: &str) -> (String, Backup) {
-        let (name, problem) = (name.to_owned(), problem.to_owned());
+        let name = name.to_owned();
+        let problem = problem.to_owned();
         (name.clone(), Backup { name, problem, ..Backup::default() })
     }
 

@@ -134,7 +134,8 @@ mod tests {
     fn a_file_is_read_with_its_key_and_under_its_name_alone() {
         let keys = |keys: &[[u8; KEY_BYTES]]| BackupKeys(keys.to_vec());
         let made = |keys: &BackupKeys| keys.encrypt("a", b"text".to_vec(), || 3);
-        let (encrypted, clear) = (made(&keys(&[OWN])), made(&keys(&[])));
+        let encrypted = made(&keys(&[OWN]));
+        let clear = made(&keys(&[]));
         let [mut earlier, mut later] = [encrypted.clone(), encrypted.clone()];
         (earlier[8], later[8]) = (1, 3);
         let mut changed = encrypted.clone();

@@ -121,14 +121,17 @@ mod tests {
     fn part() -> Part {
         let file = "rows/orders.3.1.0".to_owned();
         let piece = Piece { file, bytes: 5, sha256: Sha256::of(b"rows"), rows: 2 };
-        let (keyspace, since, through) = ("orders".to_owned(), Some(u64::MAX - 1), u64::MAX);
+        let keyspace = "orders".to_owned();
+        let since = Some(u64::MAX - 1);
+        let through = u64::MAX;
         let life = Some(ReplicaId(7));
         Part { keyspace, partition: 3, since, through, life, rows: 2, pieces: vec![piece] }
     }
 
     #[test]
     fn a_document_survives_its_file() {
-        let (document, name) = (json!(part()), "b/parts/orders.3.json");
+        let document = json!(part());
+        let name = "b/parts/orders.3.json";
         for keys in [BackupKeys::default(), BackupKeys(vec![[1; 32]])] {
             let file = encode(&document, name, &keys, || 9);
             assert_eq!(decode(name, file, &keys), Ok(part()));

@@ -65,7 +65,8 @@ impl PieceWriter {
         put_length(self.rows.len(), &mut bytes);
         bytes.put_slice(&rows);
         let bytes = keys.encrypt(&name_of(backup, &file), bytes, random);
-        let (length, sha256) = (bytes.len() as u64, Sha256::of(&bytes));
+        let length = bytes.len() as u64;
+        let sha256 = Sha256::of(&bytes);
         (Piece { file, bytes: length, sha256, rows: self.count }, bytes)
     }
 }
@@ -99,7 +100,8 @@ fn unpack(mut file: &[u8]) -> Option<Vec<(Key, Record)>> {
         return None;
     }
     let bytes = zstd::bulk::decompress(file, length).ok().filter(|it| it.len() == length)?;
-    let (mut left, mut rows) = (&bytes[..], Vec::new());
+    let mut left = &bytes[..];
+    let mut rows = Vec::new();
     while !left.is_empty() {
         let key = Key(take_bytes(&mut left)?);
         let record = record_codec::decode(&key, &take_bytes(&mut left)?).ok()?;
@@ -140,7 +142,8 @@ mod tests {
         let value = option::of(vec(any::<u8>(), 0..40).prop_map(Bytes::from));
         let end = option::of(any::<u64>().prop_map(Expiry));
         (any::<u32>(), any::<(u64, u64)>(), value, end).prop_map(|(key, version, value, end)| {
-            let (timestamp, incarnation) = (Timestamp(version.0), Incarnation(version.1));
+            let timestamp = Timestamp(version.0);
+            let incarnation = Incarnation(version.1);
             let record = Record::new(Version { timestamp, incarnation }, value).expiring(end);
             (Key::from(key.to_string()), record)
         })
@@ -186,7 +189,8 @@ mod tests {
                 let fault = if piece.bytes == file.len() as u64 { Fault::Changed } else { length };
                 prop_assert_eq!(read(&piece, file.clone(), is_encrypted), Err(fault));
                 // As if the description had been changed as well: without a key nobody can tell.
-                let (bytes, sha256) = (file.len() as u64, Sha256::of(&file));
+                let bytes = file.len() as u64;
+                let sha256 = Sha256::of(&file);
                 let read = read(&Piece { bytes, sha256, ..piece }, file, is_encrypted);
                 prop_assert!(read.is_err() || !is_encrypted);
             }

@@ -250,7 +250,8 @@ pub(crate) async fn secure(cluster: &Cluster, yes: bool, out: Output) -> Result<
 impl GrantArgs {
     fn grants(self) -> Vec<v1::Grant> {
         let GrantArgs { rights, keyspace, prefix, .. } = self;
-        let (keyspace, prefix) = (keyspace.unwrap_or_default(), prefix.unwrap_or_default());
+        let keyspace = keyspace.unwrap_or_default();
+        let prefix = prefix.unwrap_or_default();
         let grant = |right| v1::Grant { right, keyspace: keyspace.clone(), prefix: prefix.clone() };
         rights.into_iter().map(grant).collect()
     }

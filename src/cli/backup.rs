@@ -117,7 +117,8 @@ pub(crate) struct RestoreArgs {
 pub(crate) async fn run(cluster: &Cluster, command: BackupCommand, out: Output) -> Result<()> {
     match command {
         BackupCommand::Create { destination: place, of, incremental, name } => {
-            let (name, keyspaces) = (name.unwrap_or_default(), of.keyspaces);
+            let name = name.unwrap_or_default();
+            let keyspaces = of.keyspaces;
             let order =
                 v1::BackupRequest { place, name, keyspaces, incremental, ..of_work("create") };
             follow(cluster, order, "wrote", out).await

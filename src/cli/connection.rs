@@ -130,7 +130,8 @@ pub(crate) fn secure(args: &SecurityArgs, login: Login) -> Result<()> {
     let SecurityArgs { ca, cert, cert_key, token_file, as_node } = args.completed();
     // A node's certificate says who it is.
     let login = if as_node.is_some() { Login::default() } else { login };
-    let (ca, own) = (ca.or(login.ca), cert.as_deref().zip(cert_key.as_deref()));
+    let ca = ca.or(login.ca);
+    let own = cert.as_deref().zip(cert_key.as_deref());
     if cert.is_some() != cert_key.is_some() || (own.is_some() && ca.is_none()) {
         return Err(Failure::usage("--cert, --cert-key and --ca: give all three, or --ca alone"));
     }

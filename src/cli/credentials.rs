@@ -97,7 +97,9 @@ impl Credentials {
         // Texts and lists in JSON are the same in TOML.
         let entry = |Login { nodes, ca, token }: &Login| {
             let ca = ca.as_ref().map(|ca| format!("ca = {}\n", json!(ca.to_string_lossy())));
-            let (nodes, ca, token) = (json!(nodes), ca.unwrap_or_default(), json!(token));
+            let nodes = json!(nodes);
+            let ca = ca.unwrap_or_default();
+            let token = json!(token);
             format!("[[login]]\nnodes = {nodes}\n{ca}token = {token}\n")
         };
         self.write(FILE, &logins.iter().map(entry).collect::<Vec<_>>().join("\n"))

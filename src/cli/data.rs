@@ -490,7 +490,8 @@ mod tests {
     fn a_failed_condition_tells_what_the_key_holds() {
         let failed = |value: Option<&'static [u8]>| {
             let current = Current { value: value.map(Bytes::from_static), version: "1".into() };
-            let (current, message) = (Some(current), "no".to_owned());
+            let current = Some(current);
+            let message = "no".to_owned();
             with_current(ClientError::ConditionFailed { step: 0, current, message }).to_string()
         };
         assert_eq!(failed(Some(b"old")), "no; it holds \"old\"");

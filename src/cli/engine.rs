@@ -45,7 +45,8 @@ pub(crate) fn run(command: EngineCommand, out: Output) -> Result<()> {
     let copied = migrate(&data_dir, to, |so_far| progress.set_position(so_far.bytes));
     progress.finish_and_clear();
     let copied = copied.map_err(|error| Failure::failed(error.to_string()))?;
-    let (dir, Tally { rows, bytes }) = (data_dir.display(), copied.unwrap_or_default());
+    let dir = data_dir.display();
+    let Tally { rows, bytes } = copied.unwrap_or_default();
     let after = disk_bytes();
     let [of_rows, was, is] = [bytes, before, after].map(about_size);
     let amount = format!(

@@ -195,7 +195,8 @@ mod tests {
     #[test]
     fn what_the_client_tells_has_the_same_exit_codes() {
         let refused = |status, code: &str, outcome| {
-            let (code, message) = (code.to_owned(), "message".to_owned());
+            let code = code.to_owned();
+            let message = "message".to_owned();
             ClientError::Refused { status, code, message, outcome }
         };
         let no_answer = |code, outcome| {

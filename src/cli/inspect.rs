@@ -23,7 +23,8 @@ pub(crate) struct InspectArgs {
 }
 
 pub(crate) async fn run(cluster: &Cluster, args: InspectArgs, out: Output) -> Result<()> {
-    let (key, keyspace) = (args.key, args.keyspace.unwrap_or_default());
+    let key = args.key;
+    let keyspace = args.keyspace.unwrap_or_default();
     let found = cluster.ask(v1::InspectRequest { key, keyspace }).await?;
     out.print(|| json!(found), || page(&found))
 }

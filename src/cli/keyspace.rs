@@ -227,8 +227,11 @@ mod tests {
     use super::*;
 
     fn keyspace(name: &str, mode: &str, weak: bool) -> v1::Keyspace {
-        let (name, mode) = (name.to_owned(), mode.to_owned());
-        let (replication_factor, read_quorum, write_quorum) = (3, 1, 2);
+        let name = name.to_owned();
+        let mode = mode.to_owned();
+        let replication_factor = 3;
+        let read_quorum = 1;
+        let write_quorum = 2;
         let merge = "lww".to_owned();
         let keyspace = v1::Keyspace { name, id: 4, mode, merge, weak, ..Default::default() };
         v1::Keyspace { replication_factor, read_quorum, write_quorum, ..keyspace }

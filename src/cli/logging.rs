@@ -46,7 +46,8 @@ pub(crate) fn note_rust_log(loaded: &mut Loaded) {
     let setting = settings::all().find(|setting| setting.name == LOG_LEVEL_NAME);
     if let (None, Some(value), Some(setting)) = (&loaded.log.level, value, setting) {
         loaded.log.level = Some(value.clone());
-        let (source, origin) = (Source::Environment, RUST_LOG.to_owned());
+        let source = Source::Environment;
+        let origin = RUST_LOG.to_owned();
         loaded.given.push(Given { setting, value, source, origin });
     }
 }

@@ -93,7 +93,8 @@ pub(crate) async fn log_in(
     nodes.dedup();
     let user = made.token.unwrap_or_default().user;
     let path = credentials.keep(Login { nodes, ca, token: made.secret })?;
-    let (file, node) = (path.to_string_lossy(), cluster.first());
+    let file = path.to_string_lossy();
+    let node = cluster.first();
     let text = format!(
         "logged in as {user}; {file} has the token\nOther commands ask this node with --node \
          {node}, or COTERIE_NODE={node} in the environment"

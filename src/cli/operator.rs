@@ -187,7 +187,8 @@ fn replication(replication: Option<&v1::ReplicationStatus>) -> String {
     let configured = (r.replication_factor, r.read_quorum, r.write_quorum);
     let in_effect = (r.replicas_in_effect, r.read_quorum_in_effect, r.write_quorum_in_effect);
     let show = |(n, r, w): (u32, u32, u32)| format!("N={n} R={r} W={w}");
-    let (now, wanted) = (show(in_effect), show(configured));
+    let now = show(in_effect);
+    let wanted = show(configured);
     if now == wanted {
         return now;
     }
@@ -381,7 +382,8 @@ mod tests {
 
     #[test]
     fn json_has_null_for_what_is_unknown_and_leaves_out_what_build_rs_says() {
-        let (members, raft) = (vec![member("a", "up", 1)], Some(v1::RaftSummary::default()));
+        let members = vec![member("a", "up", 1)];
+        let raft = Some(v1::RaftSummary::default());
         let told = json!(v1::StatusResponse { members, raft, ..v1::StatusResponse::default() });
         let partition = json!(v1::Partition::default());
         let unknown = [&told["cluster_id"], &told["raft"]["system_leader"], &partition["leader"]];

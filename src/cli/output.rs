@@ -261,7 +261,8 @@ mod tests {
 
     #[test]
     fn a_receipt_of_a_strong_keyspace_tells_its_promise_and_its_leader() {
-        let (consistency, leader) = (Some("linearizable".into()), Some("a".into()));
+        let consistency = Some("linearizable".into());
+        let leader = Some("a".into());
         let strong = Receipt { version: "01-02".into(), consistency, leader, ..receipt() };
         let text = receipt_text("written", &strong);
         assert_eq!(text, "written: version 01-02, linearizable, led by a");

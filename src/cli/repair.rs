@@ -49,7 +49,8 @@ pub(crate) async fn run(cluster: &Cluster, args: RepairArgs, out: Output) -> Res
 }
 
 async fn repair(node: Cluster, args: &RepairArgs) -> Result<v1::RepairResponse> {
-    let (keyspace, partition) = (args.keyspace.clone(), args.partition);
+    let keyspace = args.keyspace.clone();
+    let partition = args.partition;
     let mut heard = node.ask(v1::RepairRequest { keyspace, partition, run: None }).await?;
     while !heard.done {
         sleep(INTERVAL).await;
@@ -85,7 +86,9 @@ fn complaint((name, outcome): &Report) -> Option<String> {
         Ok(it) if it.failed == 0 => None,
         Ok(it) => {
             let reasons: Vec<&str> = it.failures.iter().map(|it| it.reason.as_str()).collect();
-            let (failed, pairs, reasons) = (it.failed, it.pairs, reasons.join(", "));
+            let failed = it.failed;
+            let pairs = it.pairs;
+            let reasons = reasons.join(", ");
             Some(format!("{name} could not compare {failed} of {pairs} replicas: {reasons}"))
         }
     }

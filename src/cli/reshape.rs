@@ -178,7 +178,8 @@ fn plan_page(plan: &v1::RingPlan) -> String {
 }
 
 fn transfers_page(seen: &Seen) -> String {
-    let (mut page, transfers) = (seen.summary(), &seen.transfers);
+    let mut page = seen.summary();
+    let transfers = &seen.transfers;
     if !transfers.moves.is_empty() {
         let moves = columns!(&transfers.moves, it => ">partition" partition, "step" step,
             "from" (it.from.join(" ")), "to" (it.to.join(" ")), "waits for" (it.waiting.join(" ")));
@@ -224,7 +225,8 @@ async fn follow(cluster: &Cluster, awaited: Awaited, out: Output) -> Result<()> 
         if seen.is_over(&awaited) {
             break seen;
         }
-        let (transfers, missing) = (&seen.transfers, seen.missing(&awaited.nodes));
+        let transfers = &seen.transfers;
+        let missing = seen.missing(&awaited.nodes);
         bar.set_length(u64::from(transfers.partitions));
         bar.set_position(u64::from(settled(transfers)));
         bar.set_message(format!("{} moving", transfers.moves.len()));
@@ -324,7 +326,8 @@ fn moves_line(transfers: &v1::TransfersResponse) -> String {
         );
     }
     let copying = moves.iter().filter(|it| it.step == "copying").count();
-    let (settled, served) = (settled(transfers), moves.len() - copying);
+    let settled = settled(transfers);
+    let served = moves.len() - copying;
     format!(
         "{settled} of {partitions} partitions are where they are to lie (epoch {epoch}): {unmoved} \
          have not set out, {copying} are being copied, {served} are served by their new owners; \

@@ -53,7 +53,9 @@ pub(crate) struct ExportArgs {
 }
 
 pub(crate) async fn export(cluster: &Cluster, of: ExportArgs) -> Result<()> {
-    let (limit, cursor, level) = (None, None, None);
+    let limit = None;
+    let cursor = None;
+    let level = None;
     let args = ScanArgs { of, limit, keys_only: false, json: true, cursor, level };
     scan(cluster, args, Output::Json).await
 }
@@ -170,8 +172,10 @@ pub(crate) async fn import(cluster: &Cluster, of: KeyspaceArg, out: Output) -> R
     let all = client.admin().list_keyspaces().await.map_err(written)?;
     let known = all.into_iter().find(|it| it.name == name);
     let missing = || Failure::usage(format!("there is no keyspace {name:?}: create it first"));
-    let (merge, keyspace) = (known.ok_or_else(missing)?.merge, client.keyspace(&name));
-    let (mut lines, mut count) = (std::io::stdin().lock().lines(), 0);
+    let merge = known.ok_or_else(missing)?.merge;
+    let keyspace = client.keyspace(&name);
+    let mut lines = std::io::stdin().lock().lines();
+    let mut count = 0;
     loop {
         let mut batch = Vec::new();
         for line in lines.by_ref().take(KEYS_AT_ONCE) {
@@ -389,7 +393,8 @@ mod tests {
         let ending = Row { expires_at_ms: Some(9), ..row(Some(&[0xff])) };
         let several = Row { siblings: 2, ..row(Some(b"v")) };
         assert_eq!(row_json(&several)["siblings"], 2);
-        let (told, hex) = (row_json(&ending), json!("ff"));
+        let told = row_json(&ending);
+        let hex = json!("ff");
         assert_eq!((&told["value_hex"], &told["expires_at_ms"]), (&hex, &json!(9)));
     }
 

@@ -60,7 +60,8 @@ async fn serve(loaded: Loaded, set_log_level: SetLogLevel) -> Result<()> {
     let config = loaded.config.clone();
     let mut signals = StopSignals::new()?;
     let _until_it_ends = config.memory.map(|max| tokio::spawn(give_memory_back(max)));
-    let (socket, address) = (bind(config.listen)?, config.listen);
+    let socket = bind(config.listen)?;
+    let address = config.listen;
     let addresses = addresses(&config);
     let name = config.name.clone();
     let node = tokio::select! { biased;
@@ -106,7 +107,8 @@ async fn give_memory_back(bytes_max: u64) {
     loop {
         tokio::time::sleep(TRIM_INTERVAL).await;
         // Giving back costs page faults later, so it waits until there may be something to gain.
-        let (used, gain) = (resident_bytes().unwrap_or(0), bytes_max / 16);
+        let used = resident_bytes().unwrap_or(0);
+        let gain = bytes_max / 16;
         if used > (bytes_max / 2).max(after_last + gain).min(bytes_max - gain) {
             // SAFETY: the call takes a number, and touches only memory that is free.
             #[cfg(target_env = "gnu")]
@@ -145,7 +147,8 @@ fn addresses(config: &Config) -> String {
     let known = |address: Option<SocketAddr>| {
         address.map_or_else(String::new, |address| format!(", known as {address}"))
     };
-    let (clients, peers) = (known(config.advertise), known(config.peer_advertise));
+    let clients = known(config.advertise);
+    let peers = known(config.peer_advertise);
     format!(
         "clients on {} (gRPC and HTTP{clients}), to peers on {} (TCP and UDP{peers})",
         config.listen, config.peer_listen

@@ -83,7 +83,8 @@ async fn ask_each<C: Call<Answer: Serialize> + Clone>(
     text: fn(&[C::Answer]) -> String,
 ) -> Result<()> {
     let outcomes = join_all(nodes.iter().map(|(_, node)| node.ask(request.clone()))).await;
-    let (mut answers, mut failures) = (Vec::new(), Vec::new());
+    let mut answers = Vec::new();
+    let mut failures = Vec::new();
     for ((name, _), outcome) in nodes.iter().zip(outcomes) {
         match outcome {
             Ok(answer) => answers.push(answer),
@@ -146,7 +147,8 @@ fn is_changed(setting: &v1::Setting) -> bool {
 }
 
 fn changes(nodes: &[v1::ChangeSettingResponse]) -> String {
-    let (mut text, mut advice) = (String::new(), "");
+    let mut text = String::new();
+    let mut advice = "";
     for v1::ChangeSettingResponse { node, setting, previous_value } in nodes {
         let Some(setting @ v1::Setting { name, value, .. }) = setting else { continue };
         text += &format!("{node}: {name} is {value} (was {previous_value})\n");

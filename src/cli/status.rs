@@ -150,7 +150,8 @@ fn top_page(overview: &Overview) -> String {
     let now = load(&overview.load);
     let rates: Vec<f64> = shown.iter().map(requests).collect();
     let latencies: Vec<f64> = shown.iter().map(|it| it.p99_us as f64).collect();
-    let (rate, p99) = (about_count(requests(&now)), latency(now.p99_us));
+    let rate = about_count(requests(&now));
+    let p99 = latency(now.p99_us);
     page.push_str(&format!("\nrequests/s {rate:>8}  {}\n", chart(&rates)));
     page.push_str(&format!("p99        {p99:>8}  {}\n", chart(&latencies)));
     let nodes = columns!(&overview.nodes, it => "NODE" name, "STATE" (state(it)),
@@ -320,7 +321,8 @@ fn chart(values: &[f64]) -> String {
 /// Breaks a text into lines between its words. The first line has the label, the others its width.
 fn wrapped(label: &str, text: &str) -> String {
     let indent = console::measure_text_width(label);
-    let (mut lines, mut column) = (label.to_owned(), indent);
+    let mut lines = label.to_owned();
+    let mut column = indent;
     for word in text.split_whitespace() {
         let width = console::measure_text_width(word);
         if column > indent && column + 1 + width > WIDTH {

@@ -83,7 +83,8 @@ impl Admin {
 
     /// Creates a keyspace of this mode, with the cluster's N, R and W.
     pub async fn create_keyspace(&self, name: &str, mode: Mode) -> Result<v1::Keyspace> {
-        let (name, mode) = (name.to_owned(), mode.name().to_owned());
+        let name = name.to_owned();
+        let mode = mode.name().to_owned();
         let request = v1::CreateKeyspaceRequest { name, mode, ..Default::default() };
         let keyspace = self.core.ask(request).await?.keyspace.unwrap_or_default();
         self.core.catalogue.note(&keyspace);

@@ -228,7 +228,8 @@ impl Core {
             let is_last = self.patience == Patience::Strict
                 && attempts as usize >= self.routing.lock().nodes();
             if is_last || !rest(back_off(attempts, random()), deadline).await {
-                let (status, code) = (Code::Unavailable, NOT_SERVING.to_owned());
+                let status = Code::Unavailable;
+                let code = NOT_SERVING.to_owned();
                 let message = "no node that answers has joined its cluster yet".to_owned();
                 let outcome = Outcome::NotAttempted;
                 return Err(ClientError::Refused { status, code, message, outcome });
@@ -301,8 +302,10 @@ impl Core {
                 return Ok(sight);
             }
         }
-        let (status, code) = (Code::NotFound, UNKNOWN_KEYSPACE.to_owned());
-        let (message, outcome) = (format!("there is no keyspace {name:?}"), Outcome::NotAttempted);
+        let status = Code::NotFound;
+        let code = UNKNOWN_KEYSPACE.to_owned();
+        let message = format!("there is no keyspace {name:?}");
+        let outcome = Outcome::NotAttempted;
         Err(ClientError::Refused { status, code, message, outcome })
     }
 }

@@ -102,7 +102,8 @@ impl ClientError {
 
     /// The error of a call for which no node was asked.
     pub(crate) fn not_asked(code: &'static str, message: impl Into<String>) -> ClientError {
-        let (message, outcome) = (message.into(), Outcome::NotAttempted);
+        let message = message.into();
+        let outcome = Outcome::NotAttempted;
         ClientError::NoAnswer { code, message, outcome }
     }
 
@@ -149,7 +150,8 @@ impl Heard {
         let leader = trailer(status, LEADER).filter(|leader| !leader.is_empty());
         let retry_after = trailer(status, RETRY_AFTER_TRAILER).and_then(|ms| ms.parse().ok());
         let retry_after = retry_after.map(Duration::from_millis);
-        let (code, message) = (status.code(), root_cause(status));
+        let code = status.code();
+        let message = root_cause(status);
         Heard { witness, code, word, outcome, leader, message, condition, retry_after }
     }
 

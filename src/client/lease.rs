@@ -35,19 +35,22 @@ impl Keyspace {
     /// [`ClientError::ConditionFailed`] when the lease has ended before its client heard of it; any
     /// other [`ClientError`].
     pub async fn lease(&self, name: impl Into<String>, ttl: Duration) -> Result<Lease> {
-        let (marker, sent) = (format!("{}#{:016x}", name.into(), random()), now());
+        let marker = format!("{}#{:016x}", name.into(), random());
+        let sent = now();
         let put = self.put(&marker, "lease").ttl(ttl).only_if(Condition::Absent);
         let receipt = put.timeout(ttl.min(WRITE_TIME_MAX)).await?;
         let (token, life) = granted(&receipt);
         let ends = watch::Sender::new(sent + life.min(ttl));
-        let (names, group_ms) = (Vec::new(), Revision(token).wall_ms());
+        let names = Vec::new();
+        let group_ms = Revision(token).wall_ms();
         let keys = Mutex::new(Keys { names, version: receipt.version, sent, group_ms });
         let kept = Kept { keyspace: self.clone(), marker, ttl, keys, ends: ends.clone() };
         if kept.left().is_zero() {
             return Err(kept.lose());
         }
         let kept = Arc::new(kept);
-        let (renewed, revoked) = (Arc::clone(&kept), Arc::clone(&kept));
+        let renewed = Arc::clone(&kept);
+        let revoked = Arc::clone(&kept);
         let renewal = async move { renewed.renew().await };
         let revocation = async move { revoked.write(&Change::Revocation).await };
         Ok(Lease { kept, guard: LockGuard::new(token, ends, renewal, revocation) })
@@ -143,7 +146,8 @@ impl Kept {
     async fn write(&self, change: &Change) -> Result<Receipt> {
         let mut keys = self.keys.lock().await;
         loop {
-            let (sent, left) = (now(), self.left());
+            let sent = now();
+            let left = self.left();
             if left.is_zero() {
                 return Err(self.lose());
             }

@@ -40,7 +40,9 @@ impl Keyspace {
     /// Takes a lock, once nobody else holds it: a key of this strong keyspace that has no other
     /// use. Awaited, it is a [`LockGuard`](crate::client::LockGuard).
     pub fn lock(&self, key: impl Into<String>) -> Lock {
-        let (keyspace, key, holder) = (self.clone(), key.into(), String::new());
+        let keyspace = self.clone();
+        let key = key.into();
+        let holder = String::new();
         Lock { keyspace, key, holder, ttl: TTL, wait: WAIT }
     }
 }
@@ -94,7 +96,8 @@ impl Lock {
                 Ok(_) => {
                     let key = &self.key;
                     let message = format!("the lock {key:?} ended too soon; give it a longer life");
-                    let (code, outcome) = ("no_answer", Outcome::Failed);
+                    let code = "no_answer";
+                    let outcome = Outcome::Failed;
                     return Err(ClientError::NoAnswer { code, message, outcome });
                 }
                 Err(ClientError::ConditionFailed { step, current, .. }) => {
@@ -146,7 +149,8 @@ impl Lock {
     /// Keeps the lock in the background, until its guard is dropped or it is lost.
     fn keep(self, token: u64, end: Instant) -> LockGuard {
         let ends = watch::Sender::new(end);
-        let (told, held) = (ends.clone(), Condition::Value(self.holder.clone().into()));
+        let told = ends.clone();
+        let held = Condition::Value(self.holder.clone().into());
         let release = self.keyspace.compare_and_set(&self.key, held).delete().send();
         LockGuard::new(token, ends, async move { self.renew(&told).await }, release)
     }

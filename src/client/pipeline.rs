@@ -227,7 +227,8 @@ impl Pipeline {
     fn end(&self, heard: &Heard) {
         let mut table = self.table.lock();
         table.is_closed = true;
-        let (sent, waiting) = (table.sent, mem::take(&mut table.waiting));
+        let sent = table.sent;
+        let waiting = mem::take(&mut table.waiting);
         drop(table);
         self.news.notify_one();
         for (number, Waiting { caller, .. }) in waiting {
@@ -266,7 +267,8 @@ impl Pipeline {
     fn next_message(&self) -> Option<Bytes> {
         let mut table = self.table.lock();
         let Table { waiting, sent, .. } = &mut *table;
-        let (mut calls, mut bytes) = (Vec::new(), 0);
+        let mut calls = Vec::new();
+        let mut bytes = 0;
         for (number, Waiting { call, .. }) in waiting.range_mut(*sent + 1..) {
             if bytes >= MESSAGE_BYTES || calls.len() == PIPELINED_CALLS_MAX {
                 break;
@@ -331,8 +333,9 @@ mod tests {
     #[test]
     fn calls_go_out_together_and_once_unless_they_were_given_up() {
         let pipeline = Pipeline::default();
-        let (first, given_up, last) =
-            (ask(&pipeline, "a"), ask(&pipeline, "b"), ask(&pipeline, "c"));
+        let first = ask(&pipeline, "a");
+        let given_up = ask(&pipeline, "b");
+        let last = ask(&pipeline, "c");
         drop(given_up);
         assert_eq!(sent(&pipeline), [(1, "a".to_owned()), (3, "c".to_owned())]);
         assert!(sent(&pipeline).is_empty());

@@ -178,6 +178,7 @@ impl Pages {
 
 fn row(row: v1::ListedRow) -> Row {
     let v1::ListedRow { key, data, version, expires_at_ms, siblings, is_set } = row;
-    let (value, siblings) = (data.map(Into::into), siblings.unwrap_or(1));
+    let value = data.map(Into::into);
+    let siblings = siblings.unwrap_or(1);
     Row { key, value, version, expires_at_ms, siblings, is_set }
 }

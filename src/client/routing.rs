@@ -105,7 +105,8 @@ impl Routing {
         if self.patience == Patience::Lasting {
             self.turn = self.turn.wrapping_add(1);
         }
-        let (turn, count) = (self.turn, self.nodes.len());
+        let turn = self.turn;
+        let count = self.nodes.len();
         let distance = |at: usize| (at + count - turn % count) % count;
         let times = |node: &Node| asked.get(&node.address).copied().unwrap_or(0);
         let best = self.nodes.iter().enumerate();
@@ -134,7 +135,8 @@ impl Routing {
     }
 
     fn learn_member(&mut self, member: &v1::Member) {
-        let (id, address) = (&member.node_id, &member.client_address);
+        let id = &member.node_id;
+        let address = &member.client_address;
         let known = |node: &&mut Node| node.is_named(address) || node.is_named(id);
         match self.nodes.iter_mut().find(known) {
             Some(node) => {

@@ -41,7 +41,8 @@ impl Numbers {
         let sequence = self.has_room().then_some(self.next)?;
         self.next += 1;
         self.in_flight.insert(sequence);
-        let (client, acknowledged) = (self.client, self.acknowledged());
+        let client = self.client;
+        let acknowledged = self.acknowledged();
         Some(SessionStamp { client, sequence, acknowledged, opens: true, request: None })
     }
 

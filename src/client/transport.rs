@@ -79,7 +79,8 @@ impl Connection {
             // Answers to calls that ended meanwhile come late, and must not end the others.
             .http2_max_local_error_reset_streams(None)
             .connect_with_connector_lazy(connector);
-        let (unary, streams) = (AtomicUsize::new(0), Mutex::default());
+        let unary = AtomicUsize::new(0);
+        let streams = Mutex::default();
         Connection { channel, token, made, unary, streams }
     }
 
@@ -233,7 +234,8 @@ pub(crate) trait Outgoing: Send {
 impl<C: Call> Outgoing for C {
     fn encoded(&mut self, session: Option<v1::Session>) -> Encoded {
         session.into_iter().for_each(|session| self.number(session));
-        let (path, is_answered_by_stream) = (C::PATH, C::IS_ANSWERED_BY_STREAM);
+        let path = C::PATH;
+        let is_answered_by_stream = C::IS_ANSWERED_BY_STREAM;
         Encoded { path, is_answered_by_stream, field: self.encode() }
     }
 }

@@ -80,7 +80,8 @@ pub(crate) fn share_of_memory(nodes: u64) -> u64 {
 /// A warning if the caches of a node with so much memory would outgrow this machine.
 pub(super) fn more_than_the_machine_has(memory: u64) -> Option<String> {
     let machine = machine_bytes(Path::new("/")).filter(|machine| memory > *machine)?;
-    let (memory, machine) = (about_size(memory), about_size(machine));
+    let memory = about_size(memory);
+    let machine = about_size(machine);
     Some(format!("memory is {memory}, but this process can have {machine}: it may be killed"))
 }
 
@@ -110,7 +111,8 @@ mod tests {
 
     #[test]
     fn the_machine_has_the_least_of_its_memory_and_the_limits_above_the_process() {
-        let (v2, v1) = ("0::/a/b\n", "5:cpu:/c\n4:memory:/a\n");
+        let v2 = "0::/a/b\n";
+        let v1 = "5:cpu:/c\n4:memory:/a\n";
         let cases = [
             (v2, "sys/fs/cgroup/a/b/memory.max", "max\n", 8 << 30),
             (v2, "sys/fs/cgroup/a/memory.max", "1000\n", 1000),

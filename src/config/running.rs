@@ -154,7 +154,9 @@ fn changeable(name: &str) -> Result<&'static Setting, Refused> {
     }
     let others: Vec<&str> =
         settings::all().filter(|it| it.can_change()).map(|it| it.name).collect();
-    let (name, reason, others) = (setting.name, why_fixed(setting), others.join(", "));
+    let name = setting.name;
+    let reason = why_fixed(setting);
+    let others = others.join(", ");
     let problem =
         format!("{name} cannot change while the node runs: {reason}. These can: {others}");
     Err(Refused { field: "name", problem })
@@ -246,7 +248,8 @@ mod tests {
     #[test]
     fn a_refused_change_says_why_and_changes_nothing() {
         let (settings, live) = started(&[]);
-        let (before, long) = (settings.show(None), "9".repeat(300));
+        let before = settings.show(None);
+        let long = "9".repeat(300);
         for (name, value, told) in [
             ("hint-window", "soon", "hint-window is \"soon\": a duration is"),
             ("hint-window", "7h", "give more than hint-window (7h)"),

@@ -407,7 +407,8 @@ fn worker_threads(text: &str) -> Result<usize, String> {
 }
 
 fn protocol_version(text: &str) -> Result<ProtocolVersion, String> {
-    let (oldest, newest) = (ProtocolVersion::OLDEST, ProtocolVersion::NEWEST);
+    let oldest = ProtocolVersion::OLDEST;
+    let newest = ProtocolVersion::NEWEST;
     let version = text.trim().parse().ok().map(ProtocolVersion);
     let spoken = version.filter(|version| (oldest..=newest).contains(version));
     spoken.ok_or_else(|| format!("give {oldest} or {newest}"))

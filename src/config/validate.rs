@@ -153,13 +153,15 @@ fn check_limits(config: &Config) -> Result<(), String> {
 
 fn check_times(config: &Config) -> Result<(), String> {
     let Config { limits, hints, anti_entropy, .. } = config;
-    let (timeout, most) = (limits.request_timeout, limits.request_timeout_max);
+    let timeout = limits.request_timeout;
+    let most = limits.request_timeout_max;
     let right =
         format!("give more than 0 and at most request-timeout-max ({})", show_duration(most));
     rule(!timeout.is_zero() && timeout <= most, "request-timeout", show_duration(timeout), right)?;
     rule(!limits.max_clock_offset.is_zero(), "max-clock-offset", "0ms", "give more than 0")?;
     rule(!hints.window.is_zero(), "hint-window", "0ms", "give more than 0")?;
-    let (reap_after, window) = (anti_entropy.reap_after, hints.window);
+    let reap_after = anti_entropy.reap_after;
+    let window = hints.window;
     let right = format!(
         "give more than hint-window ({}), or a hint could bring back what was deleted; or 0s, to \
          keep deletes for ever",
@@ -175,7 +177,8 @@ fn check_times(config: &Config) -> Result<(), String> {
 }
 
 fn check_storage(config: &Config) -> Result<(), String> {
-    let (storage, memory) = (&config.storage, config.memory.unwrap_or(u64::MAX));
+    let storage = &config.storage;
+    let memory = config.memory.unwrap_or(u64::MAX);
     let right = format!("give at least {}", show_size(MEMORY_BYTES_MIN));
     rule(memory >= MEMORY_BYTES_MIN, "memory", show_size(memory), right)?;
     let sizes = WAL_SEGMENT_BYTES_MIN..=WAL_SEGMENT_BYTES_MAX;

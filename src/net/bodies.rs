@@ -141,7 +141,8 @@ impl Upload {
     }
 
     fn count(&mut self, bytes: usize) -> Result<(), Status> {
-        let (size_max, budget_max) = (self.limits.request_bytes_max, self.limits.budget.bytes_max);
+        let size_max = self.limits.request_bytes_max;
+        let budget_max = self.limits.budget.bytes_max;
         if self.share.bytes().saturating_add(bytes) > size_max {
             Err(self.refuse(Excess::Size { max: size_max }))
         } else if !self.share.grow(bytes) {

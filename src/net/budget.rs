@@ -102,7 +102,8 @@ mod tests {
     #[test]
     fn small_messages_pass_while_large_ones_are_refused() {
         let budget = ByteBudget::new(100 * SMALL_BYTES);
-        let (mut large, mut small) = (budget.share(), budget.share());
+        let mut large = budget.share();
+        let mut small = budget.share();
         assert!(large.grow(100 * SMALL_BYTES));
         assert!(!large.grow(1) && !budget.admits(SMALL_BYTES + 1));
         assert!(small.grow(SMALL_BYTES) && budget.admits(SMALL_BYTES));

@@ -85,7 +85,8 @@ pub(crate) fn decode(frame: wire::Frame) -> Result<Vec<Message>> {
     let replies = frame.acknowledged.len() + frame.read_replies.len();
     let requests = frame.reads.len() + frame.writes.len();
     let mut messages = Vec::with_capacity(replies + requests);
-    let (sent, returned) = (frame.sent_us.map(Moment), frame.returned_us.map(Moment));
+    let sent = frame.sent_us.map(Moment);
+    let returned = frame.returned_us.map(Moment);
     let time = |wall_ms| Message::Time(ClockReading { wall_ms, sent, returned });
     messages.extend(frame.wall_ms.map(time));
     let to = &mut messages;

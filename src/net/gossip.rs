@@ -109,7 +109,8 @@ impl ChitchatDiscovery {
         let (publish, facts) = watch::channel(options.facts.clone());
         let (sightings, seen) = watch::channel(Arc::new(vec![alone]));
         let (condition, told) = watch::channel(Condition::default());
-        let (stop, sealer) = (watch::Sender::new(false), Arc::clone(&options.sealer));
+        let stop = watch::Sender::new(false);
+        let sealer = Arc::clone(&options.sealer);
         let driver = Driver {
             handle,
             told: written(&options.facts),
@@ -122,7 +123,9 @@ impl ChitchatDiscovery {
             reported: BTreeSet::new(),
         };
         let driver = Mutex::new(Some(tokio::spawn(driver.run(stop.subscribe()))));
-        let (facts, sightings, condition) = (publish, seen, told);
+        let facts = publish;
+        let sightings = seen;
+        let condition = told;
         Ok(ChitchatDiscovery { facts, sightings, condition, stop, sealer, driver })
     }
 
@@ -163,7 +166,8 @@ impl Discovery for ChitchatDiscovery {
 /// Binds the socket and has chitchat gossip.
 async fn spawn(options: &GossipOptions) -> Result<ChitchatHandle, String> {
     let (literal, _names) = split_seeds(&options.seeds);
-    let (node_id, listen) = (options.facts.node_id.to_string(), options.listen);
+    let node_id = options.facts.node_id.to_string();
+    let listen = options.listen;
     let config = ChitchatConfig {
         chitchat_id: ChitchatId::new(node_id, options.generation, options.advertise),
         cluster_id: options.cluster_id.to_string(),

@@ -290,7 +290,8 @@ impl Attached {
     /// Does a chore for a peer, however long it takes. The peer waits as long as the stream stands,
     /// so the result is sent as soon as there is room for it.
     fn on_chore(&self, from: NodeId, Chore { request, body }: Chore) {
-        let (backups, transport) = (Arc::clone(&self.backups), Arc::clone(&self.transport));
+        let backups = Arc::clone(&self.backups);
+        let transport = Arc::clone(&self.transport);
         let env = Arc::clone(&self.gate.env);
         self.gate.tasks.spawn_until_stop(async move {
             let body = backups.serve(&body).await.into();
@@ -391,7 +392,8 @@ impl Attached {
         if time_left.is_zero() {
             return Err(Turned::Away(Refusal::Expired));
         }
-        let (partition, key) = (topology.ring.partition_of(&read.key), read.key.clone());
+        let partition = topology.ring.partition_of(&read.key);
+        let key = read.key.clone();
         let deadline = self.gate.replica.env.now() + time_left;
         let lookup = Lookup { keyspace, partition, key, want, epoch, deadline };
         let calls = Arc::clone(&self.calls);

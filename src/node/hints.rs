@@ -262,7 +262,8 @@ impl HintedHandoff {
         if !self.members.is_member(target) {
             return Err(NotAdmitted::UnknownTarget);
         }
-        let (down_for, queued_bytes) = (self.members.down_for(target), self.log.bytes(target));
+        let down_for = self.members.down_for(target);
+        let queued_bytes = self.log.bytes(target);
         self.policy().admit(down_for, queued_bytes, row.cost_bytes() as u64)
     }
 
@@ -367,7 +368,9 @@ impl HintedHandoff {
         }
         let epoch = topology.epoch;
         let request = Owner::Hint.request(self.first_number.wrapping_add(id));
-        let (row, class, time_left) = (row.clone(), Class::Hint, HINT_TIME_LEFT);
+        let row = row.clone();
+        let class = Class::Hint;
+        let time_left = HINT_TIME_LEFT;
         let write = Write { request, row, epoch, hint_for: None, seen: None, class, time_left };
         if self.transport.send(target, Class::Hint, Message::Write(write)).is_err() {
             lane.delivery.on_failure(id, now);
@@ -376,7 +379,8 @@ impl HintedHandoff {
     }
 
     async fn work(&self, target: NodeId, item: DiskWork) {
-        let (log, env) = (Arc::clone(&self.log), &*self.gate.env);
+        let log = Arc::clone(&self.log);
+        let env = &*self.gate.env;
         let done: Result<(), HintLogError> = match item {
             DiskWork::Fetch { after, bytes_max } => {
                 let bytes_max = usize::try_from(bytes_max).unwrap_or(usize::MAX);
@@ -426,7 +430,8 @@ impl HintedHandoff {
 
     async fn take_here(&self, row: &Row) -> Result<(), Refusal> {
         let topology = self.gate.topology.load();
-        let (partition, epoch) = (topology.ring.partition_of(&row.key), topology.epoch);
+        let partition = topology.ring.partition_of(&row.key);
+        let epoch = topology.epoch;
         let urgency = (Class::Hint, HINT_TIME_LEFT);
         let durable = self.gate.copy(row.clone(), partition, epoch, urgency)?;
         durable.await.unwrap_or(Err(Refusal::NotServing))
@@ -437,7 +442,8 @@ impl HintedHandoff {
     }
 
     fn fetched(&self, target: NodeId, hints: Vec<Hint>) {
-        let (now, wall_ms) = (self.gate.env.now(), self.gate.replica.clock.time_ms());
+        let now = self.gate.env.now();
+        let wall_ms = self.gate.replica.clock.time_ms();
         let mut lanes = self.lanes.lock();
         let Some(lane) = lanes.get_mut(&target) else { return };
         let mut fetched = Vec::with_capacity(hints.len());

@@ -72,7 +72,8 @@ pub async fn launch(mut config: Config) -> Result<Arc<Node>, StartError> {
         StartError::new(&what, &error)
     })?;
     let env = Arc::new(Machine::new());
-    let (locking, source) = (config.clone(), Arc::clone(&env));
+    let locking = config.clone();
+    let source = Arc::clone(&env);
     let (files, known) = in_background(move || lock(&locking, &source)).await?;
     enrolment::certify(&mut config, known.as_ref(), &*env).await?;
     let warning = enrolment::warning(&config);
@@ -88,7 +89,8 @@ pub async fn launch(mut config: Config) -> Result<Arc<Node>, StartError> {
     let introductions = Introductions { node: Arc::downgrade(&node), askers: Arc::clone(&askers) };
     let server = PeerServer::new(Arc::new(introductions), Arc::clone(&node.clients.pending));
     let mut stop = node.tasks.stop_signal();
-    let (serving, tls) = (Arc::clone(&server), Arc::clone(&node.tls));
+    let serving = Arc::clone(&server);
+    let tls = Arc::clone(&node.tls);
     node.tasks.spawn(async move {
         let stopped = async move { stop.requested().await };
         serve(peer_listener, serving, tls, stopped).await;
@@ -146,7 +148,8 @@ fn open(config: Config, files: DiskFiles, env: Arc<Machine>) -> Result<Arc<Node>
         .and_then(|folder| folder.open())
         .map_err(|error| StartError::new("cannot open the storage engine", &error))?;
     let engine_lost = quarantine.map(|quarantine| {
-        let (path, reason) = (quarantine.path.display().to_string(), quarantine.reason);
+        let path = quarantine.path.display().to_string();
+        let reason = quarantine.reason;
         format!("the storage engine could not be opened ({reason}) and was set aside as {path}")
     });
     let parts = Parts { env, files: Arc::new(files), engine, engine_lost };
@@ -212,7 +215,8 @@ async fn find_cluster(node: &Node) -> (ClusterSettings, MemberSet, Entry) {
 
 /// Waits until a seed introduces its cluster; `None` if this node is to found one instead.
 async fn ask_seeds(node: &Node) -> Option<Introduction> {
-    let (seeds, own) = (&node.config.seeds, node.facts().peer_address.to_string());
+    let seeds = &node.config.seeds;
+    let own = node.facts().peer_address.to_string();
     let may_found = node.config.founder.as_ref() == Some(&node.config.name);
     let mut said = BTreeSet::new();
     loop {

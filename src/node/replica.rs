@@ -182,7 +182,9 @@ impl Replica {
         let hashed = hashed.map_err(|error| self.refuse(&error))?;
         self.metrics.anti_entropy_rows_hashed.inc_by(hashed.rows);
         if hashed.wrong_buckets > 0 {
-            let (keyspace, partition, buckets) = (keyspace.0, partition.0, hashed.wrong_buckets);
+            let keyspace = keyspace.0;
+            let partition = partition.0;
+            let buckets = hashed.wrong_buckets;
             tracing::warn!(keyspace, partition, buckets, "rows changed that nobody wrote to");
             self.metrics.anti_entropy_wrong_buckets.inc_by(u64::from(buckets));
         }

@@ -254,7 +254,8 @@ impl Node {
         keyspace: &'a Keyspace,
     ) -> Strong<'a> {
         let client = &*attached.groups.client;
-        let (clock, limits) = (&*self.local.clock, &self.config.limits);
+        let clock = &*self.local.clock;
+        let limits = &self.config.limits;
         Strong { client, clock, limits, timeout: self.request_timeout(), ring, keyspace }
     }
 

@@ -221,7 +221,8 @@ impl Topology {
     ) -> Result<Topology, RingError> {
         let located = partition_ids(state.partitions()).map(|it| state.placing().locate(it));
         let locations: Arc<[Located]> = located.collect();
-        let (made, mut placements) = (state.rings(), BTreeMap::new());
+        let made = state.rings();
+        let mut placements = BTreeMap::new();
         for keyspace in state.keyspaces().filter(|keyspace| keyspace.mode == Mode::Quorum) {
             let spread = keyspace.spread();
             let rings = Arc::clone(&made.by_factor[&spread.factors()]);
@@ -232,7 +233,8 @@ impl Topology {
                     Ring::new(state.epoch(), state.partitions(), spread.now.factor, &[])?.into()
                 }
             };
-            let (replication, locations) = (spread.now, locations.clone());
+            let replication = spread.now;
+            let locations = locations.clone();
             let before = spread.before.map(|(_, before)| before);
             let placement = Placement { ring, replication, before, rings, locations };
             placements.insert(keyspace.id, placement);
@@ -240,7 +242,8 @@ impl Topology {
         let default = placements.get(&KeyspaceId::DEFAULT);
         let default = default.expect("invariant: the default keyspace is among them");
         let ring = Arc::clone(&default.ring);
-        let (epoch, floors) = (state.epoch(), state.reaping().floors().collect());
+        let epoch = state.epoch();
+        let floors = state.reaping().floors().collect();
         Ok(Topology {
             ring,
             epoch,

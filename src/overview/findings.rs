@@ -129,7 +129,8 @@ fn cut_links(nodes: &[NodeReport]) -> Vec<Finding> {
 }
 
 fn disk_full(node: &NodeReport) -> Option<Finding> {
-    let (name, free) = (&node.name, about_size(node.disk_free_bytes));
+    let name = &node.name;
+    let free = about_size(node.disk_free_bytes);
     let reserve = about_size(node.disk_reserve_bytes);
     let text = format!("the disk of {name} is full: {free} are free, and {reserve} are reserved");
     let advice = "It refuses writes. Make room on that disk, delete keys or keyspaces, add a node, \

@@ -65,7 +65,8 @@ impl History {
     /// end; 0 where there were too few.
     pub(crate) fn sync_us(&self) -> u64 {
         let (Some(first), Some(last)) = (self.syncs.front(), self.syncs.back()) else { return 0 };
-        let (count, seconds) = (last.0 - first.0, last.1 - first.1);
+        let count = last.0 - first.0;
+        let seconds = last.1 - first.1;
         let mean_s = if count >= SYNCS_LEAST { seconds / count as f64 } else { 0.0 };
         (mean_s.max(self.stalled.as_secs_f64()) * 1e6) as u64
     }

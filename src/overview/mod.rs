@@ -117,7 +117,8 @@ impl Overview {
                 let most = own.filter(|it| it.name == sum.name).map(figure).max().unwrap_or(0);
                 most.max((figure(&sum) as f64 * share).round() as u64)
             };
-            let (keys, data_bytes) = (size(|it| it.keys), size(|it| it.data_bytes));
+            let keys = size(|it| it.keys);
+            let data_bytes = size(|it| it.data_bytes);
             KeyspaceReport { keys, data_bytes, partitions: self.partitions, ..sum }
         };
         self.keyspaces = keyspaces.into_values().map(once).collect();

@@ -36,7 +36,8 @@ pub(crate) fn concluded(mut overview: Overview) -> Overview {
 
 /// Has a member give no report, as the answering node finds it in this state.
 fn mute(nodes: &mut [NodeReport], index: usize, state: &str) {
-    let (node_id, name) = (nodes[index].node_id.clone(), nodes[index].name.clone());
+    let node_id = nodes[index].node_id.clone();
+    let name = nodes[index].name.clone();
     nodes[index] = NodeReport { node_id, name, state: state.to_owned(), ..NodeReport::default() };
 }
 
@@ -230,7 +231,9 @@ fn the_clusters_work_is_told_once_with_the_bytes_of_all_members() {
 fn a_transfer_has_a_time_left_before_its_first_partition_has_arrived() {
     let mut overview = cluster(1);
     let held = KeyspaceReport { partitions: 8, keys: 8, data_bytes: 8 * 936, ..Default::default() };
-    let (kind, bytes, bytes_per_second) = ("transfer".to_owned(), 1_000, 100);
+    let kind = "transfer".to_owned();
+    let bytes = 1_000;
+    let bytes_per_second = 100;
     let transfer = Work { kind, total: 4, bytes, bytes_per_second, ..Work::default() };
     (overview.nodes[0].keyspaces, overview.nodes[0].work) = (vec![held], vec![transfer]);
     assert_eq!(concluded(overview).work[0].left_ms, Some(30_000));

@@ -66,7 +66,8 @@ impl Track {
             total => total.saturating_sub(left),
         };
         self.left = left;
-        let (done, bytes) = (self.done, bytes.saturating_sub(self.bytes_before));
+        let done = self.done;
+        let bytes = bytes.saturating_sub(self.bytes_before);
         push(&mut self.samples, (now, done, bytes), SAMPLES_MAX);
         let (then, done_then, bytes_then) = self.samples[0];
         let span_ms = now.since(then).as_millis() as u64;

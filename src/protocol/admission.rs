@@ -280,7 +280,8 @@ mod meter_tests {
             steps in proptest::collection::vec((0_u64..200, 1_u64..5), 1..200),
         ) {
             let mut meter = meter(Some(rate), None);
-            let (mut now_ms, mut passed) = (10_000, 0);
+            let mut now_ms = 10_000;
+            let mut passed = 0;
             for (after_ms, operations) in steps {
                 now_ms += after_ms;
                 if meter.admit(cost(operations, 0), ms(now_ms)).is_ok() {

@@ -124,7 +124,8 @@ impl PeerClocks {
         let took = told.returned.filter(|returned| *returned <= now).map(|it| now.since(it));
         let took_ms = took.map_or(i64::MAX, |it| i64::try_from(it.as_millis()).unwrap_or(i64::MAX));
         let most_ms = least_ms.saturating_add(took_ms);
-        let (least_ms, most_ms) = ([least_ms; 2], [most_ms; 2]);
+        let least_ms = [least_ms; 2];
+        let most_ms = [most_ms; 2];
         let new = PeerClock { least_ms, most_ms, began: now, last: None };
         let clock = self.peers.entry(peer).or_insert(new);
         if now.since(clock.began) > WINDOW {
@@ -145,7 +146,8 @@ impl PeerClocks {
             all.sort_unstable();
             all
         };
-        let (least, most) = (sorted(PeerClock::least_ms), sorted(PeerClock::most_ms));
+        let least = sorted(PeerClock::least_ms);
+        let most = sorted(PeerClock::most_ms);
         let wrong_max = least.len() / 2;
         let high = least.len() - wrong_max;
         (wrong_max > 0).then(|| Middle {
@@ -166,7 +168,8 @@ impl PeerClocks {
     pub(crate) fn dispute_ms(&self, wall_ms: u64, now: Moment) -> i64 {
         let mut peers = self.peers.values();
         let (Some(peer), None) = (peers.next(), peers.next()) else { return 0 };
-        let (low, high_max) = (peer.least_ms(), peer.most_ms());
+        let low = peer.least_ms();
+        let high_max = peer.most_ms();
         self.beyond_ms(Middle { low, high: low, high_max }, wall_ms, now)
     }
 
@@ -357,7 +360,9 @@ mod tests {
     #[test]
     fn a_message_there_and_back_bounds_the_time_that_it_took() {
         let clocks = || PeerClocks::new(Duration::from_millis(500));
-        let (here, there, [mut own, mut other]) = (NodeId(0), NodeId(1), [clocks(), clocks()]);
+        let here = NodeId(0);
+        let there = NodeId(1);
+        let [mut own, mut other] = [clocks(), clocks()];
         // The peer's monotonic clock is 7 s ahead, and each message takes 10 ms.
         other.note(here, own.tell(there, START_MS, at(0)), at(7_010));
         own.note(there, other.tell(here, START_MS + 400, at(7_400)), at(410));

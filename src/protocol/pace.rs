@@ -163,7 +163,8 @@ impl Backoff {
     /// Waits `delay_min` after the first failure, doubling up to `delay_max`; of that, a random
     /// half to whole, so that many who failed together do not return together.
     pub(crate) fn new(delay_min: Duration, delay_max: Duration, seed: u64) -> Self {
-        let (delay_max, dice) = (delay_max.max(delay_min), Dice(seed));
+        let delay_max = delay_max.max(delay_min);
+        let dice = Dice(seed);
         Backoff { delay_min, delay_max, failures: 0, dice }
     }
 
@@ -288,7 +289,8 @@ mod tests {
             let mut pace = after(pulses.into_iter().map(Duration::from_micros));
             let before = pace;
             let late = pace.on_pulse(Duration::from_micros(next));
-            let (slower, faster) = (pace <= before, pace >= before);
+            let slower = pace <= before;
+            let faster = pace >= before;
             prop_assert_eq!((late && slower) || (!late && faster), true);
         }
     }
@@ -349,7 +351,9 @@ mod throttle_tests {
             items in prop::collection::vec((1u64..100_000, 0u64..5_000), 1..200),
         ) {
             let mut throttle = Throttle::new(rate, BURST);
-            let (mut now, mut passed, mut last) = (Moment(0), 0u128, 0);
+            let mut now = Moment(0);
+            let mut passed = 0u128;
+            let mut last = 0;
             for (bytes, wait_us) in items {
                 now = now + Duration::from_micros(wait_us);
                 if throttle.is_ready(now) {
@@ -376,7 +380,8 @@ mod backoff_tests {
     fn delays_double_up_to_the_maximum_within_their_jitter() {
         let mut backoff = Backoff::new(MIN, MAX, 7);
         for whole_ms in [100, 200, 400, 800, 1600, 3200, 6400, 10_000, 10_000] {
-            let (delay, whole) = (backoff.on_failure(), Duration::from_millis(whole_ms));
+            let delay = backoff.on_failure();
+            let whole = Duration::from_millis(whole_ms);
             assert!(delay >= whole / 2 && delay <= whole, "{delay:?} of {whole:?}");
         }
     }

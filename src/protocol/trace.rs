@@ -21,7 +21,10 @@ impl TraceParent {
                 fields.next().filter(|it| it.len() == digits && it.bytes().all(is_digit))?;
             u128::from_str_radix(field, 16).ok()
         };
-        let (version, trace, span, flags) = (number(2)?, number(32)?, number(16)?, number(2)?);
+        let version = number(2)?;
+        let trace = number(32)?;
+        let span = number(16)?;
+        let flags = number(2)?;
         // Later versions may add fields.
         let is_known = if version == 0 { fields.next().is_none() } else { version != 0xff };
         (is_known && trace != 0 && span != 0).then_some(TraceParent {

@@ -59,7 +59,8 @@ pub fn open(
 
 /// Adds a data key. From then on the first key of the key file decrypts them all.
 fn renew(files: &dyn Files, path: &Path, cipher: &Cipher) -> Result<(), String> {
-    let (random, known) = (&cipher.random, cipher.keys.read().concat());
+    let random = &cipher.random;
+    let known = cipher.keys.read().concat();
     let at_fault = |why: String| format!("--encryption-key-file {}: {why}", path.display());
     let outer: Vec<Cipher> = read_key_file(path)
         .map_err(at_fault)?

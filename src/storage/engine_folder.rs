@@ -67,7 +67,8 @@ impl EngineFolder {
     pub fn open(&self) -> Result<(Arc<dyn Engine>, Option<Quarantine>), EngineError> {
         let kind = self.kind().or(self.options.engine).unwrap_or(EngineKind::Sled);
         if let Some(wanted) = self.options.engine.filter(|wanted| *wanted != kind) {
-            let (wanted, kind) = (word(&wanted), word(&kind));
+            let wanted = word(&wanted);
+            let kind = word(&kind);
             let detail = format!(
                 "--engine is {wanted}, but the data directory has {kind}; leave the setting out, \
                  or run `coterie engine migrate --to {wanted} --data-dir DIR` first"
@@ -110,7 +111,8 @@ impl EngineFolder {
         partial: &Path,
         mut progress: impl FnMut(Tally),
     ) -> Result<Tally, EngineError> {
-        let (old, new) = (self.open_at(&self.path, from)?, self.open_at(partial, to)?);
+        let old = self.open_at(&self.path, from)?;
+        let new = self.open_at(partial, to)?;
         old.keyspaces().into_iter().try_for_each(|keyspace| new.create_keyspace(keyspace))?;
         let read = walk(&*old, |(keyspace, partition), rows, so_far| {
             let change = |(key, value)| Change { keyspace, partition, key, value: Some(value) };
@@ -148,7 +150,8 @@ fn walk(
     engine: &dyn Engine,
     mut take: impl FnMut(Place, Vec<(Key, Bytes)>, Tally) -> Result<(), EngineError>,
 ) -> Result<(Tally, u32), EngineError> {
-    let (mut tally, mut checksum) = (Tally::default(), 0);
+    let mut tally = Tally::default();
+    let mut checksum = 0;
     for keyspace in engine.keyspaces() {
         for place in (0..=u16::MAX).map(|partition| (keyspace, PartitionId(partition))) {
             let mut page = engine.scan(place, None, PAGE_ROWS)?;

@@ -252,7 +252,8 @@ mod tests {
             (number, partition, row)
         });
         let newer = Version { timestamp: Timestamp(5), incarnation: Incarnation(1) };
-        let (by, perhaps) = (Outranked::By(newer), Outranked::Perhaps);
+        let by = Outranked::By(newer);
+        let perhaps = Outranked::Perhaps;
         assert_eq!(table.publish(Lsn(1), rows, Moment(0)), [(1, by), (3, perhaps), (5, by)]);
     }
 
@@ -331,7 +332,8 @@ mod tests {
 
     #[test]
     fn a_cleared_partition_forgets_its_rows_and_takes_new_ones() {
-        let (table, place) = (Memtable::new(Timestamp(0)), (KEYSPACE, PARTITION));
+        let table = Memtable::new(Timestamp(0));
+        let place = (KEYSPACE, PARTITION);
         let (_, neighbour) = row("a", 1, Some("kept"));
         let cost = neighbour.cost_bytes();
         let rows = vec![row("a", 9, Some("x")), (PartitionId(PARTITION.0 + 64), neighbour)];

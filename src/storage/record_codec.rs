@@ -75,7 +75,8 @@ pub(crate) fn decode(key: &Key, bytes: &Bytes) -> Result<Record, CorruptRecord> 
     if !(FORMAT_STAYING..=FORMAT_EXPIRING).contains(&format) {
         return Err(CorruptRecord::UnknownFormat { found: format });
     }
-    let (stored, computed) = (rest.get_u32(), checksum(format, key, &bytes[CHECKED_FROM..]));
+    let stored = rest.get_u32();
+    let computed = checksum(format, key, &bytes[CHECKED_FROM..]);
     if stored != computed {
         return Err(CorruptRecord::Checksum { stored, computed });
     }

@@ -225,7 +225,8 @@ impl Collector for RequestSeries {
                 ConstCounter::new(count).encode(family.encode_family(&labels)?)?;
             }
         }
-        let (name, help) = ("request_latency_seconds", "Time from a request to its answer.");
+        let name = "request_latency_seconds";
+        let help = "Time from a request to its answer.";
         let mut family = encoder.encode_descriptor(name, help, None, MetricType::Histogram)?;
         series.iter().try_for_each(|(labels, it)| it.latency.encode(family.encode_family(labels)?))
     }

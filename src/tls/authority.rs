@@ -156,7 +156,8 @@ impl Authority {
     pub(crate) fn successor(&self) -> Result<(Authority, String), Error> {
         let mut new = Authority::found(self.cluster)?;
         new.keys += &self.keys;
-        let (mut link, issuer) = (params(self.cluster)?, params(self.cluster)?);
+        let mut link = params(self.cluster)?;
+        let issuer = params(self.cluster)?;
         // It has the names of the new authority's own certificate, and must not have its number.
         link.serial_number = Some(UnixTime::now().as_secs().into());
         link.use_authority_key_identifier_extension = true;
@@ -173,7 +174,8 @@ impl Authority {
             return Err(Error::CouldNotParseCertificationRequest);
         }
         let name = NodeName { node: application.node, cluster: self.cluster };
-        let (is_member, mut names) = (application.secret.is_empty(), vec![name.to_string()]);
+        let is_member = application.secret.is_empty();
+        let mut names = vec![name.to_string()];
         if is_member {
             names.extend([NODE_NAME, LOCAL_NAME].map(str::to_owned));
             let addresses = application.addresses.iter().chain(&[IpAddr::V4(Ipv4Addr::LOCALHOST)]);

@@ -120,7 +120,8 @@ impl KeyFolder {
 
     /// The name in the node's certificate if that has ended by this time since 1970.
     pub(crate) fn ended(&self, now: Duration) -> Result<Option<NodeName>, String> {
-        let (own, roots) = (certificates(&self.node())?, authorities(&self.0.join(AUTHORITY))?);
+        let own = certificates(&self.node())?;
+        let roots = authorities(&self.0.join(AUTHORITY))?;
         let found = check(&roots, &own, UnixTime::since_unix_epoch(now));
         let has_ended = matches!(found, Err(InvalidCertificate(Expired | ExpiredContext { .. })));
         Ok(NodeName::among(&names_in(&own[0])).filter(|_| has_ended))
@@ -137,7 +138,8 @@ impl KeyFolder {
         addresses: Vec<IpAddr>,
         now: Duration,
     ) -> Result<bool, String> {
-        let (path, trusted) = (self.node(), self.trusted());
+        let path = self.node();
+        let trusted = self.trusted();
         let Some(name) = self.ended(now)? else { return Ok(false) };
         let unusable = |error: &dyn std::error::Error| {
             format!("{} has ended and cannot be renewed: {error}", path.display())
@@ -158,7 +160,8 @@ impl KeyFolder {
         let (before, shown) = text.split_once(END).unwrap_or_default();
         let secret = before.split("-----BEGIN CERTIFICATE").next().unwrap_or_default();
         let key = KeyPair::from_pem(secret).map_err(|error| unusable(&error))?;
-        let (node, public_key) = (name.node, key.der_bytes().to_vec());
+        let node = name.node;
+        let public_key = key.der_bytes().to_vec();
         let application = Application { node, public_key, addresses, secret: Vec::new() };
         let papers = authority.sign(&application).map_err(|error| unusable(&error))?;
         let renewed = format!("{secret}{}{shown}", papers.certificate);

@@ -47,7 +47,8 @@ impl Authority {
         let key = KeyPair::generate().expect("a key");
         let params = CertificateParams::new([name.to_owned()]).expect("a name");
         let certificate = params.signed_by(&key, &self.issuer).expect("signed");
-        let (cert_file, key_file) = (self.path(name), self.path(&format!("{name}.key")));
+        let cert_file = self.path(name);
+        let key_file = self.path(&format!("{name}.key"));
         std::fs::write(&cert_file, certificate.pem()).expect("written");
         std::fs::write(&key_file, key.serialize_pem()).expect("written");
         TlsOptions {
@@ -102,11 +103,15 @@ async fn say(to: &Tls, side: Side, mut by: Connector) -> Result<String, String> 
 
 #[tokio::test]
 async fn a_port_lets_in_whom_its_authority_has_signed() {
-    let (ours, theirs) = (Authority::new(), Authority::new());
-    let (node, other) = (ours.open(NODE_NAME), ours.open(NODE_NAME));
-    let (client, stranger) = (ours.client("alice"), theirs.open(NODE_NAME));
+    let ours = Authority::new();
+    let theirs = Authority::new();
+    let node = ours.open(NODE_NAME);
+    let other = ours.open(NODE_NAME);
+    let client = ours.client("alice");
+    let stranger = theirs.open(NODE_NAME);
     let nameless = nameless(&ours);
-    let (peers, clients) = (Side::Peers, Side::Clients);
+    let peers = Side::Peers;
+    let clients = Side::Clients;
     for (side, config, is_let_in) in [
         (peers, other.to_peers(), true),
         (peers, client.clone(), false),
@@ -133,7 +138,8 @@ async fn clients_without_a_certificate_are_kept_out_where_one_is_asked_for() {
 
 #[tokio::test]
 async fn replaced_certificates_are_used_without_a_restart() {
-    let (before, after) = (Authority::new(), Authority::new());
+    let before = Authority::new();
+    let after = Authority::new();
     let options = before.sign(NODE_NAME);
     let node = Tls::open(options.clone()).expect("sound files");
     let following = tokio::spawn({
@@ -144,7 +150,8 @@ async fn replaced_certificates_are_used_without_a_restart() {
     assert!(say(&node, Side::Peers, peer.to_peers()).await.is_err());
     let TlsOptions { cert, key, ca, .. } = after.sign(NODE_NAME);
     for (old, new) in [(options.cert, cert), (options.key, key), (options.ca, ca)] {
-        let (old, new) = (old.expect("a file"), new.expect("a file"));
+        let old = old.expect("a file");
+        let new = new.expect("a file");
         std::fs::copy(new, old).expect("copied");
     }
     while say(&node, Side::Peers, peer.to_peers()).await.is_err() {
@@ -155,7 +162,8 @@ async fn replaced_certificates_are_used_without_a_restart() {
 
 #[tokio::test]
 async fn a_node_that_shows_an_authority_must_have_its_certificate_from_it() {
-    let (ours, theirs) = (Authority::new(), Authority::new());
+    let ours = Authority::new();
+    let theirs = Authority::new();
     let fingerprint = fingerprint_in(&ours.path("ca")).expect("an authority");
     for (signer, is_trusted) in [(&ours, true), (&theirs, false)] {
         let options = signer.sign(NODE_NAME);
@@ -274,7 +282,8 @@ fn members_are_known_by_recorded_keys_whichever_authority_of_the_cluster_signs()
     };
     let after = link + &new.certificate + &former.certificate;
     let behind = certified(&former, &former.certificate);
-    let (renewed, forged) = (certified(&new, &after), certified(&former, &after));
+    let renewed = certified(&new, &after);
+    let forged = certified(&former, &after);
     assert_eq!(chain(&authorities_in(&renewed)), chain(&new.certificate));
     assert_eq!(chain(&authorities_in(&behind)), chain(&former.certificate));
 
@@ -332,7 +341,8 @@ fn a_voter_whose_certificate_has_ended_signs_another_for_the_same_key() {
         let then = UnixTime::now().as_secs() + days * 86_400;
         folder.renew_ended(Vec::new(), Duration::from_secs(then))
     };
-    let (before, known) = (text(), own().key);
+    let before = text();
+    let known = own().key;
     assert_eq!(renew(300), Ok(false));
     let told = renew(400).expect_err("it has no authority's key");
     assert!(told.contains("--join-token") && text() == before, "{told}");
@@ -350,7 +360,8 @@ static SIGNED: LazyLock<(Arc<RootCertStore>, Vec<u8>)> = LazyLock::new(|| {
     let der = |pem: &str| CertificateDer::from_pem_slice(pem.as_bytes()).expect("PEM");
     let mut roots = RootCertStore::empty();
     roots.add(der(&papers.authority)).expect("an authority");
-    let (roots, certificate) = (Arc::new(roots), der(&papers.certificate));
+    let roots = Arc::new(roots);
+    let certificate = der(&papers.certificate);
     check(&roots, std::slice::from_ref(&certificate), UnixTime::now()).expect("others take it");
     (roots, certificate.to_vec())
 });

@@ -222,8 +222,8 @@ fn with_certificates_of_its_operator_a_cluster_is_closed_from_its_first_start_to
 /// Makes an administrator while everybody may, who then closes the cluster.
 fn make_secure(admin: &Person<'_>, stranger: &Person<'_>, ca: &str) {
     let in_the_open = |words: &str| stranger.run(&format!("--ca {ca} {words}"));
-    let (strong, siblings) =
-        (format!("{STRONG} --mode strong"), format!("{SIBLINGS} --merge siblings"));
+    let strong = format!("{STRONG} --mode strong");
+    let siblings = format!("{SIBLINGS} --merge siblings");
     for keyspace in [QUORUM, "spare", &strong, &siblings] {
         in_the_open(&format!("keyspace create {keyspace}"));
     }
@@ -265,7 +265,8 @@ async fn make_users(root: &Client) -> BTreeMap<&'static str, String> {
         ("users-alone", grants(&["read", "write"], "user:")),
         ("keeps", [grants(&["admin"], ""), vec![spare]].concat()),
     ] {
-        let (name, revoke) = (role.to_owned(), Vec::new());
+        let name = role.to_owned();
+        let revoke = Vec::new();
         let request = v1::ChangeRoleRequest { name, create: true, grant, revoke };
         admin.ask(request).await.expect("a role");
     }
@@ -279,7 +280,9 @@ async fn make_users(root: &Client) -> BTreeMap<&'static str, String> {
         ("observer", "observer"),
         ("operator", "operator"),
     ] {
-        let (name, grant, revoke) = (user.to_owned(), vec![role.to_owned()], Vec::new());
+        let name = user.to_owned();
+        let grant = vec![role.to_owned()];
+        let revoke = Vec::new();
         let request = v1::ChangeUserRequest { name, create: true, grant, revoke };
         admin.ask(request).await.expect("a user");
         tokens.insert(user, token_of(root, user).await.secret);
@@ -396,9 +399,11 @@ async fn check_streams(way: &mut Way, root: &Client, client: impl Fn(&str) -> Cl
 /// Has the node deny a user, and then a token, while a watch is under way.
 async fn check_denials(root: &Client, client: impl Fn(&str) -> Client) {
     let made = token_of(root, "reader").await;
-    let (reader, id) = (client(&made.secret), made.token.unwrap_or_default().id);
+    let reader = client(&made.secret);
+    let id = made.token.unwrap_or_default().id;
     let deny = async |kind: &str, name: &str, allow| {
-        let (kind, name) = (kind.to_owned(), name.to_owned());
+        let kind = kind.to_owned();
+        let name = name.to_owned();
         root.admin().ask(v1::DenyRequest { kind, name, allow }).await.expect("an answer").node
     };
     for (kind, name) in [("user", "reader"), ("token", &*id)] {

@@ -51,7 +51,8 @@ fn only_nodes_are_let_in_where_nodes_meet_and_clients_notice_nothing() {
 
     sign(&cluster);
     let foreign = read(&cluster, "cert") + &read(&cluster, "key");
-    let (yesterday, tomorrow) = (since_1970() - DAY, since_1970() + DAY);
+    let yesterday = since_1970() - DAY;
+    let tomorrow = since_1970() + DAY;
     let of_node = read(&cluster, "n2/keys/node.pem");
     let ended = certify(founder, Some(&of_node), names_of(&cluster.nodes[1]), yesterday);
     let of_user = certify(founder, None, vec!["admin".to_owned()], tomorrow);
@@ -169,7 +170,8 @@ async fn peer(to: SocketAddr, ca: &str, own: Option<&str>) -> PeerClient<Channel
 async fn enrol(node: &NodeProcess, ca: &str, id: u64, token: &str) -> Result<String, Code> {
     let token: JoinToken = token.parse().expect("a token");
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).expect("a key");
-    let (public_key, secret) = (key.public_key_raw().to_vec().into(), token.secret.to_vec().into());
+    let public_key = key.public_key_raw().to_vec().into();
+    let secret = token.secret.to_vec().into();
     let request = EnrolRequest { node_id: id, public_key, addresses: Vec::new(), secret };
     let mut peer = peer(node.spec.client_address, ca, None).await;
     let reply = peer.enrol(request).await.map_err(|refusal| refusal.code())?;
@@ -181,7 +183,8 @@ fn join_tokens_end_with_whoever_has_made_them_and_with_every_removal() {
     let mut cluster = start_secure(Cluster::prepare(3, &["--partitions=8"]));
     let path = |name: &str| cluster.root.path().join(name).display().to_string();
     // The removal of a voter brings about another authority.
-    let (ca, token_file) = (path("former-ca"), path("token"));
+    let ca = path("former-ca");
+    let token_file = path("token");
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let [founder, _, third] = &cluster.nodes[..] else { panic!("three nodes") };
     fs::copy(founder.spec.data_dir.join("keys/ca.pem"), &ca).expect("copied");
@@ -242,7 +245,8 @@ fn a_node_that_has_a_certificate_and_never_joins_reads_nothing() {
     let names = names_of(founder);
     let id = |part: &str| u64::from_str_radix(part, 16).expect("an id");
     let (addressee, of_cluster) = names[0].split_once('.').expect("a node's name");
-    let (addressee, cluster_id) = (id(addressee), id(&of_cluster[..16]));
+    let addressee = id(addressee);
+    let cluster_id = id(&of_cluster[..16]);
     let own = vec![format!("{:016x}.{cluster_id:016x}.coterie-node", 1), names[1].clone()];
     let own = certify(founder, None, own, since_1970() + DAY);
     let ca = founder.spec.data_dir.join("keys/ca.pem").display().to_string();
@@ -254,7 +258,8 @@ fn a_node_that_has_a_certificate_and_never_joins_reads_nothing() {
         addressee,
         ..Hello::default()
     };
-    let (key, epoch) = ("k".into(), u64::MAX);
+    let key = "k".into();
+    let epoch = u64::MAX;
     let read = Read { request: 1, key, time_left_us: 1_000_000, epoch, ..Read::default() };
     let said = [
         Frame { hello: Some(hello), ..Frame::default() },
@@ -292,7 +297,8 @@ fn a_key_that_is_none_gets_no_certificate_and_uses_no_join_token_up() {
     let token: JoinToken = join_token(&cluster, "1").parse().expect("a token");
     let ca = founder.spec.data_dir.join("keys/ca.pem").display().to_string();
     let request = |public_key: &[u8]| {
-        let (public_key, secret) = (public_key.to_vec().into(), token.secret.to_vec().into());
+        let public_key = public_key.to_vec().into();
+        let secret = token.secret.to_vec().into();
         let request = EnrolRequest { node_id: 7, public_key, addresses: Vec::new(), secret };
         grpc("coterie.cluster.v1.Peer/Enrol", &request, "")
     };

@@ -55,7 +55,8 @@ fn fill(node: &NodeProcess) {
     for (keyspace, options, _) in KINDS {
         run(node, format!("keyspace create {keyspace} {options}").trim());
         for number in 0..30 {
-            let (key, path) = (format!("k{number}"), format!("/v1/{keyspace}/k{number}"));
+            let key = format!("k{number}");
+            let path = format!("/v1/{keyspace}/k{number}");
             match keyspace {
                 "hits" => drop(run(node, &format!("incr {key} {} -k hits", number + 1))),
                 "tags" => drop(run(node, &format!("update-set {key} -a x -a {key} -k tags"))),
@@ -93,7 +94,8 @@ fn a_backup_outlives_its_conductor_and_fits_into_another_cluster() {
     fill(node);
     let place = cluster.root.path().join("backups");
     fs::create_dir(&place).expect("a directory");
-    let (at, is_over) = (place.display().to_string(), AtomicBool::new(false));
+    let at = place.display().to_string();
+    let is_over = AtomicBool::new(false);
     let written = std::thread::scope(|scope| {
         scope.spawn(|| {
             let mut numbers = (0..100_000).take_while(|_| !is_over.load(Ordering::Relaxed));
@@ -149,7 +151,8 @@ fn what_is_not_as_it_was_written_is_named_and_nothing_is_restored_by_half_unseen
     run(node, "put k v");
     run(node, &format!("backup create {at} --name a"));
     fail(node, &format!("backup create {at} --name a"), "choose another name");
-    let (piece, manifest) = (pieces(&place).remove(0), place.join("a/manifest.json"));
+    let piece = pieces(&place).remove(0);
+    let manifest = place.join("a/manifest.json");
     let [rows_of, told] = [&piece, &manifest].map(|file| fs::read(file).expect("a file"));
     let mut changed = rows_of.clone();
     changed[20] ^= 1;
@@ -189,7 +192,8 @@ fn what_is_not_as_it_was_written_is_named_and_nothing_is_restored_by_half_unseen
 #[test]
 fn a_backup_that_was_broken_off_goes_on_without_what_was_dropped_meanwhile() {
     let cluster = Cluster::start_with(1, &["--partitions=4"]);
-    let (node, place) = (&cluster.nodes[0], cluster.root.path().join("backups"));
+    let node = &cluster.nodes[0];
+    let place = cluster.root.path().join("backups");
     let at = place.display().to_string();
     fs::create_dir(&place).expect("a directory");
     run(node, "keyspace create brief");
@@ -210,7 +214,8 @@ fn a_backup_that_was_broken_off_goes_on_without_what_was_dropped_meanwhile() {
 #[test]
 fn restored_rows_are_in_the_next_backup_though_they_are_old() {
     let cluster = Cluster::start_with(1, &["--partitions=4"]);
-    let (node, place) = (&cluster.nodes[0], cluster.root.path().join("backups"));
+    let node = &cluster.nodes[0];
+    let place = cluster.root.path().join("backups");
     let at = place.display().to_string();
     fs::create_dir(&place).expect("a directory");
     run(node, "put k v");
@@ -224,7 +229,8 @@ fn restored_rows_are_in_the_next_backup_though_they_are_old() {
 #[test]
 fn a_restoration_gives_way_to_a_later_one_into_its_keyspace() {
     let cluster = Cluster::start_with(1, &["--partitions=4"]);
-    let (node, place) = (&cluster.nodes[0], cluster.root.path().join("backups"));
+    let node = &cluster.nodes[0];
+    let place = cluster.root.path().join("backups");
     let at = place.display().to_string();
     fs::create_dir(&place).expect("a directory");
     run(node, "put k v");
@@ -250,7 +256,8 @@ fn a_restoration_gives_way_to_a_later_one_into_its_keyspace() {
 #[test]
 fn a_cluster_keeps_its_schedule() {
     let cluster = Cluster::start_with(1, &["--partitions=4"]);
-    let (node, place) = (&cluster.nodes[0], cluster.root.path().join("backups"));
+    let node = &cluster.nodes[0];
+    let place = cluster.root.path().join("backups");
     let at = place.display().to_string();
     fail(node, &format!("backup schedule {at} --every 1d"), "there is no such directory");
     fs::create_dir(&place).expect("a directory");

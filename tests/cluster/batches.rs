@@ -169,7 +169,8 @@ fn a_batch_over_http_that_is_not_clear_changes_nothing() {
     let put = r#"{"op":"put","key":"k","value":"v"}"#;
     let sound = format!(r#"{{"operations":[{put}]}}"#);
     let unclear = format!(r#"{{"operations":[{put},{{"op":"putt","key":"k"}}]}}"#);
-    let (tag, none) = (("if-match", "*"), ("accept", "*/*"));
+    let tag = ("if-match", "*");
+    let none = ("accept", "*/*");
     for (query, header, body, said) in [
         ("?op=batch", none, &unclear, r#"operations: [1] is {"key":"k","op":"putt"}: unknown"#),
         ("?op=all", none, &sound, "op: \"all\" is unknown; use one of batch"),

@@ -89,7 +89,8 @@ fn nodes_are_stopped_one_by_one_and_no_request_fails() {
     let mut cluster = Cluster::start_with(3, &["--partitions=8"]);
     let create = ["keyspace", "create", "firm", "--mode", "strong"];
     assert_eq!(coterie(&cluster.nodes[0], &create).0, 0);
-    let (runtime, told) = (Runtime::new().expect("a runtime"), Arc::<Told>::default());
+    let runtime = Runtime::new().expect("a runtime");
+    let told = Arc::<Told>::default();
     let writers = start_writers(&cluster, &runtime, &told);
     wait_written(&told);
     for node in 0..3 {

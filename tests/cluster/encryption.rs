@@ -94,7 +94,8 @@ fn no_file_of_an_encrypted_node_holds_a_value() {
 #[test]
 fn a_node_in_clear_is_encrypted_while_it_serves_and_then_needs_its_key() {
     let mut cluster = Cluster::start_with(1, &["--memtable-age-max=500ms"]);
-    let (right, wrong) = (key_file(&cluster, '7'), key_file(&cluster, '8'));
+    let right = key_file(&cluster, '7');
+    let wrong = key_file(&cluster, '8');
     let node = &mut cluster.nodes[0];
     node.put("/kv/old", VALUE).expect(200);
     node.terminate();
@@ -137,7 +138,8 @@ fn a_node_in_clear_is_encrypted_while_it_serves_and_then_needs_its_key() {
 #[test]
 fn a_key_file_is_replaced_while_the_node_serves() {
     let mut cluster = Cluster::prepare(1, &[]);
-    let (argument, path) = (key_file(&cluster, '7'), cluster.root.path().join("key-7"));
+    let argument = key_file(&cluster, '7');
+    let path = cluster.root.path().join("key-7");
     let node = &mut cluster.nodes[0];
     node.spec.arguments.push(argument);
     node.start();

@@ -87,7 +87,8 @@ pub(crate) fn certify(
     names: Vec<String>,
     ends: Duration,
 ) -> String {
-    let (status, ca_key) = (status(founder).expect("a status"), read(founder, "ca.key"));
+    let status = status(founder).expect("a status");
+    let ca_key = read(founder, "ca.key");
     certify::certify(&status, &ca_key, own, names, ends)
 }
 
@@ -230,7 +231,8 @@ fn a_node_that_waited_until_its_first_certificate_had_ended_joins_by_another_tok
     node.spec.seeds.clear();
     node.spec.arguments = vec![format!("--join-token={}", join_token(&cluster, "1"))];
     let ended = certify(founder, None, names_of(founder), since_1970() - DAY);
-    let (keys, ca) = (node.spec.data_dir.join("keys"), read(founder, "ca.pem"));
+    let keys = node.spec.data_dir.join("keys");
+    let ca = read(founder, "ca.pem");
     fs::create_dir_all(&keys).expect("made");
     fs::write(keys.join("ca.pem"), &ca).expect("written");
     fs::write(keys.join("node.pem"), ended + &ca).expect("written");
@@ -284,9 +286,12 @@ fn a_removed_node_can_do_nothing_with_its_certificate() {
 #[test]
 fn a_certificate_is_renewed_before_it_ends() {
     let mut cluster = secure_cluster(2);
-    let (founder, node) = (&cluster.nodes[0], &cluster.nodes[1]);
+    let founder = &cluster.nodes[0];
+    let node = &cluster.nodes[1];
     let status = status(node).expect("a status");
-    let (ca, ca_key, own) = (read(node, "ca.pem"), read(founder, "ca.key"), read(node, "node.pem"));
+    let ca = read(node, "ca.pem");
+    let ca_key = read(founder, "ca.key");
+    let own = read(node, "node.pem");
     let short = short_certificate(&status, &ca, &ca_key, Some(&own));
     cluster.nodes[1].terminate();
     fs::write(cluster.nodes[1].spec.data_dir.join("keys/node.pem"), &short).expect("written");
@@ -319,8 +324,10 @@ fn a_node_with_a_new_address_gets_a_certificate_for_it() {
 #[test]
 fn whoever_has_the_authoritys_key_is_no_member_and_no_user_by_it() {
     let mut cluster = secure_cluster(2);
-    let (founder, node) = (&cluster.nodes[0], &cluster.nodes[1]);
-    let (ca, ca_key) = (read(node, "ca.pem"), read(founder, "ca.key"));
+    let founder = &cluster.nodes[0];
+    let node = &cluster.nodes[1];
+    let ca = read(node, "ca.pem");
+    let ca_key = read(founder, "ca.key");
     let forged = short_certificate(&status(node).expect("a status"), &ca, &ca_key, None);
     for names in [names_of(node), vec!["coterie-node".to_owned()], vec!["admin".to_owned()]] {
         let posed = pose(&cluster, &certify(founder, None, names.clone(), since_1970() + DAY));
@@ -330,7 +337,8 @@ fn whoever_has_the_authoritys_key_is_no_member_and_no_user_by_it() {
     cluster.nodes[1].terminate();
     fs::write(cluster.nodes[1].spec.data_dir.join("keys/node.pem"), &forged).expect("written");
     cluster.nodes[1].start();
-    let (founder, node) = (&cluster.nodes[0], &cluster.nodes[1]);
+    let founder = &cluster.nodes[0];
+    let node = &cluster.nodes[1];
     wait_until("it is not taken for the member", PATIENCE, || {
         let log = founder.log();
         if log.contains("does not bear a key that the cluster knows") { Ok(()) } else { Err(log) }
@@ -355,7 +363,8 @@ fn a_member_that_has_lost_its_certificate_does_not_start_in_clear() {
     let token = join_token(&cluster, "1");
     let node = &mut cluster.nodes[1];
     node.terminate();
-    let (keys, kept) = (node.spec.data_dir.join("keys"), node.spec.data_dir.join("kept"));
+    let keys = node.spec.data_dir.join("keys");
+    let kept = node.spec.data_dir.join("kept");
     fs::rename(&keys, &kept).expect("its keys");
     let arguments = node.spec.arguments.clone();
     for given in ["--secure", "--insecure", &format!("--join-token={token}")] {

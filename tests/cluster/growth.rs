@@ -73,7 +73,8 @@ fn under_load(
     std::thread::scope(|scope| {
         let clients: Vec<_> = (0..CLIENTS)
             .map(|client| {
-                let (addresses, stop) = (&addresses, &stop);
+                let addresses = &addresses;
+                let stop = &stop;
                 let keyspace = keyspaces[client % keyspaces.len()].to_owned();
                 scope.spawn(move || {
                     let ledger = write_on(client, addresses, &keyspace, stop);

@@ -70,7 +70,8 @@ fn text_and_bytes_are_written_read_and_deleted() {
 #[track_caller]
 pub(crate) fn exists(node: &NodeProcess, keyspace: &str, key: &str) -> bool {
     let grpc = node.grpc();
-    let (named, key) = (keyspace.to_owned(), key.to_owned());
+    let named = keyspace.to_owned();
+    let key = key.to_owned();
     let request = v1::ExistsRequest { key: key.clone(), keyspace: named, ..Default::default() };
     let answer = grpc.wait(grpc.kv().exists(request)).expect("an answer").into_inner();
     assert!(answer.receipt.is_some_and(|receipt| receipt.required > 0), "no receipt");
@@ -181,7 +182,8 @@ fn many_calls_at_once_share_one_connection() {
     let calls = (0..CALLS).map(|number| {
         let mut kv = grpc.kv();
         async move {
-            let (key, value) = (format!("k{number}"), format!("v{number}"));
+            let key = format!("k{number}");
+            let value = format!("v{number}");
             kv.put(put_text(&key, &value)).await.expect("written");
             let read = kv.get(get_of(&key)).await.expect("read").into_inner();
             assert_eq!(read.data, Some(get_response::Data::Value(value)));
@@ -228,7 +230,8 @@ fn a_lone_node_says_that_it_is_under_replicated() {
 #[test]
 fn a_read_with_a_context_sees_it_or_fails_by_name() {
     let cluster = Cluster::start(3);
-    let (writer, reader) = (cluster.nodes[0].grpc(), cluster.nodes[1].grpc());
+    let writer = cluster.nodes[0].grpc();
+    let reader = cluster.nodes[1].grpc();
     for number in 0..50 {
         let version = put(&writer, put_text("k", &number.to_string())).expect("written").version;
         let asked = v1::GetRequest { level: 1, context: version.clone(), ..get_of("k") };

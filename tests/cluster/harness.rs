@@ -326,7 +326,8 @@ impl Cluster {
     pub(crate) fn check_formed(&self) -> Result<(), String> {
         for node in &self.nodes {
             for other in &self.nodes {
-                let (viewer, name) = (&node.spec.name, &other.spec.name);
+                let viewer = &node.spec.name;
+                let name = &other.spec.name;
                 let member = node.member(name)?;
                 let connected = member["connected"] == true || viewer == name;
                 if member["state"] != "up" || !connected || member["agrees"] != true {
@@ -347,7 +348,8 @@ impl Cluster {
 
     /// Waits until `viewer` sees the member in that state.
     pub(crate) fn wait_state(&self, viewer: usize, member: usize, state: &str) {
-        let (viewer, name) = (&self.nodes[viewer], &self.nodes[member].spec.name);
+        let viewer = &self.nodes[viewer];
+        let name = &self.nodes[member].spec.name;
         let what = format!("{} sees {name} {state}", viewer.spec.name);
         wait_until(&what, PATIENCE, || {
             let seen = viewer.member(name)?;
@@ -367,7 +369,8 @@ pub(crate) struct HttpReply {
 impl HttpReply {
     fn read(mut answer: ureq::http::Response<ureq::Body>) -> Result<Self, ureq::Error> {
         let body = answer.body_mut().with_config().limit(u64::MAX).read_to_vec()?;
-        let (status, headers) = (answer.status().as_u16(), answer.headers().clone());
+        let status = answer.status().as_u16();
+        let headers = answer.headers().clone();
         Ok(HttpReply { status, headers, body })
     }
 

@@ -35,7 +35,8 @@ fn every_key_can_be_written_read_and_deleted() {
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];
     for (number, (path, key)) in KEYS.into_iter().enumerate() {
-        let (path, value) = (format!("/kv/{path}"), format!("value {number}"));
+        let path = format!("/kv/{path}");
+        let value = format!("value {number}");
         let written = node.put(&path, &value).expect(200);
         assert_eq!(
             (&written.json()["key"], &written.json()["value"]),
@@ -188,7 +189,8 @@ fn a_read_with_a_context_never_answers_older() {
 #[test]
 fn a_write_that_replaces_what_its_writer_had_not_seen_says_so() {
     let cluster = Cluster::start(3);
-    let (one, other) = (&cluster.nodes[0], &cluster.nodes[1]);
+    let one = &cluster.nodes[0];
+    let other = &cluster.nodes[1];
     let seen = version(&one.put("/kv/foo?level=all", "seen").expect(200));
     let path = format!("/kv/foo?level=all&context={seen}");
     let first = one.put(&path, "first").expect(200).json();

@@ -49,7 +49,8 @@ fn a_node_that_founded_a_cluster_by_mistake_does_not_serve_it_and_says_what_to_d
     let mut stranger = NodeProcess::new(NodeSpec::new(cluster.root.path(), "stranger", &[]));
     stranger.start();
     stranger.wait_ready();
-    let (our_id, their_id) = (cluster_id(ours), cluster_id(&stranger));
+    let our_id = cluster_id(ours);
+    let their_id = cluster_id(&stranger);
     assert_ne!(our_id, their_id);
     stranger.kill();
     // Alone because nobody else is up, it goes on.
@@ -117,7 +118,8 @@ fn nodes_that_lost_their_disks_name_who_they_were_and_come_back_by_one_command()
         if votes == 3 { Ok(()) } else { Err(format!("{page}{said}")) }
     });
     // The founder has no seeds: it founds another cluster, until the others find it.
-    let (id, ours) = (cluster.nodes[0].node_id(), cluster_id(&cluster.nodes[1]));
+    let id = cluster.nodes[0].node_id();
+    let ours = cluster_id(&cluster.nodes[1]);
     wipe(&mut cluster.nodes[0]);
     cluster.nodes[0].start();
     wait_refuses(&cluster.nodes[0], &[&ours, &id, "--seeds"]);
@@ -219,7 +221,8 @@ fn replication_that_the_cluster_decided_holds_whatever_a_node_is_started_with() 
 #[test]
 fn a_node_that_leaves_says_so_and_ends_its_own_leave() {
     let cluster = Cluster::start(4);
-    let (stays, leaves) = (&cluster.nodes[0], &cluster.nodes[3]);
+    let stays = &cluster.nodes[0];
+    let leaves = &cluster.nodes[3];
     let (code, _, said) = std::thread::scope(|scope| {
         let leave = || coterie(leaves, &["cluster", "leave", "n4", "--wait"]);
         let leaving = scope.spawn(leave);

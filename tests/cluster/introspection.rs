@@ -125,7 +125,8 @@ fn status_is_the_same_over_http_and_grpc() {
 fn whoever_comes_to_the_wrong_port_is_told_the_right_one() {
     let cluster = Cluster::start(1);
     let mut node = NodeProcess::new(cluster.nodes[0].spec.clone());
-    let (clients, peers) = (node.spec.client_address, node.spec.peer_address);
+    let clients = node.spec.client_address;
+    let peers = node.spec.peer_address;
     node.spec.client_address = peers;
     let told = format!("clients are served at {clients}");
     assert!(node.get("/kv/k").expect(421).text().contains(&told));

@@ -12,7 +12,8 @@ fn create(
     mode: &str,
     [replication_factor, read_quorum, write_quorum]: [u32; 3],
 ) -> Result<v1::Keyspace, Status> {
-    let (name, mode) = (name.to_owned(), mode.to_owned());
+    let name = name.to_owned();
+    let mode = mode.to_owned();
     let unlimited = v1::CreateKeyspaceRequest { name, mode, ..Default::default() };
     let request =
         v1::CreateKeyspaceRequest { replication_factor, read_quorum, write_quorum, ..unlimited };
@@ -54,7 +55,8 @@ fn put(grpc: &Grpc, keyspace: &str, key: &str) -> Result<v1::Receipt, Status> {
 }
 
 fn get(grpc: &Grpc, keyspace: &str, key: &str) -> Result<v1::Receipt, Status> {
-    let (key, keyspace) = (key.to_owned(), keyspace.to_owned());
+    let key = key.to_owned();
+    let keyspace = keyspace.to_owned();
     let request = v1::GetRequest { key, keyspace, ..v1::GetRequest::default() };
     Ok(grpc.wait(grpc.kv().get(request))?.into_inner().receipt.expect("a receipt"))
 }

@@ -9,7 +9,8 @@ fn logs_of_groups_keep_few_large_values() {
     let cluster = Cluster::start_with(3, &["--partitions=16", "--request-timeout=20s"]);
     let create = ["keyspace", "create", "firm", "--mode", "strong"];
     assert_eq!(coterie(&cluster.nodes[0], &create).0, 0);
-    let (headers, value) = ([("content-type", "application/octet-stream")], vec![7; 400 << 10]);
+    let headers = [("content-type", "application/octet-stream")];
+    let value = vec![7; 400 << 10];
     for _ in 0..40 {
         wait_until("the value is taken", PATIENCE, || {
             let reply = cluster.nodes[0].try_http("PUT", "/v1/firm/key", &headers, &value);

@@ -106,7 +106,8 @@ fn a_leader_hands_on_and_others_say_who_leads() {
     for group in [3, SYSTEM] {
         let from = agreed_leader(&cluster, group);
         let to = (from + 1) % 3;
-        let (name, id) = (&cluster.nodes[to].spec.name, cluster.nodes[to].node_id());
+        let name = &cluster.nodes[to].spec.name;
+        let id = cluster.nodes[to].node_id();
         let refused = transfer(&cluster.nodes[to], group, name).expect_err("it does not lead");
         assert_eq!(refused.code(), Code::FailedPrecondition, "{refused:?}");
         let leader = cluster.nodes[from].node_id();

@@ -244,7 +244,8 @@ fn with_a_node_down(cluster: &mut Cluster, kept: &BTreeSet<String>) {
 fn a_strong_keyspace_is_listed_by_its_leaders() {
     let cluster = Cluster::start_with(3, &["--partitions", "8"]);
     let grpc = cluster.nodes[0].grpc();
-    let (name, mode) = ("lists".to_owned(), "strong".to_owned());
+    let name = "lists".to_owned();
+    let mode = "strong".to_owned();
     let request = v1::CreateKeyspaceRequest { name, mode, ..v1::CreateKeyspaceRequest::default() };
     grpc.wait(grpc.admin().create_keyspace(request)).expect("created");
     let nodes: Vec<&NodeProcess> = cluster.nodes.iter().collect();

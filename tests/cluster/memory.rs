@@ -95,9 +95,11 @@ fn watchers_that_do_not_read_are_ended_before_they_fill_the_memory() {
 fn small_requests_for_large_values_stay_below_the_memory() {
     const TAGS: usize = 50;
     let cluster = start("fjall", "strong");
-    let (node, keyspace) = (&cluster.nodes[0], || KEYSPACE.to_owned());
+    let node = &cluster.nodes[0];
+    let keyspace = || KEYSPACE.to_owned();
     let keys = |tag: usize| (0..10).map(move |row| format!("{{{}}}{row}", tag % TAGS));
-    let (grpc, value) = (node.grpc(), Bytes::from(vec![7; 1_000_000]));
+    let grpc = node.grpc();
+    let value = Bytes::from(vec![7; 1_000_000]);
     grpc.wait(async {
         let client = connect(node);
         for key in (0..TAGS).flat_map(keys) {
@@ -106,11 +108,13 @@ fn small_requests_for_large_values_stay_below_the_memory() {
     });
     let transaction = async |tag, action: Action| {
         let step = |key| v1::Step { key, action: Some(action.clone()) };
-        let (keyspace, steps) = (keyspace(), keys(tag).map(step).collect());
+        let keyspace = keyspace();
+        let steps = keys(tag).map(step).collect();
         grpc.kv().transact(v1::TransactRequest { keyspace, steps, session: None }).await.map(drop)
     };
     let batch = async |tag| {
-        let (keyspace, keys) = (keyspace(), keys(tag).collect());
+        let keyspace = keyspace();
+        let keys = keys(tag).collect();
         let asked = v1::BatchGetRequest { keyspace, keys, ..Default::default() };
         grpc.kv().batch_get(asked).await.map(drop)
     };
@@ -161,7 +165,8 @@ async fn put_and_get(node: &NodeProcess, load: Load) {
     let clients: [Keyspace; CLIENTS] = std::array::from_fn(|_| connect(node));
     let value = Bytes::from(vec![7; load.value_bytes]);
     for reads in [false, true] {
-        let (clients, value) = (&clients, &value);
+        let clients = &clients;
+        let value = &value;
         join_all((0..load.callers).map(|caller| async move {
             let keyspace = &clients[caller % CLIENTS];
             for key in (caller..load.rows).step_by(load.callers).map(|row| row.to_string()) {

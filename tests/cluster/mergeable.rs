@@ -49,7 +49,8 @@ fn additions_at_all_nodes_count() {
     let (code, text, _) = coterie(node, &["get", "home", "-k", "hits"]);
     assert_eq!((code, text.trim()), (0, "200"));
     let grpc = node.grpc();
-    let (keyspace, key) = ("hits".to_owned(), "home".to_owned());
+    let keyspace = "hits".to_owned();
+    let key = "home".to_owned();
     let by = Some(7);
     let request = v1::IncrementRequest { keyspace, key, by, ..Default::default() };
     let counted = grpc.wait(grpc.kv().increment(request)).expect("an answer").into_inner();
@@ -107,7 +108,8 @@ fn elements_come_and_go_at_all_nodes_and_additions_win() {
     let (code, text, _) = coterie(node, &["get", "k", "-k", "tags"]);
     assert_eq!((code, text.trim()), (0, r#"["a b","blue"]"#));
     let grpc = node.grpc();
-    let (keyspace, key) = ("tags".to_owned(), "k".to_owned());
+    let keyspace = "tags".to_owned();
+    let key = "k".to_owned();
     let request = v1::GetRequest { keyspace, key, ..Default::default() };
     let read = grpc.wait(grpc.kv().get(request)).expect("an answer").into_inner();
     assert_eq!(read.elements, ["a b", "blue"]);

@@ -22,7 +22,8 @@ fn metrics_in(text: &str) -> BTreeSet<&str> {
 
 /// The names under which a node declares metrics, and those of the parts of its histograms.
 fn served(node: &NodeProcess) -> BTreeSet<String> {
-    let (text, mut names) = (node.get("/metrics").expect(200).text(), BTreeSet::new());
+    let text = node.get("/metrics").expect(200).text();
+    let mut names = BTreeSet::new();
     for declared in text.lines().filter_map(|line| line.strip_prefix("# TYPE ")) {
         let (name, kind) = declared.split_once(' ').expect("a name and a type");
         let ends = if kind == "histogram" { &["", "_bucket", "_sum", "_count"][..] } else { &[""] };

@@ -61,7 +61,8 @@ impl Calls<'_> {
 
 fn append(key: &str, value: usize) -> Asked {
     let data = Some(v1::append_request::Data::Value(value.to_string()));
-    let (key, keyspace) = (key.to_owned(), "firm".to_owned());
+    let key = key.to_owned();
+    let keyspace = "firm".to_owned();
     Asked::Append(v1::AppendRequest { key, data, keyspace, ..Default::default() })
 }
 
@@ -175,7 +176,8 @@ fn unread_answers_are_bounded_and_writes_are_not_said_to_be_undone() {
     let mut calls = Calls::open(&grpc);
     let swap = |number: usize| {
         let data = Some(v1::get_and_set_request::Data::Value("new".to_owned()));
-        let (key, keyspace) = (number.to_string(), "firm".to_owned());
+        let key = number.to_string();
+        let keyspace = "firm".to_owned();
         Asked::GetAndSet(v1::GetAndSetRequest { key, data, keyspace, ..Default::default() })
     };
     calls.send((0..KEYS).map(swap).collect(), 10_000);

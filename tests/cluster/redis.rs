@@ -178,7 +178,8 @@ fn check_transactions(node: SocketAddr) {
 /// Lets a value end, and a lock pass to a client of another node when its first holder's life ends.
 fn check_lives(node: SocketAddr, other: SocketAddr) {
     const LIFE_MS: u64 = 300;
-    let (mut holder, mut waiter) = (Connection::open(node), Connection::open(other));
+    let mut holder = Connection::open(node);
+    let mut waiter = Connection::open(other);
     let asked_ms = wall_ms();
     assert_eq!(holder.ask(format!("SET lock holder NX PX {LIFE_MS}")), "+OK");
     wait_until("the lock is free", PATIENCE, || match waiter.ask("SET lock waiter NX") {

@@ -83,7 +83,8 @@ fn wait_status(what: &str, status: u16, request: impl Fn() -> HttpReply) {
 #[test]
 fn settings_show_their_sources_and_a_change_holds_until_a_restart() {
     let mut cluster = Cluster::prepare(1, &["--partitions=8"]);
-    let (file, audit) = (cluster.root.path().join("c.toml"), cluster.root.path().join("audit"));
+    let file = cluster.root.path().join("c.toml");
+    let audit = cluster.root.path().join("audit");
     fs::write(&file, format!("[log]\naudit-log = {audit:?}\n[hints]\nhint-window = '1h'")).unwrap();
     let node = &mut cluster.nodes[0];
     node.spec.arguments.push(format!("--config={}", file.display()));

@@ -110,10 +110,8 @@ fn contexts_of_other_keys_and_other_keyspaces_are_refused_by_name() {
     let cluster = carts(1);
     let node = &cluster.nodes[0];
     let receipt = put(node, "a", None);
-    let (version, context) = (
-        receipt["version"].as_str().expect("a version"),
-        receipt["context"].as_str().expect("one"),
-    );
+    let version = receipt["version"].as_str().expect("a version");
+    let context = receipt["context"].as_str().expect("one");
     let refusals = [
         (format!("/v1/carts/k?context={version}"), "joins copies"),
         (format!("/v1/carts/other?context={context}"), "another key"),

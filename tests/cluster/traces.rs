@@ -25,7 +25,8 @@ struct Collector {
 
 impl Collector {
     fn start() -> Collector {
-        let (runtime, spans) = (Runtime::new().expect("a runtime"), Arc::new(Mutex::new(vec![])));
+        let runtime = Runtime::new().expect("a runtime");
+        let spans = Arc::new(Mutex::new(vec![]));
         let taken = Arc::clone(&spans);
         let take = async move |Json(body): Json<Value>| {
             let of_node = &body["resourceSpans"][0];
@@ -46,15 +47,18 @@ impl Collector {
 
     /// The spans of a trace beneath the client's: a line for each, with the way that leads to it.
     fn tree(&self, trace: u32) -> Vec<String> {
-        let (spans, trace) = (self.spans.lock(), format!("{trace:032x}"));
-        let (mut lines, mut open) = (Vec::new(), vec![(json!(CLIENT_SPAN), String::new())]);
+        let spans = self.spans.lock();
+        let trace = format!("{trace:032x}");
+        let mut lines = Vec::new();
+        let mut open = vec![(json!(CLIENT_SPAN), String::new())];
         while let Some((parent, way)) = open.pop() {
             for span in
                 spans.iter().filter(|it| it["traceId"] == trace && it["parentSpanId"] == parent)
             {
                 let text = |field: &Value| field.as_str().unwrap_or_default().to_owned();
                 let error = span["status"].get("message").map(|it| format!(" ({})", text(it)));
-                let (node, name) = (text(&span["node"]), text(&span["name"]));
+                let node = text(&span["node"]);
+                let name = text(&span["name"]);
                 let line = format!("{way}{node} {name}{}", error.unwrap_or_default());
                 open.push((span["spanId"].clone(), format!("{line} > ")));
                 lines.push(line);
@@ -101,11 +105,13 @@ fn send(node: &NodeProcess, (method, path): (&str, &str), parent: &str, status: 
 /// Reads from all replicas: by a call of its own in trace 2, and within a pipeline in trace 5.
 fn read_by_grpc(node: &NodeProcess) {
     fn traced<T>(message: T, trace: u32) -> tonic::Request<T> {
-        let (mut request, parent) = (tonic::Request::new(message), traceparent(trace, "01"));
+        let mut request = tonic::Request::new(message);
+        let parent = traceparent(trace, "01");
         request.metadata_mut().insert("traceparent", parent.parse().expect("metadata"));
         request
     }
-    let (grpc, level) = (node.grpc(), v1::Level::All.into());
+    let grpc = node.grpc();
+    let level = v1::Level::All.into();
     let get = v1::GetRequest { key: "secret".into(), level, ..Default::default() };
     grpc.wait(grpc.kv().get(traced(get.clone(), 2))).expect("read");
     let request = v1::AnyRequest { request: Some(v1::any_request::Request::Get(get)) };

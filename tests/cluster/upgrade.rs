@@ -126,7 +126,8 @@ fn a_node_whose_program_is_too_old_says_so_though_it_was_away_when_that_was_deci
     let mut cluster = Cluster::start_with(3, &["--partitions=8", "--finalize=manual"]);
     cluster.nodes[2].terminate();
     // What it knew before the newer protocol was used.
-    let (now, before) = (cluster.nodes[2].spec.data_dir.clone(), cluster.root.path().join("old"));
+    let now = cluster.nodes[2].spec.data_dir.clone();
+    let before = cluster.root.path().join("old");
     copy(&now, &before);
     cluster.nodes[2].start();
     cluster.wait_formed();

@@ -85,7 +85,8 @@ impl Wire {
             spec.arguments.extend(advertised.map(|(name, to)| format!("--{name}={to}")));
             wire.relay((wire.relays[at], spec.client_address), &wire.clients, None);
             wire.relay((known[at], spec.peer_address), &wire.nodes[at], Some(at));
-            let (own, sockets) = (own.clone(), Arc::clone(&sockets));
+            let own = own.clone();
+            let sockets = Arc::clone(&sockets);
             wire.runtime.spawn(pass_datagrams(at, own, sockets, wire.gossip.clone()));
         }
         wire
@@ -94,7 +95,8 @@ impl Wire {
     /// Passes connections from one address on to another.
     fn relay(&self, (from, to): (SocketAddr, SocketAddr), record: &Record, node: Option<usize>) {
         let listener = self.runtime.block_on(TcpListener::bind(from)).expect("a free port");
-        let (record, confided) = (record.clone(), self.confided.clone());
+        let record = record.clone();
+        let confided = self.confided.clone();
         // Nobody takes the place of a node for its clients.
         let never = watch::Sender::default();
         let mut impostor = node.map_or(&never, |at| &self.impostors[at]).subscribe();
@@ -106,7 +108,8 @@ impl Wire {
                     _ = impostor.changed() => open = JoinSet::new(),
                     Ok((stream, _)) = listener.accept() => {
                         let acceptor = impostor.borrow().clone();
-                        let (record, confided) = (record.clone(), confided.clone());
+                        let record = record.clone();
+                        let confided = confided.clone();
                         open.spawn(async move {
                             match acceptor {
                                 Some(acceptor) => deceive(stream, acceptor, confided).await,
@@ -143,12 +146,14 @@ async fn pass(near: TcpStream, to: SocketAddr, record: Record) {
     for stream in [&near, &far] {
         stream.set_nodelay(true).expect("a socket");
     }
-    let ((near_in, near_out), (far_in, far_out)) = (near.into_split(), far.into_split());
+    let (near_in, near_out) = near.into_split();
+    let (far_in, far_out) = far.into_split();
     tokio::join!(copy(near_in, far_out, &record), copy(far_in, near_out, &record));
 }
 
 async fn copy(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, record: &Record) {
-    let (at, mut buffer) = (record.begin(), vec![0; 1 << 16]);
+    let at = record.begin();
+    let mut buffer = vec![0; 1 << 16];
     while let Ok(length @ 1..) = from.read(&mut buffer).await {
         record.add(at, &buffer[..length]);
         if to.write_all(&buffer[..length]).await.is_err() {
@@ -160,7 +165,8 @@ async fn copy(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, record: &Record) 
 /// Shows a certificate to somebody who looks for a node, and records what it is told.
 async fn deceive(stream: TcpStream, acceptor: TlsAcceptor, confided: Record) {
     if let Ok(mut stream) = acceptor.accept(stream).await {
-        let (at, mut buffer) = (confided.begin(), vec![0; 1 << 16]);
+        let at = confided.begin();
+        let mut buffer = vec![0; 1 << 16];
         while let Ok(length @ 1..) = stream.read(&mut buffer).await {
             confided.add(at, &buffer[..length]);
         }
@@ -211,7 +217,8 @@ fn write_and_read(cluster: &Cluster, wire: &Wire, ca: Option<&str>, token: &str)
             None => ask(TcpStream::connect(to).await.expect("a node"), &head, body).await,
         }
     };
-    let (put, value) = (format!("PUT /kv/{KEY}?w=3"), format!("{{\"value\":\"{VALUE}\"}}"));
+    let put = format!("PUT /kv/{KEY}?w=3");
+    let value = format!("{{\"value\":\"{VALUE}\"}}");
     let written = wire.runtime.block_on(send(0, &put, &value));
     assert!(written.starts_with("HTTP/1.1 200"), "{written}");
     wait_until("another node has heard of the token", PATIENCE, || {

@@ -39,7 +39,8 @@ const TEST: &str = "chaos::nothing_acknowledged_is_lost_when_containers_are_stru
 #[test]
 #[ignore = "needs Docker: run with cargo test --test containers -- --ignored"]
 fn nothing_acknowledged_is_lost_when_containers_are_struck_at_random() {
-    let (seed, events) = (setting("COTERIE_CHAOS_SEED"), setting("COTERIE_CHAOS_EVENTS"));
+    let seed = setting("COTERIE_CHAOS_SEED");
+    let events = setting("COTERIE_CHAOS_EVENTS");
     let seed = seed.unwrap_or_else(seed_of_the_moment);
     let events = events.map_or(EVENTS, |events| usize::try_from(events).expect("few"));
     eprintln!(
@@ -81,7 +82,8 @@ fn start_clients(compose: &Compose, dice: &Dice) -> Clients {
 
 /// One event from its beginning to the state in which nothing is left of it.
 fn survive(compose: &mut Compose, (crew, clients): (&Crew, &Clients), event: &Event, what: &str) {
-    let (started, before) = (Instant::now(), crew.acknowledged());
+    let started = Instant::now();
+    let before = crew.acknowledged();
     let victims: Vec<usize> = event.iter().map(|(node, _)| *node).collect();
     let sound = Compose::spares_quorums(&victims);
     crew.wait_acknowledged(WRITES, &format!("before {what}"));

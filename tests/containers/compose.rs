@@ -123,7 +123,8 @@ impl Compose {
         let alone = ALONE.lock();
         let number = PROJECTS.fetch_add(1, Ordering::Relaxed);
         let project = format!("coterie-test-{}-{number}", std::process::id());
-        let (cluster, later) = (Cluster::prepare(nodes, &[]), Vec::new());
+        let cluster = Cluster::prepare(nodes, &[]);
+        let later = Vec::new();
         let image = Image::build(&format!("{project}:latest"));
         let network = free_network();
         Compose {
@@ -206,8 +207,10 @@ impl Compose {
 
     /// Connects a node again, under the address and the name that it had.
     pub(crate) fn reconnect(&self, node: usize) {
-        let (address, name) = (format!("{}.{}", self.network, 11 + node), self.name(node));
-        let (network, container) = (self.network_name(), self.container(node));
+        let address = format!("{}.{}", self.network, 11 + node);
+        let name = self.name(node);
+        let network = self.network_name();
+        let container = self.container(node);
         docker(&["network", "connect", "--ip", &address, "--alias", name, &network, &container]);
     }
 

@@ -192,7 +192,8 @@ struct Writer {
 
 impl Writer {
     fn new(name: &str, dice: &Dice, shared: &Arc<Shared>) -> Self {
-        let (dice, shared) = (dice.fork(name), Arc::clone(shared));
+        let dice = dice.fork(name);
+        let shared = Arc::clone(shared);
         Writer { judge: Judge::new(name), dice, shared, context: String::new() }
     }
 
@@ -271,7 +272,8 @@ impl Writer {
     async fn try_on(&mut self, mut gate: usize, key: &str, attempt: Attempt) -> Fate {
         let began = Instant::now();
         loop {
-            let (before, context) = (self.footing(gate), self.context.clone());
+            let before = self.footing(gate);
+            let context = self.context.clone();
             let call = load::write(self.client(gate), key, attempt, Level::Quorum, context);
             match within_time(call).await {
                 Ok(version) => {

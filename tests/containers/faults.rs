@@ -70,7 +70,8 @@ fn random(dice: &mut Dice) -> Event {
 /// Two nodes, of one zone or of two.
 fn pair(dice: &mut Dice, of_one_zone: bool) -> (usize, usize) {
     loop {
-        let (one, other) = (dice.index(NODES), dice.index(NODES));
+        let one = dice.index(NODES);
+        let other = dice.index(NODES);
         if one != other && Compose::spares_quorums(&[one, other]) == of_one_zone {
             return (one, other);
         }

@@ -46,7 +46,8 @@ impl Pods {
         let peers = all.iter().find(|it| it["metadata"]["name"] == set["spec"]["serviceName"]);
         assert_eq!(peers.expect("a service")["spec"]["publishNotReadyAddresses"], true);
         let project = format!("coterie-test-{}-pods", std::process::id());
-        let (image, network) = (Image::build(&format!("{project}:latest")), free_network());
+        let image = Image::build(&format!("{project}:latest"));
+        let network = free_network();
         docker(&["network", "create", "--subnet", &format!("{network}.0/24"), &project]);
         let root = tempfile::tempdir().expect("a temporary directory");
         let pods = Pods { project, network, set, root, image, _alone: alone };
@@ -80,7 +81,8 @@ impl Pods {
     fn make_secret(&self) {
         let mut script = Command::new(format!("{DIRECTORY}/secret.sh"));
         let made = script.arg(NAMESPACE).arg(self.root.path()).output().expect("a script");
-        let (secret, volume) = (documents(&printed("secret.sh", made)), &self.spec()["volumes"][0]);
+        let secret = documents(&printed("secret.sh", made));
+        let volume = &self.spec()["volumes"][0];
         assert_eq!(secret[0]["metadata"]["name"], volume["secret"]["secretName"]);
         let folder = self.root.path().join(text(&volume["name"]));
         fs::create_dir(&folder).expect("a folder");
@@ -94,7 +96,8 @@ impl Pods {
 
     /// The option that mounts a volume. A pod without a claimed volume gets an empty one.
     fn mount(&self, pod: usize, mount: &Value) -> String {
-        let (name, at) = (text(&mount["name"]), text(&mount["mountPath"]));
+        let name = text(&mount["name"]);
+        let at = text(&mount["mountPath"]);
         let mut folder = self.root.path().join(name);
         if self.set["spec"]["volumeClaimTemplates"][0]["metadata"]["name"] == name {
             folder = self.root.path().join(self.name(pod));
@@ -107,8 +110,10 @@ impl Pods {
 
     /// Starts a pod at the address that ends in `host`.
     pub(crate) fn create(&self, pod: usize, host: usize) {
-        let (name, address) = (self.name(pod), format!("{}.{host}", self.network));
-        let (container, user) = (self.container(), &self.spec()["securityContext"]);
+        let name = self.name(pod);
+        let address = format!("{}.{host}", self.network);
+        let container = self.container();
+        let user = &self.spec()["securityContext"];
         let mut options = vec![
             format!("--name={}", self.id(pod)),
             format!("--network={}", self.project),

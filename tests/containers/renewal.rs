@@ -7,7 +7,8 @@ use crate::harness::{PATIENCE, wait_until};
 /// Gives each node, while it runs, a certificate that it has to renew at once; all of them.
 pub(crate) fn shorten_certificates(compose: &Compose) -> Vec<String> {
     let read = |path| compose.read(0, path).expect("a file of n1");
-    let (ca, ca_key) = (read("/data/keys/ca.pem"), read("/data/keys/ca.key"));
+    let ca = read("/data/keys/ca.pem");
+    let ca_key = read("/data/keys/ca.key");
     let shortened = compose.cluster.nodes.iter().enumerate().map(|(number, node)| {
         let own = compose.read(number, CERTIFICATE).expect("a certificate");
         let status = node.status().expect("a status");

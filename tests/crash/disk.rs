@@ -99,12 +99,14 @@ impl Disk {
         for name in names(image) {
             let Some((live, kept)) = self.both(&name) else { continue };
             let file = File::options().write(true).open(image.join(&name)).expect("an image file");
-            let (low, high) = (live.len().min(kept.len()), live.len().max(kept.len()));
+            let low = live.len().min(kept.len());
+            let high = live.len().max(kept.len());
             let size = dice.pick(&[low, high, low + dice.clone().index(high - low + 1)]);
             file.set_len(size as u64).expect("a size");
             differences += usize::from(low != high);
             for at in 0..size.div_ceil(PAGE_BYTES) {
-                let (ours, theirs) = (page(&live, at), page(&kept, at));
+                let ours = page(&live, at);
+                let theirs = page(&kept, at);
                 if ours == theirs {
                     continue;
                 }

@@ -143,7 +143,8 @@ fn what_is_allowed_follows_from_what_was_acknowledged() {
     assert_eq!(ledger.judge("k", None), Ok(()));
     ledger.acknowledge("k", first.number);
     let second = ledger.attempt("k", Some(10));
-    let (one, two) = (first.value("k"), second.value("k"));
+    let one = first.value("k");
+    let two = second.value("k");
     assert!(ledger.judge("k", None).is_err());
     assert_eq!(ledger.judge("k", one.as_deref()), Ok(()));
     assert_eq!(ledger.judge("k", two.as_deref()), Ok(()));

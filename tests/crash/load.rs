@@ -129,7 +129,8 @@ impl Load {
         let gates: Arc<Vec<Gate>> = Arc::new(nodes.iter().map(gate).collect());
         let stop = Arc::new(AtomicBool::new(false));
         let run = |writer: Writer| {
-            let (gates, stop) = (Arc::clone(&gates), Arc::clone(&stop));
+            let gates = Arc::clone(&gates);
+            let stop = Arc::clone(&stop);
             let worker = Worker { writer, gates, stop, shape, strict, complaints: Vec::new() };
             tokio::spawn(worker.run())
         };
@@ -186,7 +187,8 @@ impl Worker {
     }
 
     async fn write_once(&mut self, gate: usize) {
-        let (shape, writer) = (self.shape, &mut self.writer);
+        let shape = self.shape;
+        let writer = &mut self.writer;
         let mut bytes = shape.bytes(&mut writer.dice);
         let key = if writer.dice.chance(shape.unique_per_mille) {
             bytes = bytes.map(|bytes| bytes.min(100));
@@ -295,7 +297,8 @@ pub(crate) async fn write(
     level: v1::Level,
     context: String,
 ) -> Result<String, Status> {
-    let (key_text, level) = (key.to_owned(), level.into());
+    let key_text = key.to_owned();
+    let level = level.into();
     let call = async {
         match attempt.value(key) {
             Some(value) => {

@@ -54,7 +54,8 @@ fn run(plan: &Plan, remains: Remains) {
     let disk = Disk::under(&mut spec, true);
     let mut node = NodeProcess::new(spec);
     let mut crew = writers(WRITERS, &dice);
-    let (mut forgotten, mut checkpoints) = (0, 0);
+    let mut forgotten = 0;
+    let mut checkpoints = 0;
     for round in 0..plan.rounds {
         disk.power_up();
         node.start();

@@ -197,7 +197,8 @@ impl Clients {
             failure: Mutex::default(),
         });
         let begin = |id: usize| {
-            let (dice, shared) = (dice.fork(&format!("client {id}")), Arc::clone(&shared));
+            let dice = dice.fork(&format!("client {id}"));
+            let shared = Arc::clone(&shared);
             let client = Client { id, dice, shared, seen: Seen::default() };
             std::thread::spawn(|| client.run())
         };
@@ -227,7 +228,8 @@ impl Clients {
     /// been read by nobody.
     pub(crate) fn judge(mut self) {
         self.stop();
-        let (shared, reader) = (&self.shared, &mut self.resting[0]);
+        let shared = &self.shared;
+        let reader = &mut self.resting[0];
         let values = shared.values.load(SeqCst);
         for tag in 0..shared.tags.len() {
             wait_until(&format!("all keys of tag {tag} are read"), PATIENCE * 2, || {
@@ -290,7 +292,8 @@ impl Seen {
             Command::Get | Command::GetSwapped => Call::Read(told),
             Command::GetSet(new) if returned.is_none() => Call::Write(value(new)),
             Command::GetSet(new) => {
-                let (new, outcome) = (Some(value(new)), Swap::Succeeded);
+                let new = Some(value(new));
+                let outcome = Swap::Succeeded;
                 Call::CompareAndSet { expect: told, new, outcome }
             }
         };
@@ -358,7 +361,8 @@ impl Client {
             let reply = if is_open { connection.reply() } else { Err(broken.into()) };
             is_open &= reply.is_ok();
             let reply = reply.unwrap_or_else(|error| Reply::Unknown(error.to_string()));
-            let (key, returned) = (command.key(place), self.shared.now());
+            let key = command.key(place);
+            let returned = self.shared.now();
             match &reply {
                 Reply::Done(told) => {
                     let span = (invoked, Some(returned));

@@ -119,7 +119,8 @@ fn judge_elements(
 ) {
     let mut seen = HashSet::with_capacity(list.len());
     for element in list {
-        let (element, witness) = (*element, || format!("\n  {read}"));
+        let element = *element;
+        let witness = || format!("\n  {read}");
         if !seen.insert(element) {
             anomalies.push(Anomaly::Duplicate { element, witness: witness() });
         }

@@ -21,7 +21,8 @@ fn overlapping<C>(
     let around = |dice: &mut Dice| dice.between(0, 10 * CLIENTS / 2);
     let operation = |number| {
         let moment = 10 * (number + CLIENTS);
-        let (invoked, returned) = (moment - around(dice), moment + around(dice));
+        let invoked = moment - around(dice);
+        let returned = moment + around(dice);
         let returned = (!dice.chance(5)).then_some(returned);
         let call = call(dice, number);
         Operation { client: number % CLIENTS, key: String::new(), call, invoked, returned }

@@ -118,7 +118,8 @@ pub(crate) fn asked(dice: &mut Dice, client: u64, shape: Shape) -> Call {
         4 => Call::Delete,
         5 => Call::Append(own),
         _ => {
-            let (expect, new) = (any(dice), any(dice));
+            let expect = any(dice);
+            let new = any(dice);
             Call::CompareAndSet { expect, new, outcome: Swap::Refused }
         }
     }

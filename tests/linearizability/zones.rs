@@ -68,7 +68,8 @@ impl<'a> Cluster<'a> {
     }
 
     fn add(&mut self, operation: &'a Operation<Call>) {
-        let (start, end) = (operation.invoked + 1, operation.returned_or_never().saturating_add(1));
+        let start = operation.invoked + 1;
+        let end = operation.returned_or_never().saturating_add(1);
         if start > self.start {
             (self.start, self.started) = (start, Some(operation));
         }

@@ -52,7 +52,8 @@ impl Cluster {
                 if joins_later { empty_log(Membership::default()) } else { founding.clone() };
             (id, Machine::new(id, start))
         });
-        let (machines, ledger) = (machines.collect(), Ledger::default());
+        let machines = machines.collect();
+        let ledger = Ledger::default();
         let dice = dice.fork("cluster");
         let invariants = Invariants::new();
         let world = World { now: 0, machines, ledger, setup };
@@ -149,7 +150,8 @@ impl Cluster {
         }
         self.check(id, &events);
         for message in ready.messages {
-            let (to, parcel) = (message.to, Parcel::Message(message));
+            let to = message.to;
+            let parcel = Parcel::Message(message);
             self.send(Packet { from: id, to, parcel });
         }
         for (to, _) in ready.snapshots_wanted {
@@ -176,7 +178,8 @@ impl Cluster {
     }
 
     fn deliver(&mut self, packet: Packet) {
-        let (from, to) = (packet.from, packet.to);
+        let from = packet.from;
+        let to = packet.to;
         if !self.machine(to).is_working() {
             return;
         }
@@ -255,7 +258,8 @@ impl Cluster {
     /// Asks for a read, after taking note of what it must not miss.
     pub(crate) fn read(&mut self, id: ReplicaId) {
         self.tokens += 1;
-        let (token, floor) = (self.tokens, self.world.ledger.last());
+        let token = self.tokens;
+        let floor = self.world.ledger.last();
         if !self.machine(id).is_working() {
             return;
         }

@@ -117,7 +117,8 @@ impl Fate {
 
     /// Begins to estrange a follower from its leader.
     fn plot(&mut self, cluster: &mut Cluster) {
-        let (leader, estranged) = (self.someone_leading(cluster), self.anyone(cluster));
+        let leader = self.someone_leading(cluster);
+        let estranged = self.anyone(cluster);
         self.count(cluster, "plot");
         cluster.network.cut(leader, estranged);
         let due = cluster.world.now + 2 * TICK * cluster.world.setup.options.election_ticks;
@@ -149,7 +150,8 @@ impl Fate {
 
     fn cut(&mut self, cluster: &mut Cluster) {
         self.count(cluster, "cut");
-        let (here, there) = (self.someone_leading(cluster), self.anyone(cluster));
+        let here = self.someone_leading(cluster);
+        let there = self.anyone(cluster);
         match self.dice.between(0, 3) {
             0 => cluster.network.cut(here, there),
             3 => deafen(cluster, here),

@@ -79,7 +79,8 @@ impl Machine {
 
     /// Brings the core's clock up to date and lets it do something; None while it cannot.
     pub(crate) fn act<T>(&mut self, what: impl FnOnce(&mut Raft) -> T) -> Option<T> {
-        let (working, ticks) = (self.is_working(), self.ticks);
+        let working = self.is_working();
+        let ticks = self.ticks;
         let core = self.core.as_mut().filter(|_| working)?;
         core.tick(ticks);
         Some(what(core))

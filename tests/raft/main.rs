@@ -68,7 +68,8 @@ fn replay_of_the_seed_in_the_environment() {
 #[test]
 fn a_seed_replays_message_by_message() {
     for seed in 1..=4 {
-        let (first, second) = (run(seed, None, false), run(seed, None, false));
+        let first = run(seed, None, false);
+        let second = run(seed, None, false);
         assert_eq!(first, second, "seed {seed}: something depends on more than the seed");
         assert_ne!(first.counts.messages, 0, "seed {seed}: nothing was sent");
     }
@@ -96,7 +97,8 @@ fn summary(kind: &str, reports: &[Report]) -> String {
 }
 
 fn complaint(report: &Report) -> Option<String> {
-    let (seed, broken) = (report.seed, report.broken.as_ref()?);
+    let seed = report.seed;
+    let broken = report.broken.as_ref()?;
     Some(format!(
         "seed {seed}: {}: {}\n  replay: COTERIE_RAFT_SEED={seed} cargo test --test raft replay -- \
          --nocapture",

@@ -94,7 +94,8 @@ fn heal(cluster: &mut Cluster) {
 /// A leader, a committed proposal, a read, and the same log everywhere, all in bounded time.
 fn recover(cluster: &mut Cluster) {
     let election_units = cluster.world.setup.options.election_ticks * TICK * 2;
-    let (committed, answers) = (cluster.world.ledger.last(), cluster.trace.counts().answers);
+    let committed = cluster.world.ledger.last();
+    let answers = cluster.trace.counts().answers;
     let entries = cluster.longest_log().0 * RECOVERY_ENTRY_UNITS;
     for unit in 0..RECOVERY_ELECTIONS * election_units + entries {
         cluster.pass();

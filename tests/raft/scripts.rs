@@ -65,7 +65,8 @@ fn first_difference(written: &str, played: &str) -> Option<String> {
     if let Some((at, (old, new))) = differs {
         return Some(format!("line {}:\n  written: {old}\n  played:  {new}", at + 1));
     }
-    let (old, new) = (written.lines().count(), played.lines().count());
+    let old = written.lines().count();
+    let new = played.lines().count();
     (old != new).then(|| format!("{old} lines are written, {new} were played"))
 }
 

@@ -108,7 +108,8 @@ mod tests {
         let agenda = Agenda::start();
         let seen: Arc<Mutex<Vec<(u64, &str)>>> = Arc::default();
         for (after_ms, name) in [(30, "late"), (10, "first"), (10, "second")] {
-            let (clock, seen) = (agenda.clone(), seen.clone());
+            let clock = agenda.clone();
+            let seen = seen.clone();
             let note = move || seen.lock().push((clock.now().0 / 1000, name));
             agenda.after(Duration::from_millis(after_ms), note);
         }

@@ -229,7 +229,8 @@ fn config(shape: &Shape, machine: usize) -> Config {
 impl Cluster {
     /// Machines without nodes, and the network between them.
     pub(crate) fn new(trace: Arc<Trace>, shape: Shape, dice: &Dice) -> Arc<Cluster> {
-        let (agenda, machines) = (Agenda::start(), shape.machines);
+        let agenda = Agenda::start();
+        let machines = shape.machines;
         let weather = dice.fork("network");
         let network = Network::new(agenda.clone(), trace.clone(), machines, weather);
         let rumours = dice.fork("gossip");
@@ -249,7 +250,8 @@ impl Cluster {
             life: Mutex::default(),
         };
         let hosts: Vec<Host> = (0..machines).map(host).collect();
-        let (steps, failed_starts) = (Steps::new(agenda.clone()), Mutex::default());
+        let steps = Steps::new(agenda.clone());
+        let failed_starts = Mutex::default();
         let changes = Arc::default();
         Arc::new(Cluster {
             agenda,
@@ -279,7 +281,8 @@ impl Cluster {
 
     /// A copy of what a machine has on its disks; its node must not run.
     pub(crate) fn back_up(&self, machine: usize) -> Backup {
-        let (host, backup) = (&self.hosts[machine], Backup::default());
+        let host = &self.hosts[machine];
+        let backup = Backup::default();
         backup.disk.copy_from(&host.disk);
         backup.engine_disk.copy_from(&host.engine_disk);
         backup
@@ -359,7 +362,8 @@ impl Cluster {
         self.see_off();
         let stays = |host: &&Host| !host.is_off();
         let entered = self.hosts.iter().filter(|host| *host.entered.lock()).filter(stays);
-        let (nodes, machines) = (self.nodes(), entered.count());
+        let nodes = self.nodes();
+        let machines = entered.count();
         nodes.len() == machines
             && Arc::strong_count(&self.changes) == 1
             && nodes.iter().all(|node| {
@@ -378,7 +382,8 @@ impl Cluster {
         for status in self.nodes().iter().map(|node| node.status()) {
             let targets = status.members.iter().filter(|member| member.hint_bytes > 0);
             kept.extend(targets.map(|target| {
-                let (keeper, bytes) = (&status.name, target.hint_bytes);
+                let keeper = &status.name;
+                let bytes = target.hint_bytes;
                 format!("{keeper} keeps {bytes} bytes for {}, {}", target.name, target.state)
             }));
         }

@@ -86,7 +86,8 @@ fn background_work_waits_while_clients_keep_a_node_busy() {
         let [coordinator, still, absent] = cluster.primaries(&key)[..] else { panic!("N is 3") };
         let node = cluster.session(coordinator).expect("it runs").node;
         cluster.crash(absent, Survival::Everything);
-        let (w, timeout) = (Some(2), Some(Duration::from_secs(30)));
+        let w = Some(2);
+        let timeout = Some(Duration::from_secs(30));
         let both = RequestOptions { quorum: w, timeout, ..RequestOptions::default() };
         let hinted =
             insist(&cluster, || node.put(key.clone(), Bytes::from_static(b"v"), both.clone()));
@@ -97,7 +98,9 @@ fn background_work_waits_while_clients_keep_a_node_busy() {
         cluster.set_paused(still, true);
         let mut clients = tokio::task::JoinSet::new();
         for _ in 0..BUSY {
-            let (node, key, both) = (node.clone(), key.clone(), both.clone());
+            let node = node.clone();
+            let key = key.clone();
+            let both = both.clone();
             clients.spawn(async move { node.put(key, Bytes::from_static(b"w"), both).await });
         }
         cluster.start(absent);
@@ -135,12 +138,15 @@ fn a_silent_replica_takes_no_room_from_clients() {
         let node = cluster.session(coordinator).expect("it runs").node;
         // Its log takes minutes, so that it is there and acknowledges nothing.
         cluster.machine(silent).set_job_ms_max(Some(600_000));
-        let (quorum, timeout) = (Some(2), Some(Duration::from_secs(30)));
+        let quorum = Some(2);
+        let timeout = Some(Duration::from_secs(30));
         let options = RequestOptions { quorum, timeout, ..RequestOptions::default() };
         for round in 0..ROUNDS {
             let mut clients = tokio::task::JoinSet::new();
             for _ in 0..AT_ONCE {
-                let (node, key, options) = (node.clone(), key.clone(), options.clone());
+                let node = node.clone();
+                let key = key.clone();
+                let options = options.clone();
                 clients
                     .spawn(async move { node.put(key, Bytes::from_static(b"v"), options).await });
             }
@@ -256,7 +262,8 @@ fn quorum_keyspaces_go_on_while_the_system_group_has_no_majority() {
             assert_eq!(read.map(|read| read.value), Ok(Some(value)));
             cluster.agenda.sleep(Duration::from_secs(1)).await;
         }
-        let (name, mode) = ("late".to_owned(), Mode::Strong);
+        let name = "late".to_owned();
+        let mode = Mode::Strong;
         let command = SystemCommand::CreateKeyspace {
             name,
             mode,

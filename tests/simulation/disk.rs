@@ -100,7 +100,8 @@ impl SimDisk {
     pub(crate) fn mount_encrypted(self: &Arc<Self>, dice: Dice) -> Arc<dyn Files> {
         let key_file = tempfile::NamedTempFile::new().expect("a file can be made");
         std::fs::write(&key_file, "7".repeat(64)).expect("a file can be written");
-        let (dice, life) = (Mutex::new(dice), self.contents.lock().life);
+        let dice = Mutex::new(dice);
+        let life = self.contents.lock().life;
         let random: Random = Arc::new(move || dice.lock().next());
         let cipher = data_keys::open(&*self.mount(), Some(key_file.path()), &random);
         Arc::new(Mount { disk: self.clone(), life, cipher: cipher.expect("the key fits") })
@@ -255,7 +256,9 @@ fn kept_of_page(page: &[u8], per_mille: u64, dice: &mut Dice) -> usize {
 
 /// A write cut at the borders of pages.
 fn pages(offset: u64, bytes: &[u8]) -> Vec<(u64, &[u8])> {
-    let (mut at, mut rest, mut cut) = (offset, bytes, Vec::new());
+    let mut at = offset;
+    let mut rest = bytes;
+    let mut cut = Vec::new();
     while !rest.is_empty() {
         let room = position(PAGE_BYTES - at % PAGE_BYTES);
         let (page, after) = rest.split_at(room.min(rest.len()));
@@ -267,7 +270,8 @@ fn pages(offset: u64, bytes: &[u8]) -> Vec<(u64, &[u8])> {
 }
 
 fn put(to: &mut Vec<u8>, offset: u64, bytes: &[u8]) {
-    let (from, until) = (position(offset), position(offset) + bytes.len());
+    let from = position(offset);
+    let until = position(offset) + bytes.len();
     if bytes.is_empty() {
         return;
     }

@@ -319,7 +319,8 @@ async fn decide(
         if asked != machine
             && let Some(mut session) = cluster.session(asked)
         {
-            let (node, wanted) = (session.node.clone(), change(vec![format!("n{machine}")]));
+            let node = session.node.clone();
+            let wanted = change(vec![format!("n{machine}")]);
             let told = tokio::select! {
                 biased;
                 () = session.ended() => continue,

@@ -103,7 +103,8 @@ impl Gossip {
             for subject in (0..machines).filter(|subject| *subject != observer) {
                 let audible = self.network.can_talk(observer, subject);
                 if let Some(news) = state.news(observer, subject, audible, now) {
-                    let (name, alive) = (&news.facts.name, news.alive);
+                    let name = &news.facts.name;
+                    let alive = news.alive;
                     self.trace.note(now, format_args!("{observer} sees {name} alive={alive}"));
                     state.tell(observer, news);
                 }

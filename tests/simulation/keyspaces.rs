@@ -20,7 +20,8 @@ pub(crate) fn second(dice: &Dice) -> Option<Replication> {
     let mut dice = dice.fork("second keyspace");
     let factor = dice.pick(&[1, 2, 2, 4, 5]);
     let mut quorum = || u32::try_from(dice.between(1, u64::from(factor))).expect("N is small");
-    let (read_quorum, write_quorum) = (quorum(), quorum());
+    let read_quorum = quorum();
+    let write_quorum = quorum();
     dice.chance(500).then_some(Replication { factor, read_quorum, write_quorum })
 }
 
@@ -84,11 +85,13 @@ pub(crate) async fn alter(cluster: Arc<Cluster>, wanted: Replication) {
     const TRIES_MAX: usize = 600;
     let _pending = cluster.change_begins();
     let replication = asked(wanted);
-    let (name, limits) = (DEFAULT_NAME.to_owned(), LimitsAsked::default());
+    let name = DEFAULT_NAME.to_owned();
+    let limits = LimitsAsked::default();
     let alter = SystemCommand::AlterKeyspace { name, replication, limits };
     for attempt in 0..TRIES_MAX {
         if let Some(mut session) = cluster.session(attempt % cluster.shape.machines) {
-            let (node, command) = (Arc::clone(&session.node), alter.clone());
+            let node = Arc::clone(&session.node);
+            let command = alter.clone();
             // It may be decided even if nobody lives to tell.
             cluster.note_altered(wanted);
             let told = tokio::select! {
@@ -233,7 +236,8 @@ mod tests {
             start_with_rows(&cluster, 3).await;
             let replication =
                 ReplicationAsked { factor: Some(3), read_quorum: Some(1), write_quorum: Some(3) };
-            let (name, limits) = (name(SECOND), LimitsAsked::default());
+            let name = name(SECOND);
+            let limits = LimitsAsked::default();
             decide(&cluster, SystemCommand::AlterKeyspace { name, replication, limits }).await;
             while !cluster.is_settled() {
                 assert_all_are_there(&cluster).await;
@@ -267,7 +271,8 @@ mod tests {
                 status.raft.system_leader == Some(status.node_id)
             };
             let leads = (0..3).find(leads).expect("the system group has a leader");
-            let (leader, deaf) = (node(leads), (leads + 1) % 3);
+            let leader = node(leads);
+            let deaf = (leads + 1) % 3;
             cluster.network.set_deaf(deaf, true);
             let state = node(leads).system().unwrap();
             let epoch = |machine: usize| node(machine).system().unwrap().epoch();
@@ -275,7 +280,8 @@ mod tests {
             // A floor that rises begins an epoch, and nothing moves.
             let share = Share { at: Timestamp(1), epoch: before };
             for (told, known) in state.members() {
-                let (node, incarnation) = (*told, known.member.incarnation);
+                let node = *told;
+                let incarnation = known.member.incarnation;
                 let partitions = BTreeMap::from([(PartitionId(0), share)]);
                 let shared = SystemCommand::Shared { node, incarnation, partitions };
                 leader.decide(shared).await.unwrap();

@@ -72,7 +72,9 @@ impl Lister {
 
     async fn list(&mut self) -> Option<Listed> {
         let began = self.history.place();
-        let (mut rows, mut cursor, mut tries) = (Vec::new(), None, 0);
+        let mut rows = Vec::new();
+        let mut cursor = None;
+        let mut tries = 0;
         loop {
             match self.page(cursor.clone()).await {
                 Some(page) => {

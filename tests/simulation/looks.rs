@@ -27,7 +27,8 @@ pub(crate) fn judge_all<'e, E: Errand, T>(
     let of_key = |key| calls.iter().filter(|it| it.key == key).collect();
     let mut wrong = Vec::new();
     for (key, read) in finally {
-        let (sight, calls) = (Sight::last(evidence), of_key(*key));
+        let sight = Sight::last(evidence);
+        let calls = of_key(*key);
         let problems = match read {
             Err(why) => vec![format!("cannot be read at ALL: {why}")],
             Ok(read) => judge(&Look { read, sight, calls, seen: None }),
@@ -36,7 +37,9 @@ pub(crate) fn judge_all<'e, E: Errand, T>(
     }
     for call in calls {
         let Some((read, receipt)) = told(&call.told) else { continue };
-        let (key, began, ended) = (call.key, call.invoked, call.answered);
+        let key = call.key;
+        let began = call.invoked;
+        let ended = call.answered;
         let sight = Sight { evidence, began, ended, receipt: Some(receipt) };
         let problems = judge(&Look { read, sight, calls: of_key(key), seen: call.seen.as_ref() });
         wrong.extend(problems.into_iter().map(|it| format!("{}-{key}, {began}: {it}", E::KEY)));

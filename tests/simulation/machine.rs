@@ -46,7 +46,8 @@ impl Walls {
     pub(crate) fn of<'m>(machines: impl Iterator<Item = &'m Machine>) -> Walls {
         let walls = machines.map(|machine| {
             let skews_ms = *machine.skews_ms.lock();
-            let (earliest_ms, latest_ms) = (machine.ms(skews_ms.0), machine.ms(skews_ms.1));
+            let earliest_ms = machine.ms(skews_ms.0);
+            let latest_ms = machine.ms(skews_ms.1);
             Walls { earliest_ms, latest_ms, settings: machine.clock_settings.load(SeqCst) }
         });
         let both = |a: Walls, b: Walls| Walls {
@@ -186,7 +187,8 @@ impl SimEnv {
         observer: Arc<dyn GroupObserver>,
     ) -> Arc<SimEnv> {
         let life = machine.life();
-        let (dice, observer) = (Mutex::new(dice), Some(observer));
+        let dice = Mutex::new(dice);
+        let observer = Some(observer);
         Arc::new(SimEnv { machine, life, dice, threads, observer })
     }
 
@@ -219,7 +221,8 @@ impl Env for SimEnv {
     }
 
     fn sleep_until(&self, moment: Moment) -> Pin<Box<dyn Future<Output = ()> + Send>> {
-        let (machine, life) = (self.machine.clone(), self.life);
+        let machine = self.machine.clone();
+        let life = self.life;
         Box::pin(async move {
             machine.agenda.sleep_until(moment).await;
             machine.runs(life).await;
@@ -227,7 +230,8 @@ impl Env for SimEnv {
     }
 
     fn run_blocking(&self, job: Job) -> Pin<Box<dyn Future<Output = ()> + Send>> {
-        let (machine, life) = (self.machine.clone(), self.life);
+        let machine = self.machine.clone();
+        let life = self.life;
         let job_ms = self.dice.lock().between(0, machine.job_ms_max.load(SeqCst));
         Box::pin(async move {
             machine.agenda.sleep(Duration::from_millis(job_ms)).await;

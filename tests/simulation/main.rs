@@ -78,8 +78,11 @@ fn recorded_seeds_hold() {
 /// recorded, unless the line says `secure`, `leases` or `threads`.
 fn recorded_seed(text: &str) -> Option<Setup> {
     let mut words = text.split_whitespace();
-    let (kind, seed) = (Kind::named(words.next()?)?, words.next()?.parse().ok()?);
-    let (mut is_secure, mut leases, mut threads) = (false, false, false);
+    let kind = Kind::named(words.next()?)?;
+    let seed = words.next()?.parse().ok()?;
+    let mut is_secure = false;
+    let mut leases = false;
+    let mut threads = false;
     for word in words {
         match word {
             "secure" => is_secure = true,
@@ -115,7 +118,8 @@ fn a_seed_replays_message_by_message() {
         let security = Security::of(seed, true);
         let threads = seed.is_multiple_of(2);
         let setup = Setup { kind, security, leases: true, threads, ..strong(seed) };
-        let (first, second) = (run(setup), run(setup));
+        let first = run(setup);
+        let second = run(setup);
         assert_eq!(first, second, "{kind:?} {seed}: something depends on more than the seed");
         assert_ne!(first.counts.messages, 0, "{kind:?} {seed}: nothing was sent");
     }
@@ -126,7 +130,8 @@ fn every_planted_bug_is_caught() {
     for bug in Planted::ALL {
         let mut broken: BTreeSet<&str> = BTreeSet::new();
         let caught = (0..PLANTED_SEEDS_MAX).find(|seed| {
-            let (kind, planted) = (Kind::Quorum, Some(bug));
+            let kind = Kind::Quorum;
+            let planted = Some(bug);
             let report = run(Setup { kind, planted, ..strong(*seed) });
             broken.extend(report.violations.iter().map(|violation| violation.invariant));
             bug.caught_by().iter().any(|expected| broken.contains(expected))
@@ -289,8 +294,10 @@ fn summary(which: &str, reports: &[Report]) -> String {
 fn complaint(report: &Report) -> Option<String> {
     const SHOWN_MAX: usize = 8;
     let Setup { seed, kind, security, leases, threads, .. } = report.setup;
-    let (kind, secure) = (kind.name(), u8::from(security != Security::default()));
-    let (leases, threads) = (u8::from(leases), u8::from(threads));
+    let kind = kind.name();
+    let secure = u8::from(security != Security::default());
+    let leases = u8::from(leases);
+    let threads = u8::from(threads);
     if report.violations.is_empty() {
         return None;
     }

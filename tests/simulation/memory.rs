@@ -69,7 +69,8 @@ impl MemoryEngine {
     /// An engine that holds what the disk does.
     pub(crate) fn open(disk: Arc<MemoryDisk>) -> Self {
         let image = RwLock::new(disk.durable.lock().clone());
-        let (checkpoints, unsettled) = (AtomicU64::new(0), AtomicBool::new(false));
+        let checkpoints = AtomicU64::new(0);
+        let unsettled = AtomicBool::new(false);
         MemoryEngine { disk, image, checkpoints, unsettled }
     }
 }

@@ -157,7 +157,8 @@ impl<E: Errand> Book<E> {
     ) -> Vec<impl Future<Output = ()> + use<E>> {
         let client = |number| {
             let dice = dice.fork(&format!("{} {number}", E::CLIENT));
-            let (book, cluster) = (Arc::clone(self), Arc::clone(cluster));
+            let book = Arc::clone(self);
+            let cluster = Arc::clone(cluster);
             let name = format!("{}{number}", &E::CLIENT[..1]);
             Client { name, book, cluster, dice, workload, known: BTreeMap::new() }.run()
         };
@@ -224,7 +225,8 @@ impl<E: Errand> Client<E> {
             told: Told::Nothing,
         });
         let answer = ask(&self.cluster, machine, (key, &errand), options).await;
-        let (name, cluster) = (&self.name, &self.cluster);
+        let name = &self.name;
+        let cluster = &self.cluster;
         cluster.note(format_args!("{name} {call} asks {machine} {key} {errand:?}: {answer:?}"));
         let told = match answer {
             None => Told::Failed(Outcome::NotAttempted),
@@ -272,7 +274,8 @@ pub(crate) async fn read_finally<E: Errand>(
     let mut why = "no node runs".to_owned();
     for _ in 0..TRIES_MAX {
         let machine = dice.index(cluster.shape.machines);
-        let (level, timeout) = (Some(Level::All), Some(Duration::from_secs(5)));
+        let level = Some(Level::All);
+        let timeout = Some(Duration::from_secs(5));
         let options = RequestOptions { level, timeout, ..RequestOptions::default() };
         match ask(cluster, machine, asked, options).await {
             Some(Ok(Answer::Read(read))) => return Ok(read),

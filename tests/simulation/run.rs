@@ -295,7 +295,8 @@ async fn safety_phase(
     let start = cluster.agenda.now();
     let mut tasks = tokio::task::JoinSet::new();
     for number in 0..work.workload.clients {
-        let (cluster, history) = (cluster.clone(), work.history.clone());
+        let cluster = cluster.clone();
+        let history = work.history.clone();
         let dice = dice.fork(&format!("client {number}"));
         let client = Client { number, cluster, history, dice, workload: work.workload };
         tasks.spawn(rights_are_kept::CLIENT.scope(number, client.run()));
@@ -402,7 +403,8 @@ impl Judge<'_> {
     /// What each primary of a key holds, by machine.
     fn hold(&self, key: &Key, failures: &mut Vec<String>) -> Held {
         let held = held_by_primaries(self.cluster, key, failures);
-        let (found, in_effect) = (held.len(), self.cluster.in_effect(key));
+        let found = held.len();
+        let in_effect = self.cluster.in_effect(key);
         if found as u64 != u64::from(in_effect) {
             failures
                 .push(format!("{found} primaries of {key} could be looked at, not {in_effect}"));

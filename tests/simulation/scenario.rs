@@ -89,7 +89,8 @@ fn of_quorum(dice: &Dice) -> Scenario {
     if loses && faults::lose_an_engine(&mut plan) {
         workload.second = None;
     }
-    let (partitions, groups) = (16, GroupOptions::default());
+    let partitions = 16;
+    let groups = GroupOptions::default();
     let wal_segment_bytes = 16 * 1024;
     let shape =
         Shape { machines, late: 0, replication, partitions, groups, wal_segment_bytes, mending };
@@ -210,7 +211,8 @@ fn of_ring(dice: &Dice) -> Scenario {
         }
         None => altering(&dice, &mut plan, factor, (phase_ms, machines)),
     }
-    let (partitions, groups) = (dice.pick(&[4, 4, 16]), GroupOptions::default());
+    let partitions = dice.pick(&[4, 4, 16]);
+    let groups = GroupOptions::default();
     let wal_segment_bytes = 64 * 1024;
     let shape =
         Shape { machines, late, replication, partitions, groups, wal_segment_bytes, mending };

@@ -95,7 +95,8 @@ impl Steps {
         if group.broken.is_none() {
             let broken = group.judge(life, sight);
             group.broken = broken.map(|(invariant, detail)| {
-                let (at, node) = (sighting.at, sight.node);
+                let at = sighting.at;
+                let node = sight.node;
                 let detail = format!("group {} on {node} at {at:?}: {detail}", sight.group);
                 Violation { invariant, detail }
             });
@@ -138,7 +139,8 @@ impl Group {
     /// What happened in the pass. A snapshot is in place when the log begins behind what was
     /// applied: compaction never goes so far.
     fn events(&mut self, life: u64, sight: &Sight<'_>) -> Vec<Event> {
-        let (start, now) = (sight.core.log().start().index, sight.applied.index);
+        let start = sight.core.log().start().index;
+        let now = sight.applied.index;
         let before_these = LogIndex(now.0 - (sight.entries.len() as u64).min(now.0));
         let place = (sight.replica, life);
         let mut events = Vec::new();

@@ -21,7 +21,8 @@ async fn outputs_come_in_the_order_of_the_items() {
         tokio::time::sleep(Duration::from_millis(1000 - item)).await;
         item
     };
-    let (time, when_cut_off) = (Duration::from_secs(60), |_| Outcome::Unknown);
+    let time = Duration::from_secs(60);
+    let when_cut_off = |_| Outcome::Unknown;
     let outputs = run(&keys(200), items, time, when_cut_off, start).await;
     let expected: Vec<_> = (0..200).map(Ok).collect();
     assert_eq!(outputs, expected);
@@ -29,14 +30,16 @@ async fn outputs_come_in_the_order_of_the_items() {
 
 #[tokio::test(start_paused = true)]
 async fn no_more_than_the_bound_run_at_once() {
-    let (running, most) = (Cell::new(0usize), Cell::new(0usize));
+    let running = Cell::new(0usize);
+    let most = Cell::new(0usize);
     let start = |()| async {
         running.set(running.get() + 1);
         most.set(most.get().max(running.get()));
         tokio::time::sleep(Duration::from_millis(5)).await;
         running.set(running.get() - 1);
     };
-    let (time, when_cut_off) = (Duration::from_secs(60), |_| Outcome::Unknown);
+    let time = Duration::from_secs(60);
+    let when_cut_off = |_| Outcome::Unknown;
     run(&keys(500), vec![(); 500], time, when_cut_off, start).await;
     assert_eq!(most.get(), CONCURRENCY_MAX);
 }
@@ -53,7 +56,8 @@ async fn items_of_one_key_follow_one_another_and_hold_up_no_other() {
             done.borrow_mut().push(name);
         }
     };
-    let (time, when_cut_off) = (Duration::from_secs(60), |_| Outcome::Unknown);
+    let time = Duration::from_secs(60);
+    let when_cut_off = |_| Outcome::Unknown;
     run(&keys, items.clone(), time, when_cut_off, start).await;
     assert_eq!(done.take(), ["b", "c", "a1", "a2", "a3"]);
     let when_cut_off = |index| if index == 2 { Outcome::Failed } else { Outcome::Unknown };
@@ -74,7 +78,8 @@ async fn when_the_time_is_up_each_item_knows_how_far_it_came() {
             tokio::time::sleep(Duration::from_secs(seconds)).await;
             item
         };
-        let (keys, time) = (keys(items.len()), Duration::from_secs(1));
+        let keys = keys(items.len());
+        let time = Duration::from_secs(1);
         let outputs = run(&keys, items, time, |_| when_cut_off, start).await;
         let outcome = |at: usize| outputs[at].as_ref().map_err(|error| error.outcome.as_str());
         assert_eq!(outcome(0), Err(told));
@@ -86,7 +91,8 @@ async fn when_the_time_is_up_each_item_knows_how_far_it_came() {
 
 #[tokio::test]
 async fn an_empty_batch_is_done_at_once() {
-    let (time, when_cut_off) = (Duration::from_secs(1), |_| Outcome::Unknown);
+    let time = Duration::from_secs(1);
+    let when_cut_off = |_| Outcome::Unknown;
     let outputs = run(&[], Vec::<()>::new(), time, when_cut_off, |()| async {});
     assert!(outputs.await.is_empty());
 }
@@ -101,7 +107,8 @@ fn too_many_items_name_the_limit_and_the_count() {
 
 #[test]
 fn replies_that_are_being_made_share_the_budget_for_unsent_answers() {
-    let (limits, pending) = (Limits::default(), ByteBudget::new(3 << 19));
+    let limits = Limits::default();
+    let pending = ByteBudget::new(3 << 19);
     let read = || get_result("k".to_owned(), Ok(answer(Some(vec![b'x'; 1 << 20].into()))));
     let [first, second] = [(); 2].map(|()| ReplyBudget::new(&limits, &pending));
     assert!(first.admit(read()).found);
@@ -157,7 +164,8 @@ fn results_tell_found_missing_and_failed_apart() {
 #[tokio::test]
 async fn items_that_wait_for_nothing_let_others_go_on() {
     let done = Cell::new(0);
-    let (keys, time) = (keys(1000), Duration::from_secs(60));
+    let keys = keys(1000);
+    let time = Duration::from_secs(60);
     let batch = run(
         &keys,
         vec![(); 1000],

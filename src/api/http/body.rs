@@ -182,7 +182,9 @@ pub(crate) fn parse<T: DeserializeOwned>(body: &[u8], right: &str) -> Result<T> 
 
 /// Counts the fields of objects and the elements of arrays. An empty object or array has one.
 fn count_parts(json: &[u8]) -> usize {
-    let (mut parts, mut is_text, mut bytes) = (0, false, json.iter());
+    let mut parts = 0;
+    let mut is_text = false;
+    let mut bytes = json.iter();
     while let Some(byte) = bytes.next() {
         match byte {
             b'"' => is_text = !is_text,

@@ -80,7 +80,8 @@ impl Asked {
             uri::READ => condition::of_read(&parts.headers, options)?,
             _ => condition::of_write(&parts.headers, options)?,
         };
-        let (keyspace, caller) = (place.keyspace.map(Arc::from), rights::caller(&parts.extensions));
+        let keyspace = place.keyspace.map(Arc::from);
+        let caller = rights::caller(&parts.extensions);
         let options = RequestOptions { keyspace, caller, ..options };
         Ok(Asked { name: place.key, query: uri::Asked { options, ..query } })
     }
@@ -161,7 +162,8 @@ pub(crate) fn told<'a>(operation: &Operation, key: &'a str, done: &mut Reply) ->
     match (operation, done.value.take()) {
         (Operation::Get { .. } | Operation::Exists, None) => reply::Body::absent(key),
         (Operation::Get { .. }, Some(value)) => {
-            let (siblings, elements) = (take(&mut done.siblings), elements.unwrap_or_default());
+            let siblings = take(&mut done.siblings);
+            let elements = elements.unwrap_or_default();
             let in_digits = |value: Bytes| reply::Body { former: value.into(), ..body };
             held(key, value, siblings, elements).unwrap_or_else(in_digits)
         }
@@ -218,7 +220,8 @@ fn answer(node: &Node, done: &Reply, body: reply::Body<'_>) -> Response {
 
 /// The reply to a read, in the form that the client accepts.
 fn read_reply(key: &str, answer: Reply, headers: &HeaderMap) -> Result<Response, HttpError> {
-    let (elements, Reply { value, siblings, receipt, .. }) = (answer.elements(), answer);
+    let elements = answer.elements();
+    let Reply { value, siblings, receipt, .. } = answer;
     let Some(value) = value else { return Ok(reply::not_found(key, &receipt)) };
     if receipt.version.is_some_and(|version| is_known(version, headers)) {
         return Ok((StatusCode::NOT_MODIFIED, reply::receipt_headers(&receipt)).into_response());

@@ -158,7 +158,8 @@ pub(crate) async fn transfers(State(node): State<Arc<Node>>) -> Result<Response,
 
 /// The metrics, in the format that the scraper prefers.
 pub(crate) async fn metrics(State(node): State<Arc<Node>>, headers: HeaderMap) -> Response {
-    let (format, text) = (metrics_type(&headers), node.metrics_text());
+    let format = metrics_type(&headers);
+    let text = node.metrics_text();
     let text = if format == OPEN_METRICS { text } else { prometheus_text(&text) };
     ([(header::CONTENT_TYPE, format)], text).into_response()
 }

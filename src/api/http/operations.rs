@@ -136,7 +136,8 @@ fn operations(body: &[u8], limits: &Limits) -> Result<Vec<(String, Operation)>> 
         };
         operation.map_err(|problem| {
             let shown = |text: String| text.chars().take(SHOWN_CHARS_MAX).collect::<String>();
-            let (sent, problem) = (shown(sent.to_string()), shown(problem));
+            let sent = shown(sent.to_string());
+            let problem = shown(problem);
             invalid("operations", format!("[{place}] is {sent}: {problem}; {RIGHT}"))
         })
     };
@@ -151,7 +152,8 @@ pub(crate) async fn serve(node: &Node, parts: &Parts, body: Body) -> Result<Resp
     let caller = rights::caller(&parts.extensions);
     let options = RequestOptions { keyspace, caller, ..options };
     let body = body::read_transaction(&parts.headers, body, node.limits()).await?;
-    let (mut keys, mut items) = (Vec::new(), Vec::new());
+    let mut keys = Vec::new();
+    let mut items = Vec::new();
     for (key, operation) in operations(&body, node.limits())? {
         items.push(Request { key: Key::from(key.as_str()), operation, options: options.clone() });
         keys.push(key);
@@ -177,7 +179,9 @@ fn is_read(item: &Request) -> bool {
 
 /// Has the node do one operation; the answer in JSON.
 async fn answer(node: &Node, item: Request, budget: &ReplyBudget) -> String {
-    let (key, operation, is_read) = (item.key.to_string(), item.operation.clone(), is_read(&item));
+    let key = item.key.to_string();
+    let operation = item.operation.clone();
+    let is_read = is_read(&item);
     let tells_value = match &operation {
         Operation::Get { .. } => true,
         Operation::Transact(steps) => matches!(steps[..], [(_, Action::GetAndSet(_))]),

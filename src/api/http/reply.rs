@@ -45,7 +45,10 @@ pub(crate) struct HttpError {
 impl HttpError {
     /// An error that concerns no replica.
     pub(crate) fn new(status: StatusCode, code: &'static str, message: String) -> Self {
-        let (outcome, found, leader, retry_after) = (None, None, None, None);
+        let outcome = None;
+        let found = None;
+        let leader = None;
+        let retry_after = None;
         HttpError { status, code, message, outcome, found, leader, retry_after }
     }
 
@@ -179,7 +182,8 @@ impl<'a> Body<'a> {
 
     /// Of a key that has no value.
     pub(crate) fn absent(key: &'a str) -> Body<'a> {
-        let (error, code) = (Some(error::no_value_text(key)), Some(codec::NOT_FOUND));
+        let error = Some(error::no_value_text(key));
+        let code = Some(codec::NOT_FOUND);
         Body { error, code, ..Body::of(key) }
     }
 

@@ -84,8 +84,11 @@ pub(crate) struct Asked {
 /// Reads the query of a request for keys. An explicit `r` or `w` wins over a level.
 pub(crate) fn asked(kind: Kind, uri: &Uri, limits: &Limits) -> Result<Asked> {
     let mut asked = Asked { by: 1, ..Asked::default() };
-    let (mut count, mut level, mut sloppy) = (None, None, None);
-    let (mut consistency, mut max_staleness) = (v1::Consistency::Unspecified, None);
+    let mut count = None;
+    let mut level = None;
+    let mut sloppy = None;
+    let mut consistency = v1::Consistency::Unspecified;
+    let mut max_staleness = None;
     each_known(uri, kind.takes, kind.name, |name, value| {
         let Asked { options, listing, ttl, one, by } = &mut asked;
         match name {
@@ -459,7 +462,8 @@ mod tests {
         let uri = |query: &str| -> Uri { format!("/v1/k?{query}").parse().expect("a URI") };
         assert!(has(&uri("prefix=a&watch=true"), WATCH) && !has(&uri("prefix=watch"), WATCH));
         let asked = watch(&uri("watch=true&prefix=a%3A&from=01"), None);
-        let (selection, from) = (Selection::Prefix(Bytes::from("a:")), Some("01".to_owned()));
+        let selection = Selection::Prefix(Bytes::from("a:"));
+        let from = Some("01".to_owned());
         assert_eq!(asked, Ok(WatchRequest { selection, from }));
         let selection = Selection::Key(Key::from("k"));
         let asked = watch(&uri("watch=true"), Some(Key::from("k")));

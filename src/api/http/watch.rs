@@ -36,7 +36,8 @@ pub(crate) async fn watch(
     key: Option<Key>,
 ) -> Result<Response, HttpError> {
     let asked = uri::watch(&parts.uri, key)?;
-    let (keyspace, caller) = (Some(Arc::from(keyspace)), rights::caller(&parts.extensions));
+    let keyspace = Some(Arc::from(keyspace));
+    let caller = rights::caller(&parts.extensions);
     let options = RequestOptions { keyspace, caller, ..Default::default() };
     if parts.method == Method::HEAD {
         let problem = "goes with GET: a HEAD has no lines".to_owned();
@@ -101,7 +102,9 @@ impl Line {
             }
             News::Progress => Line::Progress { token },
             News::Lost(LostPosition { partition, position, oldest }) => {
-                let (partition, position, oldest) = (partition.0, position.0, oldest.0);
+                let partition = partition.0;
+                let position = position.0;
+                let oldest = oldest.0;
                 let error = format!(
                     "what changed in partition {partition} between {position} and {oldest} is not \
                      kept any more; list the keys, and watch anew without a token"

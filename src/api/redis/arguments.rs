@@ -145,8 +145,9 @@ mod tests {
 
     /// Reads what comes in these pieces; the commands before the first error, and that error.
     fn read<'a>(pieces: impl Iterator<Item = &'a [u8]>) -> (Vec<Arguments>, Option<Malformed>) {
-        let (mut incoming, mut sent, mut commands) =
-            (Incoming::default(), BytesMut::new(), Vec::new());
+        let mut incoming = Incoming::default();
+        let mut sent = BytesMut::new();
+        let mut commands = Vec::new();
         for piece in pieces {
             sent.extend_from_slice(piece);
             loop {
@@ -164,7 +165,8 @@ mod tests {
     #[test]
     fn what_is_no_command_is_refused_with_a_reason() {
         let mark = |expected, got| Some(Malformed::Mark { expected, got });
-        let (length, too_large) = (Some(Malformed::Length), Malformed::TooLarge { max: BYTES_MAX });
+        let length = Some(Malformed::Length);
+        let too_large = Malformed::TooLarge { max: BYTES_MAX };
         let cases: [(&str, Option<Malformed>); 16] = [
             ("*1\r\n$4\r\nPING\r\n", None),
             ("*0\r\n*-1\r\n", None),

@@ -71,7 +71,8 @@ fn existed(before: &StepResult) -> Value {
 
 /// `EXPIRE`, `PEXPIRE`, `EXPIREAT` and `PEXPIREAT`.
 pub(crate) fn expire(arguments: &[Bytes], now_ms: u64) -> Prepared {
-    let (command, name) = (upper(&arguments[0]), key(&arguments[1])?);
+    let command = upper(&arguments[0]);
+    let name = key(&arguments[1])?;
     let flags: Vec<String> = arguments[3..].iter().map(|flag| upper(flag)).collect();
     if let Some(other) = flags.iter().find(|flag| !FLAGS.contains(&flag.as_str())) {
         return Err(Value::error(format!("ERR Unsupported option {other:.64}")));
@@ -107,7 +108,8 @@ pub(crate) fn expire(arguments: &[Bytes], now_ms: u64) -> Prepared {
 /// `TTL`, `PTTL`, `EXPIRETIME` and `PEXPIRETIME`.
 pub(crate) fn ttl(arguments: &[Bytes], now_ms: u64) -> Prepared {
     let command = upper(&arguments[0]);
-    let (is_moment, in_ms) = (command.ends_with("TIME"), command.starts_with('P'));
+    let is_moment = command.ends_with("TIME");
+    let in_ms = command.starts_with('P');
     one(arguments, Action::Read, move |held| match held.expires_at {
         _ if !held.existed => Value::Number(-2),
         None => Value::Number(-1),
@@ -165,8 +167,12 @@ pub(crate) fn get(arguments: &[Bytes], _now_ms: u64) -> Prepared {
 }
 
 pub(crate) fn set(arguments: &[Bytes], now_ms: u64) -> Prepared {
-    let (name, value) = (key(&arguments[1])?, arguments[2].clone());
-    let (mut expect, mut life, mut tells, mut keeps_end) = (None, None, false, false);
+    let name = key(&arguments[1])?;
+    let value = arguments[2].clone();
+    let mut expect = None;
+    let mut life = None;
+    let mut tells = false;
+    let mut keeps_end = false;
     let mut options = arguments[3..].iter();
     while let Some(option) = options.next() {
         let option = upper(option);
@@ -207,7 +213,8 @@ pub(crate) fn set(arguments: &[Bytes], now_ms: u64) -> Prepared {
 
 /// `SETEX` and `PSETEX`.
 pub(crate) fn setex(arguments: &[Bytes], now_ms: u64) -> Prepared {
-    let (command, name) = (upper(&arguments[0]), key(&arguments[1])?);
+    let command = upper(&arguments[0]);
+    let name = key(&arguments[1])?;
     let unit = if command.starts_with('P') { "PX" } else { "EX" };
     let end = end(&command.to_ascii_lowercase(), (unit, &arguments[2]), now_ms)?;
     let put = (name.clone(), Action::Put(arguments[3].clone()));
@@ -297,7 +304,8 @@ pub(crate) fn strlen(arguments: &[Bytes], _now_ms: u64) -> Prepared {
 
 /// `GETRANGE` and `SUBSTR`.
 pub(crate) fn getrange(arguments: &[Bytes], _now_ms: u64) -> Prepared {
-    let (first, last) = (integer(&arguments[2])?, integer(&arguments[3])?);
+    let first = integer(&arguments[2])?;
+    let last = integer(&arguments[3])?;
     one(arguments, Action::Read, move |held| match string(held) {
         Value::Text(value) => Value::Text(part(&value, first, last)),
         Value::Nothing => Value::text(""),
@@ -309,7 +317,8 @@ pub(crate) fn getrange(arguments: &[Bytes], _now_ms: u64) -> Prepared {
 fn part(value: &Bytes, first: i64, last: i64) -> Bytes {
     let length = value.len() as i64;
     let place = |at: i64| if at < 0 { at.saturating_add(length).max(0) } else { at };
-    let (begin, end) = (place(first), place(last).min(length - 1) + 1);
+    let begin = place(first);
+    let end = place(last).min(length - 1) + 1;
     if (first < 0 && last < 0 && first > last) || begin >= end {
         return Bytes::new();
     }
@@ -371,7 +380,8 @@ fn decimal(text: &[u8]) -> Option<i128> {
 fn decimal_text(number: i128) -> String {
     let one = 10_u128.pow(DECIMALS.unsigned_abs());
     let sign = if number < 0 { "-" } else { "" };
-    let (whole, part) = (number.unsigned_abs() / one, number.unsigned_abs() % one);
+    let whole = number.unsigned_abs() / one;
+    let part = number.unsigned_abs() % one;
     let text = format!("{sign}{whole}.{part:017}");
     text.trim_end_matches('0').trim_end_matches('.').to_owned()
 }
@@ -407,7 +417,8 @@ pub(crate) fn size(arguments: &[Bytes], _now_ms: u64) -> Prepared {
 
 /// `SISMEMBER` and `SMISMEMBER`.
 pub(crate) fn contains(arguments: &[Bytes], _now_ms: u64) -> Prepared {
-    let (asked, is_one) = (arguments[2..].to_vec(), upper(&arguments[0]) == "SISMEMBER");
+    let asked = arguments[2..].to_vec();
+    let is_one = upper(&arguments[0]) == "SISMEMBER";
     read_set(arguments, move |array| {
         let elements: Vec<_> = elements(array).collect();
         let place = |asked: &Bytes| elements.binary_search_by(|it| it.as_bytes().cmp(asked));

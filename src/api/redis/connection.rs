@@ -55,14 +55,16 @@ pub(crate) async fn serve(
     let RedisClient { stream, from, is_refused, finish } = client;
     let mut session = Session::new(Arc::clone(&node), cursors, Arc::clone(&from));
     let mut line = Line { stream, sent: BytesMut::new(), incoming: Incoming::default() };
-    let (clients, time_max) = (&node.clients.pending, node.limits().request_timeout_max);
+    let clients = &node.clients.pending;
+    let time_max = node.limits().request_timeout_max;
     loop {
         let limits = match session.is_admitted() && !is_refused {
             true => (clients, COMMAND_BYTES_MAX),
             false => (&strangers, STRANGERS_BYTES_MAX),
         };
         // What a client sends takes room until it is answered.
-        let (mut share, held_bytes) = (limits.0.share(), session.held_bytes());
+        let mut share = limits.0.share();
+        let held_bytes = session.held_bytes();
         let received = tokio::select! { biased;
             received = line.receive((&mut share, held_bytes), limits, time_max) => received,
             () = finish.notified() => return,

@@ -68,7 +68,8 @@ impl<'n> Place<'n> {
         values: &'n Mutex<ByteShare>,
     ) -> Result<Place<'n>, RequestError> {
         let attached = node.attached()?;
-        let (keyspace, caller) = (Some(Arc::clone(name)), Some(Arc::clone(caller)));
+        let keyspace = Some(Arc::clone(name));
+        let caller = Some(Arc::clone(caller));
         let mut options = RequestOptions { keyspace, caller, ..RequestOptions::default() };
         let (target, _epoch) = node.resolve(attached, &mut options).await?;
         // Each request has its own time.
@@ -94,7 +95,8 @@ impl<'n> Place<'n> {
         jobs: Vec<Prepared>,
         watched: Option<&[(Key, Action)]>,
     ) -> Result<Vec<Value>, Value> {
-        let (mut joins, mut replies) = (Vec::with_capacity(jobs.len()), Vec::new());
+        let mut joins = Vec::with_capacity(jobs.len());
+        let mut replies = Vec::new();
         let mut groups: BTreeMap<(PartitionId, Option<Key>), Vec<Part>> = BTreeMap::new();
         for condition in watched.unwrap_or_default().chunks(1) {
             groups.entry(self.group_of(condition)).or_default();
@@ -103,7 +105,8 @@ impl<'n> Place<'n> {
             joins.push(job.map(|Job { plans, join }| {
                 let count = plans.len();
                 for plan in plans {
-                    let (at, group) = (replies.len(), self.group_of(&plan.steps));
+                    let at = replies.len();
+                    let group = self.group_of(&plan.steps);
                     replies.push(Value::Nothing);
                     groups.entry(group).or_default().push(Part { at, command, plan });
                 }
@@ -240,8 +243,10 @@ impl<'n> Place<'n> {
         parts: &[Part],
         watched: Option<&[(Key, Action)]>,
     ) -> Result<Vec<Value>, Value> {
-        let (is_transaction, watched) = (watched.is_some(), watched.unwrap_or_default());
-        let (mut replies, mut waiting) = (Vec::with_capacity(parts.len()), vec![parts]);
+        let is_transaction = watched.is_some();
+        let watched = watched.unwrap_or_default();
+        let mut replies = Vec::with_capacity(parts.len());
+        let mut waiting = vec![parts];
         while let Some(parts) = waiting.pop() {
             let error = match self.transact(parts, watched).await {
                 Ok(done) => {
@@ -309,16 +314,19 @@ impl<'n> Place<'n> {
         let keys = parts.iter().flat_map(|part| &part.plan.steps).map(|(key, _)| key.clone());
         let keys: Vec<Key> = keys.collect();
         batch::admit("steps", keys.len(), self.node.limits())?;
-        let (keys, mut attempts) = (BTreeSet::from_iter(keys), 1);
+        let keys = BTreeSet::from_iter(keys);
+        let mut attempts = 1;
         loop {
             let found = join_all(keys.iter().map(|key| self.get(key.clone()))).await;
-            let (mut steps, mut copies) = (watched.to_vec(), BTreeMap::new());
+            let mut steps = watched.to_vec();
+            let mut copies = BTreeMap::new();
             for (key, found) in keys.iter().zip(found) {
                 let found = found?;
                 steps.push((key.clone(), unchanged(found.as_ref())));
                 copies.extend(found.map(|found| (key.clone(), found)));
             }
-            let (now_ms, value_bytes_max) = (self.now_ms, self.node.limits().value_bytes_max);
+            let now_ms = self.now_ms;
+            let value_bytes_max = self.node.limits().value_bytes_max;
             let mut rehearsal =
                 Rehearsal { copies, keyspace: self.keyspace, now_ms, value_bytes_max };
             let replies = parts.iter().map(|part| rehearsal.play(&part.plan, &mut steps)).collect();
@@ -378,7 +386,9 @@ impl<'n> Place<'n> {
         let Some(value) = reply.value else { return Ok(None) };
         self.hold(value.len())?;
         let modified = reply.receipt.version.and_then(Revision::of).unwrap_or_default();
-        let (value, is_set, expires_at) = (Some(value), reply.is_set, reply.receipt.expires_at);
+        let value = Some(value);
+        let is_set = reply.is_set;
+        let expires_at = reply.receipt.expires_at;
         Ok(Some(Stored { created: modified, modified, value, is_set, expires_at }))
     }
 

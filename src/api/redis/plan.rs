@@ -37,7 +37,8 @@ impl Plan {
         key: Key,
         then: impl Fn(&StepResult) -> Result<Plan, Value> + Send + Sync + 'static,
     ) -> Plan {
-        let (steps, then) = (vec![(key, Action::Read)], Box::new(then));
+        let steps = vec![(key, Action::Read)];
+        let then = Box::new(then);
         Plan { steps, is_whole: false, then, otherwise: Value::Nothing }
     }
 

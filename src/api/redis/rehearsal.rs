@@ -121,7 +121,8 @@ mod tests {
 
     #[test]
     fn each_command_sees_what_those_before_it_did() {
-        let (text, number) = (|it: &'static str| Value::text(it), Value::Number);
+        let text = |it: &'static str| Value::text(it);
+        let number = Value::Number;
         let cases: [(&str, Value, usize); 29] = [
             ("INCR five", number(6), 1),
             ("DECRBY five 2", number(4), 1),

@@ -64,7 +64,9 @@ pub(crate) async fn scan(
         let problem = "ERR invalid cursor: this node does not know it; begin anew with 0";
         return Err(Value::error(problem));
     }
-    let (mut limit, mut pattern, mut kind) = (None, Bytes::from_static(b"*"), None);
+    let mut limit = None;
+    let mut pattern = Bytes::from_static(b"*");
+    let mut kind = None;
     let (options, rest) = arguments[2..].as_chunks::<2>();
     for [option, value] in options {
         match &*upper(option) {
@@ -103,9 +105,11 @@ pub(crate) async fn scan(
 /// `DBSIZE`, which counts by listing.
 pub(crate) async fn count(place: &Place<'_>) -> Result<Value, Value> {
     let all = async {
-        let (mut count, mut cursor) = (0, None);
+        let mut count = 0;
+        let mut cursor = None;
         loop {
-            let (limit, prefix) = (Some(LIST_ROWS_MAX), Bytes::new());
+            let limit = Some(LIST_ROWS_MAX);
+            let prefix = Bytes::new();
             let request = ListRequest { prefix, limit, cursor, keys_only: true };
             let page = list(place, request).await?;
             count += page.rows.len() as i64;
@@ -135,7 +139,8 @@ fn prefix(pattern: &Bytes) -> Bytes {
 /// Only the last `*` is ever tried anew: what those before it took need not change. So the time is
 /// bounded by the product of both lengths, whatever somebody sends.
 pub(crate) fn matches(pattern: &[u8], text: &[u8]) -> bool {
-    let (mut rest, mut left) = (pattern, text);
+    let mut rest = pattern;
+    let mut left = text;
     let mut last_star: Option<(&[u8], &[u8])> = None;
     loop {
         if let [b'*', after @ ..] = rest {
@@ -164,7 +169,8 @@ fn one(pattern: &[u8], byte: Option<u8>) -> Option<&[u8]> {
         [b'?', rest @ ..] => Some(rest),
         [b'[', class @ ..] => {
             let is_not = class.first() == Some(&b'^');
-            let (mut class, mut fits) = (&class[usize::from(is_not)..], false);
+            let mut class = &class[usize::from(is_not)..];
+            let mut fits = false;
             while let [first, rest @ ..] = class
                 && *first != b']'
             {
@@ -213,7 +219,8 @@ mod tests {
         for (pattern, text, expected) in cases {
             assert_eq!(matches(pattern.as_bytes(), text.as_bytes()), expected, "{pattern} {text}");
         }
-        let (pattern, text) = ("*a".repeat(500), "a".repeat(2000) + "b");
+        let pattern = "*a".repeat(500);
+        let text = "a".repeat(2000) + "b";
         assert!(!matches(pattern.as_bytes(), text.as_bytes()), "and it does not take for ever");
     }
 

@@ -86,7 +86,8 @@ fn deal(nodes: Vec<(NodeId, SocketAddr)>) -> Vec<Dealt> {
 /// The nodes to which clients may go.
 fn serving(node: &Node) -> Vec<(NodeId, SocketAddr)> {
     let (Some(state), Ok(attached)) = (node.system(), node.attached()) else { return Vec::new() };
-    let (reports, topology) = (attached.members.reports(), attached.topology.load());
+    let reports = attached.members.reports();
+    let topology = attached.topology.load();
     let serves = |id: &NodeId| {
         reports.get(id).is_some_and(|report| report.up) && !topology.drained.contains(id)
     };
@@ -97,7 +98,8 @@ fn serving(node: &Node) -> Vec<(NodeId, SocketAddr)> {
 /// A node as `CLUSTER SLOTS` has it.
 fn range((node, address, slots): &Dealt) -> Value {
     let [first, last] = slots.map(|slot| Value::Number(slot as i64));
-    let (ip, port) = (Value::text(address.ip().to_string()), Value::Number(address.port().into()));
+    let ip = Value::text(address.ip().to_string());
+    let port = Value::Number(address.port().into());
     Value::List(vec![first, last, Value::List(vec![ip, port, Value::text(node.to_string())])])
 }
 
@@ -127,7 +129,8 @@ pub(crate) fn cluster(node: &Node, arguments: &[Bytes]) -> Value {
         ("SHARDS", []) => Value::List(dealt.iter().map(details).collect()),
         ("NODES", []) => {
             let line = |(node, address, [first, last]): &Dealt| {
-                let (port, myself) = (address.port(), if *node == own { "myself," } else { "" });
+                let port = address.port();
+                let myself = if *node == own { "myself," } else { "" };
                 format!("{node} {address}@{port} {myself}master - 0 0 0 connected {first}-{last}\n")
             };
             Value::text(dealt.iter().map(line).collect::<String>())

@@ -110,7 +110,8 @@ impl Session {
     /// Carries out commands that came together; the bytes of the replies.
     pub(crate) async fn carry_out(&mut self, commands: Vec<Arguments>) -> Vec<u8> {
         self.denial = self.admit().err();
-        let (mut out, mut jobs) = (Vec::new(), Vec::new());
+        let mut out = Vec::new();
+        let mut jobs = Vec::new();
         for arguments in commands {
             match self.admit_command(&arguments) {
                 Ok(Run::Node(prepare)) => jobs.push(prepare(&arguments, self.now_ms())),
@@ -214,7 +215,8 @@ impl Session {
             Own::Multi => self.queue = Some(Queue::default()),
             Own::Quit => self.has_quit = true,
             Own::Reset => {
-                let (node, cursors) = (Arc::clone(&self.node), Arc::clone(&self.cursors));
+                let node = Arc::clone(&self.node);
+                let cursors = Arc::clone(&self.cursors);
                 *self = Session::new(node, cursors, Arc::clone(&self.from));
                 return Ok(Value::Word("RESET"));
             }
@@ -298,9 +300,11 @@ impl Session {
             }
             ("SETINFO", [_, _]) | ("NO-EVICT" | "NO-TOUCH", [_]) => OK,
             ("INFO" | "LIST", _) => {
-                let (number, (address, _)) = (self.from.number, self.from.peer());
+                let number = self.from.number;
+                let (address, _) = self.from.peer();
                 let address = address.map(|address| address.to_string()).unwrap_or_default();
-                let (name, keyspace) = (self.name.escape_ascii(), &self.keyspace);
+                let name = self.name.escape_ascii();
+                let keyspace = &self.keyspace;
                 let resp = if self.is_resp3 { 3 } else { 2 };
                 let line =
                     format!("id={number} addr={address} name={name} db={keyspace} resp={resp}\n");
@@ -329,7 +333,8 @@ impl Session {
             return Err(Value::error("ERR WATCH inside MULTI is not allowed"));
         }
         batch::admit("keys", self.watched.len() + names.len(), self.node.limits())?;
-        let (place, mut watched) = (self.place().await?, Steps::new());
+        let place = self.place().await?;
+        let mut watched = Steps::new();
         for name in names {
             let key = key(name)?;
             // A first condition may leave a tombstone, which a second one would take for a change.
@@ -349,7 +354,8 @@ impl Session {
             let problem = "EXECABORT Transaction discarded because of previous errors.";
             return Err(Value::error(problem));
         }
-        let (place, now_ms) = (self.place().await?, self.now_ms());
+        let place = self.place().await?;
+        let now_ms = self.now_ms();
         let commands = queue.commands.into_iter();
         let jobs = commands.map(|(prepare, arguments)| prepare(&arguments, now_ms)).collect();
         place.carry_out(jobs, Some(&watched)).await.map(Value::List)

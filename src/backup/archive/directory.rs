@@ -87,7 +87,8 @@ impl Directory {
 
     /// The names of objects that begin so. It looks only into folders that may have some.
     fn find(&self, prefix: &str) -> io::Result<Vec<String>> {
-        let (mut names, mut folders) = (Vec::new(), vec![String::new()]);
+        let mut names = Vec::new();
+        let mut folders = vec![String::new()];
         while let Some(folder) = folders.pop() {
             let entries = match fs::read_dir(self.0.join(&folder)) {
                 Err(error) if error.kind() == ErrorKind::NotFound => continue,

@@ -75,7 +75,8 @@ impl S3 {
         let is_encrypted = bucket.base_url().scheme() == "https";
         let tls = if is_encrypted { trust(ca, "AWS_CA_BUNDLE")? } else { TlsConfig::default() };
         let prefix = format!("{prefix}/").trim_start_matches('/').to_owned();
-        let (agent, place) = (agent(tls, SILENCE_MAX), format!("s3://{path}"));
+        let agent = agent(tls, SILENCE_MAX);
+        let place = format!("s3://{path}");
         Ok(S3 { agent, bucket, credentials, place, prefix })
     }
 
@@ -103,7 +104,8 @@ impl S3 {
                 Ok((status, body)) if status.is_success() => return Ok(Some(body)),
                 Ok((status, body)) => {
                     let body = String::from_utf8_lossy(&body);
-                    let (code, message) = (element(&body, "Code"), element(&body, "Message"));
+                    let code = element(&body, "Code");
+                    let message = element(&body, "Message");
                     if code == "NoSuchKey" {
                         return Ok(None);
                     }

@@ -135,7 +135,8 @@ pub(crate) fn run(
 ) -> Result<()> {
     let runtime = runtime(args.threads.map(usize::from))?;
     let value_bytes = usize::try_from(args.value_size).unwrap_or(usize::MAX);
-    let (plan, calls) = (args.plan(), CallOptions { value_bytes, timeout, ..args.calls });
+    let plan = args.plan();
+    let calls = CallOptions { value_bytes, timeout, ..args.calls };
     let report = runtime.block_on(async {
         match calls.keyspace.is_empty() {
             true => load_apart(&plan, nodes, calls).await,

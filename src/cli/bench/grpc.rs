@@ -128,7 +128,8 @@ impl Target for Cluster {
 
     fn caller(&self, index: usize) -> ClusterCaller {
         let random = StdRng::seed_from_u64(index as u64);
-        let (cluster, client) = (self.clone(), self.clients[0][0].clone());
+        let cluster = self.clone();
+        let client = self.clients[0][0].clone();
         let mut caller = ClusterCaller { cluster, client, index, node: 0, random };
         caller.use_node(index % self.clients.len());
         caller
@@ -150,7 +151,8 @@ impl Caller for ClusterCaller {
             Ok(done) => return Ok(done),
             Err(status) => status,
         };
-        let (heard, own) = (Heard::of(&status), self.node);
+        let heard = Heard::of(&status);
+        let own = self.node;
         let lost = heard.witness != Witness::Node;
         let retry = self.cluster.options.retry_elsewhere && (lost || heard.is_safe_elsewhere());
         if lost || retry {

@@ -237,7 +237,8 @@ impl Tally {
     /// The report of a measurement that began at `start`. One that ran its time counts towards
     /// throughput what ended in that time; one that did not, all up to its last operation.
     pub(super) fn report(self, start: Moment, until: Option<Moment>) -> Report {
-        let (put, get) = (self.put.report(), self.get.report());
+        let put = self.put.report();
+        let get = self.get.report();
         let count = |action: &Option<ActionReport>| action.as_ref().map_or(0, |a| a.operations);
         let operations = count(&put) + count(&get);
         let end = until.unwrap_or(self.last_end);
@@ -273,7 +274,8 @@ mod tests {
             }
             merged.merge(tally);
         }
-        let (merged, single) = (merged.report(ms(0), None), single.report(ms(0), None));
+        let merged = merged.report(ms(0), None);
+        let single = single.report(ms(0), None);
         let latency = merged.put.as_ref().expect("puts").latency;
         assert_eq!(latency, single.put.as_ref().expect("puts").latency);
         let near = |found: u64, ms: f64| (found as f64 / 1000.0 - ms).abs() < ms * 0.002;

@@ -94,7 +94,8 @@ impl Layout {
             return Err(Failure::usage(format!("{message}; {advice}")));
         }
         for place in &self.places {
-            let (made, directory) = (fs::create_dir_all(&place.directory), &place.directory);
+            let made = fs::create_dir_all(&place.directory);
+            let directory = &place.directory;
             made.map_err(Failure::cannot(format_args!("make {}", directory.display())))?;
         }
         Ok(())
@@ -119,7 +120,9 @@ fn place(directory: &Path, index: u16, base_port: u16) -> Option<Place> {
     let name = format!("node-{}", index + 1);
     let directory = directory.join(&name);
     let at = |port: u16| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
-    let (client, peer, log) = (at(port), at(port.checked_add(1)?), directory.join("log"));
+    let client = at(port);
+    let peer = at(port.checked_add(1)?);
+    let log = directory.join("log");
     Some(Place { name, client, peer, directory, log })
 }
 

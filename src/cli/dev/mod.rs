@@ -188,7 +188,8 @@ impl LocalCluster<'_> {
         let ready = timeout(READY_TIME_MAX, self.all_ready()).await;
         ready.unwrap_or_else(|_| {
             let logs = self.nodes.iter().map(|node| node.place.log.display().to_string());
-            let (wait, logs) = (READY_TIME_MAX.as_secs(), logs.collect::<Vec<_>>().join(", "));
+            let wait = READY_TIME_MAX.as_secs();
+            let logs = logs.collect::<Vec<_>>().join(", ");
             let message = "the nodes do not see each other after";
             Err(Failure::failed(format!("{message} {wait} s; see their logs: {logs}")))
         })?;
@@ -263,7 +264,8 @@ fn program(called: Option<String>) -> String {
 /// Commands for an open cluster that speaks in clear.
 fn commands(layout: &Layout, program: &str) -> String {
     let clients: Vec<String> = layout.places.iter().map(|place| place.client.to_string()).collect();
-    let (first, last) = (&clients[0], &clients[clients.len() - 1]);
+    let first = &clients[0];
+    let last = &clients[clients.len() - 1];
     format!(
         "Try, in another terminal:
 

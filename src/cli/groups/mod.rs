@@ -155,7 +155,8 @@ async fn look(cluster: &Cluster, group: Option<u32>) -> Result<Picture> {
             Err(_late) => Err(format!("no answer within {MEMBER_TIME:?}")),
         }
     }));
-    let (mut answers, mut unreached) = (Vec::new(), Vec::new());
+    let mut answers = Vec::new();
+    let mut unreached = Vec::new();
     for (member, said) in status.members.iter().zip(said.await) {
         match said {
             Ok(groups) => answers.push((member.clone(), groups)),

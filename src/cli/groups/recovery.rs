@@ -41,9 +41,11 @@ struct Rescue {
 pub(crate) async fn recover(cluster: &Cluster, yes: bool, out: Output) -> Result<()> {
     // Users who may not ask for groups hear so. To the look, a node that refuses does not answer.
     cluster.ask(v1::GroupsRequest { group: Some(SYSTEM) }).await?;
-    let (picture, status) = (look(cluster, None).await?, cluster.status().await?);
+    let picture = look(cluster, None).await?;
+    let status = cluster.status().await?;
     check_heard(&status, &picture)?;
-    let (plan, missing) = (plan(&picture), missing(&status, &picture));
+    let plan = plan(&picture);
+    let missing = missing(&status, &picture);
     if missing > 0 {
         output::note(format_args!(
             "{missing} partitions have no replica on any node that is up: remove the nodes that \
@@ -144,7 +146,8 @@ fn rescue(picture: &Picture, group: &GroupView) -> Option<Rescue> {
     let lost = voters.map(|it| picture.name(&it.node_id)).filter(is_lost);
     let mut lost: Vec<String> = lost.map(str::to_owned).collect();
     lost.sort_unstable();
-    let (groups, survivor) = (vec![group.number], asked.clone());
+    let groups = vec![group.number];
+    let survivor = asked.clone();
     let is_empty = best.last_index == 0 || !is_named(best);
     Some(Rescue { groups, survivor, lost, is_empty })
 }
@@ -286,7 +289,8 @@ mod tests {
         let unreached = vec![("n2".to_owned(), "it hangs".to_owned())];
         let picture = Picture { unreached, ..Picture::default() };
         let check = |state: &str| {
-            let (name, state) = ("n2".to_owned(), state.to_owned());
+            let name = "n2".to_owned();
+            let state = state.to_owned();
             let members = vec![v1::Member { name, state, ..v1::Member::default() }];
             check_heard(&v1::StatusResponse { members, ..Default::default() }, &picture)
         };

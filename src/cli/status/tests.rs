@@ -14,8 +14,10 @@ fn outage() -> Overview {
         node.warnings = vec!["word ".repeat(40)];
     }
     for node in &mut overview.nodes[3..] {
-        let (node_id, name) = (node.node_id.clone(), node.name.clone());
-        let (state, down_for_ms) = ("down".to_owned(), Some(125_000));
+        let node_id = node.node_id.clone();
+        let name = node.name.clone();
+        let state = "down".to_owned();
+        let down_for_ms = Some(125_000);
         *node = NodeReport { node_id, name, state, down_for_ms, ..NodeReport::default() };
     }
     (overview.partitions_readable, overview.partitions_writable) = (1, 1);

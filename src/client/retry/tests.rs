@@ -217,7 +217,8 @@ fn strict_calls_ask_each_node_once_and_again_only_for_what_was_lost() {
         let nexts = at.iter().map(|at| name(quest.judge(&node(at), heard, 2, 0)));
         nexts.collect::<Vec<_>>().join(", ")
     };
-    let (once, session) = (Effect::Once, Effect::Session);
+    let once = Effect::Once;
+    let session = Effect::Session;
     assert_eq!(judged(once, &no_leader(), &["a:1", "b:1"]), "again, give up");
     assert_eq!(judged(once, &no_connection(), &["a:1", "b:1"]), "again, give up");
     assert_eq!(judged(once, &Heard::late(), &["a:1"]), "give up");

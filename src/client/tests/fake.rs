@@ -221,7 +221,8 @@ impl Node {
         let session = session(&request);
         let act = {
             let mut store = self.store.lock();
-            let (node, session) = (self.number, session.clone());
+            let node = self.number;
+            let session = session.clone();
             store.seen.push(Seen { node, session, timeout, is_shared });
             store.plans[self.number].pop_front()
         };
@@ -269,7 +270,8 @@ impl Node {
         let number = (session.client.clone(), session.sequence);
         if let Some(answered) = store.answered.get(&number).cloned() {
             // The answer is made as at first, without the effect.
-            let (values, executed) = (store.values.clone(), store.executed);
+            let values = store.values.clone();
+            let executed = store.executed;
             let answer = answered.and_then(|()| work(&mut store));
             (store.values, store.executed) = (values, executed);
             return answer;
@@ -368,8 +370,10 @@ impl Kv for Node {
                 let version = "v7".to_owned();
                 let failed = v1::ConditionFailed { step: 0, found: true, value, version };
                 let refusal = status(Code::FailedPrecondition, "condition_failed", "failed");
-                let (code, message) = (refusal.code(), "the condition does not hold");
-                let (details, trailers) = (failed.to_details(code, message), refusal.metadata());
+                let code = refusal.code();
+                let message = "the condition does not hold";
+                let details = failed.to_details(code, message);
+                let trailers = refusal.metadata();
                 return Err(Status::with_details_and_metadata(
                     code,
                     message,

@@ -410,7 +410,8 @@ async fn a_node_without_a_sign_of_life_is_given_up_and_the_next_is_asked_where_t
     let frozen = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let frozen = (frozen.local_addr().expect("bound").to_string(), frozen);
     let keyspace = || strict([frozen.0.clone(), cluster.address(0)]).keyspace("default");
-    let (read, write) = (keyspace().get("k").into_future(), keyspace().put("k", "x").into_future());
+    let read = keyspace().get("k").into_future();
+    let write = keyspace().put("k", "x").into_future();
     let both = async { tokio::join!(read, write) };
     let both = tokio::time::timeout(Duration::from_secs(40), both).await;
     let (read, write) = both.expect("long before a node's own limit would be over");

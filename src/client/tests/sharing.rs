@@ -103,7 +103,8 @@ fn requests_have_the_methods_and_the_fields_of_the_protocol() {
         let fields = messages.filter(|it| it.name() == name).flat_map(|it| &it.field);
         fields.map(|field| (field.number(), field.type_name())).collect()
     };
-    let (mut requests, responses) = (types("AnyRequest"), types("AnyResponse"));
+    let mut requests = types("AnyRequest");
+    let responses = types("AnyResponse");
     let calls = [read::CALLS, write::CALLS, watch::CALLS, admin::CALLS, backups::CALLS].concat();
     for (request, path, field) in calls {
         let (input, output) = methods[path];

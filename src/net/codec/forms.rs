@@ -104,7 +104,8 @@ pub(super) use messages;
 /// Checks that columns of a message are as long as the first of them.
 macro_rules! check_columns {
     ($message:ident, $form:ident: $first:ident $($other:ident)*) => {
-        let (message, first) = (stringify!($message), stringify!($first));
+        let message = stringify!($message);
+        let first = stringify!($first);
         let expected = $form.$first.len();
         for (other, length) in [$((stringify!($other), $form.$other.len())),*] {
             if length != expected {

@@ -51,12 +51,14 @@ impl Wire<Option<Asked>> for Ask {
             Ask::Propose(command) => Asked::Propose(command),
             Ask::Read { keyspace, key, consistency } => {
                 let (consistency, max_staleness_us) = encode_consistency(consistency);
-                let (keyspace, key) = (keyspace.0, key.0);
+                let keyspace = keyspace.0;
+                let key = key.0;
                 Asked::Read(wire::GroupRead { keyspace, key, consistency, max_staleness_us })
             }
             Ask::List { keyspace, range, consistency } => {
                 let (consistency, max_staleness_us) = encode_consistency(consistency);
-                let (keyspace, range) = (keyspace.0, range.into_wire());
+                let keyspace = keyspace.0;
+                let range = range.into_wire();
                 Asked::List(wire::GroupList { keyspace, range, consistency, max_staleness_us })
             }
             Ask::Watch(ask) => Asked::Watch(ask.into_wire()),

@@ -52,7 +52,10 @@ forms! { Row, wire::SnapshotRow {
 /// Packs a message: a heartbeat or its reply into columns, others into the list.
 pub(super) fn encode(message: GroupMessage, frame: &mut wire::Frame) {
     let GroupMessage { group, message: RaftMessage { from, to, term, body } } = message;
-    let (group, from, to, term) = (group.into_wire(), from.0, to.0, term.0);
+    let group = group.into_wire();
+    let from = from.0;
+    let to = to.0;
+    let term = term.0;
     let body = match body {
         Body::Heartbeat(beat) => {
             let columns = frame.group_heartbeats.get_or_insert_default();
@@ -100,7 +103,9 @@ type Envelope = (u32, u64, u64, u64);
 
 /// The group's number is named in errors.
 fn enclose((group, from, to, term): Envelope, field: &'static str, body: Body) -> Result<Message> {
-    let (group, from, to) = (GroupId::from_wire(group, field)?, ReplicaId(from), ReplicaId(to));
+    let group = GroupId::from_wire(group, field)?;
+    let from = ReplicaId(from);
+    let to = ReplicaId(to);
     let message = RaftMessage { from, to, term: Term(term), body };
     Ok(Message::Group(GroupMessage { group, message }))
 }
@@ -150,7 +155,8 @@ pub(super) fn decode_heartbeat_replies(
     to.reserve(replies.group.len());
     for (at, &group) in replies.group.iter().enumerate() {
         let envelope = (group, replies.from[at], replies.to[at], replies.term[at]);
-        let (round, last) = (replies.round[at], LogIndex(replies.last[at]));
+        let round = replies.round[at];
+        let last = LogIndex(replies.last[at]);
         let body = Body::HeartbeatReply { round, last };
         to.push(enclose(envelope, "GroupHeartbeatReplies.group", body)?);
     }
@@ -163,7 +169,8 @@ impl Wire<wire::Append> for Append {
         let Append { mut previous, entries, commit, round } = self;
         let first = previous.into_wire();
         let encode = |entry: Entry| {
-            let (LogIndex(index), Term(term)) = (entry.index, entry.term);
+            let LogIndex(index) = entry.index;
+            let Term(term) = entry.term;
             let index_ahead = index.wrapping_sub(previous.index.0).wrapping_sub(1);
             let term_ahead = term.wrapping_sub(previous.term.0);
             previous = entry.position();
@@ -179,7 +186,8 @@ impl Wire<wire::Append> for Append {
         let decode = |entry: wire::Entry| {
             let index = previous.index.0.wrapping_add(1).wrapping_add(entry.index_ahead);
             let term = previous.term.0.wrapping_add(entry.term_ahead);
-            let (index, term) = (not_zero(index, "Entry.index")?, not_zero(term, "Entry.term")?);
+            let index = not_zero(index, "Entry.index")?;
+            let term = not_zero(term, "Entry.term")?;
             previous = LogPosition { index: LogIndex(index), term: Term(term) };
             let mut payload = Payload::from_wire(entry.payload, "Entry.payload")?;
             if let Payload::Command(command) = &mut payload {
@@ -189,7 +197,8 @@ impl Wire<wire::Append> for Append {
             Ok(Entry { term: previous.term, index: previous.index, payload })
         };
         let entries: Result<Vec<Entry>> = append.entries.into_iter().map(decode).collect();
-        let (commit, round) = (LogIndex(append.commit), append.round);
+        let commit = LogIndex(append.commit);
+        let round = append.round;
         Ok(Append { previous: first, entries: entries?, commit, round })
     }
 }
@@ -204,7 +213,8 @@ impl Wire<wire::Membership> for Membership {
         let list = |set: BTreeSet<ReplicaId>| set.into_iter().map(|replica| replica.0).collect();
         let nodes = self.nodes.into_iter().map(|(replica, node)| (replica.0, node.0));
         let (replicas, nodes) = nodes.unzip();
-        let (voters, outgoing) = (list(self.voters), list(self.outgoing));
+        let voters = list(self.voters);
+        let outgoing = list(self.outgoing);
         wire::Membership { voters, outgoing, learners: list(self.learners), replicas, nodes }
     }
 

@@ -33,7 +33,8 @@ messages! {
 /// describes them.
 impl Wire<wire::ListPage> for ListPage {
     fn into_wire(self) -> wire::ListPage {
-        let (rows, reached) = (self.rows.into_wire(), self.reached.into_wire());
+        let rows = self.rows.into_wire();
+        let reached = self.reached.into_wire();
         wire::ListPage { rows, reached, ..Default::default() }
     }
 
@@ -90,7 +91,8 @@ impl Wire<wire::WriteMet> for (RequestId, Stored) {
             Rank::Below(newer) => newer.into_wire(),
             Rank::Newest | Rank::Unknown => None,
         };
-        let (version, rank_unknown) = (met.into_wire(), rank == Rank::Unknown);
+        let version = met.into_wire();
+        let rank_unknown = rank == Rank::Unknown;
         wire::WriteMet { request, version, newer, rank_unknown }
     }
 
@@ -107,7 +109,9 @@ impl Wire<wire::WriteMet> for (RequestId, Stored) {
 
 impl Wire<wire::Mint> for Mint {
     fn into_wire(self) -> wire::Mint {
-        let (mut value, mut add, mut elements) = (None, None, None);
+        let mut value = None;
+        let mut add = None;
+        let mut elements = None;
         match self.change {
             Change::Delete => {}
             Change::Put(put) => value = Some(put),
@@ -216,7 +220,8 @@ impl Wire<wire::ReadReply> for ReadReply {
     }
 
     fn from_wire(reply: wire::ReadReply, _: &'static str) -> Result<Self> {
-        let (request, complete) = (RequestId(reply.request), reply.complete);
+        let request = RequestId(reply.request);
+        let complete = reply.complete;
         let outcome = outcome(reply.refusal, "ReadReply.refusal", || {
             Ok(Found { complete, holding: decode_holding(reply)? })
         })?;
@@ -251,7 +256,9 @@ impl Wire<wire::ScanReply> for ScanReply {
             Err(refusal) => (ScanPage::default(), refusal.into_wire()),
         };
         let ScanPage { rows, done, same, damaged } = page;
-        let (request, rows, damaged) = (request.0, rows.into_wire(), damaged.into_wire());
+        let request = request.0;
+        let rows = rows.into_wire();
+        let damaged = damaged.into_wire();
         wire::ScanReply { request, refusal, rows, done, complete, same, damaged }
     }
 
@@ -272,7 +279,9 @@ impl Wire<wire::TreeReply> for TreeReply {
             Ok(answer) => (answer.into_wire(), 0),
             Err(refusal) => (None, refusal.into_wire()),
         };
-        let (request, complete, fence) = (self.request.0, self.complete, self.fence.0);
+        let request = self.request.0;
+        let complete = self.complete;
+        let fence = self.fence.0;
         wire::TreeReply { request, complete, fence, answer, refusal }
     }
 
@@ -280,7 +289,8 @@ impl Wire<wire::TreeReply> for TreeReply {
         let wire::TreeReply { request, refusal, complete, fence, answer } = reply;
         let answer = || Answer::from_wire(answer, "TreeReply.answer");
         let outcome = outcome(refusal, "TreeReply.refusal", answer)?;
-        let (request, fence) = (RequestId(request), Timestamp(fence));
+        let request = RequestId(request);
+        let fence = Timestamp(fence);
         Ok(TreeReply { request, outcome, complete, fence })
     }
 }

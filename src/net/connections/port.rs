@@ -96,7 +96,8 @@ pub(crate) async fn serve(
             stream = accept(&listener), if tasks.len() < connections.max + SPARE_CONNECTIONS => {
                 let from = connections.enter();
                 let service = Service { handler: Arc::clone(&handler), from, refusal: None };
-                let (protocol, door) = (protocol.clone(), door.clone());
+                let protocol = protocol.clone();
+                let door = door.clone();
                 tasks.spawn(converse(stream, protocol, (service, door), stopped.clone()));
             }
         }
@@ -169,7 +170,8 @@ async fn converse(
         service.handler.on_refused(address);
     }
     if first_byte == Some(REDIS_BYTE) {
-        let (from, finish) = (Arc::clone(&state), Arc::new(Notify::new()));
+        let from = Arc::clone(&state);
+        let finish = Arc::new(Notify::new());
         let client = RedisClient { stream, from, is_refused, finish: Arc::clone(&finish) };
         let conversation = pin!(service.handler.converse(client));
         attend(conversation, |_| finish.notify_one(), &state, stopped).await;

@@ -195,7 +195,8 @@ impl Driver {
 
     fn complain(&mut self, id: &ChitchatId, problem: &str) {
         if self.reported.insert(id.clone()) {
-            let (node, generation) = (&*id.node_id, id.generation_id);
+            let node = &*id.node_id;
+            let generation = id.generation_id;
             tracing::warn!(node, generation, problem, "gossip of a node is not usable");
         }
     }

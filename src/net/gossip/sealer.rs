@@ -175,7 +175,8 @@ mod tests {
 
     #[test]
     fn a_datagram_that_others_have_overtaken_is_refused() {
-        let (sender, receiver) = (sealer(3), sealer(3));
+        let sender = sealer(3);
+        let receiver = sealer(3);
         let datagrams: Vec<_> = (0..300).map(|_| sender.seal(MESSAGE).unwrap()).collect();
         assert!(receiver.open(&datagrams[254]).is_some());
         assert!(receiver.open(&datagrams[299]).is_some());
@@ -201,7 +202,8 @@ mod tests {
             cut in 0..45_usize,
             flipped in 0..(45 * 8_usize),
         ) {
-            let (sender, receiver) = (sealer(3), sealer(3));
+            let sender = sealer(3);
+            let receiver = sealer(3);
             let datagram = sender.seal(MESSAGE).unwrap();
             let mut other = datagram.clone();
             other[flipped / 8] ^= 1 << (flipped % 8);

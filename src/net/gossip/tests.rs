@@ -174,7 +174,8 @@ async fn kill(node: ChitchatDiscovery) {
 
 #[tokio::test]
 async fn published_facts_reach_the_others_and_only_changes_wake() {
-    let (first, second) = (free_address(), free_address());
+    let first = free_address();
+    let second = free_address();
     let seed = ChitchatDiscovery::start(options(3, 1, first, &[])).await.unwrap();
     let mut named = options(3, 2, second, &[]);
     named.seeds = vec![format!("localhost:{}", first.port())];
@@ -354,8 +355,8 @@ async fn sealed_gossip_takes_nothing_of_strangers() {
     let stranger = Sealer::new(ClusterId(8), [2, 2]);
     stranger.hear(&keys(3));
     for address in &addresses {
-        let (invented, forged) =
-            (id(9, SocketAddr::from((std::net::Ipv6Addr::LOCALHOST, 9))), id(1, *address));
+        let invented = id(9, SocketAddr::from((std::net::Ipv6Addr::LOCALHOST, 9)));
+        let forged = id(1, *address);
         let falls = [&value(&invented, "key", 10)[..], &[2], &5_u64.to_le_bytes()].concat();
         let good_bye = value(&forged, LEAVING_KEY, 1000);
         for message in [syn_ack(&invented, &falls), syn_ack(&forged, &good_bye)] {

@@ -125,7 +125,8 @@ fn a_sleeping_stream_is_woken_once_for_a_burst() {
 
 #[test]
 fn finishing_sends_the_rest_and_aborting_drops_it() {
-    let (finished, aborted) = (Outbox::default(), Outbox::default());
+    let finished = Outbox::default();
+    let aborted = Outbox::default();
     for outbox in [&finished, &aborted] {
         outbox.push(PEER, Class::Client, reply(1)).unwrap();
     }
@@ -154,7 +155,9 @@ fn what_groups_carry_counts() {
         let entries = vec![entry.clone(); entries];
         let previous = LogPosition::default();
         let body = Body::Append(Append { previous, entries, commit: LogIndex(0), round: 0 });
-        let (from, to, term) = (ReplicaId(1), ReplicaId(2), Term(1));
+        let from = ReplicaId(1);
+        let to = ReplicaId(2);
+        let term = Term(1);
         let message = RaftMessage { from, to, term, body };
         cost_bytes(&Message::Group(GroupMessage { group: GroupId(1), message }))
     };

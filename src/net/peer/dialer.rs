@@ -117,7 +117,8 @@ impl Dialer {
 
     /// At a level that is shown by default once per outage, and again when its cause is another.
     fn report_unreachable(&self, cause: &str, is_news: bool) {
-        let (peer, address) = (self.peer, *self.address.borrow());
+        let peer = self.peer;
+        let address = *self.address.borrow();
         if is_news {
             tracing::info!(%peer, %address, %cause, "cannot reach peer; retrying");
         } else {

@@ -32,7 +32,8 @@ pub(crate) fn check_dialer(
     let peer = check_common(local, hello)?;
     NodeName { node: peer.node_id, cluster: peer.cluster_id }.check(names)?;
     check_place(NodeId(hello.addressee), local.node_id)?;
-    let (dialer, acceptor) = (peer.node_id, local.node_id);
+    let dialer = peer.node_id;
+    let acceptor = local.node_id;
     if dialer > acceptor {
         return Err(format!(
             "of two nodes the one with the lower id dials; node {dialer} dialled node {acceptor}"
@@ -73,7 +74,8 @@ fn check_common(local: &LocalPeer, hello: &Hello) -> Result<LocalPeer, String> {
         settings: hello.settings.clone().into_iter().collect(),
         versions: Spoken { active, newest },
     };
-    let (theirs, ours) = (peer.node_id, local.node_id);
+    let theirs = peer.node_id;
+    let ours = local.node_id;
     Err(if !local.versions.understands(peer.versions) {
         format!(
             "node {theirs} speaks {}, node {ours} speaks {}; start the newer program on the older \
@@ -81,14 +83,16 @@ fn check_common(local: &LocalPeer, hello: &Hello) -> Result<LocalPeer, String> {
             peer.versions, local.versions
         )
     } else if peer.cluster_id != local.cluster_id {
-        let (their_cluster, our_cluster) = (peer.cluster_id, local.cluster_id);
+        let their_cluster = peer.cluster_id;
+        let our_cluster = local.cluster_id;
         format!(
             "node {theirs} belongs to cluster {their_cluster}, node {ours} to cluster {our_cluster}"
         )
     } else if theirs == ours {
         format!("both nodes have the id {ours}: was a data directory copied?")
     } else if peer.partitions != local.partitions {
-        let (their_count, our_count) = (peer.partitions, local.partitions);
+        let their_count = peer.partitions;
+        let our_count = local.partitions;
         format!("node {theirs} has {their_count} partitions, node {ours} has {our_count}")
     } else {
         return Ok(peer);
@@ -131,7 +135,8 @@ mod tests {
 
     #[test]
     fn settings_that_differ_are_named_with_both_values() {
-        let (ours, mut theirs) = (peer(1), peer(2));
+        let ours = peer(1);
+        let mut theirs = peer(2);
         assert_eq!(unlike(&ours, &theirs), None);
         theirs.settings.insert("lease-reads".to_owned(), "true".to_owned());
         theirs.settings.insert("of-a-later-program".to_owned(), "1".to_owned());
@@ -146,7 +151,8 @@ mod tests {
 
     #[test]
     fn equals_shake_hands_both_ways() {
-        let (low, high) = (peer(1), peer(2));
+        let low = peer(1);
+        let high = peer(2);
         let name = |node| NodeName { node, cluster: ClusterId(0xc1) }.to_string();
         let said = hello(&low, NodeId(2));
         for names in [vec![], vec![NODE_NAME.to_owned()], vec![name(NodeId(1))]] {
@@ -165,7 +171,8 @@ mod tests {
 
     #[test]
     fn every_mismatch_is_refused_in_words_that_name_both_sides() {
-        let (one, two) = ("0000000000000001", "0000000000000002");
+        let one = "0000000000000001";
+        let two = "0000000000000002";
         assert_eq!(
             refusal(|hello| hello.cluster_id = 0xc2),
             format!(
@@ -196,7 +203,8 @@ mod tests {
         ) {
             let Ok(said) = Hello::decode(&bytes[..]) else { return Ok(()) };
             if let Ok(found) = check_dialer(&peer(2), &said, &[]) {
-                let (ours, theirs) = (peer(2), (found.cluster_id, found.partitions));
+                let ours = peer(2);
+                let theirs = (found.cluster_id, found.partitions);
                 prop_assert_eq!(theirs, (ours.cluster_id, ours.partitions));
                 prop_assert!(said.addressee == 2 && found.node_id < ours.node_id);
                 let _told = unlike(&ours, &found);

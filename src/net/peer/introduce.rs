@@ -47,7 +47,8 @@ pub(crate) async fn introduce(
     let reply =
         reply.map_err(|error| format!("cannot reach seed {seed}: {}", describe(error.as_ref())))?;
     let theirs = ProtocolVersion(reply.protocol_version);
-    let (oldest, newest) = (ProtocolVersion::OLDEST, ProtocolVersion::NEWEST);
+    let oldest = ProtocolVersion::OLDEST;
+    let newest = ProtocolVersion::NEWEST;
     if !(oldest..=newest).contains(&theirs) {
         return Err(format!(
             "the cluster of seed {seed} uses protocol {theirs}, this node speaks {oldest} and \

@@ -121,7 +121,8 @@ impl Transport for PeerTransport {
     }
 
     fn is_known(&self, node: NodeId) -> bool {
-        let (live, members) = (self.board.live.read(), self.board.tls.members());
+        let live = self.board.live.read();
+        let members = self.board.tls.members();
         live.get(&node).is_some_and(|connection| members.know(node, &connection.shown.lock()))
     }
 

@@ -122,7 +122,8 @@ impl Switchboard {
     pub(crate) fn admit(&self, checked: Result<LocalPeer, String>) -> Result<LocalPeer, String> {
         let peer = checked?;
         if let Some(why) = self.refused.read().get(&peer.node_id) {
-            let (node, own) = (peer.node_id, self.local.node_id);
+            let node = peer.node_id;
+            let own = self.local.node_id;
             return Err(format!("node {node} is refused by node {own}: {why}"));
         }
         Ok(peer)
@@ -208,7 +209,8 @@ impl Attachment {
     pub(crate) fn attach(&self, peer: &LocalPeer) -> bool {
         let attached = self.board.attach(&self.connection);
         if attached {
-            let (id, incarnation) = (peer.node_id, peer.incarnation);
+            let id = peer.node_id;
+            let incarnation = peer.incarnation;
             tracing::info!(peer = %id, name = %peer.name, %incarnation, "connected to peer");
             self.board.refusals.clear(id);
             if let Some(unlike) = handshake::unlike(&self.board.local, peer) {

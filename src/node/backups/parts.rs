@@ -135,12 +135,16 @@ impl Backups {
             let times = (self.gate.fence.reap_after, self.gate.replica.live.hint_window.get());
             addition_since(Timestamp(base?.through), floor, times)
         };
-        let (since, now_ms) = (begins(), self.gate.replica.clock.time_ms());
+        let since = begins();
+        let now_ms = self.gate.replica.clock.time_ms();
         let options = options_of(keyspace, Guarantee::Default);
-        let (mut after, mut done) = (None, false);
+        let mut after = None;
+        let mut done = false;
         while !done {
             let bytes_max = self.make_way().await;
-            let (prefix, rows_max, keys_only) = (Bytes::new(), PAGE_ROWS, false);
+            let prefix = Bytes::new();
+            let rows_max = PAGE_ROWS;
+            let keys_only = false;
             let range = ListRange { prefix, after, rows_max, bytes_max, keys_only };
             let page = self.patiently(|| {
                 let how = (&options, self.gate.env.now() + REQUEST_TIME);
@@ -172,7 +176,8 @@ impl Backups {
         writer: &mut PartWriter<'_>,
     ) -> Result<(), String> {
         let partition = PartitionId(writer.part.partition);
-        let (group, gateway) = (GroupId::of(partition), &self.groups.gateway);
+        let group = GroupId::of(partition);
+        let gateway = &self.groups.gateway;
         let refused = |refusal: ForwardRefusal| not_copied(group, refusal);
         // From then on all is applied here that was acknowledged before.
         self.read_led(group, keyspace, Key::default()).await.map_err(refused)?;
@@ -182,10 +187,12 @@ impl Backups {
         // Writes that were lost with the former life have left no deletes.
         let since = base.filter(|base| base.life == life).map(|base| base.through);
         (writer.part.life, writer.part.since) = (life, since);
-        let (mut after, mut done) = (None::<Key>, false);
+        let mut after = None::<Key>;
+        let mut done = false;
         while !done {
             let bytes_max = self.make_way().await as usize;
-            let (store, from) = (Arc::clone(&self.gate.replica.store), after.take());
+            let store = Arc::clone(&self.gate.replica.store);
+            let from = after.take();
             let scan = move || store.scan((keyspace, partition), from.as_ref(), bytes_max);
             let page = run_blocking(&*self.gate.env, scan).await;
             let mut page = page.map_err(|error| error.to_string())?;
@@ -274,7 +281,8 @@ impl Backups {
         let keyspace = state.keyspace(into).ok_or("the keyspace to restore was dropped")?;
         let mut restored = 0;
         for piece in part.pieces.clone() {
-            let (repository, backup) = (repository.clone(), backup.to_owned());
+            let repository = repository.clone();
+            let backup = backup.to_owned();
             let read = move || repository.rows(&backup, &piece);
             let rows = run_blocking(&*self.gate.env, read).await?;
             restored += match keyspace.mode {
@@ -296,10 +304,14 @@ impl Backups {
     ) -> Result<u64, String> {
         let options =
             |replicas| options_of(keyspace, Guarantee::Quorum { replicas, sloppy: Some(false) });
-        let (usual, by_all) = (options(None), options(Some(Replicas::Level(Level::All))));
-        let (now_ms, merge) = (self.gate.replica.clock.time_ms(), keyspace.id.merge());
+        let usual = options(None);
+        let by_all = options(Some(Replicas::Level(Level::All)));
+        let now_ms = self.gate.replica.clock.time_ms();
+        let merge = keyspace.id.merge();
         let name = &keyspace.name;
-        let (mut under_way, mut bytes, mut restored) = (FuturesUnordered::new(), 0, 0);
+        let mut under_way = FuturesUnordered::new();
+        let mut bytes = 0;
+        let mut restored = 0;
         for (key, record) in rows {
             if Revision::of(record.version).is_some() || !is_sound(merge, &record) {
                 return Err(format!("{key:?} is of another kind than keyspace {name:?}"));
@@ -338,7 +350,8 @@ impl Backups {
     ) -> Result<u64, String> {
         let topology = self.gate.topology.load();
         let partitioning = topology.ring.partitioning();
-        let (mut steps, restored) = (BTreeMap::<PartitionId, Vec<_>>::new(), rows.len() as u64);
+        let mut steps = BTreeMap::<PartitionId, Vec<_>>::new();
+        let restored = rows.len() as u64;
         for (key, record) in rows {
             let stored = Stored::from_record(&record);
             let stored = stored.map_err(|error| format!("{key:?}: {error}"))?;
@@ -348,7 +361,8 @@ impl Backups {
         // A limit that was lowered since does not keep values out that were let in before.
         let limits =
             Limits { value_bytes_max: TRANSACTION_BYTES_MAX, ..self.config.limits.clone() };
-        let (client, clock) = (&*self.groups.client, &*self.gate.replica.clock);
+        let client = &*self.groups.client;
+        let clock = &*self.gate.replica.clock;
         let timeout = self.gate.replica.live.request_timeout.get();
         let strong =
             Strong { client, clock, limits: &limits, timeout, ring: &topology.ring, keyspace };
@@ -364,7 +378,8 @@ impl Backups {
         rows: Vec<Vec<(Key, Action)>>,
     ) -> Result<(), String> {
         // By its session a transaction that is made again is done once, and none after a later one.
-        let (client, mut acknowledged) = (ClientId(self.gate.env.random()), 0);
+        let client = ClientId(self.gate.env.random());
+        let mut acknowledged = 0;
         let mut rows = rows.into_iter().peekable();
         while rows.peek().is_some() {
             let mut bytes = 0;
@@ -382,7 +397,9 @@ impl Backups {
             self.gate.replica.admission.wait(Class::Transfer).await;
             check_room(&together, &self.gate.replica.health, self.gate.own)
                 .map_err(|error| error.to_string())?;
-            let (sequence, opens, request) = (acknowledged + 1, true, None);
+            let sequence = acknowledged + 1;
+            let opens = true;
+            let request = None;
             let session = SessionStamp { client, sequence, acknowledged, opens, request };
             let options = options_of(strong.keyspace, Guarantee::of_group(None, Some(session)));
             let key = together[0].0.clone();
@@ -425,7 +442,8 @@ impl PartWriter<'_> {
             return Ok(());
         }
         let file = format!("{}.{}", self.stem, self.part.pieces.len());
-        let (repository, backup) = (self.repository.clone(), self.backup.clone());
+        let repository = self.repository.clone();
+        let backup = self.backup.clone();
         let env = Arc::clone(&self.backups.gate.env);
         let store = move || {
             let (piece, bytes) = writer.finish((&backup, file), &repository.keys, || env.random());
@@ -463,7 +481,8 @@ fn is_gone(record: &Record, now_ms: u64) -> bool {
 }
 
 fn options_of(keyspace: &Keyspace, guarantee: Guarantee) -> RequestOptions {
-    let (keyspace, timeout) = (Some(Arc::from(keyspace.name.as_str())), Some(REQUEST_TIME));
+    let keyspace = Some(Arc::from(keyspace.name.as_str()));
+    let timeout = Some(REQUEST_TIME);
     RequestOptions { keyspace, guarantee, timeout, ..RequestOptions::default() }
 }
 

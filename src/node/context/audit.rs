@@ -97,8 +97,12 @@ impl Deed {
         event: &'static str,
         address: Option<SocketAddr>,
     ) -> Deed {
-        let (log, outcome) = (Arc::clone(log), Some(UNKNOWN));
-        let (user, keyspace, keys, request) = (None, None, Vec::new(), None);
+        let log = Arc::clone(log);
+        let outcome = Some(UNKNOWN);
+        let user = None;
+        let keyspace = None;
+        let keys = Vec::new();
+        let request = None;
         Deed { log, event, address, user, keyspace, keys, key_count: 0, request, outcome }
     }
 
@@ -289,7 +293,8 @@ impl AuditLog {
     fn write(&self, mut target: Target) {
         let mut noted = 0;
         loop {
-            let (lines, mut at) = (self.next(&mut noted), 0);
+            let lines = self.next(&mut noted);
+            let mut at = 0;
             if lines.is_empty() {
                 return;
             }

@@ -74,7 +74,8 @@ impl Clock {
     /// Milliseconds since 1970: by this machine's wall clock, or by those of the peers where they
     /// agree that it is wrong.
     pub(crate) fn time_ms(&self) -> u64 {
-        let (wall_ms, now) = (self.env.wall_ms(), self.env.now());
+        let wall_ms = self.env.wall_ms();
+        let now = self.env.now();
         self.peers.read().time_ms(wall_ms, now)
     }
 
@@ -128,7 +129,9 @@ impl Clock {
     }
 
     fn look(&self) -> Fault {
-        let (wall_ms, now, peers) = (self.env.wall_ms(), self.env.now(), self.peers.read());
+        let wall_ms = self.env.wall_ms();
+        let now = self.env.now();
+        let peers = self.peers.read();
         match (peers.error_ms(wall_ms, now), peers.dispute_ms(wall_ms, now)) {
             (0, ahead_ms) => Fault { ahead_ms, is_disputed: true },
             (ahead_ms, _) => Fault { ahead_ms, is_disputed: false },

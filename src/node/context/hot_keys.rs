@@ -80,7 +80,8 @@ mod tests {
     #[test]
     fn rates_are_those_of_all_requests() {
         let sampler = KeySampler::new(NOW);
-        let (hot, cold) = (Key::from("hot"), Key::from("cold"));
+        let hot = Key::from("hot");
+        let cold = Key::from("cold");
         for number in 0..100_000 {
             let key = if number % 4 == 0 { &cold } else { &hot };
             sampler.note(KeyspaceId::DEFAULT, key, || NOW);

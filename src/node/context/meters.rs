@@ -69,7 +69,8 @@ mod tests {
     /// A state with these keyspaces, each with a limit on operations or none.
     fn limited(keyspaces: &[(&str, Option<u64>)]) -> SystemState {
         samples::decided(keyspaces.iter().map(|(name, operations_per_second)| {
-            let (operations_per_second, bytes_per_second) = (*operations_per_second, None);
+            let operations_per_second = *operations_per_second;
+            let bytes_per_second = None;
             SystemCommand::CreateKeyspace {
                 name: (*name).to_owned(),
                 mode: Mode::Quorum,

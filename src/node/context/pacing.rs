@@ -196,7 +196,8 @@ mod tests {
         let pacing = pacing();
         let rate = PacedRate::new(&pacing, &Live::new(1 << 20));
         rate.ready().await;
-        let (before, pace) = (pacing.env.now(), pacing.pace());
+        let before = pacing.env.now();
+        let pace = pacing.pace();
         rate.pay(1 << 20);
         let ready = rate.throttle.lock().ready_at();
         let second = Duration::from_secs(1);

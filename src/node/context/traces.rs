@@ -92,7 +92,8 @@ impl Tracer {
         let queue =
             SpanQueue::new(endpoint, (own, &config.name), Arc::clone(env), Arc::clone(metrics))
                 .map_err(|why| StartError::because("cannot send traces (--otlp-endpoint)", why))?;
-        let (ratio, queue) = (config.trace_ratio, Arc::new(queue));
+        let ratio = config.trace_ratio;
+        let queue = Arc::new(queue);
         Ok(Some(Arc::new(Tracer { own, ratio, queue, open: Mutex::default() })))
     }
 
@@ -102,7 +103,8 @@ impl Tracer {
         operation: Operation,
         options: &RequestOptions,
     ) -> Option<Box<RequestSpan>> {
-        let (random, keyspace) = (|| self.queue.env.random(), options.keyspace_name());
+        let random = || self.queue.env.random();
+        let keyspace = options.keyspace_name();
         let parent = options.caller.as_ref().and_then(|caller| caller.trace);
         let parent = parent.or_else(|| {
             let sampled = ((random() >> 11) as f64) < self.ratio * (1u64 << 53) as f64;
@@ -155,7 +157,8 @@ impl Tracer {
 
     /// Ends the spans whose deadlines have passed without a reply.
     pub(crate) fn expire(&self) {
-        let (now, mut open) = (self.queue.env.now(), self.open.lock());
+        let now = self.queue.env.now();
+        let mut open = self.open.lock();
         open.parents.retain(|_, (_, deadline)| now < *deadline);
         open.spans.retain(|_, (span, deadline)| {
             span.record.took = (*deadline <= now).then(|| deadline.since(span.began));

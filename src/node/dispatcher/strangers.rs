@@ -134,7 +134,8 @@ mod tests {
     const STRANGER: NodeId = NodeId(7);
 
     fn asks(group: GroupId, ask: Ask) -> Message {
-        let (request, time_left) = (RequestId(1), Duration::from_secs(1));
+        let request = RequestId(1);
+        let time_left = Duration::from_secs(1);
         Message::Forward(Forward { request, group, time_left, ask, hand_on: false })
     }
 
@@ -156,13 +157,16 @@ mod tests {
     }
 
     fn of_group(group: GroupId, body: Body) -> Message {
-        let (from, to, term) = (ReplicaId(1), ReplicaId(2), Term(3));
+        let from = ReplicaId(1);
+        let to = ReplicaId(2);
+        let term = Term(3);
         Message::Group(GroupMessage { group, message: RaftMessage { from, to, term, body } })
     }
 
     #[test]
     fn a_stranger_may_join_and_answer_and_is_told_nothing() {
-        let (keyspace, key) = (KeyspaceId::GROUP, Key::from("k"));
+        let keyspace = KeyspaceId::GROUP;
+        let key = Key::from("k");
         let read = Read {
             request: RequestId(1),
             keyspace: KeyspaceId::DEFAULT,
@@ -172,7 +176,8 @@ mod tests {
             time_left: Duration::from_secs(1),
         };
         let answer = WriteReply { request: RequestId(1), outcome: Ok(Stored::default()) };
-        let (system, other) = (GroupId::SYSTEM, GroupId(3));
+        let system = GroupId::SYSTEM;
+        let other = GroupId(3);
         let state = Ask::Read { keyspace, key, consistency: Consistency::Linearizable };
         let secure = SystemCommand::Access(AccessCommand::Enforce {});
         let order = || Body::TimeoutNow { ordered: false };

@@ -34,7 +34,8 @@ impl Node {
         let stop = || tasks.stop_signal();
         let completions: Arc<dyn Completions> = Arc::clone(&self.dispatcher) as _;
         let hinting = Arc::clone(&completions);
-        let (committer, committing) = (Arc::clone(&self.local.committer), stop());
+        let committer = Arc::clone(&self.local.committer);
+        let committing = stop();
         tasks.spawn(async move { committer.run(completions, committing).await });
         tasks.spawn(Arc::clone(&self.local).feed_engine(stop()));
         tasks.spawn(Arc::clone(&self.local).prepare_segments(stop()));
@@ -56,7 +57,8 @@ impl Node {
         tasks.spawn(Arc::clone(&attached.handoff).run(hinting, stop()));
         tasks.spawn_until_stop(Arc::clone(&attached.anti_entropy).run());
         tasks.spawn(Arc::clone(&attached.reaper).run(stop()));
-        let (gate, groups) = (Arc::clone(&attached.gate), attached.groups.clone());
+        let gate = Arc::clone(&attached.gate);
+        let groups = attached.groups.clone();
         tasks.spawn_until_stop(value_ends::run(gate, groups));
         tasks.spawn_until_stop(Arc::clone(&attached.transfers).run());
         let rebalance = Rebalance {
@@ -106,7 +108,8 @@ async fn export_traces(tracer: Arc<Tracer>, members: Arc<Members>, mut stop: Sto
 /// Keeps the load that gossip shows up to date.
 async fn gossip_load(dispatcher: Arc<Dispatcher>) {
     let Some(attached) = dispatcher.attached.get() else { return };
-    let (replica, mut served_before) = (&attached.gate.replica, 0);
+    let replica = &attached.gate.replica;
+    let mut served_before = 0;
     loop {
         let served = replica.metrics.requests.served();
         let load = (served - served_before) / LOAD_INTERVAL.as_secs();

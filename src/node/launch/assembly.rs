@@ -104,7 +104,8 @@ impl Node {
 
     /// The facts that the node first tells about itself.
     pub fn facts(&self) -> NodeFacts {
-        let (config, identity) = (&self.config, &self.local.identity);
+        let config = &self.config;
+        let identity = &self.local.identity;
         NodeFacts {
             node_id: identity.node_id(),
             incarnation: identity.incarnation(),
@@ -178,7 +179,8 @@ impl Node {
         groups: GroupHandles,
         entry: Entry,
     ) -> Attached {
-        let (local, transport) = (&self.local, Arc::clone(&calls.transport));
+        let local = &self.local;
+        let transport = Arc::clone(&calls.transport);
         let reap_after = self.config.anti_entropy.reap_after;
         let gate = Arc::new(OwnershipCheck::new(&topology, local, reap_after, &self.tasks));
         let handoff = HintedHandoff::new(&transport, &members, &gate);

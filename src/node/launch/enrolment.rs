@@ -114,7 +114,8 @@ fn check_new(data_dir: &Path) -> Result<(), StartError> {
     if ![engine_folder::NAME, wal::FOLDER].iter().any(|folder| data_dir.join(folder).exists()) {
         return Ok(());
     }
-    let (identity, node) = (data_dir.join(identity::NAME), KeyFolder::of(data_dir).node());
+    let identity = data_dir.join(identity::NAME);
+    let node = KeyFolder::of(data_dir).node();
     let why = format!(
         "{} has the data of a node, but neither {} nor {}. Restore both files, or start the node \
          with an empty data directory: it then begins as a new one",
@@ -223,7 +224,8 @@ fn pause(least: Duration, refusals: u32) -> Duration {
 /// came from a file, which may be written anew.
 async fn join(folder: &KeyFolder, node: NodeId, config: &Config) -> Result<(), String> {
     let EnrolmentOptions { join_token, join_token_file, .. } = &config.enrolment;
-    let (mut said, mut refusals) = (String::new(), 0);
+    let mut said = String::new();
+    let mut refusals = 0;
     loop {
         let token = match (join_token, join_token_file) {
             (Some(token), _) => Ok(token.clone()),
@@ -288,7 +290,8 @@ async fn ask(
 
 /// Renews the certificate of a node that has it from the cluster's own authority.
 pub(super) async fn renew(node: Weak<Node>) {
-    let (mut said, mut failures) = (String::new(), 0);
+    let mut said = String::new();
+    let mut failures = 0;
     while let Some(node) = node.upgrade().filter(|node| node.tls.name().is_some()) {
         let replaced = node.replace_authority().await;
         let renewed = node.renew_certificate().await.and(replaced);

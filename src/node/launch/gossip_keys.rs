@@ -67,7 +67,8 @@ pub(super) async fn follow(
 /// Has the system group take another key, if one is due and this node leads the group.
 async fn renew(attached: &Attached, state: &SystemState) {
     let env = &attached.gate.replica.env;
-    let (keys, made_ms) = (state.access().gossip_keys(), env.wall_ms());
+    let keys = state.access().gossip_keys();
+    let made_ms = env.wall_ms();
     let leads = attached.groups.gateway.leader(GroupId::SYSTEM) == Some(attached.gate.own);
     let is_due = || keys.is_due(made_ms, state.members().len() == 1);
     if !leads || !state.access().is_enforced() || !is_due() {

@@ -60,7 +60,8 @@ mod tests {
 
     #[test]
     fn a_folder_that_lies_elsewhere_is_refused() {
-        let (dir, elsewhere) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let dir = tempfile::tempdir().unwrap();
+        let elsewhere = tempfile::tempdir().unwrap();
         std::os::unix::fs::symlink(elsewhere.path(), dir.path().join("engine")).unwrap();
         let error = migrate(dir.path(), Some(EngineKind::Fjall), |_| {}).unwrap_err();
         assert!(error.to_string().contains("is a link or a mount"), "{error}");

@@ -208,7 +208,8 @@ impl RemovalCheck {
             // This very process, by another of its addresses.
             return None;
         }
-        let (ours, theirs) = (self.cluster, cluster.cluster_id);
+        let ours = self.cluster;
+        let theirs = cluster.cluster_id;
         if ours == theirs {
             let is_copied = *node == self.node;
             return match members.is_forgotten(self.node) {
@@ -294,7 +295,8 @@ mod tests {
 
     #[test]
     fn the_same_cluster_has_let_it_go_or_has_another_process_under_its_id() {
-        let (ours, pair) = (0xa, [(OWN, 1), (OTHER, 2)]);
+        let ours = 0xa;
+        let pair = [(OWN, 1), (OTHER, 2)];
         let judge = |told| check().judge("127.0.0.1:2", &told, false);
         assert_eq!(judge(told((OTHER, 7), ours, &pair)), None);
         assert_eq!(judge(told((OWN, 5), ours, &pair)), None, "this very process");

@@ -207,7 +207,8 @@ impl AntiEntropy {
 
     /// Compares pairs at once, and has the schedule rest for the rows that were read meanwhile.
     async fn attend_all(&self, pairs: Vec<Pair>) {
-        let (replica, began) = (&self.gate.replica, self.gate.env.now());
+        let replica = &self.gate.replica;
+        let began = self.gate.env.now();
         let before = replica.store.compared_bytes();
         join_all(pairs.iter().map(|pair| self.attend(*pair))).await;
         let read = replica.store.compared_bytes() - before;
@@ -219,8 +220,10 @@ impl AntiEntropy {
     /// Compares a pair and takes down what came of it.
     async fn attend(&self, pair: Pair) {
         let outcome = self.exchange(pair).await;
-        let (metrics, now) = (&self.gate.replica.metrics, self.gate.env.now());
-        let (keyspace, partition) = (pair.keyspace.0, pair.partition.0);
+        let metrics = &self.gate.replica.metrics;
+        let now = self.gate.env.now();
+        let keyspace = pair.keyspace.0;
+        let partition = pair.partition.0;
         self.runs.lock().on_attended(pair, outcome);
         match outcome {
             Ok(Outcome { differing, sent, fetched }) => {
@@ -316,7 +319,8 @@ impl AntiEntropy {
 
     async fn own_row(&self, pair: Pair, epoch: Epoch, key: &Key) -> Result<Option<Row>, Refusal> {
         let Pair { keyspace, partition, .. } = pair;
-        let (want, deadline) = (Want::Value, self.gate.env.now() + COPY_TIME);
+        let want = Want::Value;
+        let deadline = self.gate.env.now() + COPY_TIME;
         let lookup = Lookup { keyspace, partition, key: key.clone(), want, epoch, deadline };
         let found = self.gate.read_aside(lookup).await.map_err(Turned::refusal)?;
         Ok(record(found).map(|record| Row { keyspace, key: key.clone(), record }))
@@ -327,13 +331,15 @@ impl AntiEntropy {
     /// stream.
     async fn send_rows(&self, pair: Pair, epoch: Epoch, keys: &[Key]) -> Result<u64, Broken> {
         self.make_way().await;
-        let (class, time_left) = (Class::AntiEntropy, COPY_TIME);
+        let class = Class::AntiEntropy;
+        let time_left = COPY_TIME;
         let mut calls = Vec::with_capacity(keys.len());
         for key in keys {
             let Some(row) = self.own_row(pair, epoch, key).await? else { continue };
             self.pay_for(&row);
             let call = self.calls.send(pair.peer, class, |request| {
-                let (hint_for, seen) = (None, None);
+                let hint_for = None;
+                let seen = None;
                 Message::Write(Write { request, row, epoch, hint_for, seen, class, time_left })
             })?;
             calls.push(call);
@@ -359,7 +365,9 @@ impl AntiEntropy {
     async fn fetch_rows(&self, pair: Pair, epoch: Epoch, keys: &[Key]) -> Result<u64, Broken> {
         self.make_way().await;
         let Pair { keyspace, partition, peer } = pair;
-        let (class, want, time_left) = (Class::AntiEntropy, Want::Value, COPY_TIME);
+        let class = Class::AntiEntropy;
+        let want = Want::Value;
+        let time_left = COPY_TIME;
         let mut calls = Vec::with_capacity(keys.len());
         for key in keys {
             let call = self.calls.send(peer, class, |request| {

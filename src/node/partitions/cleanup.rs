@@ -17,7 +17,8 @@ const REST: Duration = Duration::from_secs(2);
 
 /// Looks after each change of the ring.
 pub(crate) async fn run(gate: Arc<OwnershipCheck>) {
-    let (mut seen, env) = (Epoch(0), &gate.env);
+    let mut seen = Epoch(0);
+    let env = &gate.env;
     loop {
         gate.topology.until(|it| it.is_admitted && it.epoch != seen).await;
         seen = gate.topology.load().epoch;

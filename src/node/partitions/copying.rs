@@ -84,7 +84,8 @@ impl Copier {
         rate: PacedRate,
         reason: Reason,
     ) -> Copier {
-        let (gate, calls) = (Arc::clone(gate), Arc::clone(calls));
+        let gate = Arc::clone(gate);
+        let calls = Arc::clone(calls);
         Copier { gate, calls, rate, reason, heard: Mutex::default(), woken: Notify::new() }
     }
 
@@ -106,7 +107,8 @@ impl Copier {
         epoch: Epoch,
         refusing: &mut BTreeSet<NodeId>,
     ) {
-        let (keyspace, partition) = (place.0.0, place.1.0);
+        let keyspace = place.0.0;
+        let partition = place.1.0;
         for source in sources {
             let is_over = self.heard(place, source).is_some();
             if is_over || refusing.contains(&source) || !self.calls.transport.is_connected(source) {
@@ -150,7 +152,9 @@ impl Copier {
         source: NodeId,
         epoch: Epoch,
     ) -> Result<Option<Heard>, Refusal> {
-        let (mut after, mut complete, mut damaged) = (None, true, 0);
+        let mut after = None;
+        let mut complete = true;
+        let mut damaged = 0;
         let floor = self.burying_floor(place);
         loop {
             self.gate.replica.admission.wait(Class::Transfer).await;
@@ -228,7 +232,8 @@ impl Copier {
     /// Counts the rows of a page, and makes them durable here.
     async fn take(&self, place: Place, page: ScanPage) -> Result<(), Refusal> {
         let metrics = &self.gate.replica.metrics;
-        let (rows, bytes) = (page.rows.len() as u64, page.cost_bytes());
+        let rows = page.rows.len() as u64;
+        let bytes = page.cost_bytes();
         match self.reason {
             Reason::Loss => {
                 metrics.damaged_rows_missed.inc_by(page.damaged.len() as u64);
@@ -339,7 +344,9 @@ fn digested(here: &ScanPage) -> Option<Compare> {
 
 /// The request for the page behind a key.
 fn scan((keyspace, partition): Place, after: Option<Key>, epoch: Epoch) -> Scan {
-    let (request, compare, page_bytes_max) = (RequestId(0), None, PAGE_BYTES);
+    let request = RequestId(0);
+    let compare = None;
+    let page_bytes_max = PAGE_BYTES;
     Scan { request, keyspace, partition, after, epoch, compare, page_bytes_max }
 }
 

@@ -55,7 +55,8 @@ struct Farewell {
 
 impl Rebalance {
     pub(crate) async fn run(self) {
-        let (mut farewell, env) = (Farewell::default(), &self.gate.env);
+        let mut farewell = Farewell::default();
+        let env = &self.gate.env;
         loop {
             let topology = self.gate.topology.load();
             let busy = self.is_busy(&topology.state);

@@ -47,7 +47,8 @@ impl Scans {
         calls: &Arc<PeerCalls>,
         rate: PacedRate,
     ) -> Arc<Scans> {
-        let (gate, calls) = (Arc::clone(gate), Arc::clone(calls));
+        let gate = Arc::clone(gate);
+        let calls = Arc::clone(calls);
         let slots = Semaphore::new(SCANS_AT_ONCE_MAX);
         let queue = Arc::new(Semaphore::new(SCANS_AT_ONCE_MAX + SCANS_WAITING_MAX));
         Arc::new(Scans { gate, calls, slots, queue, rate })
@@ -74,7 +75,8 @@ impl Scans {
 
     /// The page, when its turn has come.
     async fn reply_to(&self, scan: Scan) -> ScanReply {
-        let (request, env) = (scan.request, &self.gate.env);
+        let request = scan.request;
+        let env = &self.gate.env;
         let longest = env.now() + WAIT_MAX;
         // The semaphore is never closed.
         let _slot = self.slots.acquire().await;
@@ -115,7 +117,8 @@ fn page(replica: &Replica, scan: &Scan) -> Result<(ScanPage, u64), Refusal> {
     let mut read = listed.cost_bytes();
     let Some(theirs) = &scan.compare else { return Ok((listed, read)) };
     let is_within = |key: &Key| theirs.up_to.as_ref().is_none_or(|last| key <= last);
-    let (mut digest, mut damaged) = (Digest::default(), listed.damaged.clone());
+    let mut digest = Digest::default();
+    let mut damaged = listed.damaged.clone();
     let mut next = None;
     loop {
         let page = next.as_ref().unwrap_or(&listed);

@@ -70,16 +70,20 @@ struct Count {
 
 impl Sizes {
     pub(crate) async fn run(self: Arc<Self>, gate: Arc<OwnershipCheck>) {
-        let (env, replica) = (&gate.env, &gate.replica);
-        let (mut began_by, mut began_at) = (None, env.now());
+        let env = &gate.env;
+        let replica = &gate.replica;
+        let mut began_by = None;
+        let mut began_at = env.now();
         loop {
-            let (topology, now) = (gate.topology.load(), env.now());
+            let topology = gate.topology.load();
+            let now = env.now();
             let changes = Some((replica.metrics.wal_records.get(), replica.store.active_bytes()));
             let is_due = changes != began_by || now.since(began_at) >= IDLE_INTERVAL;
             if is_due && self.counts.lock().begin_round(&held(&topology, gate.own)) {
                 (began_by, began_at) = (changes, now);
             }
-            let (sizes, store) = (Arc::clone(&self), Arc::clone(&replica.store));
+            let sizes = Arc::clone(&self);
+            let store = Arc::clone(&replica.store);
             let now_ms = replica.clock.time_ms();
             run_blocking(&**env, move || sizes.count_slice(&store, now_ms)).await;
             let rest = (env.now().since(now) * REST_TIMES).clamp(REST, REST_MAX);
@@ -117,7 +121,8 @@ impl Sizes {
         due.sort_by_key(|(keyspace, partition)| (*partition, *keyspace));
         let mut begun = counts.begun.clone();
         drop(counts);
-        let (mut bytes_left, mut counted) = (SLICE_BYTES, Vec::new());
+        let mut bytes_left = SLICE_BYTES;
+        let mut counted = Vec::new();
         let mut due = due.into_iter().peekable();
         while let Some(&place) = due.peek().filter(|_| bytes_left > 0) {
             let (after, mut size) = match begun.take() {

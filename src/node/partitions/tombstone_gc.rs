@@ -204,7 +204,8 @@ impl TombstoneGc {
             Ok(news) => news,
             Err(refusal) => return tracing::debug!(%refusal, "nothing can be promised now"),
         };
-        let (node, incarnation) = (self.gate.own, self.gate.replica.identity.incarnation());
+        let node = self.gate.own;
+        let incarnation = self.gate.replica.identity.incarnation();
         let command = SystemCommand::Shared { node, incarnation, partitions: news.clone() };
         match self.groups.system.propose(command, DECISION_TIMEOUT).await {
             Ok(_) => self.seen.lock().told.extend(news),
@@ -272,7 +273,8 @@ impl TombstoneGc {
         floor: ReapFloor,
         sweep: &mut Sweep,
     ) -> Result<bool, StoreError> {
-        let (replica, env) = (&self.gate.replica, &self.gate.env);
+        let replica = &self.gate.replica;
+        let env = &self.gate.env;
         let begun = sweep.begun.take().filter(|(of, ..)| *of == place);
         let (floor, mut after) = begun.map_or((floor, None), |(_, floor, after)| (floor, after));
         sweep.rate.set_rate(replica.live.anti_entropy_read_bytes_per_second.get(), env.now());

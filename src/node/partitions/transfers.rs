@@ -65,8 +65,10 @@ impl Transfers {
     }
 
     pub(crate) fn activity(&self) -> Activity {
-        let (copies, metrics) = (self.due.lock().len(), &self.copier.gate.replica.metrics);
-        let (rows, bytes) = (metrics.transfer_rows.get(), about_size(metrics.transfer_bytes.get()));
+        let copies = self.due.lock().len();
+        let metrics = &self.copier.gate.replica.metrics;
+        let rows = metrics.transfer_rows.get();
+        let bytes = about_size(metrics.transfer_bytes.get());
         let state = if copies > 0 { "busy" } else { "idle" };
         let detail =
             format!("{copies} partitions on their way here; {rows} rows ({bytes}) taken over");
@@ -107,7 +109,8 @@ impl Transfers {
         if let Err(refusal) = gate.fence.promise(floors.max().unwrap_or_default()).await {
             return tracing::debug!(%refusal, "rows are taken over, but not promised for");
         }
-        let (node, incarnation) = (gate.own, gate.replica.identity.incarnation());
+        let node = gate.own;
+        let incarnation = gate.replica.identity.incarnation();
         let command = SystemCommand::Synced { node, incarnation, partitions };
         if let Err(error) = self.groups.system.propose(command, DECISION_TIMEOUT).await {
             tracing::debug!(%error, "the system group is told after the next look");
@@ -187,7 +190,8 @@ fn wanted(
 fn changes(present: &Ring, coming: &Ring, partition: PartitionId, own: NodeId) -> bool {
     let of = |ring: &Ring| ring.primaries(partition).iter().copied().collect::<BTreeSet<NodeId>>();
     let other_factor = present.replication_factor() != coming.replication_factor();
-    let (present, coming) = (of(present), of(coming));
+    let present = of(present);
+    let coming = of(coming);
     coming.contains(&own) && (coming != present || other_factor)
 }
 

@@ -35,7 +35,8 @@ const TURN_BYTES: usize = 64 << 10;
 /// Searches one partition after the other, each when its time has come, and rests for as long as
 /// that took: where very many values end all the time, a search is due again at once.
 pub(crate) async fn run(gate: Arc<OwnershipCheck>, groups: GroupHandles) {
-    let (env, gateway) = (&gate.env, &groups.gateway);
+    let env = &gate.env;
+    let gateway = &groups.gateway;
     loop {
         let began = env.now();
         for group in gateway.census().ends_unsearched {
@@ -58,17 +59,21 @@ pub(crate) async fn run(gate: Arc<OwnershipCheck>, groups: GroupHandles) {
 /// Searches a partition; false if some of its rows cannot be read now.
 async fn search(gate: &OwnershipCheck, groups: &GroupHandles, group: GroupId) -> bool {
     let Some(state) = groups.gateway.system() else { return false };
-    let (topology, limits) = (gate.topology.load(), Limits::default());
-    let (client, clock) = (&*groups.client, &*gate.replica.clock);
+    let topology = gate.topology.load();
+    let limits = Limits::default();
+    let client = &*groups.client;
+    let clock = &*gate.replica.clock;
     let timeout = limits.request_timeout;
     let tell = |found| groups.gateway.push(Event::Ends(group, Search::Found(found)));
     for keyspace in state.keyspaces().filter(|keyspace| keyspace.mode == Mode::Strong) {
         let strong =
             Strong { client, clock, limits: &limits, timeout, ring: &topology.ring, keyspace };
-        let (place, mut after) = ((keyspace.id, group.partition()), None::<Key>);
+        let place = (keyspace.id, group.partition());
+        let mut after = None::<Key>;
         loop {
             gate.replica.admission.wait(Class::AntiEntropy).await;
-            let (store, from) = (Arc::clone(&gate.replica.store), after.take());
+            let store = Arc::clone(&gate.replica.store);
+            let from = after.take();
             let scan = move || store.scan(place, from.as_ref(), TURN_BYTES);
             let page = match run_blocking(&*gate.env, scan).await {
                 Ok(page) => page,
@@ -104,7 +109,8 @@ async fn search(gate: &OwnershipCheck, groups: &GroupHandles, group: GroupId) ->
 /// group's log does it, so no replica lets go of what another one still has.
 async fn end_values(strong: &Strong<'_>, ended: &[End]) -> bool {
     let Some((_, _, key)) = ended.first() else { return true };
-    let (key, options) = (key.clone(), RequestOptions::default());
+    let key = key.clone();
+    let options = RequestOptions::default();
     // Whoever meets an ended value leaves a tombstone. A read leaves another value alone.
     let meet = |(_, _, key): &End| (key.clone(), Action::Read);
     let operation = Operation::Transact(ended.iter().map(meet).collect());

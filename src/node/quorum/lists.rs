@@ -59,7 +59,8 @@ impl Lists {
     /// # Errors
     /// [`RequestError::Overloaded`] naming `listings_max`.
     pub(crate) fn admit(&self) -> Result<tokio::sync::SemaphorePermit<'_>, RequestError> {
-        let (limit, max) = ("listings_max", LISTINGS_MAX);
+        let limit = "listings_max";
+        let max = LISTINGS_MAX;
         self.listings.try_acquire().map_err(|_| RequestError::Overloaded { limit, max })
     }
 
@@ -69,7 +70,8 @@ impl Lists {
         setup: ListSetup,
         list: List,
     ) -> Result<Merged, RequestError> {
-        let (env, deadline) = (&self.gate.env, setup.deadline);
+        let env = &self.gate.env;
+        let deadline = setup.deadline;
         let mut core = ListQuorum::new(setup, env.now());
         let mut asked = FuturesUnordered::new();
         loop {
@@ -137,7 +139,8 @@ impl Lists {
             return Err(Refusal::Expired);
         }
         self.gate.admits_list(&list).map_err(Turned::refusal)?;
-        let (replica, asked) = (Arc::clone(&self.gate.replica), list.clone());
+        let replica = Arc::clone(&self.gate.replica);
+        let asked = list.clone();
         let page = run_blocking(&*self.gate.env, move || replica.list(&asked)).await?;
         drop(turn);
         self.gate.admits_list(&list).map_err(Turned::refusal)?;
@@ -184,9 +187,11 @@ impl Coordinator {
             let hedge_after = hedge_after.map(|after| after.max(HEDGE_LEAST));
             let merge = keyspace.merge();
             let setup = ListSetup { primaries, required, merge, hedge_after, deadline };
-            let (epoch, range) = (topology.epoch, range.clone());
+            let epoch = topology.epoch;
+            let range = range.clone();
             // Each replica is asked under a number of its own, with the time that is left then.
-            let (request, time_left) = (RequestId(0), Duration::ZERO);
+            let request = RequestId(0);
+            let time_left = Duration::ZERO;
             let list = List { request, keyspace, partition, range, epoch, time_left };
             let error = match lists.gather(setup, list).await {
                 Ok(merged) => return Ok(merged),
@@ -214,7 +219,8 @@ impl Coordinator {
             if !self.gate.replica.admission.admits(Class::Repair) {
                 return;
             }
-            let (operation, options) = (Operation::Get { one: false }, options.clone());
+            let operation = Operation::Get { one: false };
+            let options = options.clone();
             // Whatever comes of it: the next listing, or read, finds the key again.
             let _read = self.serve(keyspace, Request { key, operation, options }).await;
         }

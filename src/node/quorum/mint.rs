@@ -92,8 +92,10 @@ impl Coordinator {
     ) -> Result<Record, RequestError> {
         let Asked { keyspace, started, deadline, .. } = *asked;
         // Each owner is asked under a number of its own, with the time that is left then.
-        let (request, time_left) = (RequestId(0), Duration::ZERO);
-        let (epoch, key) = (Epoch::default(), asked.key.clone());
+        let request = RequestId(0);
+        let time_left = Duration::ZERO;
+        let epoch = Epoch::default();
+        let key = asked.key.clone();
         let mut mint = Mint { request, keyspace, key, change, context, epoch, time_left };
         loop {
             let topology = self.gate.topology.load();
@@ -165,7 +167,8 @@ impl Coordinator {
         if owner != self.gate.own {
             return self.mint_there(owner, mint, time_left).await;
         }
-        let ((sender, minted), span) = (oneshot::channel(), Span::here(MINT));
+        let (sender, minted) = oneshot::channel();
+        let span = Span::here(MINT);
         let outcome = match self.gate.mint(partition, mint, ReplyTo::Writer(sender)) {
             Err(turned) => Err(turned.refusal()),
             Ok(()) => tokio::select! { biased;

@@ -260,7 +260,8 @@ pub(crate) struct Pace {
 
 impl ReplicaLatencies {
     pub(crate) fn pace(&self, node: NodeId, now: Moment) -> Pace {
-        let (reads, writes) = (self.reads.lock(), self.writes.lock());
+        let reads = self.reads.lock();
+        let writes = self.writes.lock();
         Pace {
             read: reads.mean(node, now),
             write: writes.mean(node, now),

@@ -61,7 +61,9 @@ impl Coordinator {
             let partition = placement.ring.partition_of(asked.key);
             let ring = placement.read_ring(partition);
             let required = placement.quorum(Access::Read, ring, options.guarantee.replicas())?;
-            let (key, want, epoch) = (asked.key.clone(), Want::Value, topology.epoch);
+            let key = asked.key.clone();
+            let want = Want::Value;
+            let epoch = topology.epoch;
             let lookup = Lookup { keyspace, partition, key, want, epoch, deadline };
             let setup = self.read_setup(&topology, placement, partition, required, asked);
             let seen = seen.clone().map(|seen| seen.above(topology.reap_floor(partition).at));
@@ -102,7 +104,8 @@ impl Coordinator {
         let is_majority = required >= majority(ring.replicas_in_effect());
         let other = placement.other_ring(partition).filter(|_| is_majority);
         let alongside = other.map(|other| {
-            let (first, owners) = (primaries.len(), other.primaries(partition).to_vec());
+            let first = primaries.len();
+            let owners = other.primaries(partition).to_vec();
             self.add_owners(&mut primaries, &topology.up, &owners);
             // A number that the other owners cannot give is all of them.
             let required = placement.quorum(Access::Read, other, options.guarantee.replicas());
@@ -262,7 +265,8 @@ impl Coordinator {
         let (orders, lookup, lingers) = self.reads.step(number, |operation| {
             let waited = operation.client.is_some();
             event(&mut operation.core, now);
-            let (orders, done) = (operation.drain(), operation.core.is_done());
+            let orders = operation.drain();
+            let done = operation.core.is_done();
             let lingers = waited && operation.client.is_none() && !done;
             ((orders, operation.lookup.clone(), lingers), done)
         })?;
@@ -306,7 +310,8 @@ impl Coordinator {
     }
 
     fn read_behind(&self, number: u64, lookup: &Lookup, want: Want) {
-        let (me, span) = (Weak::clone(&self.me), Span::here(READ));
+        let me = Weak::clone(&self.me);
+        let span = Span::here(READ);
         if let Some(tracer) = &self.gate.replica.tracer {
             // If the disk is slow, another task asks the first peer.
             tracer.parent_of(Owner::Read.request(number), lookup.deadline);
@@ -346,7 +351,8 @@ impl Coordinator {
         self.gate.replica.metrics.read_repairs.inc();
         let request = Owner::Read.request(number);
         let row = Row { keyspace: lookup.keyspace, key: lookup.key.clone(), record };
-        let (epoch, time_left) = (lookup.epoch, lookup.deadline.since(self.gate.env.now()));
+        let epoch = lookup.epoch;
+        let time_left = lookup.deadline.since(self.gate.env.now());
         let class = if awaited { Class::Client } else { Class::Repair };
         let refused = if to == self.gate.own {
             let reply_to = ReplyTo::Own(request, None);

@@ -137,7 +137,8 @@ impl Coordinator {
         let mut primaries = Vec::new();
         self.add_owners(&mut primaries, &topology.up, present.primaries(partition));
         let coming = coming.map(|ring| {
-            let (first, owners) = (primaries.len(), ring.primaries(partition).to_vec());
+            let first = primaries.len();
+            let owners = ring.primaries(partition).to_vec();
             self.add_owners(&mut primaries, &topology.up, &owners);
             let required = placement.quorum(Access::Write, ring, wanted);
             let required = required.unwrap_or(ring.replicas_in_effect());
@@ -150,8 +151,8 @@ impl Coordinator {
         });
         let fallbacks = fallbacks.collect();
         let setup = WriteSetup { primaries, fallbacks, required, coming, sloppy, deadline };
-        let (replicas, under_replicated) =
-            (present.replicas_in_effect(), placement.is_under_replicated());
+        let replicas = present.replicas_in_effect();
+        let under_replicated = placement.is_under_replicated();
         let receipt = Receipt { required, replicas, under_replicated, ..Receipt::default() };
         Ok(Aimed { setup, partition, epoch: topology.epoch, receipt })
     }
@@ -164,10 +165,13 @@ impl Coordinator {
         started: Moment,
     ) -> Result<Receipt, WriteError> {
         let Aimed { setup, partition, epoch, receipt } = aimed;
-        let (deadline, version) = (setup.deadline, Some(row.record.version));
+        let deadline = setup.deadline;
+        let version = Some(row.record.version);
         let core = WriteQuorum::new(setup, started);
         let (client, answer) = oneshot::channel();
-        let (request, class, time_left) = (RequestId(0), Class::Client, Duration::ZERO);
+        let request = RequestId(0);
+        let class = Class::Client;
+        let time_left = Duration::ZERO;
         let number = self.writes.insert(WriteOperation {
             core,
             owner,
@@ -226,7 +230,8 @@ impl Coordinator {
         let stepped = self.writes.step(number, |operation| {
             let waited = operation.client.is_some();
             event(&mut operation.core, now);
-            let (orders, done) = (operation.drain(number, now), operation.core.is_done());
+            let orders = operation.drain(number, now);
+            let done = operation.core.is_done();
             let lingers = waited && operation.client.is_none() && !done;
             ((orders, lingers, operation.started), done)
         });
@@ -243,7 +248,8 @@ impl Coordinator {
     fn carry_out_write(&self, number: u64, order: Order) {
         match order {
             Order::Send { to, write, partition } if to == self.gate.own => {
-                let (tracer, request) = (self.gate.replica.tracer.as_ref(), write.request);
+                let tracer = self.gate.replica.tracer.as_ref();
+                let request = write.request;
                 tracer.inspect(|tracer| tracer.on_write_here(&write));
                 if let Err(refusal) = self.write_here(write, partition) {
                     tracer.inspect(|tracer| tracer.on_written_here(request, Some(refusal)));
@@ -331,13 +337,14 @@ impl WriteOperation {
         while let Some(effect) = self.core.poll() {
             match effect {
                 WriteEffect::Send { to, hint_for } => {
-                    let (request, time_left) =
-                        (self.owner.request(number), self.deadline.since(now));
+                    let request = self.owner.request(number);
+                    let time_left = self.deadline.since(now);
                     let write = Write { request, hint_for, time_left, ..self.write.clone() };
                     orders.push(Order::Send { to, write, partition: self.partition });
                 }
                 WriteEffect::Hint { target } => {
-                    let (row, waited) = (self.write.row.clone(), now.since(self.started));
+                    let row = self.write.row.clone();
+                    let waited = now.since(self.started);
                     orders.push(Order::Hint { target, row, waited });
                 }
                 WriteEffect::Answer(answer) => self.answer(answer),
@@ -370,6 +377,8 @@ fn doubted(mut error: RequestError) -> RequestError {
         RequestError::QuorumUnavailable { required, .. } => required,
         _ => 1,
     };
-    let (received, refusals, outcome) = (0, Vec::new(), Outcome::Unknown);
+    let received = 0;
+    let refusals = Vec::new();
+    let outcome = Outcome::Unknown;
     RequestError::QuorumFailed { required, received, refusals, outcome }
 }

@@ -116,7 +116,8 @@ mod tests {
         let record = Record::new(revision.into(), None);
         let mut changes = Pass::default();
         changes.add([Row { keyspace: KeyspaceId(4), key: Key::from(key), record }]);
-        let (applied, bytes) = (LogIndex(applied), 10);
+        let applied = LogIndex(applied);
+        let bytes = 10;
         Outcome { group, applied, revision, changes, bytes, applied_row }
     }
 
@@ -156,7 +157,8 @@ mod tests {
 
     #[test]
     fn rows_of_a_group_are_found_in_its_outcomes_and_in_snapshots() {
-        let (one, two) = (GroupId(1), GroupId(2));
+        let one = GroupId(1);
+        let two = GroupId(2);
         let mut batch = Batch::default();
         batch.records.push(LogRecord::Group(GroupRecord::removed(one, ReplicaId(1))));
         assert!(!batch.has_rows_of(one));
@@ -169,7 +171,8 @@ mod tests {
 
     #[test]
     fn a_group_has_one_record_before_all_others_unless_it_would_be_too_large() {
-        let (one, two) = (GroupId(1), GroupId(2));
+        let one = GroupId(1);
+        let two = GroupId(2);
         let removed = GroupRecord::removed(one, ReplicaId(1));
         // Half of the most is for what a record has besides keys and values.
         for (record_bytes_max, expected) in [

@@ -191,7 +191,8 @@ impl GroupClient {
             Some(node) if !self.can_be_asked(node) => Err(ForwardRefusal::NotLeader { leader }),
             Some(_) if self.calls.len() >= QUESTIONS_MAX => Err(ForwardRefusal::Overloaded),
             Some(node) => {
-                let (client, until) = (Arc::clone(self), self.env.now() + time_left);
+                let client = Arc::clone(self);
+                let until = self.env.now() + time_left;
                 self.tasks.spawn(async move {
                     let mut stop = client.tasks.stop_signal();
                     let way = Way { node, hand_on: false };

@@ -104,7 +104,9 @@ impl RowFetch {
 
 impl Wanted {
     fn fetch(self, store: &Store, partition: PartitionId) -> Result<Found, StoreError> {
-        let (mut found, mut bytes, needed) = (Found::default(), 0, self.next.len());
+        let mut found = Found::default();
+        let mut bytes = 0;
+        let needed = self.next.len();
         for (number, (keyspace, key)) in self.next.into_iter().chain(self.later).enumerate() {
             let is_full = bytes >= FOUND_BYTES_MAX;
             if is_full && number >= needed {
@@ -179,7 +181,8 @@ impl Fetching {
 
     /// Nothing that is under way is of the rows that follow.
     pub(super) fn note_installed(&mut self) {
-        let (installed, awaited) = (self.installed + 1, self.awaited);
+        let installed = self.installed + 1;
+        let awaited = self.awaited;
         *self = Fetching { installed, awaited, ..Fetching::default() };
     }
 

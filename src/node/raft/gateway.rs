@@ -302,7 +302,8 @@ impl Gateway {
 
     /// Asks all drivers at once. One that has ended has no groups, and no answer.
     async fn ask_drivers<T>(&self, ask: fn(oneshot::Sender<T>) -> Event) -> Vec<T> {
-        let (mut asked, mut answers) = (Vec::new(), Vec::<T>::new());
+        let mut asked = Vec::new();
+        let mut answers = Vec::<T>::new();
         for inbox in &self.inboxes {
             let (sender, receiver) = oneshot::channel();
             let _gone = inbox.offer(ask(sender));
@@ -337,7 +338,8 @@ impl Gateway {
 
 impl Inbox {
     fn offer(&self, event: Event) -> Result<(), ForwardRefusal> {
-        let (mut queue, mut others) = (self.queue.lock(), 0);
+        let mut queue = self.queue.lock();
+        let mut others = 0;
         if queue.closed {
             return Err(ForwardRefusal::NotServing);
         }
@@ -392,7 +394,8 @@ mod tests {
 
     #[tokio::test]
     async fn what_concerns_one_group_goes_to_its_driver_and_a_drain_to_all_that_are_left() {
-        let (group, gateway) = (GroupId(1), Gateway::new(None, 3));
+        let group = GroupId(1);
+        let gateway = Gateway::new(None, 3);
         gateway.push(Event::RecoverSystem);
         gateway.push(Event::Ends(group, Search::Begun));
         let own = driver_of(group, 3);
@@ -415,7 +418,8 @@ mod tests {
     #[tokio::test]
     async fn who_waits_for_another_leader_hears_of_it_at_once() {
         let [former, next, own] = [1, 2, 3].map(NodeId);
-        let (group, gateway) = (GroupId(1), Gateway::new(None, 1));
+        let group = GroupId(1);
+        let gateway = Gateway::new(None, 1);
         gateway.publish_leader(group, Some(former), own);
         let election = async {
             gateway.publish_leader(GroupId(2), Some(next), own);

@@ -296,7 +296,8 @@ impl Group {
 
     /// The group's rows, those applied a moment ago included.
     pub(crate) fn rows<'a>(&'a self, store: &'a Store) -> GroupRows<'a> {
-        let (overlay, fetching) = (&self.overlay, &self.fetching);
+        let overlay = &self.overlay;
+        let fetching = &self.fetching;
         GroupRows { store, overlay, fetching, partition: self.id.partition() }
     }
 
@@ -384,13 +385,15 @@ impl Group {
 
     /// The record that makes the log begin there.
     pub(crate) fn start_record(&self, start: LogStart) -> LogRecord {
-        let (group, replica) = (self.id, self.replica);
+        let group = self.id;
+        let replica = self.replica;
         LogRecord::Group(GroupRecord { group, replica, change: GroupChange::Start(start) })
     }
 
     /// How the group is; the caller knows which replicas are there, on their nodes.
     pub(super) fn status(&self, is_there: impl Fn(ReplicaId, NodeId) -> bool) -> GroupStatus {
-        let (log, commit) = (self.raft.log(), self.raft.commit());
+        let log = self.raft.log();
+        let commit = self.raft.commit();
         let membership = log.membership();
         let agrees = |id| membership.node(id).is_some_and(|node| is_there(id, node));
         let replica = |id: ReplicaId| (id, self.node_of(id), membership.is_voter(id));
@@ -416,7 +419,8 @@ impl Group {
     }
 
     fn write(&self, write: Write, effects: &mut Effects) {
-        let (group, replica) = (self.id, self.replica);
+        let group = self.id;
+        let replica = self.replica;
         let record = |change| LogRecord::Group(GroupRecord { group, replica, change });
         let records = &mut effects.batch.records;
         if let Some(hard_state) = write.hard_state {
@@ -438,7 +442,8 @@ impl Group {
 
 /// The memory of a replica that has nothing but what was applied.
 pub(crate) fn without_log(applied: &AppliedState) -> Restored {
-    let (hard_state, entries) = (HardState::default(), Vec::new());
+    let hard_state = HardState::default();
+    let entries = Vec::new();
     Restored { hard_state, start: start_of(applied), entries, applied: applied.position.index }
 }
 

@@ -178,7 +178,8 @@ impl Host {
 
     /// Takes another replica's message; false for one that no replica sends.
     pub(crate) fn on_message(&mut self, from: NodeId, message: GroupMessage) -> bool {
-        let (now, GroupMessage { group: id, message }) = (self.now, message);
+        let now = self.now;
+        let GroupMessage { group: id, message } = message;
         // Entries that are passed over come again.
         let is_append = matches!(message.body, Body::Append(_));
         if is_append && id != GroupId::SYSTEM && self.is_engine_far_behind() {
@@ -287,7 +288,8 @@ impl Host {
                 continue;
             };
             self.watches.follow(group);
-            let (now, sent_before) = (self.now, effects.messages.len());
+            let now = self.now;
+            let sent_before = effects.messages.len();
             let applied_before = effects.applied.len();
             let passed = self.with(id, |group| {
                 group.raft.tick(now);

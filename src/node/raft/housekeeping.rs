@@ -95,7 +95,8 @@ impl Driver {
         if self.drives(GroupId::SYSTEM) {
             self.make_keyspaces(state);
         }
-        let (own, life) = (self.seams.own, self.seams.incarnation);
+        let own = self.seams.own;
+        let life = self.seams.incarnation;
         for (group, placement) in state.groups() {
             // A replica that was replaced goes on until its group has let it go: it may be needed
             // for the very majority that decides so. A survivor's begins when the former one has
@@ -267,7 +268,9 @@ impl Driver {
     fn ask_system(&mut self, command: SystemCommand) {
         let request_id = self.seams.local.env.random();
         let command = Bytes::from(SystemRequest { request_id, command }.encode());
-        let (group, own, transport) = (GroupId::SYSTEM, self.seams.own, &self.seams.transport);
+        let group = GroupId::SYSTEM;
+        let own = self.seams.own;
+        let transport = &self.seams.transport;
         let leader = self.gateway.leader(group);
         if leader == Some(own) && self.drives(group) {
             return self.propose_quietly(group, command);
@@ -282,7 +285,8 @@ impl Driver {
         let drawn = self.seams.local.env.random().checked_rem(others.len() as u64);
         let any = drawn.map(|drawn| others[drawn as usize]);
         let Some(to) = leader.filter(is_connected).or(any) else { return };
-        let (request, time_left) = (Owner::Call.request(0), ORDER_TIME);
+        let request = Owner::Call.request(0);
+        let time_left = ORDER_TIME;
         let ask = Ask::Propose(command);
         let order = Forward { request, group, time_left, ask, hand_on: true };
         // It is ordered again in a later round, if it is still wanted then.
@@ -291,7 +295,8 @@ impl Driver {
 
     /// Gives up replicas that their group has let go of.
     fn drop_strangers(&mut self, state: &SystemState) {
-        let (own, life) = (self.seams.own, self.seams.incarnation);
+        let own = self.seams.own;
+        let life = self.seams.incarnation;
         let is_stranger = |group: &Group| {
             let log = group.raft.log();
             let wanted = state.own_replica(group.id, own, life) == Some(group.replica);
@@ -374,7 +379,9 @@ impl Driver {
     /// would have the group apply commands again without these rows. A replica that is still to
     /// begin counts, too, as it may meet entries from before the drop.
     fn is_let_go_elsewhere(&self, keyspace: KeyspaceId, state: &SystemState) -> bool {
-        let (own, life, local) = (self.seams.own, self.seams.incarnation, &self.seams.local);
+        let own = self.seams.own;
+        let life = self.seams.incarnation;
+        let local = &self.seams.local;
         let logged: BTreeSet<GroupId> = local.committer.group_logs.lock().groups().collect();
         let is_here = |group: GroupId| {
             logged.contains(&group) || state.own_replica(group, own, life).is_some()
@@ -406,7 +413,9 @@ impl Group {
         for ends in due.chunk_by(|(_, one, _), (_, other, _)| one == other) {
             // Whoever meets an ended value leaves a tombstone. A read leaves another value alone.
             let meet = |(_, keyspace, key): &End| {
-                let (keyspace, key, action) = (*keyspace, key.clone(), Action::Read);
+                let keyspace = *keyspace;
+                let key = key.clone();
+                let action = Action::Read;
                 Step { keyspace, key, action }
             };
             let operation = Operation::Write(ends.iter().map(meet).collect());

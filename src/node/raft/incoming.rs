@@ -40,7 +40,9 @@ pub(crate) enum Verdict {
 impl Incoming {
     /// Begins a transfer with its first chunk; `None` for another chunk.
     pub(crate) fn begin(chunk: &SnapshotChunk, now: u64) -> Option<Incoming> {
-        let (transfer, from, heard_at) = (chunk.transfer, chunk.from, now);
+        let transfer = chunk.transfer;
+        let from = chunk.from;
+        let heard_at = now;
         let begun = Incoming { transfer, from, next: 0, writing: false, heard_at };
         (chunk.number == 0).then_some(begun)
     }
@@ -86,7 +88,8 @@ pub(crate) fn rows_of(
     let partition = chunk.group.partition();
     let begins = (chunk.number == 0).then(|| mark(begin, true));
     let ends = chunk.last.then(|| mark(end, false));
-    let (mut records, mut bytes) = (vec![Vec::new()], 0);
+    let mut records = vec![Vec::new()];
+    let mut bytes = 0;
     for row in begins.into_iter().chain(chunk.rows.iter().cloned()).chain(ends) {
         bytes += row.cost_bytes();
         if bytes > record_bytes_max / 2 {
@@ -109,7 +112,8 @@ mod tests {
     fn chunk(transfer: u64, number: u32, last: bool) -> SnapshotChunk {
         let ids = (GroupId(1), ReplicaId(1), ReplicaId(2));
         let membership = Membership::founding([(ReplicaId(1), NodeId(1))].into());
-        let (position, membership_index) = (LogPosition::default(), LogIndex(0));
+        let position = LogPosition::default();
+        let membership_index = LogIndex(0);
         let start = LogStart { position, membership, membership_index };
         let place = (transfer, number, LogIndex(0));
         SnapshotChunk::new(ids, place, Vec::new(), last.then_some(start))

@@ -74,7 +74,8 @@ impl Driver {
 
     /// The other nodes that can be handed leaders.
     fn takers(&self) -> BTreeSet<NodeId> {
-        let (own, topology) = (self.seams.own, self.seams.topology.load());
+        let own = self.seams.own;
+        let topology = self.seams.topology.load();
         let mut takers: BTreeSet<NodeId> = &topology.up - &topology.drained;
         takers.retain(|node| *node != own && self.seams.transport.is_connected(*node));
         takers
@@ -109,10 +110,12 @@ impl Driver {
     }
 
     fn preferred_leader(&self, group: &Group, placement: &Placement) -> Option<NodeId> {
-        let (own, topology) = (self.seams.own, self.seams.topology.load());
+        let own = self.seams.own;
+        let topology = self.seams.topology.load();
         let nodes = in_turn(group.id, placement.nodes()).into_iter();
         nodes.filter(|node| !topology.drained.contains(node)).find(|node| {
-            let (log, replica) = (group.raft.log(), placement.replica_on(*node));
+            let log = group.raft.log();
+            let replica = placement.replica_on(*node);
             let votes = |replica: &ReplicaId| log.membership().voters.contains(replica);
             let Some(replica) = replica.filter(votes) else { return false };
             let settled = self.settled.get(node).is_some_and(|rounds| *rounds >= SETTLED_ROUNDS);

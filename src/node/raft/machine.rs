@@ -164,7 +164,8 @@ impl SystemMachine {
     }
 
     fn apply(&mut self, entry: &Entry) -> Result<Told, GroupError> {
-        let (mut reply, mut rows) = (None, Vec::new());
+        let mut reply = None;
+        let mut rows = Vec::new();
         let mut next = None;
         if let Payload::Command(command) = &entry.payload {
             let state = self.state.as_ref().ok_or_else(|| GroupError::Entry {

@@ -28,7 +28,8 @@ pub(crate) fn open(
     logs: &GroupLogs,
     store: &Store,
 ) -> Result<(Vec<Beginning>, Vec<GroupRecord>), GroupError> {
-    let (mut opened, mut removed) = (Vec::new(), Vec::new());
+    let mut opened = Vec::new();
+    let mut removed = Vec::new();
     for group in logs.groups() {
         let Some(log) = logs.restored(group) else { continue };
         let replica = log.replica;
@@ -138,7 +139,8 @@ pub(crate) fn new_group(
 pub(crate) fn found_system(state: SystemState) -> (Beginning, Vec<LogRecord>) {
     let founding = state.founding_target().expect("invariant: the founder is the only member");
     let replica = *founding.voters.keys().next().expect("invariant: a founder votes");
-    let (group, first) = (GroupId::SYSTEM, LogIndex(1));
+    let group = GroupId::SYSTEM;
+    let first = LogIndex(1);
     let position = LogPosition { index: first, term: Term(1) };
     // The state counts as what the first entry came to, so that every other replica begins with a
     // snapshot.
@@ -155,7 +157,9 @@ pub(crate) fn found_system(state: SystemState) -> (Beginning, Vec<LogRecord>) {
     let machine = GroupMachine::System(Box::new(SystemMachine::new(Some(state), applied)));
     let partition = group.partition();
     let rows = machine.own_rows().into_iter().map(|row| (partition, row)).collect();
-    let (id, ends, installing) = (group, Ends::default(), false);
+    let id = group;
+    let ends = Ends::default();
+    let installing = false;
     let beginning = Beginning { id, replica, restored, machine, overlay, ends, installing };
     let records = vec![start_record(&beginning), LogRecord::Rows(rows)];
     (beginning, records)
@@ -164,7 +168,8 @@ pub(crate) fn found_system(state: SystemState) -> (Beginning, Vec<LogRecord>) {
 /// The record with which the log of a new replica begins.
 pub(crate) fn start_record(beginning: &Beginning) -> LogRecord {
     let Restored { hard_state, start, .. } = &beginning.restored;
-    let (group, replica) = (beginning.id, beginning.replica);
+    let group = beginning.id;
+    let replica = beginning.replica;
     LogRecord::Group(GroupRecord::founding(group, replica, *hard_state, start.clone()))
 }
 
@@ -188,7 +193,8 @@ pub(crate) fn has_rows_above(
 
 fn sessions(group: GroupId, store: &Store) -> Result<Vec<Session>, GroupError> {
     let place = (KeyspaceId::SESSIONS, group.partition());
-    let (mut sessions, mut after) = (Vec::new(), None);
+    let mut sessions = Vec::new();
+    let mut after = None;
     loop {
         let page = store.scan(place, after.as_ref(), PAGE_BYTES)?;
         if let Some(key) = page.missed() {

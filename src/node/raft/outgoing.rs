@@ -151,7 +151,8 @@ fn take_changed(
     chunk_bytes: usize,
 ) -> Result<Changes, GroupError> {
     let are_few = changed.len() <= LAST_ROWS_MAX;
-    let (mut rows, mut bytes) = (Vec::new(), 0);
+    let mut rows = Vec::new();
+    let mut bytes = 0;
     while bytes < chunk_bytes
         && let Some((keyspace, key)) = changed.pop_first()
     {

@@ -68,7 +68,8 @@ impl Overlay {
         let newer = from.take_while(|((of, _), _)| *of == keyspace);
         let newer = newer.filter(|((_, key), _)| within(key));
         rows.extend(newer.map(|((_, key), record)| (key.clone(), record.clone())));
-        let (mut page, mut sets) = (ListPage { rows: Vec::new(), reached }, Vec::new());
+        let mut page = ListPage { rows: Vec::new(), reached };
+        let mut sets = Vec::new();
         for (key, record) in rows {
             let stored = Stored::from_record(&record)?;
             if stored.is_alive(revision) {

@@ -27,7 +27,8 @@ use crate::types::{GroupId, LogIndex, ReplicaId, Timestamp};
 impl Driver {
     /// Has groups go on that are to do so with what this node has.
     pub(super) fn recover_groups(&mut self, state: &SystemState) {
-        let (own, life) = (self.seams.own, self.seams.incarnation);
+        let own = self.seams.own;
+        let life = self.seams.incarnation;
         for (group, _) in state.groups().iter().filter(|(_, it)| it.goes_on_from(own)) {
             if let Some(replica) = state.own_replica(*group, own, life)
                 && self.drives(*group)
@@ -58,7 +59,8 @@ impl Driver {
     }
 
     fn begin_next_life(&mut self, id: GroupId, replica: ReplicaId, state: Option<SystemState>) {
-        let (before, former) = (self.host.gathering.records.len(), self.host.replica(id));
+        let before = self.host.gathering.records.len();
+        let former = self.host.replica(id);
         let Some(mut beginning) = self.successor(id, replica, &BTreeMap::new()) else { return };
         let mut records = self.drop_leftovers(&mut beginning, former);
         let voters = BTreeMap::from([(replica, self.seams.own)]);
@@ -89,7 +91,8 @@ impl Driver {
         beginning: &mut Beginning,
         former: Option<ReplicaId>,
     ) -> Vec<LogRecord> {
-        let (id, applied) = (beginning.id, beginning.machine.applied().clone());
+        let id = beginning.id;
+        let applied = beginning.machine.applied().clone();
         // A crash may have left rows that name the new replica already.
         let mut own = former.into_iter().chain([beginning.replica]);
         if id == GroupId::SYSTEM || own.any(|replica| applied.membership.contains(replica)) {
@@ -111,8 +114,10 @@ impl Driver {
     /// replica that they name decides alone, so nobody else could tell this node to begin it.
     /// Rows that cannot be read begin nothing.
     pub(crate) fn resume_next_life(&mut self) {
-        let (id, store) = (GroupId::SYSTEM, &self.seams.local.store);
-        let (own, life) = (self.seams.own, self.seams.incarnation);
+        let id = GroupId::SYSTEM;
+        let store = &self.seams.local.store;
+        let own = self.seams.own;
+        let life = self.seams.incarnation;
         let state = open::system_state(store).ok().flatten();
         let replica = state.and_then(|state| state.own_replica(id, own, life));
         let applied = applied(id, store).ok().flatten();
@@ -150,7 +155,8 @@ impl Driver {
     }
 
     pub(super) fn report(&self) -> Vec<GroupStatus> {
-        let (state, topology) = (self.newest_system(), self.seams.topology.load());
+        let state = self.newest_system();
+        let topology = self.seams.topology.load();
         let status = |group: &Group| {
             group.status(|replica, node| {
                 let has_it = |state: &SystemState| state.may_have(group.id, node, replica);

@@ -101,7 +101,8 @@ mod tests {
 
     #[test]
     fn a_group_counts_from_when_it_lost_its_leader() {
-        let (one, two) = (GroupId(1), GroupId(2));
+        let one = GroupId(1);
+        let two = GroupId(2);
         let long = ticks(LEADERLESS_WARNED);
         let mut leaderless = Leaderless::default();
         assert!(leaderless.update(100, &[one]).is_empty());

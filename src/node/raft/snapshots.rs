@@ -86,7 +86,8 @@ impl Driver {
         copy: u64,
     ) -> Result<Changes, ForwardRefusal> {
         self.end_copies();
-        let (hosted, noted) = (self.host.group(group), self.copies.get_mut(&copy));
+        let hosted = self.host.group(group);
+        let noted = self.copies.get_mut(&copy);
         let Some((hosted, noted)) = hosted.zip(noted) else {
             return Err(ForwardRefusal::NotLeader { leader: self.gateway.leader(group) });
         };
@@ -148,7 +149,8 @@ impl Driver {
     }
 
     pub(super) fn on_chunk(&mut self, from: NodeId, chunk: SnapshotChunk) {
-        let (group, now) = (chunk.group, self.host.now);
+        let group = chunk.group;
+        let now = self.host.now;
         if self.host.is_engine_behind(group) {
             // Its sender takes it for lost, and sends it again.
             return;
@@ -264,7 +266,9 @@ impl Driver {
         let (group, _) = place;
         let Some(hosted) = self.host.group(group) else { return };
         let Some(outgoing) = self.outgoing.get_mut(&place) else { return };
-        let (node, transfer, bytes_max) = (outgoing.node, outgoing.transfer, outgoing.chunk_bytes);
+        let node = outgoing.node;
+        let transfer = outgoing.transfer;
+        let bytes_max = outgoing.chunk_bytes;
         match outgoing.due(hosted, &self.seams.local.store, self.host.now) {
             Ok(Some(Due::Chunk(chunk))) => {
                 self.send(node, Class::Transfer, Message::Snapshot(chunk));

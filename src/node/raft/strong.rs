@@ -38,7 +38,8 @@ pub(crate) fn check_room(
     if !health.is_disk_full() || steps.iter().all(|(_, action)| action.needs_no_room()) {
         return Ok(());
     }
-    let (refusals, outcome) = (vec![(own, Refusal::DiskFull)], Outcome::NotAttempted);
+    let refusals = vec![(own, Refusal::DiskFull)];
+    let outcome = Outcome::NotAttempted;
     Err(RequestError::QuorumFailed { required: 1, received: 0, refusals, outcome })
 }
 
@@ -262,7 +263,8 @@ impl Strong<'_> {
         options: &RequestOptions,
         deadline: Moment,
     ) -> Result<(ListPage, Vec<Key>), RequestError> {
-        let (group, consistency) = (GroupId::of(partition), self.consistency(options)?);
+        let group = GroupId::of(partition);
+        let consistency = self.consistency(options)?;
         let range = Box::new(range);
         let (mut page, sets) = self.page(group, range.clone(), consistency, deadline).await?;
         if !page.rows.iter().any(|(_, record)| self.has_just_ended(record)) {
@@ -297,9 +299,11 @@ impl Strong<'_> {
         partition: PartitionId,
         options: &RequestOptions,
     ) -> Result<LogIndex, RequestError> {
-        let (group, deadline) = (GroupId::of(partition), self.deadline(options));
+        let group = GroupId::of(partition);
+        let deadline = self.deadline(options);
         // No key is empty, so that this reads nothing but the position.
-        let (key, consistency) = (Key::default(), Consistency::Linearizable);
+        let key = Key::default();
+        let consistency = Consistency::Linearizable;
         Ok(self.record(group, &key, consistency, deadline).await?.1)
     }
 
@@ -439,8 +443,10 @@ mod tests {
             created: created.map(Revision),
             ..StepResult::default()
         };
-        let (put, deleted) = (result(false, Some(7)), result(true, None));
-        let (nothing, held) = (result(false, None), result(true, Some(3)));
+        let put = result(false, Some(7));
+        let deleted = result(true, None);
+        let nothing = result(false, None);
+        let held = result(true, Some(3));
         let changed = |checks: &[bool], results: &[&StepResult]| {
             has_changed(checks, &results.iter().copied().cloned().collect::<Vec<_>>())
         };

@@ -47,7 +47,8 @@ struct Question {
 
 impl SystemClient {
     pub(crate) fn new(client: Arc<GroupClient>) -> SystemClient {
-        let (waiting, begun) = (Semaphore::new(WAITING_MAX), AtomicU64::new(0));
+        let waiting = Semaphore::new(WAITING_MAX);
+        let begun = AtomicU64::new(0);
         SystemClient { client, waiting, begun, last: Mutex::default() }
     }
 
@@ -68,17 +69,20 @@ impl SystemClient {
 
     /// The state that another node has heard of. It needs no leader to say so.
     pub(crate) async fn heard_by(&self, node: NodeId) -> Option<SystemState> {
-        let (keyspace, key) = (KeyspaceId::GROUP, SystemMachine::state_key());
+        let keyspace = KeyspaceId::GROUP;
+        let key = SystemMachine::state_key();
         let consistency = Consistency::Stale { max_staleness: HEARSAY_AGE_MAX };
         let ask = Ask::Read { keyspace, key, consistency };
-        let (way, deadline) = (Way { node, hand_on: false }, self.client.env.now() + QUESTION_TIME);
+        let way = Way { node, hand_on: false };
+        let deadline = self.client.env.now() + QUESTION_TIME;
         let told = self.client.ask_once(way, GroupId::SYSTEM, ask, deadline).await.ok()?;
         let Told::Read { record, .. } = told else { return None };
         SystemMachine::read_state(record.as_ref()).ok()?
     }
 
     async fn ask_decided(&self) -> Option<SystemState> {
-        let (keyspace, key) = (KeyspaceId::GROUP, SystemMachine::state_key());
+        let keyspace = KeyspaceId::GROUP;
+        let key = SystemMachine::state_key();
         let ask = Ask::Read { keyspace, key, consistency: Consistency::Linearizable };
         let deadline = self.client.env.now() + QUESTION_TIME;
         let answered = self.client.ask(GroupId::SYSTEM, ask, deadline, true).await;
@@ -97,7 +101,8 @@ impl SystemClient {
     ) -> Result<SystemReply, RequestError> {
         let request = SystemRequest { request_id: self.client.env.random(), command };
         let ask = Ask::Propose(request.encode().into());
-        let (group, deadline) = (GroupId::SYSTEM, self.client.env.now() + time);
+        let group = GroupId::SYSTEM;
+        let deadline = self.client.env.now() + time;
         let Answered { told, waited_ms, .. } = self.client.ask(group, ask, deadline, true).await?;
         // A newer program may have decided it in its own words.
         let unknown = || RequestError::OutcomeUnknown { group, waited_ms };

@@ -142,7 +142,8 @@ impl Waiting {
     /// A snapshot has brought entries up to this index without saying which they were: whether
     /// those proposed there are among them is not known.
     pub(crate) fn passed_over(&mut self, through: LogIndex) -> Vec<(Asker, Answer)> {
-        let (index, term) = (through.next(), Term::default());
+        let index = through.next();
+        let term = Term::default();
         let later = self.proposals.split_off(&LogPosition { index, term });
         let passed = std::mem::replace(&mut self.proposals, later).into_values();
         passed.map(|asker| (asker, Err(ForwardRefusal::Unknown))).collect()

@@ -108,7 +108,8 @@ impl Watches {
         if is_as_before && follows && now < queue.until {
             return Vec::new();
         }
-        let (mut answers, mut staying) = (Vec::new(), Vec::new());
+        let mut answers = Vec::new();
+        let mut staying = Vec::new();
         for waiting in std::mem::take(&mut queue.waiting) {
             self.waiting -= 1;
             let page = self.history.page(group, waiting.after, &waiting.watched, waiting.bytes_max);
@@ -200,7 +201,8 @@ mod tests {
             let (sender, receiver) = oneshot::channel();
             let selection = Selection::Key(Key::from(key));
             let watched = Watched { keyspace: KeyspaceId(1), selection };
-            let (after, bytes_max) = (LogIndex(10), 1000);
+            let after = LogIndex(10);
+            let bytes_max = 1000;
             let ask = WatchAsk { watched, after, bytes_max, wait: Duration::from_secs(1) };
             assert!(self.watches.wait(GROUP, ask, Asker::Own(sender), now).is_none());
             receiver

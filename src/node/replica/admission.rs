@@ -63,7 +63,8 @@ impl Admission {
     /// the permit goes. That is when the client has its answer; what the request waits for then,
     /// from replicas that are late, is counted elsewhere.
     pub(crate) fn enter(&self) -> Result<Permit<'_>, RequestError> {
-        let (limit, max) = ("requests_in_flight_max", self.requests_max.get());
+        let limit = "requests_in_flight_max";
+        let max = self.requests_max.get();
         let one_more = |count: usize| (count < max).then(|| count + 1);
         match self.requests.fetch_update(Relaxed, Relaxed, one_more) {
             Ok(_) => Ok(Permit(&self.requests)),

@@ -117,7 +117,9 @@ impl Committer {
         if queue.bytes > self.options.wal_queue_bytes_max || backlog.used > backlog.max {
             return Err(Refusal::Overloaded);
         }
-        let (before, bytes_before, waiting) = (queue.records, queue.bytes, queue.waiting.len());
+        let before = queue.records;
+        let bytes_before = queue.bytes;
+        let waiting = queue.waiting.len();
         for submission in submissions {
             queue.bytes += submission.cost_bytes();
             queue.records += 1;
@@ -176,7 +178,8 @@ impl Committer {
     /// How full the queue is, and the tables beyond those that come and go all the time: the one
     /// that is filled, and the one that is fed from.
     pub(crate) fn fill(&self) -> (Share, Share) {
-        let (used, max) = (self.queue.lock().bytes, self.options.wal_queue_bytes_max);
+        let used = self.queue.lock().bytes;
+        let max = self.options.wal_queue_bytes_max;
         let ordinary = self.options.memtable_bytes_max.saturating_mul(ORDINARY_TABLES);
         let Share { used: held, max: held_max } = self.backlog();
         let tables = Share { used: held.saturating_sub(ordinary), max: held_max - ordinary };
@@ -269,9 +272,12 @@ impl Committer {
 
     async fn commit_records(&self, batch: Batch) -> Result<Outcomes, Refusal> {
         let Batch { records, placed, .. } = batch;
-        let (wal, group_logs) = (Arc::clone(&self.wal), Arc::clone(&self.group_logs));
-        let (store, pen) = (Arc::clone(&self.store), Arc::clone(&self.pen));
-        let (env, sync_time) = (Arc::clone(&self.env), self.metrics.wal_sync_seconds.clone());
+        let wal = Arc::clone(&self.wal);
+        let group_logs = Arc::clone(&self.group_logs);
+        let store = Arc::clone(&self.store);
+        let pen = Arc::clone(&self.pen);
+        let env = Arc::clone(&self.env);
+        let sync_time = self.metrics.wal_sync_seconds.clone();
         let stats = Arc::clone(&self.wal_stats);
         let job = move || {
             // All that was committed before is visible, and nothing of this commit yet.
@@ -345,7 +351,8 @@ impl Committer {
                 _ => {}
             }
         }
-        let (rows, now_ms) = (outcome_of(records, placed), self.pen.time_ms());
+        let rows = outcome_of(records, placed);
+        let now_ms = self.pen.time_ms();
         let contenders = ranking::contenders(&rows, now_ms);
         let rows = rows.into_iter().map(|(placed, row)| (placed.partition, row));
         let outranked = self.store.publish(last_lsn, rows, self.env.now());
@@ -388,7 +395,10 @@ fn has_enough(queue: &Queue) -> bool {
 /// along.
 fn outcome_of(records: Vec<LogRecord>, placed: Vec<Placed>) -> Vec<(Placed, Row)> {
     let together = |(partition, row)| {
-        let (origin, reply, seen, mint) = (Origin::Other, 0, None, None);
+        let origin = Origin::Other;
+        let reply = 0;
+        let seen = None;
+        let mint = None;
         (Placed { partition, origin, reply, seen, mint }, row)
     };
     let mut placed = placed.into_iter();

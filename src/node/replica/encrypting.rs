@@ -38,14 +38,16 @@ impl Replica {
         }
         let checkpoints = || self.store.engine_stats().checkpoints;
         // One may have begun before the last row was written.
-        let (enough, is_settled) = (checkpoints() + 2, || !self.store.is_unsettled());
+        let enough = checkpoints() + 2;
+        let is_settled = || !self.store.is_unsettled();
         loop {
             let is_durable = is_settled() || checkpoints() >= enough;
             if is_durable
                 && !self.hint_log.is_partly_clear()
                 && !self.committer.wal.lock().is_partly_clear()
             {
-                let (hints, keeper) = (Arc::clone(&self.hint_log), Arc::clone(&self.identity));
+                let hints = Arc::clone(&self.hint_log);
+                let keeper = Arc::clone(&self.identity);
                 let finish = move || -> Result<(), Failed> {
                     hints.remove_damaged()?;
                     Ok(keeper.change(|identity| identity.encrypted = true)?)
@@ -63,7 +65,8 @@ impl Replica {
     /// Renews the keys when they are old or the key file has changed, until asked to stop.
     pub(crate) async fn renew_keys(self: Arc<Self>, key_file: PathBuf, mut stop: Stop) {
         while stop.or(next_look()).await.is_some() {
-            let (this, key_file) = (Arc::clone(&self), key_file.clone());
+            let this = Arc::clone(&self);
+            let key_file = key_file.clone();
             let look = move || {
                 let mut keys = this.encrypting.keys.lock().clone();
                 keys.look(&*this.files, &key_file, this.env.now());
@@ -108,7 +111,8 @@ impl Replica {
                 while !self.look_at_disk() {
                     self.env.sleep_until(self.env.now() + WATCH_INTERVAL).await;
                 }
-                let (store, began) = (Arc::clone(&self.store), self.env.now());
+                let store = Arc::clone(&self.store);
+                let began = self.env.now();
                 let turn = move || store.rewrite(place, after.as_ref(), SLICE_ROWS);
                 after = run_blocking(&*self.env, turn).await?;
                 self.rest_after(self.env.now().since(began)).await;

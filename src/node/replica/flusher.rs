@@ -173,7 +173,8 @@ impl Replica {
     ) -> Result<(), FeedError> {
         self.store.freeze();
         loop {
-            let (store, began) = (Arc::clone(&self.store), self.env.now());
+            let store = Arc::clone(&self.store);
+            let began = self.env.now();
             let fed = run_blocking(&*self.env, move || store.feed(SLICE_ROWS)).await?;
             self.metrics.engine_rows_fed.inc_by(fed.rows as u64);
             if fed.done {
@@ -201,13 +202,15 @@ impl Replica {
     }
 
     async fn checkpoint(&self) -> Result<(), FeedError> {
-        let (committer, identity) = (Arc::clone(&self.committer), Arc::clone(&self.identity));
+        let committer = Arc::clone(&self.committer);
+        let identity = Arc::clone(&self.identity);
         let floor = self.clock.last();
         let dropped = run_blocking(&*self.env, move || -> Result<_, FeedError> {
             let through = committer.store.checkpoint()?;
             // The log's stamps go with its segments; the clock must stay above them.
             identity.change(|it| it.clock_floor = it.clock_floor.max(floor))?;
-            let (wal, group_logs) = (&committer.wal, &committer.group_logs);
+            let wal = &committer.wal;
+            let group_logs = &committer.group_logs;
             Ok((through, group_log::drop_through(wal, group_logs, through)?))
         });
         let (through, segments) = dropped.await?;
@@ -228,8 +231,8 @@ impl Replica {
 /// files hardly grows and may use more of the reserve, but it finds less of that room than it seems
 /// to have.
 fn room(free: u64, reusable: u64, waiting: u64, reserve: u64) -> Room {
-    let (has_some, has_much) =
-        (reusable > 2 * waiting, reusable >= reserve.saturating_add(2 * waiting));
+    let has_some = reusable > 2 * waiting;
+    let has_much = reusable >= reserve.saturating_add(2 * waiting);
     let for_deletes = if has_some { waiting.max(reserve / 8) } else { reserve / 2 };
     let for_writes = match has_much {
         true => reserve / 4 + waiting,

@@ -78,7 +78,8 @@ impl Replica {
         let identity = IdentityKeeper::new(Arc::clone(&files), identity)
             .map_err(|error| StartError::new("cannot keep the node's identity", &error))?;
         let clock = Clock::new(Arc::clone(&env), floor, config.limits.max_clock_offset);
-        let (identity, clock) = (Arc::new(identity), Arc::new(clock));
+        let identity = Arc::new(identity);
+        let clock = Arc::new(clock);
         let pen = Pen::new(Arc::clone(&env), Arc::clone(&clock), ROW_BYTES_MAX);
         let logs = (recovered.wal, recovered.group_logs);
         let committer =
@@ -213,7 +214,8 @@ fn recover(
 ) -> Result<Recovered, StartError> {
     let ring = identity.cluster.as_ref().map(empty_ring).transpose()?;
     let segment_bytes = config.storage.wal_segment_bytes;
-    let (floor, group_logs) = (Timestamp::default(), GroupLogs::recovering());
+    let floor = Timestamp::default();
+    let group_logs = GroupLogs::recovering();
     let mut replay = Replay { store, ring, now: env.now(), floor, group_logs };
     let applied = store.applied_lsn();
     let mut take = |lsn, record| replay.take(lsn, record);

@@ -110,7 +110,8 @@ impl OwnershipCheck {
         // The stamp that it gets must lie above what this node has promised.
         self.replica.clock.observe(self.fence.promised());
         let row = Row { keyspace, key, record: Record::new(Version::NONE, None) };
-        let (mint, urgency) = (committer::Mint { change, context }, (Class::Client, time_left));
+        let mint = committer::Mint { change, context };
+        let urgency = (Class::Client, time_left);
         self.topology.with(|topology| {
             topology.admits(self.own, Access::Write, (keyspace, partition), epoch)?;
             let taken = self.replica.write(row, Some(mint), partition, urgency, reply_to);

@@ -76,7 +76,8 @@ impl Node {
     /// [`RequestError::Invalid`] when there is none of that name; [`RequestError::Rejected`] when
     /// it would do nothing or harm, or cannot be kept.
     pub async fn deny(&self, kind: &str, name: &str, allow: bool) -> Result<(), RequestError> {
-        let (attached, state) = (self.attached()?, self.known_system()?);
+        let attached = self.attached()?;
+        let state = self.known_system()?;
         let denied = match kind {
             "user" if state.access().users().contains_key(name) => Denied::User(name.to_owned()),
             "token" => Denied::Token(self.token_named(name)?),
@@ -118,7 +119,8 @@ impl Node {
 
     /// A warning while this node denies somebody.
     pub(crate) fn denied_warning(&self) -> Option<String> {
-        let (denied, state) = (self.local.identity.denied(), self.system()?);
+        let denied = self.local.identity.denied();
+        let state = self.system()?;
         let shown: Vec<String> = denied.iter().filter_map(|it| it.shown(&state)).collect();
         (!shown.is_empty())
             .then(|| format!("this node denies {}, until `coterie node allow`", shown.join(", ")))
@@ -134,7 +136,8 @@ impl Node {
     /// Asks the system group which rights hold until this node goes by them.
     pub(crate) async fn hear_of_rights(&self) {
         let Some(attached) = self.dispatcher.attached.get() else { return };
-        let (env, mut has_warned) = (&self.local.env, false);
+        let env = &self.local.env;
+        let mut has_warned = false;
         while !self.has_heard_of_rights(attached).await {
             if let Some(warning) = attached.rights_warning().filter(|_| !has_warned) {
                 tracing::warn!("{warning}");
@@ -179,7 +182,8 @@ impl Node {
         request: &Request,
     ) -> Result<(), RequestError> {
         let Some(state) = attached.groups.gateway.guarded() else { return Ok(()) };
-        let (keyspace, (reads, writes)) = (target.keyspace(), request.reads_and_writes());
+        let keyspace = target.keyspace();
+        let (reads, writes) = request.reads_and_writes();
         let tells = match target {
             // Where copies are joined, the answer to a write tells what stands beside it.
             Target::Quorum(keyspace) => keyspace.merge().joins(),

@@ -64,7 +64,8 @@ impl Node {
     ) -> Result<(), RequestError> {
         // This node may not have heard yet of a keyspace, or that one was restored.
         let state = conductor.attached.backups.decided().await.map_err(unfinished)?;
-        let (begun_ms, mark) = (self.local.clock.time_ms(), self.local.env.random());
+        let begun_ms = self.local.clock.time_ms();
+        let mark = self.local.env.random();
         let name = match &*order.name {
             // Two nodes may begin one in the same second.
             "" => format!("{}-{:06x}", name_at(begun_ms), mark & 0xff_ffff),
@@ -168,7 +169,8 @@ impl Conductor<'_> {
     /// that no manifest names stay until the backup is deleted: others may still count on them.
     async fn complete(&self, mut whole: Manifest) -> Result<(), String> {
         let name = &whole.head.name;
-        let (files, manifest) = (self.files(name).await?, name_of(name, MANIFEST));
+        let files = self.files(name).await?;
+        let manifest = name_of(name, MANIFEST);
         let is_complete = files.contains_key(&manifest);
         let last = if is_complete { manifest.clone() } else { name_of(name, BEGUN) };
         if self.read::<Manifest>(&files, last).await?.mark != whole.mark {
@@ -188,7 +190,8 @@ impl Conductor<'_> {
         mut begun: Manifest,
         incremental: bool,
     ) -> Result<Manifest, String> {
-        let (name, cluster_id) = (&begun.head.name, &begun.head.cluster_id);
+        let name = &begun.head.name;
+        let cluster_id = &begun.head.cluster_id;
         let file = name_of(name, BEGUN);
         if files.contains_key(&file) {
             let before: Manifest = self.read(files, file).await?;
@@ -224,11 +227,13 @@ impl Conductor<'_> {
 
     /// A wish for each partition of each keyspace.
     async fn wishes(&self, begun: &Manifest) -> Result<Vec<PartWish>, String> {
-        let (name, mut base) = (&begun.head.base, Manifest::default());
+        let name = &begun.head.base;
+        let mut base = Manifest::default();
         if !name.is_empty() {
             base = self.read(&self.files(name).await?, name_of(name, MANIFEST)).await?;
         }
-        let (mut wishes, keys) = (Vec::new(), self.attached.backups.keys().await?.mark());
+        let mut wishes = Vec::new();
+        let keys = self.attached.backups.keys().await?.mark();
         for KeyspaceCopy { keyspace, restored, lacks } in &begun.keyspaces {
             // One that was made anew under its old name begins with nothing. Rows that were
             // restored since have stamps from before the base.

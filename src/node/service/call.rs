@@ -116,7 +116,8 @@ impl Node {
     fn check_sizes(&self, key: &Key, value_bytes: usize) -> Result<(), RequestError> {
         let limits = &self.config.limits;
         self.check_key(key.as_bytes())?;
-        let (limit, max) = ("value_bytes_max", limits.value_bytes_max);
+        let limit = "value_bytes_max";
+        let max = limits.value_bytes_max;
         if value_bytes > max {
             return Err(RequestError::TooLarge { limit, max, got: value_bytes });
         }
@@ -128,7 +129,9 @@ impl Node {
 
     /// Refuses a key that is empty or too large.
     pub(crate) fn check_key(&self, key: &[u8]) -> Result<(), RequestError> {
-        let (limit, max, got) = ("key_bytes_max", self.config.limits.key_bytes_max, key.len());
+        let limit = "key_bytes_max";
+        let max = self.config.limits.key_bytes_max;
+        let got = key.len();
         match got {
             0 => Err(RequestError::invalid("key", "is empty; a key has at least one byte")),
             got if got > max => Err(RequestError::TooLarge { limit, max, got }),

@@ -140,7 +140,9 @@ impl Node {
         papers.authority = known.trusted();
         let key = papers.key().ok_or_else(|| RequestError::invalid("public key", "is none"))?;
         let Application { node, secret, .. } = &application;
-        let (node, hash, now_ms) = (*node, Sha256::of(secret), self.local.env.wall_ms());
+        let node = *node;
+        let hash = Sha256::of(secret);
+        let now_ms = self.local.env.wall_ms();
         // The node gets its certificate when the cluster knows it by that.
         self.change_access(match shown.key.filter(|_| is_member) {
             Some(shown) => AccessCommand::ChangeNodeKey { node, shown, key },
@@ -164,17 +166,21 @@ impl Node {
     /// Gets this node a new certificate once a third of the time is left, or the authorities or its
     /// addresses have changed; and the authority's key if it lacks it and has a vote.
     pub(crate) async fn renew_certificate(&self) -> Result<(), RequestError> {
-        let (own, time_left) = (self.own_name()?, self.tls.time_left().unwrap_or_default());
+        let own = self.own_name()?;
+        let time_left = self.tls.time_left().unwrap_or_default();
         // One that joins has a certificate for a day, and gets another as soon as it is a member.
         let state = self.system().filter(|state| state.members().contains_key(&own.node));
         let Some(state) = state else { return Ok(()) };
         let known = state.access().authorities();
         let authority = self.authority(own, &known.present).await?;
-        let (folder, trusted, shown) = (self.key_folder(), known.trusted(), known.shown());
+        let folder = self.key_folder();
+        let trusted = known.trusted();
+        let shown = known.shown();
         let is_current = run_blocking(&*self.local.env, move || folder.has(&trusted, &shown)).await;
         // A member that is down would not know any of the others if all had new keys.
         let can_wait = time_left >= NODE_LIFE / 6 && !self.reaches_all();
-        let (addresses, certificate) = (self.config.addresses(), self.tls.own());
+        let addresses = self.config.addresses();
+        let certificate = self.tls.own();
         let has_moved = !addresses.iter().all(|address| certificate.bears(*address));
         let is_due = time_left < NODE_LIFE / 3 || !is_current || has_moved;
         // The authority's key cannot wait: it would be lost with the only node that has it.
@@ -188,7 +194,8 @@ impl Node {
             Some(_) => self.enrol(application, &certificate).await?,
             None => self.ask_others(&application).await?,
         };
-        let (folder, tls) = (self.key_folder(), Arc::clone(&self.tls));
+        let folder = self.key_folder();
+        let tls = Arc::clone(&self.tls);
         let keep = move || folder.keep(&papers, &key).map(|()| tls.look());
         run_blocking(&*self.local.env, keep).await.map_err(RequestError::not_serving)?;
         tracing::info!("this node has a new certificate");
@@ -223,7 +230,8 @@ impl Node {
         if attached.groups.gateway.leader(GroupId::SYSTEM) != Some(own.node) {
             return Ok(());
         }
-        let (now_ms, begins) = (self.local.env.wall_ms(), is_due(&state));
+        let now_ms = self.local.env.wall_ms();
+        let begins = is_due(&state);
         let next = if begins {
             let Some(former) = self.authority(own, known.oldest()).await? else { return Ok(()) };
             let (new, link) = former.successor().map_err(RequestError::not_serving)?;
@@ -280,7 +288,8 @@ impl Node {
 
     /// Asks the other members for a certificate, one by one.
     async fn ask_others(&self, application: &Application) -> Result<Papers, RequestError> {
-        let (attached, cluster) = (self.attached()?, self.own_name()?.cluster);
+        let attached = self.attached()?;
+        let cluster = self.own_name()?.cluster;
         let mut failure = "no other member is connected".to_owned();
         for (node, address) in attached.members.others() {
             if !attached.transport.is_connected(node) {
@@ -308,7 +317,8 @@ impl Node {
         own: NodeName,
         certificate: &str,
     ) -> Result<Option<Authority>, RequestError> {
-        let (folder, certificate) = (self.key_folder(), certificate.to_owned());
+        let folder = self.key_folder();
+        let certificate = certificate.to_owned();
         let find = move || folder.authority(own.cluster, &certificate);
         run_blocking(&*self.local.env, find).await.map_err(RequestError::not_serving)
     }
@@ -351,7 +361,8 @@ fn is_due(state: &SystemState) -> bool {
 
 /// Members that are not known to go by the present authorities, by name.
 fn behind(attached: &Attached, state: &SystemState) -> Vec<String> {
-    let (reports, number) = (attached.members.reports(), state.access().authorities().number);
+    let reports = attached.members.reports();
+    let number = state.access().authorities().number;
     let is_behind = |node: &NodeId| reports.get(node).is_none_or(|it| it.authorities != number);
     let behind = state.members().iter().filter(|(node, _)| is_behind(node));
     behind.map(|(_, known)| known.member.name.clone()).collect()

@@ -66,7 +66,8 @@ impl Node {
         let attached = self.attached()?;
         self.check_key(key.as_bytes())?;
         let (target, _epoch) = self.resolve(attached, &mut options).await?;
-        let (keyspace, mode) = (target.keyspace(), target.mode());
+        let keyspace = target.keyspace();
+        let mode = target.mode();
         let demand = Demand::Keys { keyspace, prefix: key.as_bytes(), reads: true, writes: false };
         self.permit(options.caller.as_deref(), demand)?;
         self.pay(keyspace, cost_of(key, 0), &options)?;
@@ -103,8 +104,8 @@ impl Attached {
         let partition = topology.ring.partition_of(key);
         let placement = topology.placement(keyspace).unwrap_or(topology.default_placement());
         let WriteRings { present, coming } = placement.write_rings(partition);
-        let (now, then) =
-            (present.primaries(partition), coming.unwrap_or(present).primaries(partition));
+        let now = present.primaries(partition);
+        let then = coming.unwrap_or(present).primaries(partition);
         let role = |node| if then.contains(node) { "primary" } else { "leaving" };
         let joining = then.iter().filter(|node| !now.contains(node)).map(|node| (*node, "joining"));
         let owners = self.known(now.iter().map(|node| (*node, role(node))).chain(joining));
@@ -113,7 +114,8 @@ impl Attached {
 
     fn strong_replicas(&self, key: &Key) -> Replicas {
         let found = self.strong_owners(key);
-        let (group, state) = (GroupId::of(found.partition), self.groups.gateway.system());
+        let group = GroupId::of(found.partition);
+        let state = self.groups.gateway.system();
         let placement = state.as_ref().and_then(|state| state.groups().get(&group));
         let is_moving = placement.is_some_and(|placement| !placement.is_followed());
         Replicas { partition: found.partition, owners: found.owners, is_moving }
@@ -151,7 +153,8 @@ impl Attached {
     async fn read_in_group(&self, node: NodeId, lookup: &Lookup) -> CopyAnswer {
         let Lookup { keyspace, partition, key, deadline, .. } = lookup.clone();
         let consistency = Consistency::Stale { max_staleness: Duration::MAX };
-        let (way, ask) = (Way { node, hand_on: false }, Ask::Read { keyspace, key, consistency });
+        let way = Way { node, hand_on: false };
+        let ask = Ask::Read { keyspace, key, consistency };
         match self.groups.client.ask_once(way, GroupId::of(partition), ask, deadline).await {
             Ok(Told::Read { record, .. }) => Ok(record),
             Ok(_) | Err(ForwardRefusal::Unknown) => silence(),

@@ -119,7 +119,8 @@ impl Node {
         let time = options.timeout;
         let (target, _epoch) = self.resolve(attached, &mut options).await?;
         options.timeout = time;
-        let (name, mode) = (options.keyspace_name(), target.mode());
+        let name = options.keyspace_name();
+        let mode = target.mode();
         if let Some(what) = options.guarantee.missing_in(mode) {
             return Err(RequestError::not_available(what, name, mode));
         }
@@ -186,7 +187,8 @@ impl Node {
 
     async fn partition_page(&self, asked: &Asked<'_>, wanted: Wanted) -> Page {
         let Wanted { position: Position { partition, after }, rows_max, bytes_max } = wanted;
-        let (prefix, keys_only) = (asked.request.prefix.clone(), asked.request.keys_only);
+        let prefix = asked.request.prefix.clone();
+        let keys_only = asked.request.keys_only;
         let merge = asked.target.keyspace().merge();
         // Whether anything is left is known only to who has joined the rows.
         let range_keys_only = keys_only && !merge.joins();

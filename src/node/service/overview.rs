@@ -114,7 +114,9 @@ impl Node {
 
     /// This node's report. It never waits for the disk, which may be what is wrong.
     fn report(&self, with_history: bool) -> NodeReport {
-        let (local, serving, facts) = (&self.local, self.serving(), self.facts());
+        let local = &self.local;
+        let serving = self.serving();
+        let facts = self.facts();
         let attached = self.attached().ok();
         let keyspaces = self.keyspace_reports();
         let (history, tracker) = &*self.samples.lock();
@@ -203,7 +205,8 @@ impl Node {
     }
 
     fn take_sample(&self) {
-        let (metrics, now) = (&self.local.metrics, self.local.env.now());
+        let metrics = &self.local.metrics;
+        let now = self.local.env.now();
         let counters = Counters {
             at: now,
             requests: metrics.requests_by_keyspace().into_iter().collect(),
@@ -218,7 +221,8 @@ impl Node {
 
     /// The state of all long work.
     fn work(&self, attached: &Attached) -> Vec<Reading> {
-        let (metrics, topology) = (&self.local.metrics, attached.topology.load());
+        let metrics = &self.local.metrics;
+        let topology = attached.topology.load();
         let of_all = |kind, unit, left: usize, bytes| Reading {
             kind,
             unit,

@@ -18,8 +18,10 @@ impl Node {
     /// [`RequestError::Rejected`] for a group that may still decide by itself, of which this node
     /// has no whole replica, or which goes on with what another node has; else as [`Node::decide`].
     pub async fn recover_groups(&self, groups: &BTreeSet<GroupId>) -> Result<(), RequestError> {
-        let (attached, state) = (self.attached()?, self.known_system()?);
-        let (here, node) = (self.groups().await, self.local.identity.node_id());
+        let attached = self.attached()?;
+        let state = self.known_system()?;
+        let here = self.groups().await;
+        let node = self.local.identity.node_id();
         for group in groups {
             let found = here.iter().find(|status| status.group == *group);
             let obstacle = match found {

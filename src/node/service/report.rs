@@ -59,7 +59,8 @@ impl Node {
         status.hot_keys.retain(|hot| {
             let target = self.attached().and_then(|attached| attached.target(&hot.keyspace));
             target.is_ok_and(|target| {
-                let (keyspace, prefix) = (target.keyspace(), hot.key.as_bytes());
+                let keyspace = target.keyspace();
+                let prefix = hot.key.as_bytes();
                 let demand = Demand::Keys { keyspace, prefix, reads: true, writes: false };
                 self.permit(caller, demand).is_ok()
             })
@@ -262,7 +263,8 @@ fn memory(node: &Node) -> Option<(u64, u64)> {
 }
 
 fn memory_activity(node: &Node) -> Option<Activity> {
-    let ((used, max), held) = (memory(node)?, &node.local.admission.values.0);
+    let (used, max) = memory(node)?;
+    let held = &node.local.admission.values.0;
     let [used, max, held, held_max] =
         [used, max, held.used() as u64, held.bytes_max as u64].map(about_size);
     let detail = format!("{used} of {max} in use; {held} of {held_max} in requests under way");
@@ -281,7 +283,8 @@ fn gossip_activity(attached: &Attached) -> Activity {
 }
 
 fn client_activity(node: &Node) -> Activity {
-    let (clients, pending) = (&node.clients, &node.clients.pending);
+    let clients = &node.clients;
+    let pending = &node.clients.pending;
     let (open, idle) = clients.count();
     let is_full = open > clients.max || pending.used() > pending.bytes_max;
     let state = if is_full { "throttled" } else { "idle" };
@@ -380,7 +383,9 @@ fn slow_replicas(node: &Node, attached: &Attached) -> Vec<String> {
             None => "not measured".to_owned(),
         };
         pace.slow.then(|| {
-            let (name, read, write) = (&member.name, ms(pace.read), ms(pace.write));
+            let name = &member.name;
+            let read = ms(pace.read);
+            let write = ms(pace.write);
             format!(
                 "node {name} ({id}) is slow: reads {read}, writes {write} on average; reads go \
                  round it, and writes wait for it only where their quorum needs it"
@@ -399,7 +404,8 @@ fn hot_keys(node: &Node) -> Vec<HotKey> {
     let report = node.local.hot_keys.report(node.local.env.now());
     let shown = report.into_iter().filter_map(|(keyspace, key, requests_per_second, share)| {
         let share_percent = (share * 100.0).round() as u32;
-        let (keyspace, key) = (name_of(keyspace)?, key.to_string());
+        let keyspace = name_of(keyspace)?;
+        let key = key.to_string();
         Some(HotKey { keyspace, key, requests_per_second, share_percent })
     });
     shown.collect()

@@ -64,7 +64,8 @@ impl Node {
         if !change.force {
             check_unforced(attached, &commands, &planned)?;
         }
-        let (mut epoch, began) = (state.epoch(), self.local.env.now());
+        let mut epoch = state.epoch();
+        let began = self.local.env.now();
         for (decided, command) in commands.into_iter().enumerate() {
             epoch = match attached.groups.system.propose(command, DECISION_TIMEOUT).await {
                 Ok(SystemReply::Reshaped { epoch } | SystemReply::Removed { epoch }) => epoch,
@@ -190,8 +191,10 @@ fn commands(attached: &Attached, change: &RingChange) -> Result<Vec<SystemComman
     let replace: Result<BTreeMap<NodeId, NodeId>, RequestError> = (change.replace.iter())
         .map(|(old, new)| Ok((find("replace", old)?, find("replace", new)?)))
         .collect();
-    let (join, leave) = (all("join", &change.join)?, all("leave", &change.leave)?);
-    let (replace, expected_epoch) = (replace?, change.expected_epoch);
+    let join = all("join", &change.join)?;
+    let leave = all("leave", &change.leave)?;
+    let replace = replace?;
+    let expected_epoch = change.expected_epoch;
     let mut commands = Vec::new();
     if !(join.is_empty() && leave.is_empty() && replace.is_empty()) {
         commands.push(SystemCommand::Reshape { join, leave, replace, expected_epoch });
@@ -221,7 +224,8 @@ fn check_unforced(
     commands: &[SystemCommand],
     planned: &Plan,
 ) -> Result<(), RequestError> {
-    let (mut leaving, mut removed) = (Vec::new(), Vec::new());
+    let mut leaving = Vec::new();
+    let mut removed = Vec::new();
     for command in commands {
         match command {
             SystemCommand::Reshape { leave, .. } => leaving.extend(leave.iter().copied()),

@@ -140,7 +140,8 @@ impl Watches {
     /// Finds a place for another watch. A user may have no more watches than are left free, so that
     /// one alone cannot take all.
     fn admit(&self, user: Option<String>) -> Result<Place, RequestError> {
-        let (limit, max) = ("watches_max", self.max.get());
+        let limit = "watches_max";
+        let max = self.max.get();
         let mut open = self.open.lock();
         let free = max.saturating_sub(open.values().sum());
         if free == 0 {
@@ -205,8 +206,8 @@ impl Node {
         options: RequestOptions,
     ) -> Result<Watch, RequestError> {
         let began = self.local.env.now();
-        let (counted, watched) =
-            ((Operation::Watch, options.keyspace.clone()), request.selection.bytes());
+        let counted = (Operation::Watch, options.keyspace.clone());
+        let watched = request.selection.bytes();
         let deed = self.deed(counted.0, false, &options, || vec![Key(watched.clone())]);
         let outcome = self.begin_watch(request, options).await;
         self.finish(counted, (began, deed), outcome)
@@ -364,7 +365,8 @@ impl Watch {
 
     /// Gathers the changes that one partition has told, and those that others have told by now.
     fn gather(&mut self, first: Polled) -> Vec<Changes> {
-        let (mut changes, mut bytes) = (Vec::new(), 0);
+        let mut changes = Vec::new();
+        let mut bytes = 0;
         let mut polled = Some(first);
         while let Some(Polled { partition, source, outcome }) = polled.take() {
             let position = self.positions.get(&partition).copied().unwrap_or_default();
@@ -421,14 +423,16 @@ impl Subject {
         }
         let prefix = selection.bytes();
         let demand = Demand::Keys { keyspace: *keyspace, prefix, reads: true, writes: false };
-        let (caller, now_ms) = (self.caller.as_deref(), local.env.wall_ms());
+        let caller = self.caller.as_deref();
+        let now_ms = local.env.wall_ms();
         let user = state.access().check(caller, demand, now_ms)?;
         Denied::check(&local.identity.denied(), caller, user)?;
         Ok(())
     }
 
     fn ask(&self, after: LogIndex) -> Ask {
-        let (watched, bytes_max) = (self.watched.clone(), self.page_bytes);
+        let watched = self.watched.clone();
+        let bytes_max = self.page_bytes;
         Ask::Watch(Box::new(WatchAsk { watched, after, bytes_max, wait: WATCH_WAIT }))
     }
 }
@@ -442,7 +446,8 @@ fn poll(
     mut source: Source,
 ) -> Poll {
     Box::pin(async move {
-        let (group, client) = (GroupId::of(partition), &subject.client);
+        let group = GroupId::of(partition);
+        let client = &subject.client;
         loop {
             let replicas = client.candidates(group);
             let node = match source.turn(&replicas, |node| client.can_be_asked(node)) {

@@ -67,7 +67,8 @@ mod tests {
         let epochs = EpochsInUse::default();
         epochs.advance(Epoch(3));
         assert_eq!(epochs.earliest(), Epoch(3));
-        let (first, second) = (epochs.begin(), epochs.begin());
+        let first = epochs.begin();
+        let second = epochs.begin();
         epochs.advance(Epoch(4));
         epochs.advance(Epoch(5));
         let third = epochs.begin();

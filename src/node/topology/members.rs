@@ -132,7 +132,8 @@ impl Members {
         };
         let topology = Arc::new(TopologyCell::new(make_topology(&known)?));
         let shared = Arc::clone(&topology);
-        let (known, changed) = (Mutex::new(known), Notify::new());
+        let known = Mutex::new(known);
+        let changed = Notify::new();
         let epochs = EpochsInUse::default();
         Ok((Members { seams, topology, epochs, known, changed }, shared))
     }
@@ -316,7 +317,8 @@ impl Members {
     fn update(&self, is_decided: bool, change: impl FnOnce(&mut Known)) {
         let mut known = self.known.lock();
         let view = |known: &Known| (up(known), drained(known), known.state.epoch());
-        let (set_before, view_before) = (known.view.members.clone(), view(&known));
+        let set_before = known.view.members.clone();
+        let view_before = view(&known);
         change(&mut known);
         let set_changed = known.view.members != set_before;
         let changed = set_changed || view(&known) != view_before;

@@ -20,7 +20,8 @@ pub(crate) fn asked(factor: u32, read_quorum: u32, write_quorum: u32) -> Replica
 }
 
 pub(crate) fn create(name: &str, mode: Mode, asked: Option<ReplicationAsked>) -> SystemCommand {
-    let (name, limits) = (name.to_owned(), LimitsAsked::default());
+    let name = name.to_owned();
+    let limits = LimitsAsked::default();
     let merge = Merge::Lww;
     SystemCommand::CreateKeyspace { name, mode, merge, replication: asked, limits }
 }
@@ -89,7 +90,8 @@ fn keyspaces_of_one_factor_share_a_ring_and_all_agree_on_partitions() {
 #[test]
 fn altered_replication_is_that_of_the_next_topology() {
     let alter = |name: &str, replication| {
-        let (name, limits) = (name.to_owned(), LimitsAsked::default());
+        let name = name.to_owned();
+        let limits = LimitsAsked::default();
         SystemCommand::AlterKeyspace { name, replication, limits }
     };
     let keyspaces = decided(vec![
@@ -108,22 +110,22 @@ fn altered_replication_is_that_of_the_next_topology() {
 fn while_a_factor_changes_each_ring_has_the_quorums_that_it_was_written_by() {
     let mut cluster = samples::Cluster::sized(5);
     cluster.settle();
-    let (name, limits) = ("default".to_owned(), LimitsAsked::default());
+    let name = "default".to_owned();
+    let limits = LimitsAsked::default();
     let alter = SystemCommand::AlterKeyspace { name, replication: asked(5, 2, 4), limits };
     cluster.apply(alter).unwrap();
     let order = due(&cluster.state, &cluster.reports()).unwrap();
     cluster.apply(order).unwrap();
     let nobody = (BTreeSet::new(), BTreeSet::new());
     let topology = Topology::new(&Arc::new(cluster.state), nobody, true).unwrap();
-    let (placement, moves) = (topology.default_placement(), PartitionId(0));
+    let placement = topology.default_placement();
+    let moves = PartitionId(0);
     let WriteRings { present, coming } = placement.write_rings(moves);
     let coming = coming.expect("it moves");
     assert!(std::ptr::eq(placement.read_ring(moves), present));
     let numbers = |ring: &Ring| {
-        let (r, w) = (
-            placement.quorum(Access::Read, ring, None),
-            placement.quorum(Access::Write, ring, None),
-        );
+        let r = placement.quorum(Access::Read, ring, None);
+        let w = placement.quorum(Access::Write, ring, None);
         (ring.primaries(moves).len(), r.unwrap(), w.unwrap(), placement.usual_write_quorum(ring))
     };
     assert_eq!((numbers(present), numbers(coming)), ((3, 2, 2, 2), (5, 2, 4, 4)));
@@ -150,7 +152,8 @@ fn what_is_dropped_unheard_of_or_strong_has_no_placement() {
 
 #[test]
 fn before_the_system_group_is_heard_of_nothing_counts_as_dropped() {
-    let (cluster_id, replication) = (ClusterId(1), replication(2, 1, 2));
+    let cluster_id = ClusterId(1);
+    let replication = replication(2, 1, 2);
     let settings = ClusterSettings { cluster_id, partitions: PARTITIONS, replication };
     let topology = topology(SystemState::unheard(&settings), 3);
     assert_eq!(topology.default_placement().replication, replication);

@@ -97,8 +97,10 @@ impl Authorities {
         maker: NodeId,
         began_ms: u64,
     ) -> Authorities {
-        let (former, holders) = (self.oldest().to_owned(), [maker].into());
-        let (links, past) = (format!("{link}{}", self.links), self.present.clone() + &self.past);
+        let former = self.oldest().to_owned();
+        let holders = [maker].into();
+        let links = format!("{link}{}", self.links);
+        let past = self.present.clone() + &self.past;
         Authorities { present, former, links, past, began_ms, holders, ..self.next() }
     }
 
@@ -109,7 +111,8 @@ impl Authorities {
         if !self.former.is_empty() {
             return is_renewed.then(|| Authorities { former, ..self.next() });
         }
-        let (links, past) = (String::new(), String::new());
+        let links = String::new();
+        let past = String::new();
         let is_over = self.overlap_left_ms(now_ms) == Some(0);
         is_over.then(|| Authorities { links, past, ..self.next() })
     }
@@ -189,7 +192,8 @@ mod tests {
 
     impl Member {
         fn renew(known: &Authorities) -> Member {
-            let (by, number) = (known.present.clone(), known.number);
+            let by = known.present.clone();
+            let number = known.number;
             Member { by, shown: known.shown(), trusted: known.trusted(), number }
         }
 
@@ -210,7 +214,8 @@ mod tests {
         fn members_and_clients_trust_members_whatever_each_has_heard(
             steps in vec((0..7, 0..4_usize), 1..80),
         ) {
-            let (mut known, mut now_ms) = (founded(), 0);
+            let mut known = founded();
+            let mut now_ms = 0;
             let mut members = vec![Member::renew(&known); 4];
             // Files of clients, and when the first authority began that was not in them.
             let mut clients: Vec<(String, Option<u64>)> = Vec::new();

@@ -78,7 +78,8 @@ mod tests {
         ) {
             // A scope or a flow of IPv6 is no part of an address that others could use.
             let members = members.into_iter().map(|it| SocketAddr::new(it.ip(), it.port()));
-            let (authority, members) = (Sha256(authority), members.collect());
+            let authority = Sha256(authority);
+            let members = members.collect();
             let token = JoinToken { authority, secret, members };
             let text = token.to_string();
             prop_assert_eq!(format!(" {text}\n").parse(), Ok(token));

@@ -19,12 +19,14 @@ fn grant(right: Right, keyspace: Option<KeyspaceId>, prefix: &str) -> Grant {
 }
 
 fn new_user(name: &str, roles: &[&str]) -> AccessCommand {
-    let (name, grant) = (name.to_owned(), names(roles));
+    let name = name.to_owned();
+    let grant = names(roles);
     AccessCommand::ChangeUser { name, create: true, grant, revoke: BTreeSet::new() }
 }
 
 fn new_role(name: &str, grants: impl IntoIterator<Item = Grant>) -> AccessCommand {
-    let (name, grant) = (name.to_owned(), grants.into_iter().collect());
+    let name = name.to_owned();
+    let grant = grants.into_iter().collect();
     AccessCommand::ChangeRole { name, create: true, grant, revoke: BTreeSet::new() }
 }
 
@@ -201,7 +203,8 @@ fn somebody_is_left_who_may_change_users() {
     let told = "somebody must be left";
     let last = AccessCommand::DropUser { name: "admin".to_owned() };
     assert!(refused(&mut access, &last).contains(told));
-    let (name, revoke) = ("admin".to_owned(), names(&["admin"]));
+    let name = "admin".to_owned();
+    let revoke = names(&["admin"]);
     let less = AccessCommand::ChangeUser { name, create: false, grant: BTreeSet::new(), revoke };
     assert!(refused(&mut access, &less).contains(told));
     access.apply(60, &new_user("second", &["admin"])).unwrap();
@@ -247,13 +250,15 @@ fn a_dropped_keyspace_and_a_dropped_role_leave_no_rights() {
 }
 
 fn add_ticket(secret: &str, maker: &str) -> AccessCommand {
-    let (maker, used_by) = (maker.to_owned(), BTreeSet::new());
+    let maker = maker.to_owned();
+    let used_by = BTreeSet::new();
     let ticket = JoinTicket { expires_ms: 500, nodes: 2, used_by, maker };
     AccessCommand::AddJoinTicket { hash: Sha256::of(secret.as_bytes()), ticket }
 }
 
 fn use_ticket(secret: &str, node: u64, now_ms: u64) -> AccessCommand {
-    let (hash, key) = (Sha256::of(secret.as_bytes()), Sha256([7; 32]));
+    let hash = Sha256::of(secret.as_bytes());
+    let key = Sha256([7; 32]);
     AccessCommand::UseJoinTicket { hash, node: NodeId(node), now_ms, key }
 }
 
@@ -297,7 +302,8 @@ fn a_join_ticket_is_for_so_many_nodes_and_so_long() {
 
 #[test]
 fn a_node_gets_another_key_by_one_that_is_known() {
-    let (node, key) = (NodeId(2), |number| Sha256([number; 32]));
+    let node = NodeId(2);
+    let key = |number| Sha256([number; 32]);
     let mut access = Access::founded(Authorities::default()).with_node_key(node, Some(key(0)));
     let change =
         |node, shown, new| AccessCommand::ChangeNodeKey { node, shown: key(shown), key: key(new) };

@@ -65,13 +65,15 @@ fn copy(key: &Key, from: &Rows, to: &mut Rows) {
 
 impl Stage {
     fn new(here: Rows, there: Rows, rows_max: usize) -> Stage {
-        let (merge, arrived) = (Merge::Lww, Timestamp(0));
+        let merge = Merge::Lww;
+        let arrived = Timestamp(0);
         Stage { here, there, rows_max, merge, arrived, copied: Vec::new(), asked: 0 }
     }
 
     /// Runs a session; `meanwhile` changes the rows during every pause.
     fn run(&mut self, mut meanwhile: impl FnMut(&mut Rows, &mut Rows)) -> Summary {
-        let (mut exchange, mut now) = (Exchange::new(self.merge, self.arrived), Moment(0));
+        let mut exchange = Exchange::new(self.merge, self.arrived);
+        let mut now = Moment(0);
         loop {
             match exchange.poll(now) {
                 Effect::Ask(question) => {

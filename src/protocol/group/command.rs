@@ -343,7 +343,8 @@ impl Command {
             value_bytes_max: reader.u32()?,
             session: reader.option("a command's session", |reader| {
                 let client = ClientId(reader.u64()?);
-                let (sequence, acknowledged) = (reader.u64()?, reader.u64()?);
+                let sequence = reader.u64()?;
+                let acknowledged = reader.u64()?;
                 let request = match version {
                     VERSION_BOUND => {
                         Some(BoundRequest { user: reader.u64()?, operation: reader.u64()? })
@@ -449,7 +450,8 @@ fn take_step(reader: &mut Reader<'_>) -> Result<Step, DecodeError> {
         ACTION_REPLACE => Action::Replace(reader.bytes()?),
         ACTION_ADD => Action::Add(reader.i64()?),
         kind @ (ACTION_REWRITE_SET | ACTION_UPDATE_SET) => {
-            let (add, remove) = (reader.list(Reader::element)?, reader.list(Reader::element)?);
+            let add = reader.list(Reader::element)?;
+            let remove = reader.list(Reader::element)?;
             Action::UpdateSet(SetUpdate { add, remove, rewrites: kind == ACTION_REWRITE_SET })
         }
         ACTION_SET_END => Action::SetEnd(reader.option("a value's end", Reader::end)?),

@@ -223,7 +223,9 @@ mod tests {
         let mut stored: Vec<End> = (1..=3 * most as u64)
             .map(|end| (Expiry(end), KEYSPACE, Key::from(end.to_string())))
             .collect();
-        let (mut ends, mut now_ms, mut searches) = (Ends::default(), 0, 0);
+        let mut ends = Ends::default();
+        let mut now_ms = 0;
+        let mut searches = 0;
         while !stored.is_empty() {
             now_ms += 100;
             if ends.wants_search(now_ms) {

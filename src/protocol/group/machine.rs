@@ -113,7 +113,8 @@ impl Machine {
         entry: &Entry,
         rows: &R,
     ) -> Result<Applied, ApplyError<R::Error>> {
-        let (index, expected) = (entry.index, self.applied.position.index.next());
+        let index = entry.index;
+        let expected = self.applied.position.index.next();
         if index != expected {
             return Err(ApplyError::NotNext { index, expected });
         }
@@ -158,7 +159,8 @@ impl Machine {
         }
         let (reply, mut changed) = match &command.operation {
             Operation::Write(steps) => {
-                let (applied, changed) = (&self.applied, BTreeMap::new());
+                let applied = &self.applied;
+                let changed = BTreeMap::new();
                 let value_bytes_max = u64::from(command.value_bytes_max);
                 Batch { rows, applied, revision, value_bytes_max, changed }.run(steps)?
             }
@@ -235,7 +237,8 @@ pub(crate) fn rehearse<R: Rows>(
     revision: Revision,
     value_bytes_max: u64,
 ) -> Result<(Reply, Vec<Row>), R::Error> {
-    let (applied, changed) = (&AppliedState::default(), BTreeMap::new());
+    let applied = &AppliedState::default();
+    let changed = BTreeMap::new();
     Batch { rows, applied, revision, value_bytes_max, changed }.run(steps)
 }
 
@@ -253,14 +256,16 @@ impl<'a, R: Rows> Batch<'a, R> {
     /// Takes the steps in order, and returns the reply and the rows that follow from all of them. A
     /// refusal is an outcome too: it has no rows, and its session remembers it.
     fn run(mut self, steps: &'a [Step]) -> Result<(Reply, Vec<Row>), R::Error> {
-        let (mut results, mut told_bytes) = (Vec::with_capacity(steps.len()), 0);
+        let mut results = Vec::with_capacity(steps.len());
+        let mut told_bytes = 0;
         for (number, step) in steps.iter().enumerate() {
             let result = self.take(number, step)?.and_then(|result| {
                 told_bytes += match step.action {
                     Action::UpdateSet(_) => result.value_bytes,
                     _ => result.former.as_ref().map_or(0, |value| value.len() as u64),
                 };
-                let (bytes, bytes_max) = (told_bytes, TOLD_BYTES_MAX);
+                let bytes = told_bytes;
+                let bytes_max = TOLD_BYTES_MAX;
                 let too_large = WriteRefusal::ValueTooLarge { step: number, bytes, bytes_max };
                 if bytes > bytes_max { Err(too_large) } else { Ok(result) }
             });
@@ -286,7 +291,8 @@ impl<'a, R: Rows> Batch<'a, R> {
         number: usize,
         step: &'a Step,
     ) -> Result<Result<StepResult, WriteRefusal>, R::Error> {
-        let (keyspace, key) = (step.keyspace, &step.key);
+        let keyspace = step.keyspace;
+        let key = &step.key;
         if self.applied.dropped.contains(&keyspace) {
             return Ok(Err(WriteRefusal::KeyspaceDropped { step: number, keyspace }));
         }
@@ -320,7 +326,8 @@ impl<'a, R: Rows> Batch<'a, R> {
         let after = Stored { created, modified, value, is_set, expires_at };
         let after = Some(after).filter(|after| after.is_alive(self.revision));
         let result = StepResult { count, elements, ..result(action, before, after.as_ref()) };
-        let (bytes, bytes_max) = (result.value_bytes, self.value_bytes_max);
+        let bytes = result.value_bytes;
+        let bytes_max = self.value_bytes_max;
         let is_kept = action.only_looks() || matches!(action, Action::SetEnd(_));
         if bytes > bytes_max && !is_kept {
             return Err(WriteRefusal::ValueTooLarge { step, bytes, bytes_max });

@@ -138,7 +138,8 @@ impl WriteRefusal {
                 WriteRefusal::ConditionFailed { step, current }
             }
             KIND_WRONG_VALUE => {
-                let (step, number) = (take_step(reader)?, reader.u8()?);
+                let step = take_step(reader)?;
+                let number = reader.u8()?;
                 let problem = ValueProblem::ALL.into_iter().find(|it| *it as u8 == number);
                 let unknown = DecodeError::UnknownKind { what: "a wrong value", kind: number };
                 WriteRefusal::WrongValue { step, problem: problem.ok_or(unknown)? }
@@ -154,11 +155,13 @@ impl WriteRefusal {
             },
             KIND_SESSION_UNKNOWN => SessionError::Unknown { sequence: reader.u64()? }.into(),
             KIND_SESSION_ACKNOWLEDGED => {
-                let (sequence, acknowledged) = (reader.u64()?, reader.u64()?);
+                let sequence = reader.u64()?;
+                let acknowledged = reader.u64()?;
                 SessionError::Acknowledged { sequence, acknowledged }.into()
             }
             KIND_SESSION_WINDOW_EXCEEDED => {
-                let (sequence, acknowledged) = (reader.u64()?, reader.u64()?);
+                let sequence = reader.u64()?;
+                let acknowledged = reader.u64()?;
                 SessionError::WindowExceeded { sequence, acknowledged }.into()
             }
             KIND_SESSION_REUSED => SessionError::Reused { sequence: reader.u64()? }.into(),
@@ -179,7 +182,8 @@ fn put_numbers(kind: u8, numbers: &[u64], out: &mut Vec<u8>) {
 }
 
 fn take_current(reader: &mut Reader<'_>, is_special: bool) -> Result<Stored, DecodeError> {
-    let (created, modified) = (Revision(reader.u64()?), Revision(reader.u64()?));
+    let created = Revision(reader.u64()?);
+    let modified = Revision(reader.u64()?);
     let value = reader.option("whether a value is told", Reader::bytes)?;
     let (is_set, expires_at) = if is_special { reader.nature()? } else { Default::default() };
     Ok(Stored { created, modified, value, is_set, expires_at })

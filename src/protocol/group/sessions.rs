@@ -108,7 +108,8 @@ impl Session {
         let Some(value) = &stored.value else { return Ok(None) };
         let (acknowledged, replies) =
             take_replies(value).map_err(|source| RowError::Value { what: WHAT, source })?;
-        let (opened, used) = (stored.created, stored.modified);
+        let opened = stored.created;
+        let used = stored.modified;
         Ok(Some(Session { id, opened, used, acknowledged, replies }))
     }
 
@@ -117,7 +118,8 @@ impl Session {
     }
 
     fn admit(&self, stamp: SessionStamp) -> Result<Admission, SessionError> {
-        let (sequence, acknowledged) = (stamp.sequence, self.acknowledged.max(stamp.acknowledged));
+        let sequence = stamp.sequence;
+        let acknowledged = self.acknowledged.max(stamp.acknowledged);
         if let Some(reply) = self.replies.get(&sequence) {
             let read = take_remembered(reply);
             let (request, reply) = read.expect("invariant: replies were read or made here");

@@ -82,7 +82,8 @@ impl Stored {
         let mut value = whole.clone();
         let first = value.try_get_u64_le();
         let first = first.map_err(|_| StoredError::TooShort { bytes: whole.len() })?;
-        let (created, is_set) = (Revision(first & !IS_SET), first & IS_SET != 0);
+        let created = Revision(first & !IS_SET);
+        let is_set = first & IS_SET != 0;
         if created > modified {
             return Err(StoredError::CreatedAfterModified { created, modified });
         }
@@ -148,7 +149,8 @@ impl AppliedState {
         put_membership(&self.membership, &mut value);
         value.put_u64_le(self.membership_index.0);
         put_list(self.dropped.iter(), &mut value, |keyspace, out| out.put_u32_le(keyspace.0));
-        let (revision, value) = (self.revision, Some(value.into()));
+        let revision = self.revision;
+        let value = Some(value.into());
         let stored = Stored { created: revision, modified: revision, value, ..Stored::default() };
         Row { keyspace: KeyspaceId::GROUP, key: AppliedState::key(), record: stored.to_record() }
     }
@@ -159,7 +161,8 @@ impl AppliedState {
     /// When no machine made the row.
     pub fn from_row(row: &Row) -> Result<Option<AppliedState>, RowError> {
         if row.keyspace != KeyspaceId::GROUP || row.key != AppliedState::key() {
-            let (keyspace, key) = (row.keyspace, row.key.clone());
+            let keyspace = row.keyspace;
+            let key = row.key.clone();
             return Err(RowError::Misplaced { what: WHAT, keyspace, key });
         }
         let stored = Stored::from_record(&row.record)
@@ -180,7 +183,8 @@ impl AppliedState {
 
 fn take_state(value: &[u8], revision: Revision) -> Result<AppliedState, DecodeError> {
     let mut reader = Reader::versioned(WHAT, VERSION, value)?;
-    let (index, term) = (LogIndex(reader.u64()?), Term(reader.u64()?));
+    let index = LogIndex(reader.u64()?);
+    let term = Term(reader.u64()?);
     let state = AppliedState {
         position: LogPosition { index, term },
         revision,
@@ -269,7 +273,8 @@ mod tests {
         ) {
             let modified = Revision(created.saturating_add(later));
             let created = if value.is_some() { Revision(created) } else { modified };
-            let (is_set, value) = (is_set && value.is_some(), value.map(Bytes::from));
+            let is_set = is_set && value.is_some();
+            let value = value.map(Bytes::from);
             let stored = Stored { created, modified, value, is_set, expires_at: end };
             prop_assert_eq!(Stored::from_record(&stored.to_record()), Ok(stored));
         }
@@ -277,7 +282,8 @@ mod tests {
 
     #[test]
     fn a_value_that_is_no_set_and_stays_is_written_as_before_there_were_others() {
-        let (created, modified) = (Revision(3), Revision(5));
+        let created = Revision(3);
+        let modified = Revision(5);
         let value = Some(Bytes::from_static(b"v"));
         let stored = Stored { created, modified, value, ..Stored::default() };
         let bytes = Bytes::from_static(&[3, 0, 0, 0, 0, 0, 0, 0, b'v']);

@@ -45,7 +45,8 @@ impl HintPolicy {
         queued_bytes: u64,
         hint_bytes: u64,
     ) -> Result<(), NotAdmitted> {
-        let (window, bytes_per_target_max) = (self.window, self.bytes_per_target_max);
+        let window = self.window;
+        let bytes_per_target_max = self.bytes_per_target_max;
         if let Some(down_for) = down_for.filter(|down_for| *down_for > window) {
             return Err(NotAdmitted::Window { down_for, window });
         }

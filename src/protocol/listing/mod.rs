@@ -204,8 +204,11 @@ impl<T: Counted> Walk<T> {
         rows_max: u32,
         bytes_max: usize,
     ) -> Self {
-        let (position, rows) = (Some(position), Vec::new());
-        let (rows_left, bytes_left, at_once) = (rows_max, bytes_max, 1);
+        let position = Some(position);
+        let rows = Vec::new();
+        let rows_left = rows_max;
+        let bytes_left = bytes_max;
+        let at_once = 1;
         Walk { partitions, position, rows_left, looked_at: 1, bytes_left, at_once, rows }
     }
 
@@ -413,7 +416,8 @@ mod walk_tests {
     fn deleted_rows_are_passed_in_few_rounds_whatever_the_limit() {
         for rows_max in [1, 100, LIST_ROWS_MAX] {
             let mut walk: Walk<Key> = Walk::new(Position::first(), 1, rows_max, 1 << 20);
-            let (mut deleted, mut rounds) = (50_000_u32, 0);
+            let mut deleted = 50_000_u32;
+            let mut rounds = 0;
             while let [wanted] = &walk.wanted()[..] {
                 assert!(wanted.rows_max <= LIST_ROWS_MAX, "{wanted:?}");
                 deleted = deleted.saturating_sub(wanted.rows_max);
@@ -472,7 +476,8 @@ mod walk_tests {
             at_most in 1..6_usize,
         ) {
             let count = partitions.len() as u32;
-            let (mut position, mut all) = (Some(Position::first()), Vec::new());
+            let mut position = Some(Position::first());
+            let mut all = Vec::new();
             while let Some(begun) = position {
                 let mut walk = Walk::new(begun.clone(), count, rows_max, bytes_max);
                 loop {

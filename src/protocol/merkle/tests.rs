@@ -55,7 +55,8 @@ fn a_row_that_changes_shows_in_its_bucket_alone() {
     rows.insert(key(5), version(8));
     let after = tree_of(&rows);
     let buckets = |tree: &Tree| (0..BRANCHES as u8).flat_map(|it| tree.buckets(it)).collect();
-    let (before, after): (Vec<u64>, Vec<u64>) = (buckets(&before), buckets(&after));
+    let before: Vec<u64> = buckets(&before);
+    let after: Vec<u64> = buckets(&after);
     let differing: Vec<usize> = (0..BUCKETS).filter(|at| before[*at] != after[*at]).collect();
     assert_eq!(differing, [usize::from(bucket_of(&key(5)))]);
 }
@@ -135,7 +136,8 @@ proptest! {
     /// Whatever happens while it is refreshed, buckets that are not stale are those of the rows.
     #[test]
     fn what_is_not_stale_is_right(acts in prop::collection::vec(act(), 0..80)) {
-        let (mut tree, mut rows) = (Tree::default(), Rows::new());
+        let mut tree = Tree::default();
+        let mut rows = Rows::new();
         let mut under_way = Vec::new();
         for act in acts {
             match act {

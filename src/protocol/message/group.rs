@@ -155,7 +155,8 @@ impl SnapshotChunk {
         rows: Vec<Row>,
         start: Option<LogStart>,
     ) -> SnapshotChunk {
-        let (last, start) = (start.is_some(), start.map(Box::new));
+        let last = start.is_some();
+        let start = start.map(Box::new);
         let mut chunk = SnapshotChunk {
             group,
             to,
@@ -175,7 +176,8 @@ impl SnapshotChunk {
     /// The chunk's place and meaning alone.
     #[must_use]
     pub fn without_rows(&self) -> SnapshotChunk {
-        let (start, rows) = (self.start.clone(), Vec::new());
+        let start = self.start.clone();
+        let rows = Vec::new();
         SnapshotChunk { start, rows, ..*self }
     }
 

@@ -84,7 +84,8 @@ impl ListQuorum {
     pub fn new(mut setup: ListSetup, now: Moment) -> Self {
         setup.primaries.retain(|primary| primary.reachable);
         setup.required = setup.required.max(1);
-        let (required, reachable) = (setup.required, setup.primaries.len() as u32);
+        let required = setup.required;
+        let reachable = setup.primaries.len() as u32;
         let (owing, pages, refusals, effects) = Default::default();
         let mut list = ListQuorum { setup, owing, pages, refusals, effects, done: false };
         if reachable < required {
@@ -194,7 +195,8 @@ impl ListQuorum {
 pub fn merge(merge: Merge, pages: Vec<ListPage>) -> Merged {
     let reached = reached(&pages);
     let is_complete = |key: &Key| reached.as_ref().is_none_or(|last| key <= last);
-    let (mut newest, heard) = (BTreeMap::<Key, (Record, usize)>::new(), pages.len());
+    let mut newest = BTreeMap::<Key, (Record, usize)>::new();
+    let heard = pages.len();
     let rows = pages.into_iter().flat_map(|page| page.rows);
     for (key, record) in rows.filter(|(key, _)| is_complete(key)) {
         match newest.get_mut(&key) {

@@ -423,7 +423,8 @@ impl ReadQuorum {
         if self.newest_record().is_none() || !(self.decided || short) {
             return;
         }
-        let (newest, decided) = (self.newest, self.decided);
+        let newest = self.newest;
+        let decided = self.decided;
         for replica in &mut self.replicas {
             if replica.is_known() && replica.holds < newest {
                 replica.plan_repair(newest, decided);

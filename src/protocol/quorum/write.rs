@@ -112,7 +112,8 @@ impl WriteQuorum {
         };
         let out_of_reach = write.tallies.into_iter().find(|it| write.reachable(it) < it.required);
         if let Some(tally) = out_of_reach {
-            let (required, reachable) = (tally.required as u32, write.reachable(&tally) as u32);
+            let required = tally.required as u32;
+            let reachable = write.reachable(&tally) as u32;
             write.places.clear();
             write.decide(Err((RequestError::QuorumUnavailable { required, reachable }, None)));
         } else {
@@ -375,7 +376,8 @@ impl WriteQuorum {
             place.cancel_due();
         }
         let in_flight = self.places.iter().any(Place::is_in_flight);
-        let (required, received) = (tally.required as u32, self.received(tally) as u32);
+        let required = tally.required as u32;
+        let received = self.received(tally) as u32;
         self.decide(Err(match self.outranked {
             Some((newer, _)) if tally.newest > 0 => {
                 (timed_out((required, received), Outcome::Unknown), Some(newer))

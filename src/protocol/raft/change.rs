@@ -120,7 +120,8 @@ impl Raft {
         expected: LogIndex,
     ) -> Result<Option<LogPosition>, OrderError> {
         self.taking_proposals()?;
-        let (index, committed) = (self.log.membership_index(), self.log.committed());
+        let index = self.log.membership_index();
+        let committed = self.log.committed();
         if !self.has_committed_own_term() {
             return Err(OrderError::NotEstablished);
         }

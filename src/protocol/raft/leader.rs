@@ -81,7 +81,8 @@ impl Raft {
         if !std::mem::take(&mut leading.appends_due) {
             return;
         }
-        let (last, round) = (self.log.last_index(), leading.rounds.latest());
+        let last = self.log.last_index();
+        let round = leading.rounds.latest();
         for (&to, peer) in &mut leading.peers {
             while peer.wants_append(last) {
                 let bytes_max = self.options.append_bytes_max;
@@ -92,7 +93,9 @@ impl Raft {
                     break;
                 };
                 peer.on_sent(LogIndex(append.previous.index.0 + append.entries.len() as u64));
-                let (from, term, body) = (self.own, self.term, Body::Append(append));
+                let from = self.own;
+                let term = self.term;
+                let body = Body::Append(append);
                 self.outbox.ready.messages.push(Message { from, to, term, body });
             }
         }
@@ -101,7 +104,8 @@ impl Raft {
     /// A replica's answer to an append.
     pub(super) fn on_append_reply(&mut self, from: ReplicaId, reply: AppendReply) {
         let State::Leader(leading) = &mut self.state else { return };
-        let (last, round) = (self.log.last_index(), leading.rounds.latest());
+        let last = self.log.last_index();
+        let round = leading.rounds.latest();
         let Some(peer) = leading.peers.get_mut(&from) else { return };
         peer.on_answer(reply.round, &leading.rounds, self.now);
         let advanced = match reply.outcome {
@@ -182,7 +186,8 @@ impl Raft {
     pub(super) fn refresh_peers(&mut self) {
         let State::Leader(leading) = &mut self.state else { return };
         let membership = self.log.membership();
-        let (next, window) = (self.log.last_index().next(), self.options.appends_in_flight_max);
+        let next = self.log.last_index().next();
+        let window = self.options.appends_in_flight_max;
         leading.peers.retain(|peer, _| membership.contains(*peer));
         for replica in membership.replicas().into_iter().filter(|replica| *replica != self.own) {
             let new = || Progress::new(next, window, self.now);
@@ -217,7 +222,8 @@ impl Raft {
 
     /// Begins a round of heartbeats, which the waiting reads go with.
     pub(super) fn begin_round(&mut self) {
-        let (quorum_tick, may_serve) = (self.quorum_tick(), self.may_serve_reads());
+        let quorum_tick = self.quorum_tick();
+        let may_serve = self.may_serve_reads();
         let State::Leader(leading) = &mut self.state else { return };
         let round = leading.rounds.latest() + 1;
         leading.rounds.note(round, self.now);

@@ -223,7 +223,8 @@ impl Log {
     /// The index through which to compact so that the entries left up to `through` have at most
     /// `bytes_kept`.
     pub fn cut_keeping(&self, through: LogIndex, bytes_kept: usize) -> LogIndex {
-        let (mut cut, mut bytes) = (through, 0);
+        let mut cut = through;
+        let mut bytes = 0;
         while let Some(entry) = self.entry(cut) {
             bytes += entry.cost_bytes();
             if bytes > bytes_kept {

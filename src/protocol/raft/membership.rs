@@ -138,7 +138,8 @@ fn majority_latest<T: Ord + Copy + Default>(
     at: &impl Fn(ReplicaId) -> T,
 ) -> T {
     // Asked with every acknowledgement, so it allocates for large sets alone.
-    let (mut few, mut many) = ([T::default(); 8], Vec::new());
+    let mut few = [T::default(); 8];
+    let mut many = Vec::new();
     let values = if let Some(values) = few.get_mut(..set.len()) {
         values
     } else {

@@ -120,7 +120,8 @@ impl Progress {
     /// heartbeats. Says whether that is news, so that more may be committed. A probe is over with
     /// it.
     pub(super) fn on_matched(&mut self, index: LogIndex, round: u64) -> bool {
-        let (before, advanced) = (self.matched, index > self.matched);
+        let before = self.matched;
+        let advanced = index > self.matched;
         if advanced {
             (self.matched, self.matched_round) = (index, round);
         }

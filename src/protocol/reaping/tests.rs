@@ -59,7 +59,8 @@ fn a_burial_beats_what_it_hides_and_is_hidden_with_it() {
 
 #[test]
 fn what_was_read_before_the_floor_was_decided_is_outdated_below_it() {
-    let (old, new) = (record(90, Some("v"), None), record(110, Some("v"), None));
+    let old = record(90, Some("v"), None);
+    let new = record(110, Some("v"), None);
     assert!(floor(100).outdates(&old, Epoch(6)));
     assert!(!floor(100).outdates(&old, Epoch(7)), "whoever knows of the floor read what it left");
     assert!(!floor(100).outdates(&new, Epoch(6)));

@@ -236,7 +236,8 @@ fn sorted_members(members: &[RingMember]) -> Result<Vec<RingMember>, RingError> 
     sorted.sort_by_key(|member| member.node);
     for member in &sorted {
         if member.vnodes == 0 || member.vnodes > VNODES_MAX {
-            let (node, got) = (member.node, member.vnodes);
+            let node = member.node;
+            let got = member.vnodes;
             return Err(RingError::VnodesOutOfRange { node, got, vnodes_max: VNODES_MAX });
         }
     }
@@ -255,7 +256,8 @@ fn sorted_members(members: &[RingMember]) -> Result<Vec<RingMember>, RingError> 
 fn zone_indices(members: &[RingMember]) -> (Vec<usize>, usize) {
     let mut known: BTreeMap<(&str, Option<NodeId>), usize> = BTreeMap::new();
     let indices = members.iter().map(|member| {
-        let (zone, next) = (member.zone.as_str(), known.len());
+        let zone = member.zone.as_str();
+        let next = known.len();
         *known.entry((zone, zone.is_empty().then_some(member.node))).or_insert(next)
     });
     (indices.collect(), known.len())

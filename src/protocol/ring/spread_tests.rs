@@ -103,7 +103,9 @@ fn a_node_carries_in_proportion_to_its_vnodes() {
 
 /// Standard deviation, median and greatest of the rings' worst deviations, in per cent.
 fn print_row(nodes: usize, zones: usize, partitions: u32, factor: u32, seeds: u64) {
-    let (mut squares, mut count, mut worst_of_ring) = (0.0, 0, Vec::new());
+    let mut squares = 0.0;
+    let mut count = 0;
+    let mut worst_of_ring = Vec::new();
     for seed in 1..=seeds {
         let ring = ring_of(seed, nodes, zones, partitions, factor);
         squares += deviations(&ring).iter().map(|deviation| deviation.powi(2)).sum::<f64>();

@@ -96,7 +96,8 @@ fn a_tier_has_one_token_in_each_arc_and_each_stratum() {
 #[test]
 fn more_vnodes_keep_the_tokens_of_fewer() {
     let tokens = |vnodes| tokens_of(NodeId(9), vnodes).collect::<Vec<_>>();
-    let (few, many) = (tokens(40), tokens(130));
+    let few = tokens(40);
+    let many = tokens(130);
     assert_eq!(few, many[..few.len()]);
     assert_eq!(many.len(), 130 * TOKENS_PER_VNODE);
 }
@@ -110,7 +111,8 @@ fn impossible_parameters_are_named() {
         assert_eq!(error(got, 3, &[]), RingError::PartitionsNotPowerOfTwo { got });
     }
     assert_eq!(error(256, 0, &[]), RingError::ReplicationFactorZero);
-    let (node, vnodes_max) = (NodeId(1), VNODES_MAX);
+    let node = NodeId(1);
+    let vnodes_max = VNODES_MAX;
     for got in [0, VNODES_MAX + 1] {
         let expected = RingError::VnodesOutOfRange { node, got, vnodes_max };
         assert_eq!(error(256, 3, &[member(1, "", got)]), expected);
@@ -173,9 +175,11 @@ fn partitions_of_a_node_are_those_that_name_it() {
 
 #[test]
 fn moves_name_what_is_gained_and_lost() {
-    let (four, five) = (ring(64, 3, &five()[..4]), ring(64, 3, &five()));
+    let four = ring(64, 3, &five()[..4]);
+    let five = ring(64, 3, &five());
     assert_eq!(moves(&five, &five), []);
-    let (joins, leaves) = (moves(&four, &five), moves(&five, &four));
+    let joins = moves(&four, &five);
+    let leaves = moves(&five, &four);
     assert_eq!(joins.len(), five.partitions_of(NodeId(5)).count());
     for (join, leave) in joins.iter().zip(&leaves) {
         assert_eq!(
@@ -210,7 +214,8 @@ fn defined_preference_list(ring: &Ring, partition: PartitionId) -> Vec<NodeId> {
         .collect();
     nearest.sort_by_key(|(distance, member)| (*distance, member.node));
     let mut zones = BTreeSet::new();
-    let (mut first, mut rest) = (Vec::new(), Vec::new());
+    let mut first = Vec::new();
+    let mut rest = Vec::new();
     for (_, member) in nearest {
         let new_zone = member.zone.is_empty() || zones.insert(&member.zone);
         if new_zone { first.push(member.node) } else { rest.push(member.node) }
@@ -280,7 +285,8 @@ proptest! {
         let joiner = which.get(&members).node;
         let others: Vec<RingMember> =
             members.iter().filter(|member| member.node != joiner).cloned().collect();
-        let (before, after) = (ring(1 << bits, factor, &others), ring(1 << bits, factor, &members));
+        let before = ring(1 << bits, factor, &others);
+        let after = ring(1 << bits, factor, &members);
         assert_only_the_joiner_gains(&before, &after, joiner);
         let reversed: Vec<Move> = moves(&before, &after)
             .into_iter()
@@ -298,7 +304,8 @@ proptest! {
         let joiner = which.get(&zoneless).node;
         let others: Vec<RingMember> =
             zoneless.iter().filter(|member| member.node != joiner).cloned().collect();
-        let (before, after) = (ring(32, 3, &others), ring(32, 3, &zoneless));
+        let before = ring(32, 3, &others);
+        let after = ring(32, 3, &zoneless);
         for partition in partition_ids(before.partitions()) {
             let mut list = preference_list(&after, partition);
             list.retain(|node| *node != joiner);

@@ -143,7 +143,8 @@ impl Backups {
     ) -> Result<(), SystemRefusal> {
         let before = self.schedules.remove(destination);
         let Some(schedule) = schedule else {
-            let (what, name) = ("schedule for".to_owned(), destination.to_owned());
+            let what = "schedule for".to_owned();
+            let name = destination.to_owned();
             return before.map(drop).ok_or(SystemRefusal::Missing { what, name });
         };
         let made_ms = before.and_then(|before| before.made_ms);
@@ -153,9 +154,11 @@ impl Backups {
         rule(every_ms >= INTERVAL_MS_MIN, "every_ms", every_ms, right)?;
         rule(keep > 0, "keep", keep, "1 at least")?;
         rule(full_every > 0, "full_every", full_every, "1 at least")?;
-        let (length, right) = (destination.len(), format!("{DESTINATION_BYTES_MAX} bytes at most"));
+        let length = destination.len();
+        let right = format!("{DESTINATION_BYTES_MAX} bytes at most");
         rule(length <= DESTINATION_BYTES_MAX, "destination", destination, right)?;
-        let (count, right) = (self.schedules.len(), format!("{SCHEDULES_MAX} at most"));
+        let count = self.schedules.len();
+        let right = format!("{SCHEDULES_MAX} at most");
         rule(count <= SCHEDULES_MAX, "schedules", count, right)
     }
 

@@ -166,7 +166,8 @@ pub enum SystemReply {
 /// log already, every replica passes it over. So no node may propose a command of a later version
 /// before all members run programs that know it.
 fn unreadable(right: String) -> SystemRefusal {
-    let (field, sent) = ("command".to_owned(), "unreadable".to_owned());
+    let field = "command".to_owned();
+    let sent = "unreadable".to_owned();
     SystemRefusal::Unusable { field, sent, right }
 }
 

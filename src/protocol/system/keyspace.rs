@@ -82,7 +82,9 @@ impl Keyspace {
         replication: Replication,
         created: Marker,
     ) -> Keyspace {
-        let (before, dropped, altered_by) = (None, None, Vec::new());
+        let before = None;
+        let dropped = None;
+        let altered_by = Vec::new();
         let limits = KeyspaceLimits::default();
         Keyspace { id, name, mode, replication, before, created, dropped, altered_by, limits }
     }

@@ -49,7 +49,8 @@ impl Placement {
         let founders: BTreeMap<ReplicaId, NodeId> =
             nodes.iter().map(|node| (fresh(next), *node)).collect();
         let generation = index.0;
-        let (replicas, followed) = (founders.clone(), generation);
+        let replicas = founders.clone();
+        let followed = generation;
         Placement { replicas, founders, generation, followed, survivor: None }
     }
 

@@ -242,7 +242,8 @@ proptest! {
             }
             let moved = before.placing() != cluster.state.placing();
             let removed = before.removed() != cluster.state.removed();
-            let (was, is) = (before.reaping(), cluster.state.reaping());
+            let was = before.reaping();
+            let is = cluster.state.reaping();
             let reaped = was.since != is.since || !was.floors().eq(is.floors());
             let epochs = cluster.state.epoch().0 - before.epoch().0;
             prop_assert_eq!(epochs > 0, moved || removed || reaped);
@@ -282,7 +283,8 @@ fn strong_sequences() -> impl Strategy<Value = Vec<SystemCommand>> {
 #[test]
 fn groups_are_founded_once_however_often_strong_keyspaces_come_and_go() {
     let mut runner = TestRunner::deterministic();
-    let (mut revived, mut held) = (0, 0);
+    let mut revived = 0;
+    let mut held = 0;
     for _ in 0..200 {
         let mut cluster = Cluster::sized(3);
         let mut seen = Seen::default();
@@ -336,7 +338,9 @@ fn replaced_between(before: &SystemState, after: &SystemState) -> usize {
 fn the_sequences_have_every_command_succeed_and_be_refused() {
     let mut runner = TestRunner::deterministic();
     let mut outcomes: BTreeSet<&'static str> = BTreeSet::new();
-    let (mut refused, mut reborn, mut replaced) = (0, 0, 0);
+    let mut refused = 0;
+    let mut reborn = 0;
+    let mut replaced = 0;
     for _ in 0..100 {
         let mut cluster = Cluster::sized(3);
         for request in requests().new_tree(&mut runner).unwrap().current() {

@@ -86,7 +86,9 @@ pub(in crate::protocol) fn rule(
     if holds {
         return Ok(());
     }
-    let (field, sent, right) = (field.to_owned(), sent.to_string(), right.to_string());
+    let field = field.to_owned();
+    let sent = sent.to_string();
+    let right = right.to_string();
     let sent = if sent.is_empty() { String::from("empty") } else { sent };
     Err(SystemRefusal::Unusable { field, sent, right })
 }

@@ -93,7 +93,8 @@ impl Cluster {
         let mut cluster = Cluster { state, index: LogIndex(0) };
         for (zone, node) in zones.iter().zip(1..).skip(1) {
             let member = member(zone);
-            let (node, joins) = (NodeId(node), true);
+            let node = NodeId(node);
+            let joins = true;
             cluster.apply(SystemCommand::Describe { node, member, joins }).unwrap();
         }
         cluster
@@ -165,7 +166,8 @@ impl Cluster {
 }
 
 pub(super) fn create(name: &str, mode: Mode, asked: ReplicationAsked) -> SystemCommand {
-    let (name, limits) = (name.to_owned(), LimitsAsked::default());
+    let name = name.to_owned();
+    let limits = LimitsAsked::default();
     let merge = Merge::Lww;
     SystemCommand::CreateKeyspace { name, mode, merge, replication: Some(asked), limits }
 }

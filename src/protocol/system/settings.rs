@@ -203,7 +203,8 @@ mod spread_tests {
 
     #[test]
     fn layouts_from_before_the_change_keep_what_they_had() {
-        let (old, new) = (Replication::majority_of(3), Replication::majority_of(5));
+        let old = Replication::majority_of(3);
+        let new = Replication::majority_of(5);
         let before = Some((LayoutId(4), old));
         let spread = Spread { now: new, before };
         for (layout, expected) in [(1, old), (3, old), (4, new), (5, new)] {

@@ -139,7 +139,8 @@ impl SystemState {
         check_replication(settings.replication)?;
         check_member(&member)?;
         let mut state = SystemState::unheard(settings);
-        let (standing, system_replica) = (Standing::Active, fresh(&mut state.next_replica));
+        let standing = Standing::Active;
+        let system_replica = fresh(&mut state.next_replica);
         let founding = SystemMember { member, system_replica, standing, seat: None };
         state.placing = Placing::at_rest(vec![founding.ring_member(founder)]);
         state.members.insert(founder, founding);
@@ -149,7 +150,8 @@ impl SystemState {
 
     /// The state that a node goes by before it has heard of any decision: without members.
     pub(crate) fn unheard(settings: &ClusterSettings) -> SystemState {
-        let (id, name) = (KeyspaceId::DEFAULT, DEFAULT_NAME.to_owned());
+        let id = KeyspaceId::DEFAULT;
+        let name = DEFAULT_NAME.to_owned();
         let created = Marker { index: LogIndex(0), request_id: 0 };
         let default = Keyspace::new(id, name, Mode::Quorum, settings.replication, created);
         SystemState {

@@ -211,7 +211,8 @@ fn risk(
     left: &BTreeSet<NodeId>,
 ) -> Option<Risk> {
     let spread = keyspace.spread();
-    let (mut thinned, mut lost) = (0, 0);
+    let mut thinned = 0;
+    let mut lost = 0;
     for partition in partition_ids(state.partitions()) {
         let at = state.placing().locate(partition).read_layout();
         let owners = rings.owners_by(spread.factors(), at, partition);

@@ -157,7 +157,8 @@ pub(crate) fn moves_due(state: &SystemState) -> Vec<Move> {
         return Vec::new();
     };
     let wanted = state.groups().iter().map(|(group, placement)| {
-        let (nodes, expected_generation) = (ring.owners(group.partition()), placement.generation);
+        let nodes = ring.owners(group.partition());
+        let expected_generation = placement.generation;
         (placement, Move { group: *group, expected_generation, nodes })
     });
     let mut due: Vec<(&Placement, Move)> =

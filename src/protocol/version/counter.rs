@@ -42,7 +42,8 @@ pub(crate) fn added(row: &Siblings, dot: Version, by: i64) -> Result<Siblings, O
     let value = Bytes::copy_from_slice(&tally.to_be_bytes());
     let after =
         row.replaced([(dot, Some(value))], |it, _| is_own(it) && !planted(Planted::TallyStays));
-    let (before, total) = (total(row), total(&after));
+    let before = total(row);
+    let total = total(&after);
     let is_within = i64::try_from(total).is_ok() || total.abs() < before.abs();
     is_within.then_some(after).ok_or(OutOfRange)
 }

@@ -175,7 +175,8 @@ impl Siblings {
     ) -> Result<Siblings, TooManySiblings> {
         let mut after = self.replaced([(dot, value)], |it, _| context.covers(it));
         after.clock.add_all(context);
-        let (count, bytes) = (after.len(), after.value_bytes());
+        let count = after.len();
+        let bytes = after.value_bytes();
         let is_beyond = |now: usize, max: usize, before: usize| now > max && now > before;
         let too_many = is_beyond(count, SIBLINGS_MAX, self.len())
             || (count > 1 && is_beyond(bytes, SIBLINGS_BYTES_MAX, self.value_bytes()));

@@ -151,7 +151,8 @@ mod unseen_tests {
 
     #[test]
     fn a_later_version_than_was_seen_was_not_seen() {
-        let (written, seen) = (version(9, 1), version(5, 1));
+        let written = version(9, 1);
+        let seen = version(5, 1);
         let cases = [
             (None, false),
             (Some(version(4, 9)), false),

@@ -149,7 +149,8 @@ mod tests {
 
     #[test]
     fn the_last_writer_wins_or_both_stand() {
-        let (old, new) = (row(1, 1), row(2, 2));
+        let old = row(1, 1);
+        let new = row(2, 2);
         assert_eq!(joined(Merge::Lww, old.clone(), new.clone()), new);
         let both = joined(Merge::Siblings, old.clone(), new.clone());
         assert_eq!(Siblings::of_record(&both).expect("siblings").len(), 2);
@@ -160,7 +161,8 @@ mod tests {
 
     #[test]
     fn what_is_no_row_of_siblings_gives_way() {
-        let (odd, even) = (row(1, 1), Record::new(row(9, 1).version, None));
+        let odd = row(1, 1);
+        let even = Record::new(row(9, 1).version, None);
         assert_eq!(joined(Merge::Siblings, odd.clone(), even.clone()), odd);
         assert_eq!(joined(Merge::Siblings, even.clone(), odd.clone()), odd);
         assert_eq!(joined(Merge::Siblings, even.clone(), even.clone()), even);
@@ -235,7 +237,8 @@ mod tests {
         assert_eq!(fitting(Merge::Siblings), [true, true, false, false]);
         assert_eq!(fitting(Merge::Counter), [false, true, true, false]);
         assert_eq!(fitting(Merge::Set), [false, true, false, true]);
-        let (added, removed) = (BTreeSet::from([Bytes::from_static(b"\xff")]), BTreeSet::new());
+        let added = BTreeSet::from([Bytes::from_static(b"\xff")]);
+        let removed = BTreeSet::new();
         assert!(!Change::Elements { added, removed }.fits(Merge::Set), "elements are text");
     }
 }

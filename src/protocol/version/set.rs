@@ -124,7 +124,8 @@ mod tests {
 
     #[test]
     fn elements_are_counted_and_not_how_often_they_were_added() {
-        let (stamp, most) = (1_000_000, numbered(0..SET_ELEMENTS_MAX - 1));
+        let stamp = 1_000_000;
+        let most = numbered(0..SET_ELEMENTS_MAX - 1);
         let apart = |life| with_all(&Siblings::default(), (life, life), &most);
         let row = apart(1).joined(&apart(2)).joined(&apart(3));
         assert_eq!((row.len(), count(&row)), (3 * most.len(), most.len()));
@@ -161,7 +162,8 @@ mod tests {
             let mut known: Vec<BTreeSet<(u8, u64)>> = vec![BTreeSet::new(); 3];
             let mut removed: BTreeSet<(u8, u64)> = BTreeSet::new();
             for (stamp, (at, what, element)) in (1u64..).zip(steps) {
-                let (dot, value) = ((stamp, at as u64 + 1), Bytes::from(vec![element]));
+                let dot = (stamp, at as u64 + 1);
+                let value = Bytes::from(vec![element]);
                 match what {
                     3 => {
                         rows[at] = with(&rows[at], dot, &value);

@@ -77,7 +77,8 @@ impl History {
     ) {
         if self.through(group) != Some(applied) {
             self.forget(group);
-            let (start, entries) = (last_change().min(applied), VecDeque::new());
+            let start = last_change().min(applied);
+            let entries = VecDeque::new();
             self.groups.insert(group, Stretch { start, through: applied, entries });
         }
     }
@@ -138,7 +139,8 @@ impl History {
             return Some(WatchPage::Gone { oldest: stretch.start });
         }
         let first = stretch.entries.partition_point(|kept| kept.index <= after);
-        let (mut entries, mut bytes) = (Vec::new(), 0);
+        let mut entries = Vec::new();
+        let mut bytes = 0;
         for entry in stretch.entries.range(first..).filter_map(|kept| kept.of(watched)) {
             bytes += entry.cost_bytes();
             let through = entry.index;
@@ -191,7 +193,8 @@ impl Kept {
         };
         let events = self.events.iter().filter(concerns).map(|(_, event)| event.clone());
         let events: Vec<WatchEvent> = events.collect();
-        let (index, revision) = (self.index, self.revision);
+        let index = self.index;
+        let revision = self.revision;
         (!events.is_empty()).then_some(WatchEntry { index, revision, events })
     }
 }

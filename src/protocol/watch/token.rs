@@ -43,7 +43,8 @@ pub fn resume(
     partitioning: Partitioning,
 ) -> Result<Positions, CursorError> {
     let mut rest = opened(text, watched.keyspace, sum_of(&watched.selection))?;
-    let (made, partitions) = (rest.try_get_u32()?, partitioning.partitions());
+    let made = rest.try_get_u32()?;
+    let partitions = partitioning.partitions();
     if made != partitions {
         return Err(CursorError::Partitions { made, partitions });
     }

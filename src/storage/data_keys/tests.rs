@@ -49,9 +49,12 @@ struct Running {
 
 impl Running {
     fn start() -> Running {
-        let (files, key_file) = (MemoryFiles::default(), key_file(FIRST, 0o600));
+        let files = MemoryFiles::default();
+        let key_file = key_file(FIRST, 0o600);
         let cipher = open(&files, Some(&key_file.1), &random()).unwrap();
-        let (upkeep, now, pieces) = (Upkeep::default(), Moment::default(), Vec::new());
+        let upkeep = Upkeep::default();
+        let now = Moment::default();
+        let pieces = Vec::new();
         let files = files.encrypted_by(cipher);
         let mut running = Running { files, key_file, upkeep, now, pieces };
         assert_eq!(running.look(), (1, None), "the key file may have changed since the start");
@@ -143,7 +146,8 @@ fn a_crash_while_a_key_is_added_loses_none() {
 #[test]
 fn a_node_that_runs_takes_another_key_once_a_day() {
     let mut running = Running::start();
-    let (day, second) = (DATA_KEY_TIME, Duration::from_secs(1));
+    let day = DATA_KEY_TIME;
+    let second = Duration::from_secs(1);
     let times = [second, day - second, day, day + second, day * 2 - second, day * 2];
     let numbers = times.map(|time| {
         running.now = Moment::default() + time;
@@ -156,7 +160,8 @@ fn a_node_that_runs_takes_another_key_once_a_day() {
 #[test]
 fn a_key_file_is_replaced_while_the_node_runs() {
     let mut running = Running::start();
-    let (before, both) = (running.files.bytes(NAME), format!("{SECOND}{FIRST}"));
+    let before = running.files.bytes(NAME);
+    let both = format!("{SECOND}{FIRST}");
     let allow = |running: &Running, mode| {
         fs::set_permissions(&running.key_file.1, Permissions::from_mode(mode)).unwrap();
     };
@@ -203,7 +208,8 @@ fn keys_that_were_lost_from_the_disk_come_back_from_memory() {
 
 #[test]
 fn unusable_key_files_are_refused_without_showing_what_they_hold() {
-    let (signs, more) = (FIRST.replace('7', "+"), format!("{FIRST}secret"));
+    let signs = FIRST.replace('7', "+");
+    let more = format!("{FIRST}secret");
     let cases = [
         ("", 0o600, "64 hexadecimal digits"),
         (&FIRST[1..], 0o600, "64 hexadecimal digits"),

@@ -62,7 +62,8 @@ fn every_flipped_bit_and_every_cut_is_refused() {
 #[test]
 fn the_last_key_encrypts_and_earlier_ones_still_decrypt() {
     let keys = [[7; KEY_BYTES], [8; KEY_BYTES]];
-    let (old, new) = (cipher(), Cipher::new(&keys, &random()));
+    let old = cipher();
+    let new = Cipher::new(&keys, &random());
     assert_eq!(new.decrypt(b"", &encrypted(&old, b"", b"old")), Some(b"old".to_vec()));
     assert_eq!(old.decrypt(b"", &encrypted(&new, b"", b"new")), None);
     let before = encrypted(&old, b"", b"old");
@@ -106,7 +107,8 @@ conformance_tests!(Encrypted);
 
 #[test]
 fn a_record_is_found_damaged_after_every_flipped_bit_and_under_another_key() {
-    let (place, key) = ((KeyspaceId(1), PartitionId(2)), Key::from("k"));
+    let place = (KeyspaceId(1), PartitionId(2));
+    let key = Key::from("k");
     let version = Version { timestamp: Timestamp(5), incarnation: Incarnation(6) };
     let record = Record::new(version, Some(Bytes::from_static(b"value")));
     let change = |key: &Key, value: Bytes| {

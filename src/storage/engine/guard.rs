@@ -62,7 +62,8 @@ impl Guard {
     /// Refuses an engine that has opened with less than a checkpoint had made durable.
     pub(crate) fn check_whole(&self, applied: Lsn) -> Result<(), EngineError> {
         let durable = self.notes.checkpoint().during("read its checkpoint mark")?;
-        let (held, durable) = (applied.0, durable.unwrap_or_default().0);
+        let held = applied.0;
+        let durable = durable.unwrap_or_default().0;
         if held >= durable {
             return Ok(());
         }

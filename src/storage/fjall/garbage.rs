@@ -53,8 +53,10 @@ mod tests {
     #[test]
     fn few_looks_tell_the_garbage_of_many_writes() {
         for writes in [1, 64, 1000, 30_000, 500_000] {
-            let (mut garbage, mut dice) = (Garbage::default(), Dice(1));
-            let (mut exact, mut looks) = (0, 0);
+            let mut garbage = Garbage::default();
+            let mut dice = Dice(1);
+            let mut exact = 0;
+            let mut looks = 0;
             for _ in 0..writes {
                 let hidden = 1000 * dice.roll(2);
                 exact += hidden;

@@ -109,7 +109,8 @@ impl Merger {
     #[allow(clippy::disallowed_methods, reason = "paces work that no simulation does")]
     pub(super) fn run(&self) {
         let is_closing = || self.tree.live.is_closing.load(Ordering::Relaxed);
-        let (mut full_merge_from, mut quiet_from) = (Instant::now(), Instant::now());
+        let mut full_merge_from = Instant::now();
+        let mut quiet_from = Instant::now();
         yield_to_clients();
         while !is_closing() {
             let working = State { is_working: true, ..State::default() };
@@ -139,7 +140,8 @@ impl Merger {
 
     /// Does one leveled merge; false if none is due, or has room.
     fn merge_a_step(&self) -> Result<bool, EngineError> {
-        let (lsm, room) = (&self.tree.lsm, self.room()?);
+        let lsm = &self.tree.lsm;
+        let room = self.room()?;
         let before = lsm.current_version();
         let bytes_in = |level| before.level(level).map_or(0, |level| level.size());
         let needed = lsm.disk_space().min(bytes_in(0) + STEP_TABLES * self.table_bytes);
@@ -198,7 +200,8 @@ impl Merger {
             let is_touched = |it: &&Table| it.metadata.key_range.overlaps_with_bounds(&bounds);
             garbage = garbage.saturating_add(bytes_of(version.iter_tables().filter(is_touched)));
         }
-        let (all, room) = (lsm.disk_space(), self.room()?);
+        let all = lsm.disk_space();
+        let room = self.room()?;
         let is_due = garbage >= GARBAGE_BYTES_MIN.max(all / GARBAGE_ONE_IN);
         let needed = if is_due && all > room { self.live_bytes()? } else { 0 };
         self.room_lacking_bytes.store(needed.saturating_sub(room), Ordering::Relaxed);
@@ -230,7 +233,8 @@ impl Merger {
         &self,
         work: impl FnOnce() -> Result<(), EngineError> + Send,
     ) -> Result<(), EngineError> {
-        let (lsm, (ended, outcome)) = (&self.tree.lsm, mpsc::channel());
+        let lsm = &self.tree.lsm;
+        let (ended, outcome) = mpsc::channel();
         std::thread::scope(|scope| {
             let thread = std::thread::Builder::new().name("merging-all".into());
             thread.spawn_scoped(scope, move || ended.send(work())).during(DURING)?;
@@ -249,7 +253,8 @@ impl Merger {
 
     /// Empties a level into the next. The last level is written anew in any case.
     fn pull_down(&self, level: u8) -> Result<(), EngineError> {
-        let (lsm, next) = (&self.tree.lsm, level + 1);
+        let lsm = &self.tree.lsm;
+        let next = level + 1;
         let is_empty = |level: u8| lsm.level_table_count(level.into()).is_none_or(|it| it == 0);
         let strategy: Arc<dyn CompactionStrategy> = match (is_empty(level), is_empty(next)) {
             (true, is_next_empty) if is_next_empty || next < LAST_LEVEL => return Ok(()),

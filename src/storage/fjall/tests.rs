@@ -41,7 +41,8 @@ impl Files {
 
     fn reopen(&mut self) -> Result<(), EngineError> {
         self.engine = None;
-        let (engine_cache_bytes, disk_reserve_bytes) = (8 * MIB, self.reserve_bytes);
+        let engine_cache_bytes = 8 * MIB;
+        let disk_reserve_bytes = self.reserve_bytes;
         let options =
             StorageOptions { engine_cache_bytes, disk_reserve_bytes, ..Default::default() };
         self.engine = Some(FjallEngine::open(&self.path(), &options)?);
@@ -50,7 +51,8 @@ impl Files {
 
     /// Gives so many rows values of a size, or removes them, and makes a checkpoint.
     fn write(&self, (keyspace, partition): Place, rows: usize, bytes: Option<usize>) {
-        let (engine, value) = (self.fjall(), bytes.map(|bytes| value_of(1, bytes)));
+        let engine = self.fjall();
+        let value = bytes.map(|bytes| value_of(1, bytes));
         let change = |n| Change { keyspace, partition, key: key(n), value: value.clone() };
         engine.create_keyspace(keyspace).unwrap();
         let batch: Vec<Change> = (0..rows).map(change).collect();
@@ -172,7 +174,8 @@ fn a_read_does_not_wait_for_the_lock_that_a_merge_holds() {
 #[test]
 fn a_row_is_read_as_last_written_while_tables_are_flushed_and_merged() {
     let files = Files::start();
-    let (engine, (keyspace, partition)) = (files.fjall(), KEPT);
+    let engine = files.fjall();
+    let (keyspace, partition) = KEPT;
     files.write(KEPT, 100, Some(1));
     std::thread::scope(|scope| {
         let flusher = scope.spawn(|| {

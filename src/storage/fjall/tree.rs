@@ -70,8 +70,10 @@ impl Tree {
         let guard = Guard::of(dir)?;
         check_list_of_tables(dir)?;
         // One half for rows, and one for blocks: those of indexes take a hundredth of the data.
-        let (rows, blocks) = (RowCache::new(cache_bytes / 2), cache_bytes / 2);
-        let (numbers, live) = (SequenceNumberCounter::new(1), Arc::<Live>::default());
+        let rows = RowCache::new(cache_bytes / 2);
+        let blocks = cache_bytes / 2;
+        let numbers = SequenceNumberCounter::new(1);
+        let live = Arc::<Live>::default();
         // Only the newest tables keep whole indexes and filters in memory. Those of the others are
         // read in small blocks through the cache, so that memory does not grow with the data.
         let config = Config::new(dir, numbers.clone(), SequenceNumberCounter::default())
@@ -88,7 +90,8 @@ impl Tree {
                 let tables = opened.table_id_counter.clone();
                 live.writeback.get_or_init(|| Writeback::new(dir.join(TABLES_FOLDER), tables));
             }
-            let (garbage, view) = (Mutex::default(), RwLock::new(View::of(&lsm, None)));
+            let garbage = Mutex::default();
+            let view = RwLock::new(View::of(&lsm, None));
             let tree = Tree { dir: dir.to_owned(), lsm, guard, live, numbers, garbage, view, rows };
             let applied = Lsn(tree.number_at(layout::APPLIED_KEY)?.unwrap_or(0));
             tree.guard.check_whole(applied)?;
@@ -180,7 +183,8 @@ impl Tree {
 
     /// Puts files in the place of a table in memory.
     fn write_tables(&self, sealed: &Memtable) -> lsm_tree::Result<()> {
-        let (mut writeback, mut last_key) = (self.live.writeback.get().cloned(), None);
+        let mut writeback = self.live.writeback.get().cloned();
+        let mut last_key = None;
         // The newest version of a key comes first.
         let newest = sealed.iter().filter(|row| {
             last_key.replace(row.key.user_key.clone()).is_none_or(|last| last != row.key.user_key)

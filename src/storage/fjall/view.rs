@@ -35,7 +35,8 @@ impl View {
     pub(super) fn get(&self, key: &[u8]) -> lsm_tree::Result<Option<Slice>> {
         let mut in_memory = [&self.active].into_iter().chain(&self.sealed);
         let mut found = in_memory.find_map(|table| table.get(key, NEWEST));
-        let (hash, mut runs) = (Builder::get_hash(key), self.runs.iter());
+        let hash = Builder::get_hash(key);
+        let mut runs = self.runs.iter();
         while found.is_none()
             && let Some(run) = runs.next()
         {

@@ -67,7 +67,9 @@ impl Held {
     pub(super) fn carry_over(&self, record_bytes_max: usize, out: &mut Vec<GroupRecord>) {
         let StoredLog { replica, hard_state, start, entries } = &self.log;
         let record = |change| GroupRecord { group: self.group, replica: *replica, change };
-        let (hard_state, start, last) = (*hard_state, start.clone(), self.log.last().index);
+        let hard_state = *hard_state;
+        let start = start.clone();
+        let last = self.log.last().index;
         out.push(record(GroupChange::Standing { hard_state, start, last }));
         let parts = GroupRecord::cut(entries.iter().cloned(), record_bytes_max).into_iter();
         out.extend(parts.map(|entries| record(GroupChange::Carried(entries))));
@@ -87,9 +89,11 @@ impl Held {
     }
 
     fn begin_at(&mut self, start: &LogStart) -> Result<(), GroupLogError> {
-        let (old, new) = (self.log.start.position, start.position);
+        let old = self.log.start.position;
+        let new = start.position;
         if new.index < old.index {
-            let (group, start) = (self.group, old.index);
+            let group = self.group;
+            let start = old.index;
             return Err(GroupLogError::Compacted { group, start, got: new.index });
         }
         if new.index == old.index && new.term != old.term {

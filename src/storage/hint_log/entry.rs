@@ -94,7 +94,8 @@ impl SegmentId {
             return Ok(None);
         };
         if !(FORMAT_OLDEST..=FORMAT_ENCRYPTED).contains(&format) {
-            let (segment, known) = (self.name(), FORMAT_ENCRYPTED);
+            let segment = self.name();
+            let known = FORMAT_ENCRYPTED;
             return Err(HintLogError::UnknownFormat { segment, got: format, known });
         }
         let owner = SegmentId { target: NodeId(target), number };
@@ -135,13 +136,15 @@ impl SegmentId {
         cipher: Option<&Arc<Cipher>>,
     ) -> Option<(Hint, usize)> {
         let mut header = bytes.get(..ENTRY_HEADER_BYTES)?;
-        let (crc, length) = (header.get_u32_le(), header.get_u32_le());
+        let crc = header.get_u32_le();
+        let length = header.get_u32_le();
         let entry_bytes = ENTRY_HEADER_BYTES + (length & !ENCRYPTED) as usize;
         let entry = bytes.get(..entry_bytes)?;
         if crc32c::crc32c_append(self.seed(), &entry[CRC_BYTES..]) != crc {
             return None;
         }
-        let (sequence, created_wall_ms) = (header.get_u64_le(), header.get_u64_le());
+        let sequence = header.get_u64_le();
+        let created_wall_ms = header.get_u64_le();
         let row = &entry[ENTRY_HEADER_BYTES..];
         let decrypted = match length & ENCRYPTED {
             0 => None,

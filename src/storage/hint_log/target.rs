@@ -169,7 +169,8 @@ impl TargetLog {
 
     /// The next hints to write: as many as the active segment has room for, or else a new one.
     fn next_batch(&self, disk: &mut Disk) -> Vec<Hint> {
-        let (queue, max) = (self.queue.lock(), self.shared.segment_bytes_max);
+        let queue = self.queue.lock();
+        let max = self.shared.segment_bytes_max;
         let mut batch = Vec::new();
         let Some(front) = queue.buffer.front() else { return batch };
         let first_bytes = entry_bytes(&front.row) as u64;
@@ -211,7 +212,8 @@ impl TargetLog {
             Some(active) => active,
             None => self.begin_segment(disk, batch[0].sequence)?,
         };
-        let (id, begin) = (segment.id, segment.bytes);
+        let id = segment.id;
+        let begin = segment.bytes;
         let mut bytes = match begin {
             0 => id.encode_header(disk.written, segment.encrypted),
             _ => Vec::new(),
@@ -277,7 +279,8 @@ impl TargetLog {
         segment: &HintSegment,
         batch: &mut Batch,
     ) -> Result<(), HintLogError> {
-        let (id, cipher) = (segment.id, self.shared.files.cipher());
+        let id = segment.id;
+        let cipher = self.shared.files.cipher();
         let io = || HintLogError::io("read", id.name());
         let file = self.shared.files.open(&id.path()).map_err(io())?;
         let offset = SEGMENT_HEADER_BYTES as u64;
@@ -289,7 +292,8 @@ impl TargetLog {
             let rest = usize::try_from(segment.bytes - at.offset).unwrap_or(usize::MAX);
             let mut window = vec![0; read_bytes.min(rest)];
             let read = file.read_at(at.offset, &mut window).map_err(io())?;
-            let (mut bytes, begin) = (&window[..read], at.offset);
+            let mut bytes = &window[..read];
+            let begin = at.offset;
             while let Some((hint, entry_bytes)) = id.parse_entry(bytes, cipher)
                 && hint.sequence == at.sequence + 1
                 && batch.offer(&hint)

@@ -112,7 +112,8 @@ pub(super) fn read_stored(stored: IVec, row_key: &[u8]) -> Result<Stored, Engine
 
 impl Manifest {
     pub(super) fn stored(self) -> Vec<u8> {
-        let (generation, len) = (self.generation.to_be_bytes(), self.len.to_be_bytes());
+        let generation = self.generation.to_be_bytes();
+        let len = self.len.to_be_bytes();
         [&[TAG_CHUNKED][..], &generation, &len].concat()
     }
 

@@ -246,7 +246,8 @@ fn read_and_write_until_syncs_fail() {
     fail_syncs_of(&files.dir.path().join("engine").join("db"));
     let (sender, ended) = std::sync::mpsc::channel();
     for reader in 0..READERS {
-        let (engine, ended) = (Arc::clone(&engine), sender.clone());
+        let engine = Arc::clone(&engine);
+        let ended = sender.clone();
         // Who has met the failure asks no more: each later call would wake those who wait.
         let read = move || {
             let mut keys = (reader..).map(|at| Key::from(key(at * 7_919).as_str()));

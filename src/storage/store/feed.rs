@@ -145,7 +145,8 @@ impl Cursor {
     }
 
     fn slice(&mut self, frozen: &Memtable, rows_max: usize) -> Vec<(Place, Key, Record)> {
-        let (mut rows, mut bytes) = (Vec::with_capacity(rows_max.min(frozen.totals().rows)), 0);
+        let mut rows = Vec::with_capacity(rows_max.min(frozen.totals().rows));
+        let mut bytes = 0;
         while rows.len() < rows_max
             && let Some(&place) = self.places.get(self.at)
         {
@@ -197,7 +198,8 @@ const WATERMARK: (Place, &str) = ((KeyspaceId(u32::MAX), PartitionId(0)), "water
 /// written ahead of the rows that it bounds. Engines keep a prefix of what they were fed, so
 /// whenever a row survives a crash, so does a watermark at or above its stamp.
 pub(super) fn load_watermark(engine: &dyn Engine) -> Result<Timestamp, EngineError> {
-    let (place, key) = (WATERMARK.0, Key::from(WATERMARK.1));
+    let place = WATERMARK.0;
+    let key = Key::from(WATERMARK.1);
     engine.create_keyspace(place.0)?;
     let decoded = match engine.get(place, &key)? {
         Some(bytes) => record_codec::decode(&key, &bytes).ok(),
@@ -219,7 +221,8 @@ pub(super) fn store_watermark(
     watermark: Timestamp,
 ) -> Result<(), EngineError> {
     let version = Version { timestamp: watermark, incarnation: Incarnation(0) };
-    let ((keyspace, partition), key) = (WATERMARK.0, Key::from(WATERMARK.1));
+    let (keyspace, partition) = WATERMARK.0;
+    let key = Key::from(WATERMARK.1);
     let value = Some(record_codec::encode(&key, &Record::new(version, None)));
     engine.apply(&[Change { keyspace, partition, key, value }], engine.applied_lsn())
 }

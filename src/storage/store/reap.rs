@@ -175,7 +175,9 @@ mod tests {
     fn sweep(store: &Store, floor_ms: u64) -> (u64, bool) {
         let floor = ReapFloor { at: Timestamp::from_wall_ms(floor_ms), epoch: Epoch(1) };
         store.set_floors(BTreeMap::from([(PLACE, floor)]));
-        let (mut rows, mut read_bytes, mut after) = (0, 0, None);
+        let mut rows = 0;
+        let mut read_bytes = 0;
+        let mut after = None;
         loop {
             let turn = store.reap(PLACE, after.as_ref(), 1).expect("the engine works");
             (rows, read_bytes, after) =

@@ -38,7 +38,8 @@ impl Store {
         page_bytes_max: usize,
     ) -> Result<ScanPage, StoreError> {
         let mut walk = self.walk(place, after.cloned());
-        let (mut page, mut bytes_left) = (ScanPage::default(), page_bytes_max);
+        let mut page = ScanPage::default();
+        let mut bytes_left = page_bytes_max;
         for found in walk.by_ref() {
             let (key, Found { record, damage }) = found?;
             if damage.is_some() {
@@ -81,7 +82,9 @@ impl Store {
     }
 
     fn walk(&self, place: Place, after: Option<Key>) -> Walk<'_> {
-        let (stretch_rows, stretch, is_last) = (STRETCH_ROWS_FIRST, IntoIter::default(), false);
+        let stretch_rows = STRETCH_ROWS_FIRST;
+        let stretch = IntoIter::default();
+        let is_last = false;
         Walk { store: self, place, stretch_rows, stretch, after, is_last }
     }
 }
@@ -135,7 +138,8 @@ impl Walk<'_> {
         let Walk { store, place, stretch_rows, .. } = *self;
         let after = self.after.as_ref();
         let (tables, engine_counts) = sources(store, place);
-        let (mut merged, mut ends) = (BTreeMap::<Key, Found>::new(), Vec::new());
+        let mut merged = BTreeMap::<Key, Found>::new();
+        let mut ends = Vec::new();
         for table in tables {
             let page = table.page(place, after, stretch_rows);
             ends.extend(page.reached);
@@ -156,7 +160,8 @@ impl Walk<'_> {
                 }
             }
         }
-        let (floor, reached) = (store.floor(place), ends.into_iter().min());
+        let floor = store.floor(place);
+        let reached = ends.into_iter().min();
         merged.retain(|key, found| {
             found.record.take_if(|record| floor.reaps(record));
             let is_complete = reached.as_ref().is_none_or(|last| key <= last);
@@ -205,7 +210,9 @@ fn listed(
         first = Some(Ok((prefix.clone(), Found { record, damage: None })));
         after = Some(prefix);
     }
-    let (mut page, mut bytes, mut read_bytes) = (Page::default(), 0, 0);
+    let mut page = Page::default();
+    let mut bytes = 0;
+    let mut read_bytes = 0;
     // The row behind the last one that is wanted tells that more follow.
     for found in first.into_iter().chain(store.walk(place, after)) {
         let (key, Found { record, damage }) = found?;

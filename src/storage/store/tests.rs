@@ -88,7 +88,8 @@ fn rising_stamps_spare_the_engine_every_read() {
 fn what_may_have_to_wait_for_the_disk_is_not_told_at_once() {
     let (engine, store) = probed();
     let at_once = |key: &str| store.read_at_once((KEYSPACE, partition_of(key)), &Key::from(key));
-    let (old, new) = (record(50, 1, Some("old")), record(60, 1, Some("new")));
+    let old = record(50, 1, Some("old"));
+    let new = record(60, 1, Some("new"));
     publish(&store, 1, &[row("k", old.clone())]);
     assert_eq!(at_once("k").unwrap(), Some(Some(old.clone())));
     store.freeze();
@@ -247,11 +248,13 @@ fn a_corrupt_row_is_named_skipped_counted_and_overwritten() {
 #[test]
 fn where_versions_only_rise_memory_stands_for_what_is_damaged() {
     let (engine, store) = probed();
-    let (old, same) = (record(5, 1, Some("value")), record(5, 1, Some("value")));
+    let old = record(5, 1, Some("value"));
+    let same = record(5, 1, Some("value"));
     publish(&store, 1, &[row("a3", old.clone()), row("b3", old)]);
     store.freeze();
     feed_all(&store);
-    let (key, place) = (Key::from("b3"), partition_of("b3"));
+    let key = Key::from("b3");
+    let place = partition_of("b3");
     engine.corrupt(KEYSPACE, place, &key);
     let everything = ListRange {
         prefix: Bytes::new(),
@@ -380,7 +383,8 @@ impl World {
     fn new() -> Self {
         let disk = MemoryDisk::new();
         let (engine, store) = Self::open(&disk);
-        let (log, model) = (Vec::new(), BTreeMap::new());
+        let log = Vec::new();
+        let model = BTreeMap::new();
         World { disk, engine, store, log, model, clock: 10, lsn: 0 }
     }
 

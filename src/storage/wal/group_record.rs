@@ -296,7 +296,8 @@ pub(super) mod tests {
     pub(in super::super) fn any_group_record() -> impl Strategy<Value = GroupRecord> {
         let parts = (any_entries(), any_hard_state(), any_start(), any::<u64>());
         (0..6, any::<u16>(), any::<u64>(), parts).prop_map(|(kind, group, replica, parts)| {
-            let (group, replica) = (GroupId(group), ReplicaId(replica));
+            let group = GroupId(group);
+            let replica = ReplicaId(replica);
             let (entries, hard_state, start, last) = parts;
             let change = match kind {
                 0 => GroupChange::Entries(entries),
@@ -325,7 +326,8 @@ pub(super) mod tests {
             entries in any_entries(),
             record_bytes_max in 1..400usize,
         ) {
-            let (group, replica) = (GroupId(1), ReplicaId(1));
+            let group = GroupId(1);
+            let replica = ReplicaId(1);
             let bytes = |entries: &[Entry]| {
                 let change = GroupChange::Carried(entries.to_vec());
                 GroupRecord { group, replica, change }.encoded_bytes()

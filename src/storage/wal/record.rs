@@ -231,7 +231,8 @@ mod tests {
 
     #[test]
     fn a_program_that_knows_no_expiry_stops_at_the_kind() {
-        let (stays, ends) = (sample(None), sample(Some(Expiry(9))));
+        let stays = sample(None);
+        let ends = sample(Some(Expiry(9)));
         let kind = |record: LogRecord| {
             let mut bytes = Vec::new();
             record.encode(&mut bytes);

@@ -153,7 +153,8 @@ impl Scan<'_> {
             self.report.first_lsn = first_lsn;
             self.next_lsn = first_lsn;
         }
-        let (first, expected) = (first_lsn.0, self.next_lsn.0);
+        let first = first_lsn.0;
+        let expected = self.next_lsn.0;
         if first != expected {
             let reason = format!("it begins at record {first} where {expected} was expected");
             return Err(damaged(segment, 0, reason));
@@ -168,7 +169,8 @@ impl Scan<'_> {
         let mut at = SEGMENT_HEADER_BYTES;
         while let Some(frame) = Frame::read(&image.bytes[at..], segment) {
             if frame.first_lsn != self.next_lsn {
-                let (got, expected) = (frame.first_lsn.0, self.next_lsn.0);
+                let got = frame.first_lsn.0;
+                let expected = self.next_lsn.0;
                 let reason = format!("a frame of record {got} where {expected} was expected");
                 return Err(damaged(segment, at, reason));
             }
@@ -188,7 +190,8 @@ impl Scan<'_> {
         at: usize,
         frame: &Frame<'_>,
     ) -> Result<(), WalError> {
-        let (segment, decrypted) = (header.segment, self.decrypted(header, at, frame)?);
+        let segment = header.segment;
+        let decrypted = self.decrypted(header, at, frame)?;
         let mut payload = &decrypted[..];
         for _ in 0..frame.records {
             let record = LogRecord::decode(&mut payload).map_err(|error| match error {
@@ -234,11 +237,13 @@ impl Scan<'_> {
 
     /// Checks that nothing is missing before the first and behind the last segment.
     fn check_ends(&self, segments: &[u64]) -> Result<(), WalError> {
-        let (first, last) = (segments.first().copied(), segments.last().copied());
+        let first = segments.first().copied();
+        let last = segments.last().copied();
         if let (Some(last), None) = (last, &self.active) {
             return Err(damaged(last + 1, 0, "the file is missing"));
         }
-        let (applied, next) = (self.replay_above.0, self.next_lsn.0);
+        let applied = self.replay_above.0;
+        let next = self.next_lsn.0;
         if next <= applied {
             let reason =
                 format!("the log ends before record {next}, the engine holds record {applied}");
@@ -259,7 +264,8 @@ impl Scan<'_> {
         let torn_bytes = self.report.tail_cut_bytes;
         self.report.closed = self.closed && torn_bytes == 0;
         let Some(active) = self.active.as_ref().filter(|_| torn_bytes > 0) else { return Ok(()) };
-        let (segment, offset) = (active.header.segment, active.end);
+        let segment = active.header.segment;
+        let offset = active.end;
         warn!(segment, offset, torn_bytes, "cut an unfinished commit off the end of the log");
         let zeros = vec![0; torn_bytes as usize];
         active.file.write_at(offset, &zeros).map_err(WalError::io("cut the tail of", segment))?;
@@ -301,7 +307,8 @@ impl Image {
     /// Judges what follows the last sound frame, which ends at `at`: returns the bytes of a torn
     /// frame, up to the last that is not zero, or damage. `next_lsn` is the position to go on with.
     fn torn_bytes(&self, at: usize, next_lsn: Lsn) -> Result<usize, WalError> {
-        let (segment, rest) = (self.header.segment, &self.bytes[at..]);
+        let segment = self.header.segment;
+        let rest = &self.bytes[at..];
         let torn_bytes = bytes_to_last_non_zero(rest);
         if torn_frame_bytes(rest, segment).is_some_and(|frame| torn_bytes > frame) {
             return Err(damaged(segment, at, "an unreadable frame with more bytes behind it"));

@@ -224,7 +224,9 @@ pub(super) fn rows() -> Vec<Row> {
     rows.push(grpc("coterie.v1.Admin/Inspect", &inspected, READ));
     rows.extend(CALLS.iter().map(|(method, who)| grpc(method, &(), who)));
     rows.extend(PATHS.iter().map(|(route, method, path, body, who)| {
-        let (route, path, body) = ((*route).to_owned(), (*path).to_owned(), (*body).into());
+        let route = (*route).to_owned();
+        let path = (*path).to_owned();
+        let body = (*body).into();
         Row { route, method, path, body, who }
     }));
     rows

@@ -109,7 +109,8 @@ fn answer(connection: &mut Connection, command: &str) -> Reply {
 
 /// All keys of a scan, however many pages they fill.
 fn scan(connection: &mut Connection, rest: &str) -> Reply {
-    let (mut cursor, mut found) = ("0".to_owned(), BTreeSet::new());
+    let mut cursor = "0".to_owned();
+    let mut found = BTreeSet::new();
     loop {
         let page = match connection.ask(format!("SCAN {cursor}{rest}")) {
             Reply::Many(_, page) => page,

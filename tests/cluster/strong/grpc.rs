@@ -10,7 +10,8 @@ use crate::strong::{NAME, start};
 
 fn append_of(keyspace: &str, key: &str, suffix: &str) -> v1::AppendRequest {
     let data = Some(append_request::Data::Value(suffix.to_owned()));
-    let (key, keyspace) = (key.to_owned(), keyspace.to_owned());
+    let key = key.to_owned();
+    let keyspace = keyspace.to_owned();
     v1::AppendRequest { key, data, keyspace, ..v1::AppendRequest::default() }
 }
 
@@ -41,7 +42,8 @@ fn read(grpc: &Grpc, key: &str) -> Result<v1::GetResponse, Status> {
 }
 
 fn delete(grpc: &Grpc, key: &str) -> v1::Receipt {
-    let (key, keyspace) = (key.to_owned(), NAME.to_owned());
+    let key = key.to_owned();
+    let keyspace = NAME.to_owned();
     let request = v1::DeleteRequest { key, keyspace, ..Default::default() };
     let reply = grpc.wait(grpc.kv().delete(request)).expect("deleted").into_inner();
     reply.receipt.expect("a receipt")
@@ -123,7 +125,8 @@ fn one_session_serves_all_keys(cluster: &Cluster) {
 }
 
 fn compare_and_set_tells_what_it_found(cluster: &Cluster) {
-    let (grpc, other) = (cluster.nodes[0].grpc(), cluster.nodes[1].grpc());
+    let grpc = cluster.nodes[0].grpc();
+    let other = cluster.nodes[1].grpc();
     let absent = || expecting(condition::Expect::Absent(true));
     let created = compare_and_set(&grpc, "cas", absent(), Some("1")).expect("created");
     let status = refused(
@@ -133,7 +136,8 @@ fn compare_and_set_tells_what_it_found(cluster: &Cluster) {
     );
     assert_eq!(status.metadata().get("coterie-outcome").expect("a trailer"), "failed");
     let found = v1::ConditionFailed::from_details(status.details()).expect("a ConditionFailed");
-    let (version, value) = (created.version.clone(), Bytes::from_static(b"1"));
+    let version = created.version.clone();
+    let value = Bytes::from_static(b"1");
     assert_eq!(found, v1::ConditionFailed { step: 0, found: true, value, version });
     let same = expecting(condition::Expect::Version(created.version));
     compare_and_set(&other, "cas", same.clone(), Some("2")).expect("as expected");

@@ -42,7 +42,8 @@ fn additions_count_once(cluster: &Cluster) {
     assert!(code == 0 && text.starts_with("counted, -9 now: version"), "{text} {said}");
     assert_eq!(read(third, "sum")["value"], "-9");
     let grpc = first.grpc();
-    let (key, keyspace) = ("sum".to_owned(), NAME.to_owned());
+    let key = "sum".to_owned();
+    let keyspace = NAME.to_owned();
     let request = v1::IncrementRequest { key, keyspace, by: Some(10), ..Default::default() };
     assert_eq!(grpc.wait(grpc.kv().increment(request)).expect("counted").into_inner().total, 1);
 }
@@ -101,7 +102,9 @@ fn what_does_not_fit_the_value_is_refused(cluster: &Cluster) {
     let told = refused.expect(409).json();
     assert_eq!(json!([told["code"], told["outcome"]]), json!(["wrong_value", "failed"]));
     let grpc = node.grpc();
-    let (key, keyspace, add) = ("text".to_owned(), NAME.to_owned(), vec!["a".to_owned()]);
+    let key = "text".to_owned();
+    let keyspace = NAME.to_owned();
+    let add = vec!["a".to_owned()];
     let request = v1::UpdateSetRequest { key, keyspace, add, ..Default::default() };
     let status = grpc.wait(grpc.kv().update_set(request)).expect_err("it is no set");
     assert_eq!(status.code(), Code::FailedPrecondition, "{status:?}");

@@ -125,7 +125,8 @@ async fn by_the_library(address: String) {
     let refused = lock().wait(Duration::ZERO).await.expect_err("it is held");
     assert!(matches!(refused, ClientError::ConditionFailed { .. }), "{refused:?}");
     assert!(refused.to_string().contains("is held by one#"), "{refused}");
-    let (waiting, token) = (tokio::spawn(lock().into_future()), first.token());
+    let waiting = tokio::spawn(lock().into_future());
+    let token = first.token();
     assert_eq!(first.release().await, Ok(true));
     let second = waiting.await.expect("no panic").expect("it was released");
     assert!(second.token() > token);

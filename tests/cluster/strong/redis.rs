@@ -116,7 +116,8 @@ fn clients_of_redis_are_served() {
 }
 
 async fn watched_keys_keep_a_transaction_from_being_done(cluster: &Cluster) {
-    let (mut one, mut other) = (to(&cluster.nodes[0]).await, to(&cluster.nodes[2]).await);
+    let mut one = to(&cluster.nodes[0]).await;
+    let mut other = to(&cluster.nodes[2]).await;
     assert_eq!(one.ask("WATCH {w}; GET {w}; MULTI; SET {w} 1").await, "OK; nil; OK; QUEUED");
     assert_eq!(one.ask("EXEC; WATCH {w}; MULTI; SET {w} 2").await, "[OK]; OK; OK; QUEUED");
     assert_eq!(other.ask("SET {w} 3").await, "OK");
@@ -176,7 +177,8 @@ async fn every_node_tells_of_all_nodes_and_keys(cluster: &Cluster) {
             let port = other.spec.client_address.port();
             assert!(slots.contains(&format!("[127.0.0.1 {port} {}]", other.node_id())), "{slots}");
         }
-        let (mut cursor, mut found) = ("0".to_owned(), Vec::new());
+        let mut cursor = "0".to_owned();
+        let mut found = Vec::new();
         loop {
             let page = client.ask(&format!("SCAN {cursor} MATCH {{* COUNT 2")).await;
             let (next, keys) = page[1..page.len() - 2].split_once(" [").expect("a page");

@@ -30,7 +30,8 @@ fn begin(
     selection: Option<Selection>,
     from: &str,
 ) -> Result<Streaming<v1::WatchResponse>, Status> {
-    let (keyspace, from) = (NAME.to_owned(), from.to_owned());
+    let keyspace = NAME.to_owned();
+    let from = from.to_owned();
     let request = v1::WatchRequest { keyspace, selection, from };
     grpc.wait(grpc.kv().watch(request)).map(tonic::Response::into_inner)
 }
@@ -278,7 +279,8 @@ fn what_is_wrong_is_named(node: &NodeProcess) {
                     \"default\", whose mode is quorum";
     let of_quorum = refused(v1::WatchRequest::default());
     assert_eq!(of_quorum, (Code::FailedPrecondition, expected.to_owned()));
-    let (keyspace, from) = (NAME.to_owned(), "abc".to_owned());
+    let keyspace = NAME.to_owned();
+    let from = "abc".to_owned();
     let (code, message) =
         refused(v1::WatchRequest { keyspace, from, ..v1::WatchRequest::default() });
     assert_eq!(code, Code::InvalidArgument);
@@ -407,7 +409,8 @@ fn every_acknowledged_write_is_watched_once_while_nodes_die() {
     }
     wait_until("all is watched", PATIENCE, || is_watched(&told));
     watching.abort();
-    let (acknowledged, watched) = (told.acknowledged.lock(), told.watched.lock());
+    let acknowledged = told.acknowledged.lock();
+    let watched = told.watched.lock();
     for (key, acknowledged) in acknowledged.iter() {
         let watched = &watched[key];
         let mut once = watched.clone();
@@ -422,7 +425,8 @@ fn every_acknowledged_write_is_watched_once_while_nodes_die() {
 }
 
 fn is_watched(told: &Told) -> Result<(), String> {
-    let (acknowledged, watched) = (told.acknowledged.lock(), told.watched.lock());
+    let acknowledged = told.acknowledged.lock();
+    let watched = told.watched.lock();
     let count =
         |values: &BTreeMap<String, Vec<String>>| values.values().map(Vec::len).sum::<usize>();
     let lacks = acknowledged.iter().find_map(|(key, values)| {

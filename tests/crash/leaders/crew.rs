@@ -272,7 +272,8 @@ impl Worker {
     }
 
     async fn put(&self, partition: u32, key: &str) {
-        let (value, invoked) = (self.unique(), self.shared.now());
+        let value = self.unique();
+        let invoked = self.shared.now();
         let answer = self.keyspace.put(key, value.clone()).await;
         self.written(partition, key, Call::Write(value), invoked, answer);
     }

@@ -42,7 +42,8 @@ fn histories_are_linearizable_while_leaders_are_killed_and_hand_on() {
     let mut cluster = Cluster::start_with(NODES, &ARGUMENTS);
     let steering = Steering::begin(&cluster);
     let crew = Crew::start(&cluster, steering.tags(), &dice);
-    let (mut killed, mut handed_on) = (Gaps::default(), Gaps::default());
+    let mut killed = Gaps::default();
+    let mut handed_on = Gaps::default();
     for round in 0..plan.rounds {
         crew.set_round(round);
         pass(&mut dice, 200, 1000);

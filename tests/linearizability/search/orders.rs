@@ -293,7 +293,8 @@ impl Events {
 
     fn remove(&mut self, step: usize) {
         for event in [Events::call(step), Events::return_of(step)] {
-            let (previous, next) = (self.previous[event], self.next[event]);
+            let previous = self.previous[event];
+            let next = self.next[event];
             self.next[previous] = next;
             self.previous[next] = previous;
         }
@@ -302,7 +303,8 @@ impl Events {
     /// Undoes the last removal that was not undone.
     fn restore(&mut self, step: usize) {
         for event in [Events::return_of(step), Events::call(step)] {
-            let (previous, next) = (self.previous[event], self.next[event]);
+            let previous = self.previous[event];
+            let next = self.next[event];
             self.next[previous] = event;
             self.previous[next] = event;
         }

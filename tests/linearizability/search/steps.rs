@@ -128,7 +128,8 @@ impl States {
                 Effect::Change { number, told: told.map(|told| self.number(Some(told))) }
             }
             Call::CompareAndSet { expect, new, outcome } => {
-                let (from, to) = (self.number(expect.as_ref()), self.number(new.as_ref()));
+                let from = self.number(expect.as_ref());
+                let to = self.number(new.as_ref());
                 match outcome {
                     _ if operation.returned.is_none() => Effect::Swap { from, to },
                     Swap::Succeeded if from == to => Effect::See(from),

@@ -52,12 +52,14 @@ struct Answer {
 
 #[test]
 fn single_replicas_answer_alike() {
-    let (mut granted, mut matched) = (0, 0);
+    let mut granted = 0;
+    let mut matched = 0;
     for seed in 0..QUESTIONS {
         let mut dice = Dice::new(seed).fork("answers");
         let follower = follower(&mut dice);
         let question = question(&mut dice, &follower);
-        let (our, their) = (ask_ours(&follower, &question), ask_theirs(&follower, &question));
+        let our = ask_ours(&follower, &question);
+        let their = ask_theirs(&follower, &question);
         assert_eq!(our, their, "seed {seed}: ours and theirs, {follower:?} asked {question:?}");
         granted += u64::from(our.granted);
         matched += u64::from(our.matched.is_some());
@@ -131,7 +133,8 @@ fn ask_ours(follower: &Follower, question: &Question) -> Answer {
     let mut machine = Machine::new(ReplicaId(OWN), founded(3));
     machine.disk.entries = our_entries(0, &follower.terms);
     let voted_for = Some(ReplicaId(follower.voted_for)).filter(|voted| voted.0 != 0);
-    let (term, commit) = (Term(follower.term), LogIndex(follower.commit));
+    let term = Term(follower.term);
+    let commit = LogIndex(follower.commit);
     machine.disk.hard_state = HardState { term, voted_for, commit };
     machine.start(super::ours::options(), 1);
     machine.act(|core| core.step(our_message(question)));
@@ -162,7 +165,8 @@ fn our_message(question: &Question) -> Message {
         }
         Question::Append { term, previous, previous_term, terms, commit } => {
             let entries = our_entries(*previous, terms);
-            let (previous, commit) = (at(*previous, *previous_term), LogIndex(*commit));
+            let previous = at(*previous, *previous_term);
+            let commit = LogIndex(*commit);
             (*term, Body::Append(Append { previous, entries, commit, round: 0 }))
         }
     };

@@ -17,7 +17,8 @@ impl Invariant for LeaseIsExclusive {
                 continue;
             };
             ensure(core.term() >= view.core.term() || !core.lease_holds(machine.ticks), || {
-                let (id, other) = (view.id(), machine.id);
+                let id = view.id();
+                let other = machine.id;
                 format!("{id} leads while the lease of {other}, of an earlier term, holds")
             })?;
         }

@@ -67,7 +67,8 @@ impl Stage {
                 format!("{}: {start} | {}", machine.id, show::entries(entries))
             }),
             "membership" => self.each(&ids, |machine, core| {
-                let (members, at) = (core.log().membership(), core.log().membership_index());
+                let members = core.log().membership();
+                let at = core.log().membership_index();
                 format!("{}: {} of {at}", machine.id, show::membership(members))
             }),
             "lease" => self.each(&ids, |machine, core| {
@@ -76,7 +77,9 @@ impl Stage {
             }),
             "progress" => self.each(&ids, |_, core| {
                 let each = core.progress().map(|(id, view)| {
-                    let (matched, next, state) = (view.matched, view.next, view.state);
+                    let matched = view.matched;
+                    let next = view.next;
+                    let state = view.state;
                     let in_flight = view.in_flight.len();
                     format!(
                         "{id}: matched {matched}, next {next}, {state:?}, {in_flight} in flight"

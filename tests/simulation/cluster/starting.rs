@@ -78,7 +78,8 @@ impl Cluster {
     }
 
     fn attach(&self, machine: usize, node: Arc<Node>) -> Result<(), StartError> {
-        let (host, node_id) = (&self.hosts[machine], node.facts().node_id);
+        let host = &self.hosts[machine];
+        let node_id = node.facts().node_id;
         *host.node_id.lock() = Some(node_id);
         let entry = self.entry(machine);
         *host.entered.lock() = true;

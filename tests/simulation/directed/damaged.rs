@@ -41,7 +41,8 @@ async fn an_owner_with_a_damaged_row_is_not_enough() -> bool {
     let mut moves = rehearse(SHAPE, JOINS).await.into_iter();
     let (key, partition, damaged) = moves.next().expect("some key moves");
     let mut others = (0..JOINS).filter(|machine| *machine != damaged);
-    let (knows, lacks) = (others.next().expect("three"), others.next().expect("three"));
+    let knows = others.next().expect("three");
+    let lacks = others.next().expect("three");
     let cluster = Cluster::new(Arc::new(Trace::new(false)), SHAPE, &Dice::new(1));
     start_all(&cluster).await;
     while system_voters(&cluster).await.len() < JOINS {
@@ -115,7 +116,9 @@ fn is_copied(cluster: &Cluster, machine: usize, partition: PartitionId) -> bool 
 /// the replica gets that.
 async fn a_replica_with_a_damaged_row_takes_those_of_another() -> bool {
     let shape = Shape { machines: 3, late: 0, ..SHAPE };
-    let (dice, damaged, key) = (Dice::new(1), 1, Key::from("key"));
+    let dice = Dice::new(1);
+    let damaged = 1;
+    let key = Key::from("key");
     let cluster = Cluster::new(Arc::new(Trace::new(false)), shape, &dice);
     start_all(&cluster).await;
     strong::create(&cluster, &mut dice.fork("keyspace")).await;
@@ -124,7 +127,8 @@ async fn a_replica_with_a_damaged_row_takes_those_of_another() -> bool {
     let state = node.system().expect("it has joined");
     let keyspace = state.keyspace_named(strong::KEYSPACE).expect("it was made").id;
     let partition = node.owners(&key).partition;
-    let (place, group) = ((keyspace, partition), GroupId(partition.0));
+    let place = (keyspace, partition);
+    let group = GroupId(partition.0);
     let is_stored = || cluster.engine_disk(damaged).holds(place, &key);
     assert!(wait_until(&cluster, STEP_MAX, is_stored).await, "the engine is fed");
     let to = Some(cluster.node_ids()[&damaged]);
@@ -189,7 +193,8 @@ async fn reads_strong(cluster: &Cluster, key: &Key) -> bool {
 }
 
 pub(super) fn strong_options() -> RequestOptions {
-    let (keyspace, timeout) = (Some(strong::KEYSPACE.into()), Some(Duration::from_secs(2)));
+    let keyspace = Some(strong::KEYSPACE.into());
+    let timeout = Some(Duration::from_secs(2));
     RequestOptions { keyspace, timeout, ..RequestOptions::default() }
 }
 

@@ -29,7 +29,8 @@ fn whoever_asks_a_leader_that_stands_still_is_answered_in_time() {
         let cluster = Cluster::new(Arc::new(Trace::new(false)), SHAPE, &dice);
         start_all(&cluster).await;
         strong::create(&cluster, &mut dice.fork("keyspace")).await;
-        let (asked, leads) = (0, 1);
+        let asked = 0;
+        let leads = 1;
         let node = cluster.session(asked).expect("it runs").node;
         let key = Key::from("key");
         lead(&cluster, GroupId(node.owners(&key).partition.0), leads).await;
@@ -54,7 +55,9 @@ fn a_node_that_cannot_reach_a_leader_is_served_by_way_of_another() {
         let cluster = Cluster::new(Arc::new(Trace::new(false)), SHAPE, &dice);
         start_all(&cluster).await;
         strong::create(&cluster, &mut dice.fork("keyspace")).await;
-        let (cut, leads, third) = (0, 1, 2);
+        let cut = 0;
+        let leads = 1;
+        let third = 2;
         let node = cluster.session(cut).expect("it runs").node;
         let key = Key::from("key");
         let group = GroupId(node.owners(&key).partition.0);
@@ -95,7 +98,9 @@ fn a_node_learns_who_leads_once_the_leader_that_it_knew_is_gone() {
         strong::create(&cluster, &mut dice.fork("keyspace")).await;
         let key = Key::from("key");
         let partition = cluster.session(0).expect("it runs").node.owners(&key).partition;
-        let (group, mut with, mut without) = (GroupId(partition.0), Vec::new(), Vec::new());
+        let group = GroupId(partition.0);
+        let mut with = Vec::new();
+        let mut without = Vec::new();
         for machine in 0..cluster.shape.machines {
             let hosted = groups(cluster.session(machine).expect("it runs")).await;
             let is_hosted = hosted.iter().any(|it| it.group == group);

@@ -30,7 +30,8 @@ const FOUND_MAX: Duration = Duration::from_secs(60);
 
 /// A cluster with a key whose value has begun to live.
 async fn begin(skew_ms: i64) -> (Arc<Cluster>, Key) {
-    let (dice, key) = (Dice::new(1), Key::from("key"));
+    let dice = Dice::new(1);
+    let key = Key::from("key");
     let cluster = Cluster::new(Arc::new(Trace::new(false)), SHAPE, &dice);
     start_all(&cluster).await;
     strong::create(&cluster, &mut dice.fork("keyspace")).await;
@@ -70,7 +71,8 @@ fn a_lock_is_given_to_the_next_only_behind_its_end_whichever_clock_is_asked() {
             || RequestOptions { expect: Some(Expect::Absent), ttl: Some(LIFE), ..strong_options() };
         let node = |machine| cluster.session(machine).expect("it runs").node;
         let first = node(0).get(key.clone(), strong_options()).await.expect("it is read");
-        let (mut end, mut holders) = (first.receipt.expires_at.expect("an end"), 1);
+        let mut end = first.receipt.expires_at.expect("an end");
+        let mut holders = 1;
         for machine in [0, 1, 2].into_iter().cycle() {
             match node(machine).put(key.clone(), Bytes::from_static(b"next"), options()).await {
                 Ok(taken) => {
@@ -135,7 +137,8 @@ fn a_read_of_an_ended_value_leaves_a_tombstone_also_where_the_group_has_passed_i
     virtually(async {
         let (cluster, key) = begin(0).await;
         let node = cluster.session(0).expect("it runs").node;
-        let (other, value) = (Key::from("{key}other"), Bytes::from_static(b"v"));
+        let other = Key::from("{key}other");
+        let value = Bytes::from_static(b"v");
         node.put(other.clone(), value.clone(), strong_options()).await.expect("it is written");
         for _ in 0..5 {
             cluster.agenda.sleep(SOON).await;

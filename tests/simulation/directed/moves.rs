@@ -213,7 +213,8 @@ async fn rows_are_taken_from_more_than_one_owner() -> bool {
     };
     let leader = (0..TAKER).find(leads).expect("the system group has a leader");
     let others: Vec<usize> = (0..TAKER).filter(|machine| *machine != leader).collect();
-    let (owner, deaf) = (others[0], others[1]);
+    let owner = others[0];
+    let deaf = others[1];
     let stage = Stage { cluster, key, partition, owner, deaf, leader };
     stage.cluster.plant(Some(NetworkPlanted::BlockedHints));
     let cut = |machine: usize, blocked: bool| {

@@ -83,7 +83,8 @@ async fn a_node_is_there_for_requests_from_before_it_left() -> bool {
     start_all(&cluster).await;
     let node = cluster.session(0).expect("it runs").node;
     cluster.plant(Some(NetworkPlanted::LostWrites));
-    let (writer, value) = (node.clone(), Bytes::from_static(b"v"));
+    let writer = node.clone();
+    let value = Bytes::from_static(b"v");
     let request = async move { writer.put(Key::from("k"), value, for_all(None, TIME)).await };
     let request = tokio::spawn(request);
     let leave = RingChange { leave: vec![format!("n{LEAVES}")], ..RingChange::default() };

@@ -50,12 +50,14 @@ fn a_snapshot_has_the_rows_of_a_keyspace_that_its_sender_has_not_heard_of() {
             cluster.agenda.sleep(Duration::from_secs(1)).await;
         }
         strong::create(&cluster, &mut dice.fork("keyspace")).await;
-        let (key, ids) = (Key::from("key"), cluster.node_ids());
+        let key = Key::from("key");
+        let ids = cluster.node_ids();
         let decides = leader_at(&cluster, GroupId::SYSTEM, 0).await;
         let knows = (0..SHAPE.machines).find(|it| decides == Some(ids[it]));
         let knows = knows.expect("the system group has a leader");
         let mut others = cluster.primaries(&key).into_iter().filter(|it| *it != knows);
-        let (leader, absent) = (others.next().expect("N is 3"), others.next().expect("N is 3"));
+        let leader = others.next().expect("N is 3");
+        let absent = others.next().expect("N is 3");
         let node = |machine: usize| cluster.session(machine).expect("it runs").node;
         let group = GroupId(node(knows).owners(&key).partition.0);
         // A group stays only with a leader that it was handed to.

@@ -20,8 +20,10 @@ pub(crate) fn check(evidence: &Evidence) -> Vec<String> {
 
 /// What is wrong about a total, if anything.
 fn judge(look: &Look<'_, Chore, i128>) -> Option<String> {
-    let (total, sight) = (*look.read, look.sight);
-    let (mut least, mut most) = (0, 0);
+    let total = *look.read;
+    let sight = look.sight;
+    let mut least = 0;
+    let mut most = 0;
     for call in &look.calls {
         let Chore::Add(by) = call.errand else { continue };
         let by = i128::from(by);

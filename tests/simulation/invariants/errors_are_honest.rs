@@ -77,7 +77,8 @@ mod tests {
         let version = crate::history::story::version;
         let options = RequestOptions { context: Some(version(5)), ..RequestOptions::default() };
         let missed = |wanted, newest| {
-            let (wanted, newest) = (version(wanted), Some(version(newest)));
+            let wanted = version(wanted);
+            let newest = Some(version(newest));
             RequestError::ContextNotReached { wanted, newest, answered: 3 }
         };
         assert!(fault(true, &options, &missed(5, 4)).is_none());

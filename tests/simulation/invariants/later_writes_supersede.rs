@@ -18,7 +18,8 @@ pub(crate) fn check(evidence: &Evidence) -> Vec<String> {
 }
 
 fn lost(evidence: &Evidence, early: &Operation, late: &Operation) -> Option<String> {
-    let (first, second) = (early.acknowledged()?, late.acknowledged()?);
+    let first = early.acknowledged()?;
+    let second = late.acknowledged()?;
     let bound = early.key == late.key
         && early.precedes(late)
         && is_majority(first)

@@ -70,7 +70,8 @@ impl Group {
             return None;
         }
         for (step, result) in steps.iter().zip(results) {
-            let (told, due) = ((result.existed, result.expires_at), self.take(step));
+            let told = (result.existed, result.expires_at);
+            let due = self.take(step);
             if told != due {
                 let now_ms = revision.wall_ms();
                 return Some(format!("at {now_ms} ms {step:?} came to {told:?}, not to {due:?}"));
@@ -127,13 +128,15 @@ mod tests {
 
     /// An entry that is stamped in the first milliseconds, and a group that came to some of them.
     fn entry(index: u64, (stamp_ms, came_to_ms): (u64, u64), steps: Vec<Told>) -> Observed {
-        let (mut asked, mut results) = (Vec::new(), Vec::new());
+        let mut asked = Vec::new();
+        let mut results = Vec::new();
         for (action, existed, end) in steps {
             asked.push(Step { keyspace: KeyspaceId(1), key: Key::from("k"), action });
             let expires_at = end.map(Expiry);
             results.push(StepResult { existed, expires_at, ..StepResult::default() });
         }
-        let (stamp, operation) = (Timestamp::from_wall_ms(stamp_ms), Operation::Write(asked));
+        let stamp = Timestamp::from_wall_ms(stamp_ms);
+        let operation = Operation::Write(asked);
         let command = Command { stamp, value_bytes_max: 9, session: None, operation };
         let revision = Revision(Timestamp::from_wall_ms(came_to_ms).0);
         let reply = Reply::Written { revision, results };

@@ -24,7 +24,8 @@ pub(crate) fn check(evidence: &Evidence) -> Vec<String> {
 }
 
 fn missed(evidence: &Evidence, write: &Operation, read: &Operation) -> Option<String> {
-    let (written, answer) = (write.acknowledged()?, read.read()?);
+    let written = write.acknowledged()?;
+    let answer = read.read()?;
     let found = answer.receipt.version;
     let is_reaped = || evidence.may_be_reaped(&read.key, found, written.version.expect("a write"));
     let bound = write.key == read.key

@@ -19,7 +19,8 @@ pub(crate) fn check(evidence: &Evidence) -> Vec<String> {
 }
 
 fn went_back(evidence: &Evidence, early: &Operation, late: &Operation) -> Option<String> {
-    let (first, second) = (&early.read()?.receipt, &late.read()?.receipt);
+    let first = &early.read()?.receipt;
+    let second = &late.read()?.receipt;
     let due = first.version?;
     let bound = early.key == late.key
         && early.precedes(late)

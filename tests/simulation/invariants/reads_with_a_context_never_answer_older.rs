@@ -14,7 +14,8 @@ pub(crate) fn check(evidence: &Evidence) -> Vec<String> {
 }
 
 fn older(evidence: &Evidence, operation: &Operation) -> Option<String> {
-    let (seen, read) = (operation.options.context?, operation.read()?);
+    let seen = operation.options.context?;
+    let read = operation.read()?;
     let version = read.receipt.version;
     let is_reaped = || evidence.may_be_reaped(&operation.key, version, seen);
     (version < Some(seen) && !is_reaped())

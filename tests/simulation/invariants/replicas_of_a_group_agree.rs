@@ -20,7 +20,8 @@ pub(crate) fn check(evidence: &Evidence) -> Vec<String> {
         if first.applied == copy.applied {
             wrong.extend(difference(first, copy));
         } else {
-            let (one, other) = (first.applied, copy.applied);
+            let one = first.applied;
+            let other = copy.applied;
             wrong.push(format!("group {} is applied to {one} and to {other}", copy.group));
         }
     }
@@ -32,7 +33,8 @@ fn difference(one: &Copy, other: &Copy) -> Option<String> {
     let index = |copy: &Copy| -> BTreeMap<_, Row> {
         copy.rows.iter().map(|row| ((row.keyspace, row.key.clone()), row.clone())).collect()
     };
-    let (one_rows, other_rows) = (index(one), index(other));
+    let one_rows = index(one);
+    let other_rows = index(other);
     let keys = one_rows.keys().chain(other_rows.keys());
     let mut differing = keys.filter(|key| one_rows.get(key) != other_rows.get(key));
     differing.next().map(|key| {

@@ -63,7 +63,8 @@ pub(crate) async fn judged<T>(
 /// How many changes a node has heard of, and whether this client may do everything, or nothing.
 fn heard(node: &Node) -> Option<(u64, bool)> {
     let (name, token) = CLIENT.try_with(|client| user(*client)).ok()?;
-    let (state, node) = (node.system()?, node.facts().node_id);
+    let state = node.system()?;
+    let node = node.facts().node_id;
     let access = state.access();
     if HEARD.with_borrow_mut(|it| it.insert(node, access.changes())) > Some(access.changes()) {
         blame(format!("{node} has forgotten changes"));
@@ -87,11 +88,13 @@ fn blame(detail: String) {
 
 /// Makes the users, has rights checked, and goes on to take some and to give them back.
 pub(crate) async fn administer(cluster: Arc<Cluster>, mut dice: Dice) {
-    let (role, none) = (|| BTreeSet::from([ADMIN_ROLE.to_owned()]), BTreeSet::new);
+    let role = || BTreeSet::from([ADMIN_ROLE.to_owned()]);
+    let none = BTreeSet::new;
     for turn in 0..60 {
         cluster.agenda.sleep(Duration::from_millis(dice.between(0, 800))).await;
         let what = if turn < 3 * USERS { turn / USERS } else { dice.index(16) };
-        let ((name, hash), create) = (user(turn), what == 0);
+        let (name, hash) = user(turn);
+        let create = what == 0;
         let command = match what {
             0 | 5..10 => AccessCommand::ChangeUser { name, create, grant: role(), revoke: none() },
             4 => AccessCommand::ChangeUser { name, create, grant: none(), revoke: role() },

@@ -48,7 +48,9 @@ mod tests {
 
     fn write(at: u64, value: &str, seen: Option<&str>) -> Call<Wish> {
         let errand = if value.is_empty() { Wish::Delete } else { Wish::Put(value.to_owned()) };
-        let (invoked, answered, told) = (at, at + 1, Told::Changed(receipt()));
+        let invoked = at;
+        let answered = at + 1;
+        let told = Told::Changed(receipt());
         Call { key: 0, errand, seen: seen.map(values), invoked, answered, told }
     }
 

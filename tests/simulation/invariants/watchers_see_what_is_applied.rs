@@ -50,7 +50,8 @@ fn judge(stretch: &Stretch, expected: &Expectations) -> Vec<String> {
     let mut wrong = Vec::new();
     let mut told: BTreeMap<PartitionId, BTreeMap<LogIndex, &Changes>> = BTreeMap::new();
     for changes in &stretch.changes {
-        let (partition, index) = (changes.partition, changes.entry.index);
+        let partition = changes.partition;
+        let index = changes.entry.index;
         let of_partition = told.entry(partition).or_default();
         if of_partition.last_key_value().is_some_and(|(last, _)| *last >= index) {
             wrong.push(format!("entry {index} of partition {} is told late or again", partition.0));
@@ -65,7 +66,8 @@ fn judge(stretch: &Stretch, expected: &Expectations) -> Vec<String> {
         let due: BTreeMap<LogIndex, &Change> = due.map(|(index, due)| (*index, due)).collect();
         let indexes: BTreeSet<LogIndex> = due.keys().chain(told.keys()).copied().collect();
         wrong.extend(indexes.into_iter().filter_map(|index| {
-            let (due, told) = (due.get(&index).copied(), told.get(&index).copied());
+            let due = due.get(&index).copied();
+            let told = told.get(&index).copied();
             let detail = differ(due, told)?;
             Some(format!("entry {index} of partition {}: {detail}", partition.0))
         }));

@@ -36,7 +36,8 @@ struct Pair {
 }
 
 fn hello() -> Message {
-    let (request, outcome) = (RequestId(1), Ok(Stored::default()));
+    let request = RequestId(1);
+    let outcome = Ok(Stored::default());
     Message::WriteReply(WriteReply { request, outcome })
 }
 

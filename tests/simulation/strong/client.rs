@@ -129,7 +129,8 @@ impl StrongClient {
     async fn pursue(&mut self, command: usize) -> Fate {
         for _ in 0..ATTEMPTS_MAX {
             if self.dice.chance(100) {
-                let (one, other) = (self.attempt(command), self.attempt(command));
+                let one = self.attempt(command);
+                let other = self.attempt(command);
                 tokio::join!(one, other);
             } else {
                 self.send(command).await;
@@ -154,7 +155,8 @@ impl StrongClient {
     fn attempt(&mut self, command: usize) -> impl Future<Output = Option<Told>> + Send + use<> {
         let machine = self.dice.index(self.cluster.shape.machines);
         let timeout = Duration::from_millis(self.dice.pick(&[300, 1000, 3000]));
-        let (cluster, history) = (self.cluster.clone(), self.history.clone());
+        let cluster = self.cluster.clone();
+        let history = self.history.clone();
         async move { ask(&cluster, &history, command, machine, timeout).await }
     }
 
@@ -256,7 +258,8 @@ pub(crate) async fn ask(
     let (asked, stamp) = history.asked(command);
     let sent = history.send(command, machine, cluster.agenda.now());
     cluster.note(format_args!("#{command} asks {machine} {asked:?} {stamp:?} {timeout:?}"));
-    let (node, wall_ms) = (session.clone(), cluster.machine(machine).wall_ms());
+    let node = session.clone();
+    let wall_ms = cluster.machine(machine).wall_ms();
     let told = tokio::select! {
         biased;
         () = session.ended() => Told::NodeDied,

@@ -226,7 +226,9 @@ async fn copies(cluster: &Cluster, failures: &mut Vec<String>) -> Vec<Copy> {
         let node = session.node.facts().node_id;
         let placed = session.node.system();
         for status in groups(session.clone()).await {
-            let (group, replica, applied) = (status.group, status.replica, status.applied);
+            let group = status.group;
+            let replica = status.replica;
+            let applied = status.applied;
             let placement = placed.as_ref().and_then(|state| state.groups().get(&group));
             if placement.is_none_or(|placement| !placement.replicas.contains_key(&replica)) {
                 continue;

@@ -46,7 +46,8 @@ impl Histories {
             && let Action::Put(value) | Action::Replace(value) = write
         {
             self.ends(command, key, value);
-            let (expect, then) = (expect.clone(), Some(value.clone()));
+            let expect = expect.clone();
+            let then = Some(value.clone());
             let whole = (key.clone(), Action::CompareAndSet { expect, then });
             return self.write(command, &[whole], fate);
         }
@@ -81,7 +82,8 @@ impl Histories {
 
     /// A value that ends goes at some time, unless something takes its place before.
     fn ends(&mut self, command: &Command, key: &Key, value: &Value) {
-        let (expect, outcome) = (Some(value.clone()), Swap::Succeeded);
+        let expect = Some(value.clone());
+        let outcome = Swap::Succeeded;
         let ends = Call::CompareAndSet { expect, new: None, outcome };
         self.registers.push(operation(command, key, ends, None));
     }
@@ -162,6 +164,7 @@ fn value_of(expect: &Expect) -> Option<Value> {
 }
 
 fn operation<C>(command: &Command, key: &Key, call: C, returned: Option<u64>) -> Operation<C> {
-    let (client, invoked) = (command.client as u64, command.invoked().number);
+    let client = command.client as u64;
+    let invoked = command.invoked().number;
     Operation { client, key: key.to_string(), call, invoked, returned }
 }

@@ -73,7 +73,8 @@ pub(crate) struct Copy {
 pub(crate) async fn create(cluster: &Cluster, dice: &mut Dice) {
     let machine = dice.index(cluster.nodes().len());
     let node = cluster.nodes()[machine].clone();
-    let (name, mode) = (KEYSPACE.to_owned(), Mode::Strong);
+    let name = KEYSPACE.to_owned();
+    let mode = Mode::Strong;
     let command = SystemCommand::CreateKeyspace {
         name,
         mode,
@@ -112,7 +113,8 @@ impl Crew {
         tasks: &mut tokio::task::JoinSet<()>,
     ) {
         if let Some(followed) = &self.followed {
-            let (cluster, followed) = (cluster.clone(), followed.clone());
+            let cluster = cluster.clone();
+            let followed = followed.clone();
             let dice = dice.fork("watcher at work");
             tasks.spawn(Watcher { cluster, followed, dice, token: None }.run());
         }

@@ -26,7 +26,8 @@ pub(crate) fn command(asked: Asked, span: (u64, u64), told: Told) -> Command {
 }
 
 fn written(revision: u64) -> Told {
-    let (timestamp, incarnation) = (Timestamp(revision), Incarnation(0));
+    let timestamp = Timestamp(revision);
+    let incarnation = Incarnation(0);
     Told::Written(Some(Version { timestamp, incarnation }), Vec::new())
 }
 

@@ -125,7 +125,8 @@ fn every_field_of_a_status_arrives() {
     assert_eq!(sent.members, [member_sent()]);
     assert_eq!(sent.ring, Some(summary_sent()));
     assert_eq!(sent.warnings, ["w"]);
-    let (name, state) = ("hinted handoff".to_owned(), "busy".to_owned());
+    let name = "hinted handoff".to_owned();
+    let state = "busy".to_owned();
     assert_eq!(sent.activities, [v1::Activity { name, state, detail: "9 left".to_owned() }]);
     let expected = v1::ReplicationStatus {
         replication_factor: 1,
@@ -147,7 +148,8 @@ fn every_field_of_a_status_arrives() {
         snapshots_installed: 7,
     };
     assert_eq!(sent.raft, Some(raft));
-    let (keyspace, key) = ("orders".to_owned(), "k".to_owned());
+    let keyspace = "orders".to_owned();
+    let key = "k".to_owned();
     let hot = v1::HotKey { keyspace, key, requests_per_second: 21, share_percent: 22 };
     assert_eq!(sent.hot_keys, [hot]);
     assert_eq!(sent.concurrent_writes_discarded, 3);

@@ -47,7 +47,8 @@ impl Step<'_> {
 }
 
 fn answer(stream: impl Read + Write, status: &str, body: &str) -> io::Result<String> {
-    let (mut stream, mut head) = (BufReader::new(stream), String::new());
+    let mut stream = BufReader::new(stream);
+    let mut head = String::new();
     while stream.read_line(&mut head)? > "\r\n".len() {}
     let length = body.len();
     let fields = format!("content-length: {length}\r\nconnection: close\r\n");
@@ -169,7 +170,8 @@ fn variables_win_over_profiles() {
         let home = home.path().display().to_string();
         let set = [set, &[("HOME", home.as_str())]].concat();
         let (Ok(said) | Err(said)) = Settings::load(variables(&set)).map(|it| {
-            let (keys, endpoint) = (it.credentials, it.endpoint.unwrap_or("-".to_owned()));
+            let keys = it.credentials;
+            let endpoint = it.endpoint.unwrap_or("-".to_owned());
             format!("{} {} {} {endpoint}", keys.key(), keys.secret(), it.location)
         });
         assert!(said.ends_with(expected), "{set:?}: {said}");
@@ -178,7 +180,8 @@ fn variables_win_over_profiles() {
 
 #[test]
 fn a_server_is_known_by_the_authorities_in_a_file() {
-    let (ours, theirs) = (Authority::new(), Authority::new());
+    let ours = Authority::new();
+    let theirs = Authority::new();
     let own = ours.sign("127.0.0.1");
     let chain = tls::certificates(&own.cert.expect("a file")).expect("a certificate");
     let key = PrivateKeyDer::from_pem_file(own.key.expect("a file")).expect("a key");

@@ -105,7 +105,8 @@ async fn a_missing_key_is_a_success() {
 
 #[tokio::test]
 async fn what_was_not_attempted_goes_elsewhere_once_when_asked_to() {
-    let (refusing, serving) = (Answers::default(), Answers::default());
+    let refusing = Answers::default();
+    let serving = Answers::default();
     let nodes = [refusing.serve().await, serving.serve().await];
     refusing.failures.lock().extend([not_attempted(), not_attempted()]);
 
@@ -122,7 +123,8 @@ async fn what_was_not_attempted_goes_elsewhere_once_when_asked_to() {
 
 #[tokio::test]
 async fn an_unknown_outcome_is_never_tried_again() {
-    let (failing, other) = (Answers::default(), Answers::default());
+    let failing = Answers::default();
+    let other = Answers::default();
     let nodes = [failing.serve().await, other.serve().await];
     let mut status = Status::unknown("quorum failed");
     status.metadata_mut().insert("coterie-outcome", "unknown".parse().expect("ascii"));

@@ -76,7 +76,8 @@ fn append_reply() -> impl Strategy<Value = Body> {
 
 fn heartbeat() -> impl Strategy<Value = Body> {
     any::<[u64; 5]>().prop_map(|[commit, round, fresh, confirmed_round, quorum_age_ticks]| {
-        let (commit, fresh_commit) = (LogIndex(commit), LogIndex(fresh));
+        let commit = LogIndex(commit);
+        let fresh_commit = LogIndex(fresh);
         let beat = Heartbeat { commit, round, fresh_commit, confirmed_round, quorum_age_ticks };
         Body::Heartbeat(beat)
     })
@@ -98,7 +99,9 @@ fn body() -> impl Strategy<Value = Body> {
 }
 
 fn envelope(group: u16, [from, to, term]: [u64; 3], body: Body) -> Message {
-    let (from, to, term) = (ReplicaId(from), ReplicaId(to), Term(term));
+    let from = ReplicaId(from);
+    let to = ReplicaId(to);
+    let term = Term(term);
     Message::Group(GroupMessage {
         group: GroupId(group),
         message: RaftMessage { from, to, term, body },
@@ -216,7 +219,9 @@ pub(super) fn snapshot_reply() -> impl Strategy<Value = Message> {
     ]);
     (any::<(u16, [u64; 3], u32)>(), outcome).prop_map(
         |((group, [to, from, transfer], next), outcome)| {
-            let (group, to, from) = (GroupId(group), ReplicaId(to), ReplicaId(from));
+            let group = GroupId(group);
+            let to = ReplicaId(to);
+            let from = ReplicaId(from);
             Message::SnapshotReply(SnapshotReply { group, to, from, transfer, next, outcome })
         },
     )

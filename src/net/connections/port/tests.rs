@@ -38,7 +38,8 @@ impl Handler for Counter {
         if let Some(taken) = &taken {
             request.extensions_mut().insert(taken.clone());
         }
-        let (is_get, admitted) = (request.method() == "GET", from.is_admitted());
+        let is_get = request.method() == "GET";
+        let admitted = from.is_admitted();
         let mut body = Upload::of(request, &self.0, None).into_body();
         let said = self.1.clone();
         let reply = Box::pin(async move {
@@ -98,7 +99,8 @@ impl Port {
         let said = handler.1.subscribe();
         let served = Arc::clone(&connections);
         tokio::spawn(async move {
-            let (protocol, never) = (Protocol::new(TokioExecutor::new()), std::future::pending());
+            let protocol = Protocol::new(TokioExecutor::new());
+            let never = std::future::pending();
             let door = (in_clear(), Side::Clients);
             serve(listener, &served, protocol, (handler, door), never, Duration::ZERO).await;
         });
@@ -152,7 +154,8 @@ impl Client {
 #[tokio::test(start_paused = true)]
 async fn silent_and_idle_connections_are_closed() {
     let port = Port::open(10, DEADLINE).await;
-    let (mut silent, mut idle) = (port.connect().await, port.connect().await);
+    let mut silent = port.connect().await;
+    let mut idle = port.connect().await;
     idle.post(1, 1).await;
     assert_eq!(idle.answer().await, "1 bytes, admitted true");
     silent.closed().await;
@@ -165,7 +168,8 @@ async fn silent_and_idle_connections_are_closed() {
 #[tokio::test]
 async fn clients_that_are_turned_away_lose_their_connections_once_they_have_asked() {
     let port = Port::open(10, DEADLINE).await;
-    let (mut idle, mut busy) = (port.connect().await, port.connect().await);
+    let mut idle = port.connect().await;
+    let mut busy = port.connect().await;
     for client in [&mut idle, &mut busy] {
         client.post(1, 1).await;
         client.answer().await;
@@ -185,7 +189,8 @@ async fn clients_that_are_turned_away_lose_their_connections_once_they_have_aske
 #[tokio::test]
 async fn where_room_is_short_the_oldest_idle_connection_goes_and_silent_ones_first() {
     let port = Port::open(2, DEADLINE).await;
-    let (mut first, mut second) = (port.connect().await, port.connect().await);
+    let mut first = port.connect().await;
+    let mut second = port.connect().await;
     for client in [&mut first, &mut second] {
         client.post(1, 1).await;
         client.answer().await;
@@ -231,7 +236,8 @@ async fn where_all_are_busy_a_few_more_are_accepted_and_told_apart() {
 #[tokio::test]
 async fn unfinished_uploads_have_a_common_budget() {
     let port = Port::open(10, DEADLINE).await;
-    let (mut held, mut refused) = (port.connect().await, port.connect().await);
+    let mut held = port.connect().await;
+    let mut refused = port.connect().await;
     held.post(BUDGET_BYTES, BUDGET_BYTES - 1).await;
     while port.budget.used() < BUDGET_BYTES - 1 {
         tokio::task::yield_now().await;

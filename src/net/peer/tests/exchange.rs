@@ -51,7 +51,8 @@ fn stats(node: &TestNode) -> PeerStats {
 
 #[tokio::test]
 async fn many_messages_travel_in_few_frames_and_in_order() {
-    let (low, high) = (TestNode::start(1).await, TestNode::start(2).await);
+    let low = TestNode::start(1).await;
+    let high = TestNode::start(2).await;
     connect(&[&low, &high]).await;
     for request in 0..1000 {
         low.send(2, request).unwrap();
@@ -71,7 +72,8 @@ async fn many_messages_travel_in_few_frames_and_in_order() {
 
 #[tokio::test]
 async fn a_full_queue_is_an_error_and_does_not_touch_other_classes() {
-    let (low, high) = (TestNode::start(1).await, TestNode::start(2).await);
+    let low = TestNode::start(1).await;
+    let high = TestNode::start(2).await;
     connect(&[&low, &high]).await;
     // On this runtime of one thread nothing is drained between these calls.
     let repair = |request| low.transport.send(NodeId(2), Class::Repair, reply(request));
@@ -89,7 +91,8 @@ async fn a_full_queue_is_an_error_and_does_not_touch_other_classes() {
 /// Sends 1 MiB writes until the queue stays full; returns how many were accepted.
 async fn send_until_stuck(node: &TestNode, to: u64) -> u64 {
     const FAR_ABOVE_ALL_BUFFERS: u64 = 128;
-    let (mut accepted, mut refused_in_turn) = (0, 0);
+    let mut accepted = 0;
+    let mut refused_in_turn = 0;
     while refused_in_turn < 25 {
         assert!(accepted < FAR_ABOVE_ALL_BUFFERS, "nothing holds the sender back");
         match node.transport.send(NodeId(to), Class::Repair, write(accepted, 1 << 20)) {
@@ -105,10 +108,12 @@ async fn send_until_stuck(node: &TestNode, to: u64) -> u64 {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
 async fn a_blocked_consumer_holds_the_sender_back_and_clients_go_first_afterwards() {
-    let (low, high) = (TestNode::start(1).await, TestNode::start(2).await);
+    let low = TestNode::start(1).await;
+    let high = TestNode::start(2).await;
     connect(&[&low, &high]).await;
     let gate = Arc::clone(&high.inbox);
-    let (close, open) = (tokio::sync::oneshot::channel(), tokio::sync::oneshot::channel());
+    let close = tokio::sync::oneshot::channel();
+    let open = tokio::sync::oneshot::channel();
     let blocking = tokio::task::spawn_blocking(move || {
         let _closed = gate.gate.lock();
         close.0.send(()).unwrap();
@@ -129,7 +134,8 @@ async fn a_blocked_consumer_holds_the_sender_back_and_clients_go_first_afterward
 
 #[tokio::test]
 async fn a_large_value_passes_whole() {
-    let (low, high) = (TestNode::start(1).await, TestNode::start(2).await);
+    let low = TestNode::start(1).await;
+    let high = TestNode::start(2).await;
     connect(&[&low, &high]).await;
     let large = write(5, 8 << 20);
     high.transport.send(NodeId(1), Class::Client, large.clone()).unwrap();
@@ -141,7 +147,8 @@ async fn a_large_value_passes_whole() {
 #[tokio::test]
 async fn stopping_sends_what_is_queued() {
     for stopping_first in [1, 2] {
-        let (low, high) = (TestNode::start(1).await, TestNode::start(2).await);
+        let low = TestNode::start(1).await;
+        let high = TestNode::start(2).await;
         connect(&[&low, &high]).await;
         let (from, to) = if stopping_first == 1 { (low, high) } else { (high, low) };
         for request in 0..5000 {

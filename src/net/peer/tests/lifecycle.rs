@@ -22,7 +22,8 @@ use crate::types::{ClusterId, Sha256};
 #[tokio::test]
 async fn a_restarted_peer_is_connected_again_and_callbacks_alternate() {
     for restarted in [1, 2] {
-        let (low, high) = (TestNode::start(1).await, TestNode::start(2).await);
+        let low = TestNode::start(1).await;
+        let high = TestNode::start(2).await;
         connect(&[&low, &high]).await;
         let (stays, leaves) = if restarted == 1 { (high, low) } else { (low, high) };
         let address = leaves.address;
@@ -94,7 +95,8 @@ async fn of_peers_that_were_invented_nothing_stays() {
 
 #[tokio::test]
 async fn another_node_at_the_address_is_not_taken_for_the_peer() {
-    let (low, other) = (TestNode::start(1).await, TestNode::start(3).await);
+    let low = TestNode::start(1).await;
+    let other = TestNode::start(3).await;
     low.transport.set_peers(&[(NodeId(2), other.address)]);
     assert!(refusal(&low, 2).await.contains("expected at this address"));
     low.transport.set_peers(&[(NodeId(3), other.address)]);
@@ -106,7 +108,8 @@ async fn another_node_at_the_address_is_not_taken_for_the_peer() {
 
 #[tokio::test]
 async fn refused_nodes_are_cut_off_and_stay_off() {
-    let (low, high) = (TestNode::start(1).await, TestNode::start(2).await);
+    let low = TestNode::start(1).await;
+    let high = TestNode::start(2).await;
     connect(&[&low, &high]).await;
     high.transport.set_refused(&BTreeMap::from([(NodeId(1), "forgotten")]));
     high.until_event(Event::Disconnected(1), 1).await;
@@ -134,7 +137,8 @@ async fn a_connection_ends_once_it_shows_a_key_that_is_not_its_nodes() {
     // How often they have met, who finds out, and whom.
     for (times, node, peer, key) in [(1, &low, 2, keys[1]), (2, &high, 1, keys[0])] {
         let know = |keys: &[Sha256]| {
-            let (keys, authorities) = ([(NodeId(peer), keys.to_vec())].into(), signed.clone());
+            let keys = [(NodeId(peer), keys.to_vec())].into();
+            let authorities = signed.clone();
             node.transport.set_members(MemberKeys { keys, authorities });
             node.transport.is_known(NodeId(peer))
         };
@@ -159,7 +163,8 @@ async fn a_connection_ends_once_it_shows_a_key_that_is_not_its_nodes() {
 #[tokio::test]
 async fn a_peer_no_longer_listed_is_let_go_by_either_side() {
     for releasing in [1, 2] {
-        let (low, high) = (TestNode::start(1).await, TestNode::start(2).await);
+        let low = TestNode::start(1).await;
+        let high = TestNode::start(2).await;
         connect(&[&low, &high]).await;
         let (releases, released) = if releasing == 1 { (&low, &high) } else { (&high, &low) };
         releases.transport.set_peers(&[]);
@@ -235,7 +240,8 @@ fn introduction() -> Introduction {
     let replication = Replication { factor: 5, read_quorum: 2, write_quorum: 4 };
     let cluster = ClusterSettings { cluster_id: ClusterId(0xc1), partitions: 64, replication };
     let version = ProtocolVersion::OLDEST;
-    let (by, members) = ((NodeId(2), 7), MemberSet::default());
+    let by = (NodeId(2), 7);
+    let members = MemberSet::default();
     let mut keys = GossipKeys::default();
     keys.add(1, GossipKey([u64::MAX; 4]), 5);
     Introduction { by, cluster, members, version, gossip_keys: Some(keys) }
@@ -307,7 +313,8 @@ async fn why_a_seed_does_not_introduce_is_told_apart() {
 
 #[tokio::test]
 async fn stopping_joins_every_task_and_ends_every_connection() {
-    let (low, high) = (TestNode::start(1).await, TestNode::start(2).await);
+    let low = TestNode::start(1).await;
+    let high = TestNode::start(2).await;
     connect(&[&low, &high]).await;
     // One more peer that cannot be reached, so that a dialer waits.
     low.transport.set_peers(&[(NodeId(2), high.address), (NodeId(3), closed_address().await)]);

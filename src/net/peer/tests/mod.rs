@@ -122,7 +122,8 @@ impl TestNode {
     }
 
     fn start_with(local: LocalPeer, listener: TcpListener, tls: Arc<Tls>) -> TestNode {
-        let (id, address) = (local.node_id.0, listener.local_addr().unwrap());
+        let id = local.node_id.0;
+        let address = listener.local_addr().unwrap();
         let inbox = Recorder::new();
         let transport = PeerTransport::new(local, &tls, inbox.clone());
         let accepting = PeerServer::new(Arc::new(NotJoined), ByteBudget::new(1 << 20));

@@ -59,7 +59,8 @@ impl Place {
     }
 
     async fn create(&self, name: &str, mode: Mode, merge: Merge) -> KeyspaceId {
-        let (limits, replication) = (LimitsAsked::default(), None);
+        let limits = LimitsAsked::default();
+        let replication = None;
         let keyspace = name.to_owned();
         let command =
             SystemCommand::CreateKeyspace { name: keyspace, mode, merge, replication, limits };
@@ -89,7 +90,8 @@ impl Place {
 }
 
 async fn call(node: &Node, keyspace: &str, key: &str, operation: Operation) -> Reply {
-    let (keyspace, timeout) = (Some(Arc::from(keyspace)), Some(DEADLINE));
+    let keyspace = Some(Arc::from(keyspace));
+    let timeout = Some(DEADLINE);
     let options = RequestOptions { keyspace, timeout, ..RequestOptions::default() };
     node.call(Request { key: Key::from(key), operation, options }).await.unwrap()
 }
@@ -164,7 +166,8 @@ async fn a_strong_partition_is_copied_and_restored_without_a_torn_transaction() 
     let of = ("pairs", partitioning.of_tagged(&Key::from("{t}")).0);
 
     let stop = Arc::new(AtomicBool::new(false));
-    let (writing, stopped) = (Arc::clone(node), Arc::clone(&stop));
+    let writing = Arc::clone(node);
+    let stopped = Arc::clone(&stop);
     let writer = tokio::spawn(async move {
         let mut value = 1;
         while !stopped.load(SeqCst) {
@@ -210,7 +213,8 @@ async fn a_part_adds_to_none_from_another_life_of_its_group() {
     call(node, "strong", "k", Operation::Put { value: Bytes::from("v"), ttl: None }).await;
     let partitioning = place.backups().gate.topology.load().ring.partitioning();
     let partition = partitioning.of_tagged(&Key::from("k"));
-    let (of, group) = (("strong", partition.0), GroupId::of(partition));
+    let of = ("strong", partition.0);
+    let group = GroupId::of(partition);
     let before = place.write("before", of, None).await;
 
     let groups = [(group, node.system().unwrap().groups()[&group].generation)].into();
@@ -244,7 +248,8 @@ async fn work_at_a_restoration_ends_when_it_is_begun_again_or_over() {
     let begin = async |run: u64| {
         let keyspace = node.system().unwrap().keyspace(into[0]).unwrap().clone();
         let keyspaces = vec![Restoration::new(keyspace, None, true)];
-        let (backup, run) = ("a".to_owned(), Some(run));
+        let backup = "a".to_owned();
+        let run = Some(run);
         decide(BackupCommand::Restore { backup, keyspaces, run }).await;
     };
     let work = |run: u64| {
@@ -303,7 +308,8 @@ async fn quorum_rows_come_back_as_they_were() {
     for number in 1..=40 {
         let key = number.to_string();
         let read = |keyspace| call(node, keyspace, &key, Operation::Get { one: false });
-        let (theirs, ours) = (read("default").await, read("copy").await);
+        let theirs = read("default").await;
+        let ours = read("copy").await;
         assert_eq!(theirs.value, ours.value, "{key}");
         assert_eq!(theirs.receipt.version, ours.receipt.version, "{key}");
         assert_eq!(theirs.receipt.expires_at, ours.receipt.expires_at, "{key}");

@@ -173,7 +173,8 @@ fn a_file_that_is_moved_away_is_made_anew_and_takes_whole_lines() {
     let mut target = Target::open(&path).expect("opened");
     let mode = fs::metadata(&path).expect("a file").permissions().mode();
     assert_eq!(mode & 0o777, 0o600);
-    let (lines, mut at) = (b"one\ntwo\n", 0);
+    let lines = b"one\ntwo\n";
+    let mut at = 0;
     target.append(&lines[..6], &mut at).expect("written");
     fs::rename(&path, &old).expect("moved");
     target.append(lines, &mut at).expect("written");

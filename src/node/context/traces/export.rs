@@ -145,7 +145,8 @@ impl SpanQueue {
         if batch.is_empty() {
             return;
         }
-        let (queue, count) = (Arc::clone(self), batch.len() as u64);
+        let queue = Arc::clone(self);
+        let count = batch.len() as u64;
         let trouble = run_blocking(&*self.env, move || queue.post(&batch, &members)).await.err();
         let Metrics { trace_spans_sent: sent, trace_spans_dropped: dropped, .. } = &*self.metrics;
         if trouble.is_none() { sent } else { dropped }.inc_by(count);
@@ -157,7 +158,8 @@ impl SpanQueue {
 
     /// The line of `coterie status`.
     pub(crate) fn activity(&self) -> Activity {
-        let (url, queued) = (&self.url, self.records.lock().len());
+        let url = &self.url;
+        let queued = self.records.lock().len();
         let sent = self.metrics.trace_spans_sent.get();
         let dropped = self.metrics.trace_spans_dropped.get();
         let counts = format!("{sent} spans sent, {queued} queued, {dropped} dropped");

@@ -60,7 +60,8 @@ async fn is_ready_though_strangers_gossip(founder: &Node) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn gossip_is_sealed_once_rights_are_checked_and_a_node_that_was_away_finds_back() {
-    let (authority, folder) = (Authority::new(), tempfile::tempdir().unwrap());
+    let authority = Authority::new();
+    let folder = tempfile::tempdir().unwrap();
     let start = async |name: &str, seeds: &[String]| {
         start(&authority, &folder.path().join(name), seeds).await
     };

@@ -46,7 +46,8 @@ impl AntiEntropy {
 
     async fn reply_to(&self, ask: TreeAsk) -> Result<TreeReply, Refusal> {
         let TreeAsk { request, keyspace, partition, epoch, question } = ask;
-        let (gate, env) = (&self.gate, &self.gate.env);
+        let gate = &self.gate;
+        let env = &self.gate.env;
         tokio::select! { biased;
             () = gate.topology.until(|topology| topology.epoch >= epoch) => {}
             () = env.sleep_until(env.now() + NEWS_TIME) => {}

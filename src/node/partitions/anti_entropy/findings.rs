@@ -48,7 +48,8 @@ impl Findings {
 
 impl AntiEntropy {
     pub(crate) fn activity(&self) -> Activity {
-        let (findings, schedule) = (self.findings.lock(), self.schedule.lock());
+        let findings = self.findings.lock();
+        let schedule = self.schedule.lock();
         let ago = findings.oldest().map(|oldest| self.gate.env.now().since(oldest));
         let ago = about_duration(ago.unwrap_or_default());
         let divergent = findings.divergent();

@@ -54,7 +54,8 @@ fn after_a_loss_the_node_does_not_count_itself_among_those_who_know() {
 #[test]
 fn sources_that_refill_themselves_count_only_once_nobody_else_is_left() {
     let node = NodeId;
-    let (sources, holders) = ([node(2), node(3), node(4)].into(), [node(2), node(3)].into());
+    let sources = [node(2), node(3), node(4)].into();
+    let holders = [node(2), node(3)].into();
     let wanted = Wanted { sources, holders, enough: 1, leaving: BTreeSet::new() };
     let check = |heard: &[(u64, bool)], connected: &[u64]| {
         let told = |complete| if complete { Heard::Sound } else { Heard::Partial };
@@ -73,7 +74,8 @@ fn sources_that_refill_themselves_count_only_once_nobody_else_is_left() {
 
 #[test]
 fn a_keyspace_that_is_heard_of_later_makes_another_plan() {
-    let ((_, before), (_, after)) = (plan(&[]), plan(&[asked(2, 1, 2)]));
+    let (_, before) = plan(&[]);
+    let (_, after) = plan(&[asked(2, 1, 2)]);
     assert_ne!(before, after);
     assert!(pieces(&before).all(|piece| pieces(&after).any(|other| other == piece)));
 }

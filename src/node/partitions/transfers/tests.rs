@@ -7,7 +7,8 @@ use crate::node::partitions::copying::Heard;
 fn satisfied(heard: &[(u64, Heard)], connected: &[u64]) -> bool {
     let node = NodeId;
     let sources: BTreeSet<NodeId> = [node(1), node(2), node(3)].into();
-    let (holders, leaving) = (sources.clone(), [node(3)].into());
+    let holders = sources.clone();
+    let leaving = [node(3)].into();
     let wanted = Wanted { sources, holders, enough: 2, leaving };
     let heard: BTreeMap<NodeId, Heard> = heard.iter().map(|(n, it)| (node(*n), *it)).collect();
     wanted.is_satisfied(|n| heard.get(&n).copied(), |n| connected.contains(&n.0))
@@ -25,7 +26,8 @@ fn enough_owners_are_heard_and_none_that_goes_is_left_out() {
 
 #[test]
 fn a_source_with_damaged_rows_counts_only_once_nobody_else_is_left() {
-    let (sound, damaged) = (|node| (node, Heard::Sound), |node| (node, Heard::Partial));
+    let sound = |node| (node, Heard::Sound);
+    let damaged = |node| (node, Heard::Partial);
     assert!(!satisfied(&[sound(1), damaged(3)], &[1, 3]), "what 3 cannot tell, 2 may know alone");
     assert!(satisfied(&[sound(1), sound(2), damaged(3)], &[1, 2, 3]));
     assert!(satisfied(&[sound(1), damaged(2), damaged(3)], &[]), "nobody knows more");

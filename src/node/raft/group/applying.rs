@@ -27,7 +27,8 @@ type Applied = (LogIndex, Revision);
 impl Group {
     /// Applies what is committed, in order, and adds its outcome to the batch.
     pub(super) fn apply(&mut self, store: &Store, effects: &mut Effects) -> Result<(), GroupError> {
-        let (mut pass, mut pass_bytes) = (Pass::default(), 0);
+        let mut pass = Pass::default();
+        let mut pass_bytes = 0;
         let mut result = Ok(());
         loop {
             if pass_bytes >= effects.record_bytes_max / 2 {
@@ -39,7 +40,8 @@ impl Group {
                 effects.is_held_back = true;
                 break;
             }
-            let (overlay, fetching) = (&self.overlay, &self.fetching);
+            let overlay = &self.overlay;
+            let fetching = &self.fetching;
             let rows = GroupRows { store, overlay, fetching, partition: self.id.partition() };
             match self.machine.apply(entry, &rows) {
                 Ok((reply, rows)) => {
@@ -105,7 +107,9 @@ impl Group {
 
     /// Has the rows fetched that the next commands act on.
     fn fetch_rows(&mut self, store: &Store, effects: &mut Effects) {
-        let (rows, mut named, mut behind) = (self.rows(store), BTreeSet::new(), Wanted::default());
+        let rows = self.rows(store);
+        let mut named = BTreeSet::new();
+        let mut behind = Wanted::default();
         for (number, entry) in self.backlog.entries.iter().take(FETCHED_AHEAD_MAX).enumerate() {
             let keys = self.machine.reads(entry).into_iter().filter(|it| named.insert(it.clone()));
             // What is damaged comes to light when it is applied.
@@ -114,7 +118,8 @@ impl Group {
             if number == 0 { &mut behind.next } else { &mut behind.later }.extend(keys);
         }
         if let Some(since) = self.fetching.begin_rows(self.overlay.published) {
-            let (group, replica) = (self.id, self.replica);
+            let group = self.id;
+            let replica = self.replica;
             effects.errands.push(RowFetch { group, replica, need: Need::Rows(since, behind) });
         }
     }
@@ -125,7 +130,8 @@ impl Group {
             return;
         }
         self.logged = applied;
-        let (group, applied_row) = (self.id, self.machine.applied().to_row());
+        let group = self.id;
+        let applied_row = self.machine.applied().to_row();
         let outcome = Outcome { group, applied, revision, changes, bytes, applied_row };
         effects.batch.add_outcome(outcome, effects.record_bytes_max);
     }
@@ -147,7 +153,8 @@ impl Group {
                 Ok(told) => effects.answers.push((read.asker, Ok(told))),
                 Err(GroupError::Behind) => {
                     let since = self.fetching.begin(self.overlay.published);
-                    let (group, replica) = (self.id, self.replica);
+                    let group = self.id;
+                    let replica = self.replica;
                     let need = Need::Read(since, read);
                     effects.errands.push(RowFetch { group, replica, need });
                 }

@@ -71,9 +71,11 @@ impl Node {
     fn write(&mut self, group: GroupId, steps: Vec<Step>) -> oneshot::Receiver<Answer> {
         let (sender, receiver) = oneshot::channel();
         let operation = Operation::Write(steps);
-        let (stamp, value_bytes_max) = (Timestamp(1), u32::MAX);
+        let stamp = Timestamp(1);
+        let value_bytes_max = u32::MAX;
         let command = Command { stamp, value_bytes_max, session: None, operation };
-        let (ask, asker) = (Ask::Propose(command.encode()), Asker::Own(sender));
+        let ask = Ask::Propose(command.encode());
+        let asker = Asker::Own(sender);
         if let Some((Asker::Own(waiter), answer)) = self.host.ask(group, ask, asker) {
             waiter.send(answer).unwrap();
         }
@@ -93,7 +95,8 @@ fn a_group_that_cannot_go_on_stops_alone() {
     // What is committed here was something else, says one who claims to lead.
     let term = Term(node.host.group(broken).unwrap().raft.term().0 + 1);
     let entries = vec![Entry { term, index: LogIndex(1), payload: Payload::Empty }];
-    let (previous, commit) = (LogPosition::default(), LogIndex(1));
+    let previous = LogPosition::default();
+    let commit = LogIndex(1);
     let body = Body::Append(Append { previous, entries, commit, round: 1 });
     let message = Message { from: ReplicaId(2), to: OWN, term, body };
     node.host.on_message(NodeId(2), GroupMessage { group: broken, message });
@@ -170,11 +173,13 @@ fn groups_take_no_more_while_the_engine_is_behind() {
     assert!(!node.host.is_engine_behind(GroupId::SYSTEM));
 
     let raft = &node.host.group(followed).unwrap().raft;
-    let (previous, term) = (raft.log().last(), Term(raft.term().0 + 1));
+    let previous = raft.log().last();
+    let term = Term(raft.term().0 + 1);
     let entry = Entry { term, index: previous.index.next(), payload: Payload::Empty };
     for (used, is_taken) in [(160, false), (140, true)] {
         node.host.backlog.used = used;
-        let (entries, commit) = (vec![entry.clone()], previous.index);
+        let entries = vec![entry.clone()];
+        let commit = previous.index;
         let body = Body::Append(Append { previous, entries, commit, round: 1 });
         let message = Message { from: ReplicaId(2), to: OWN, term, body };
         node.host.on_message(NodeId(2), GroupMessage { group: followed, message });

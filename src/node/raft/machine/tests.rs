@@ -45,7 +45,8 @@ fn what_no_replica_could_carry_out_is_refused_before_it_is_proposed() {
     let keyspace = KeyspaceId(1);
     let step = Step { keyspace, key: Key::from("k"), action: Action::Delete };
     let command = |operation| {
-        let (stamp, value_bytes_max) = (Timestamp(1), 9);
+        let stamp = Timestamp(1);
+        let value_bytes_max = 9;
         Command { stamp, value_bytes_max, session: None, operation }.encode()
     };
     let write = command(Operation::Write(vec![step]));

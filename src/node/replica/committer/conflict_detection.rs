@@ -27,7 +27,8 @@ pub(super) fn versions_met(
         _ => None,
     });
     for (placed, row) in placed[..told].iter().zip(rows) {
-        let (key, version) = ((row.keyspace, &row.key), row.record.version);
+        let key = (row.keyspace, &row.key);
+        let version = row.record.version;
         if let Some(seen) = placed.seen {
             let stored = store.read((row.keyspace, placed.partition), &row.key).ok().flatten();
             let held = stored.map(|record| record.version).max(before.get(&key).copied());
@@ -74,7 +75,9 @@ mod tests {
         let records: Vec<LogRecord> =
             commit.iter().map(|(key, stamp, _)| LogRecord::Row(row(key, *stamp))).collect();
         let placed = commit.iter().enumerate().map(|(at, (_, _, seen))| {
-            let (partition, origin, reply) = (PARTITION, Origin::Writer, at + 10);
+            let partition = PARTITION;
+            let origin = Origin::Writer;
+            let reply = at + 10;
             Placed { partition, origin, reply, seen: seen.map(version), mint: None }
         });
         let placed: Vec<Placed> = placed.collect();

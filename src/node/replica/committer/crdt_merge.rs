@@ -90,7 +90,8 @@ pub(super) fn settle(
     records: Vec<LogRecord>,
     placed: Vec<Placed>,
 ) -> Settled {
-    let (rows, dropped) = (BTreeMap::new(), BTreeSet::new());
+    let rows = BTreeMap::new();
+    let dropped = BTreeSet::new();
     let mut under = Under { store, pen, rows, dropped };
     let mut settled = Settled::default();
     let mut placed = placed.into_iter();
@@ -131,7 +132,8 @@ impl Under<'_> {
 
     /// Takes the joined record of a key. It goes into the log, unless it is held already.
     fn take(&mut self, settled: &mut Settled, mut placed: Placed, row: Row) -> Joined {
-        let (place, mint) = ((row.keyspace, placed.partition), placed.mint.take());
+        let place = (row.keyspace, placed.partition);
+        let mint = placed.mint.take();
         if mint.is_none() && !is_sound(row.keyspace.merge(), &row.record) {
             return Err(Refusal::Corrupt);
         }

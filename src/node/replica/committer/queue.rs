@@ -181,7 +181,8 @@ impl Batch {
             Some(Owner::Read) => Origin::Reader,
             _ => Origin::Copy,
         };
-        let (reply, seen) = (self.replies.len(), reply_to.seen().filter(|_| !joins));
+        let reply = self.replies.len();
+        let seen = reply_to.seen().filter(|_| !joins);
         self.placed.push(Placed { partition, origin, reply, seen, mint });
         self.records.push(LogRecord::Row(row));
         self.replies.push(reply_to);

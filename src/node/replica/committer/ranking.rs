@@ -67,7 +67,8 @@ pub(super) fn rank(
     outranked: Vec<(usize, Outranked)>,
 ) -> (Vec<Contender>, Vec<(Contender, Rank)>) {
     let outranked: BTreeMap<usize, Outranked> = outranked.into_iter().collect();
-    let (mut doubtful, mut ranked) = (Vec::new(), Vec::with_capacity(contenders.len()));
+    let mut doubtful = Vec::new();
+    let mut ranked = Vec::with_capacity(contenders.len());
     for contender in contenders {
         match outranked.get(&contender.number) {
             None => ranked.push((contender, Rank::Newest)),
@@ -191,7 +192,10 @@ mod tests {
         fn take(&mut self, key: &str, ms: u64, origin: Origin, refills: bool) -> Rank {
             let record = Record::new(version(ms), None);
             let row = Row { keyspace: KeyspaceId::DEFAULT, key: Key::from(key), record };
-            let (partition, reply, seen, mint) = (PARTITION, 7, None, None);
+            let partition = PARTITION;
+            let reply = 7;
+            let seen = None;
+            let mint = None;
             let rows = vec![(Placed { partition, origin, reply, seen, mint }, row)];
             let contending = contenders(&rows, NOW_MS);
             self.commits += 1;
@@ -244,7 +248,10 @@ mod tests {
     fn a_write_that_another_writer_had_seen_was_the_newest() {
         let mut replica = Replica::with(1);
         let meeting = |seen, reply| {
-            let (partition, origin, seen, mint) = (PARTITION, WRITER, Some(seen), None);
+            let partition = PARTITION;
+            let origin = WRITER;
+            let seen = Some(seen);
+            let mint = None;
             Placed { partition, origin, reply, seen, mint }
         };
         let met = BTreeMap::from([(2, version(25))]);

@@ -72,7 +72,8 @@ impl Bench {
 
     /// Starts what commits.
     fn start(&self) {
-        let (committer, stop) = (Arc::clone(&self.local.committer), self.tasks.stop_signal());
+        let committer = Arc::clone(&self.local.committer);
+        let stop = self.tasks.stop_signal();
         self.tasks.spawn(async move { committer.run(Arc::new(Waiters), stop).await });
     }
 
@@ -210,7 +211,8 @@ impl Bench {
 
     fn read(&self, keyspace: u32) -> Result<Found, Refusal> {
         let key = Key::from("key 1");
-        let (keyspace, partition) = (KeyspaceId(keyspace), PARTITION);
+        let keyspace = KeyspaceId(keyspace);
+        let partition = PARTITION;
         let lookup = Lookup {
             keyspace,
             partition,
@@ -301,7 +303,10 @@ async fn groups_are_queued_when_rows_are_refused_and_until_the_log_fails() {
     let mut reply_to = Some(ReplyTo::Waiter(sender));
     let mut submit = |number| {
         let reply_to = reply_to.take().unwrap_or(ReplyTo::Nobody);
-        let (row, mint, partition, expires) = (row(number), None, PARTITION, Moment(u64::MAX));
+        let row = row(number);
+        let mint = None;
+        let partition = PARTITION;
+        let expires = Moment(u64::MAX);
         bench.local.committer.submit([Submission { row, mint, partition, expires, reply_to }])
     };
     let refused = (0..100).find_map(|number| submit(number).err());
@@ -326,8 +331,11 @@ async fn records_of_groups_are_committed_at_once_although_rows_gather() {
         let (submissions, outcomes): (Vec<_>, Vec<_>) = (0..20)
             .map(|number| {
                 let (sender, outcome) = oneshot::channel();
-                let (row, reply_to) = (row(number), ReplyTo::Waiter(sender));
-                let (mint, partition, expires) = (None, PARTITION, Moment(u64::MAX));
+                let row = row(number);
+                let reply_to = ReplyTo::Waiter(sender);
+                let mint = None;
+                let partition = PARTITION;
+                let expires = Moment(u64::MAX);
                 (Submission { row, mint, partition, expires, reply_to }, outcome)
             })
             .unzip();

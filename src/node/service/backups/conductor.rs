@@ -106,7 +106,8 @@ impl Conductor<'_> {
 
     /// Refuses keyspaces of which a partition cannot be read now: trying it would take minutes.
     pub(super) fn check_quorums(&self, keyspaces: &[KeyspaceCopy]) -> Result<(), String> {
-        let (topology, members) = (self.attached.topology.load(), self.members());
+        let topology = self.attached.topology.load();
+        let members = self.members();
         for KeyspaceCopy { keyspace, .. } in keyspaces {
             let Some(placement) = topology.placement(keyspace.id) else { continue };
             for partition in partition_ids(topology.ring.partitions()) {
@@ -139,7 +140,8 @@ impl Conductor<'_> {
         let backups = self.catalogue().await?;
         let (name, note) = find(&backups, name)?;
         *self.told.lock() = BackupProgress { name: name.to_owned(), note, ..Default::default() };
-        let (mut manifests, mut all) = (Vec::new(), Files::new());
+        let mut manifests = Vec::new();
+        let mut all = Files::new();
         for name in lineage(&backups, name)? {
             let files = self.files(&name).await?;
             manifests.push(self.read(&files, name_of(&name, MANIFEST)).await?);
@@ -175,7 +177,8 @@ impl Conductor<'_> {
     ) -> Result<(), String> {
         for (backup, part) in chain {
             let crew = Crew::Holders(holders(files, &self.members(), (backup, part))?);
-            let (backup, copy) = (backup.to_owned(), part.clone());
+            let backup = backup.to_owned();
+            let copy = part.clone();
             let work = match into {
                 Some((into, run)) => Work::Restore { backup, part: copy, into, run },
                 None => Work::Files(FileWork::Check { backup, part: copy }),
@@ -260,7 +263,8 @@ impl Conductor<'_> {
         if let Some(placement) = self.attached.topology.load().placement(keyspace) {
             return (placement.read_ring(partition).primaries(partition).to_vec(), None);
         }
-        let (groups, group) = (&self.attached.groups, GroupId::of(partition));
+        let groups = &self.attached.groups;
+        let group = GroupId::of(partition);
         (groups.client.candidates(group), groups.gateway.leader(group))
     }
 
@@ -271,10 +275,12 @@ impl Conductor<'_> {
         work: FileWork,
     ) -> Result<BTreeMap<NodeId, T>, String> {
         let is_read = matches!(work, FileWork::Survey | FileWork::List { .. });
-        let (nodes, work) = (self.members(), Work::Files(work));
+        let nodes = self.members();
+        let work = Work::Files(work);
         let results = join_all(nodes.iter().map(|node| self.ask::<T>(*node, &work))).await;
         let left = self.members();
-        let (mut found, mut fault) = (BTreeMap::new(), None);
+        let mut found = BTreeMap::new();
+        let mut fault = None;
         for (node, result) in nodes.into_iter().zip(results) {
             match result {
                 Ok(result) => drop(found.insert(node, result)),

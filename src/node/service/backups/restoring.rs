@@ -43,7 +43,8 @@ impl Node {
             let users = conductor.read(&files, name_of(&backup.head.name, USERS)).await;
             return self.restore_users(users.map_err(unfinished)?, conductor.told).await;
         }
-        let (copies, mut keyspaces) = (wanted(backup, order)?, Vec::new());
+        let copies = wanted(backup, order)?;
+        let mut keyspaces = Vec::new();
         let strong_factor = self.known_system()?.strong_factor();
         for copy in &copies {
             let mut keyspace = copy.keyspace.clone();
@@ -120,7 +121,8 @@ impl Node {
 
 /// The keyspaces that are to be restored, as they were.
 fn wanted(backup: &Manifest, order: &BackupRequest) -> Result<Vec<KeyspaceCopy>, RequestError> {
-    let (asked, Manifest { head, keyspaces, .. }) = (&order.keyspaces, backup);
+    let asked = &order.keyspaces;
+    let Manifest { head, keyspaces, .. } = backup;
     if let Some(name) = asked.iter().find(|name| !head.keyspaces.contains(name)) {
         let problem = format!("the backup {} has none named {name:?}", head.name);
         return Err(RequestError::invalid("keyspaces", problem));

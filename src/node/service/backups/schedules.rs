@@ -119,7 +119,8 @@ impl Node {
 
     /// The line of `coterie status`, if there are schedules.
     pub(in crate::node::service) fn backup_activity(&self) -> Option<Activity> {
-        let (state, now_ms) = (self.system()?, self.local.clock.time_ms());
+        let state = self.system()?;
+        let now_ms = self.local.clock.time_ms();
         let schedules = &state.backups().schedules;
         let each = schedules.iter().map(|(destination, schedule)| {
             let every = show_duration(Duration::from_millis(schedule.every_ms));

@@ -34,7 +34,9 @@ impl UsersCopy {
         self,
         state: &SystemState,
     ) -> Result<(Vec<AccessCommand>, Vec<String>), String> {
-        let (mut commands, mut present, create) = (Vec::new(), Vec::new(), true);
+        let mut commands = Vec::new();
+        let mut present = Vec::new();
+        let create = true;
         for (name, grants) in self.roles {
             if state.access().roles().any(|(known, _)| known == name) {
                 present.push(name);
@@ -86,12 +88,15 @@ mod tests {
     #[test]
     fn users_come_back_with_rights_on_keyspaces_of_the_same_names() {
         let orders = samples::decided([keyspace("orders")]).keyspace_named("orders").unwrap().id;
-        let (create, revoke) = (true, BTreeSet::new());
+        let create = true;
+        let revoke = BTreeSet::new();
         let grant = Grant { right: Right::Read, keyspace: Some(orders), prefix: "a".to_owned() };
-        let (grant, name) = ([grant].into(), "support".to_owned());
+        let grant = [grant].into();
+        let name = "support".to_owned();
         let role = AccessCommand::ChangeRole { name, create, grant, revoke };
         let user = |name: &str| {
-            let (grant, revoke) = (["support".to_owned()].into(), BTreeSet::new());
+            let grant = ["support".to_owned()].into();
+            let revoke = BTreeSet::new();
             AccessCommand::ChangeUser { name: name.to_owned(), create, grant, revoke }
         };
         let access = [role, user("alice"), user("bob")].map(SystemCommand::Access);

@@ -22,7 +22,8 @@ impl Node {
 
     /// Sets the gauges that are read rather than counted.
     fn read_gauges(&self) {
-        let (metrics, local) = (&self.local.metrics, &self.local);
+        let metrics = &self.local.metrics;
+        let local = &self.local;
         let wal = local.committer.wal_stats();
         metrics.wal_bytes.set(wal.bytes);
         raise(&metrics.wal_syncs, wal.syncs);
@@ -64,7 +65,8 @@ impl Node {
 }
 
 fn read_sizes(node: &Node) {
-    let (keys, bytes) = (&node.local.metrics.keyspace_keys, &node.local.metrics.keyspace_bytes);
+    let keys = &node.local.metrics.keyspace_keys;
+    let bytes = &node.local.metrics.keyspace_bytes;
     keys.clear();
     bytes.clear();
     for keyspace in node.keyspace_reports() {
@@ -75,7 +77,9 @@ fn read_sizes(node: &Node) {
 }
 
 fn read_clients(node: &Node) {
-    let (metrics, clients, pending) = (&node.local.metrics, &node.clients, &node.clients.pending);
+    let metrics = &node.local.metrics;
+    let clients = &node.clients;
+    let pending = &node.clients.pending;
     metrics.client_connections.set(clients.count().0 as u64);
     raise(&metrics.client_connections_ended, clients.ended());
     metrics.client_connections_max.set(clients.max as u64);
@@ -109,7 +113,8 @@ fn read_cluster_gauges(node: &Node, attached: &Attached) {
 }
 
 fn read_backups(node: &Node) {
-    let (ages, now_ms) = (&node.local.metrics.backup_age_seconds, node.local.clock.time_ms());
+    let ages = &node.local.metrics.backup_age_seconds;
+    let now_ms = node.local.clock.time_ms();
     ages.clear();
     let state = node.system();
     for (destination, schedule) in state.iter().flat_map(|state| &state.backups().schedules) {
@@ -120,7 +125,8 @@ fn read_backups(node: &Node) {
 }
 
 fn read_peers(node: &Node, attached: &Attached) {
-    let (metrics, now) = (&node.local.metrics, node.local.env.now());
+    let metrics = &node.local.metrics;
+    let now = node.local.env.now();
     let traffic = attached.transport.traffic().into_iter();
     let peers: Vec<_> = traffic
         .map(|(id, stats)| {

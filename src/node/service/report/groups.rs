@@ -10,7 +10,8 @@ const NAMED_MAX: usize = 8;
 
 pub(super) fn status(node: &Node, attached: Option<&Attached>) -> RaftStatus {
     let Some(attached) = attached else { return RaftStatus::default() };
-    let (gateway, metrics) = (&attached.groups.gateway, &node.local.metrics);
+    let gateway = &attached.groups.gateway;
+    let metrics = &node.local.metrics;
     RaftStatus {
         groups: metrics.groups.get(),
         led: metrics.groups_led.get(),
@@ -46,7 +47,8 @@ pub(super) fn activity(status: &RaftStatus) -> Activity {
 
 pub(super) fn watch_activity(node: &Node) -> Activity {
     let metrics = &node.local.metrics;
-    let (open, waiting) = (node.watches.open(), metrics.watches_waiting.get());
+    let open = node.watches.open();
+    let waiting = metrics.watches_waiting.get();
     let state = if open > 0 || waiting > 0 { "busy" } else { "idle" };
     let detail = format!(
         "{open} open, {waiting} waiting for groups here, {} changes told, {} lost, {} changes of \

@@ -96,7 +96,8 @@ impl Replicas {
         // Keyspaces of the same N, R and W are served alike.
         let mut seen = BTreeSet::new();
         let mut is_new = |it: &Placement| {
-            let (r, w) = (it.replication.read_quorum, it.replication.write_quorum);
+            let r = it.replication.read_quorum;
+            let w = it.replication.write_quorum;
             seen.insert((Arc::as_ptr(&it.ring), r, w))
         };
         let placements: Vec<&Placement> =
@@ -132,8 +133,8 @@ impl Replicas {
     fn writes(&self, placement: &Placement, partition: PartitionId) -> bool {
         let WriteRings { present, coming } = placement.write_rings(partition);
         let has_quorum = |ring: &Ring| {
-            let (owners, takes) =
-                (ring.primaries(partition), |it: &NodeId| self.writers.contains(it));
+            let owners = ring.primaries(partition);
+            let takes = |it: &NodeId| self.writers.contains(it);
             let present = owners.iter().filter(|it| takes(it)).count();
             let absent = if self.sloppy { owners.len() - present } else { 0 };
             let fallbacks = ring.fallbacks(partition).filter(takes).take(absent).count();
@@ -176,7 +177,9 @@ mod tests {
     /// Partitions that can be read and written, of 16, when only these of the nodes are up.
     fn served(keyspaces: SystemState, nodes: u64, up: &[u64], sloppy: bool) -> (u32, u32) {
         let up: BTreeSet<NodeId> = up.iter().copied().map(NodeId).collect();
-        let (readers, writers, leaderless) = (up.clone(), up.clone(), BTreeSet::new());
+        let readers = up.clone();
+        let writers = up.clone();
+        let leaderless = BTreeSet::new();
         let replicas = Replicas { readers, writers, sloppy, leaderless };
         let (quorums, lacks) = replicas.count(&topology(keyspaces, nodes), None);
         let missing: BTreeSet<NodeId> = lacks.keys().flat_map(|it| it.missing.clone()).collect();
@@ -220,7 +223,8 @@ mod tests {
         let state = &cluster.state;
         let leads_but = |up: &[u64], leaderless: &[GroupId]| {
             let up: BTreeSet<NodeId> = up.iter().copied().map(NodeId).collect();
-            let (readers, leaderless) = (up.clone(), leaderless.iter().copied().collect());
+            let readers = up.clone();
+            let leaderless = leaderless.iter().copied().collect();
             let replicas = Replicas { readers, writers: up, sloppy: false, leaderless };
             let mut missing = BTreeSet::new();
             (replicas.leads(state, PartitionId(0), &mut missing), missing.len())

@@ -138,7 +138,9 @@ fn a_count_beyond_the_bytes_sets_no_memory_aside() {
 }
 
 fn of_session(steps: Vec<Action>) -> Command {
-    let (client, sequence, acknowledged) = (ClientId(7), 1, 0);
+    let client = ClientId(7);
+    let sequence = 1;
+    let acknowledged = 0;
     let step = |action| Step { keyspace: KeyspaceId(1), key: Key::from("k"), action };
     Command {
         stamp: Timestamp(1),

@@ -77,8 +77,10 @@ impl Replica {
 
     /// Applies entries as one pass.
     pub(super) fn pass(&mut self, entries: &[Entry]) -> Vec<Option<Reply>> {
-        let (mut pass, mut ahead) = (Pass::default(), self.table.clone());
-        let (mut replies, gone) = (Vec::new(), self.machine.applied().dropped.clone());
+        let mut pass = Pass::default();
+        let mut ahead = self.table.clone();
+        let mut replies = Vec::new();
+        let gone = self.machine.applied().dropped.clone();
         for entry in entries {
             let applied = self.machine.apply(entry, &ahead).unwrap();
             ahead.merge(applied.rows.clone());
@@ -339,8 +341,8 @@ impl Model {
         let stays = looks || keeps;
         if !stays {
             self.values.remove(&place);
-            let (created, modified) =
-                (held.as_ref().map_or(self.revision, |value| value.created), self.revision);
+            let created = held.as_ref().map_or(self.revision, |value| value.created);
+            let modified = self.revision;
             let value = after.map(|content| Value { created, modified, content });
             let value = value.filter(|value| !value.is_over(modified));
             self.values.extend(value.map(|value| (place.clone(), value)));

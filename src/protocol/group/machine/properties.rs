@@ -144,7 +144,8 @@ fn any_client_log() -> impl Strategy<Value = Vec<Command>> {
             let sequence = sequences.entry(client).or_insert(0_u64);
             *sequence += 1;
             let acknowledged = sequence.saturating_sub(1 + lag);
-            let (client, sequence) = (ClientId(client), *sequence);
+            let client = ClientId(client);
+            let sequence = *sequence;
             let session =
                 SessionStamp { client, sequence, acknowledged, opens: true, request: None };
             Command {
@@ -160,7 +161,8 @@ fn any_client_log() -> impl Strategy<Value = Vec<Command>> {
 
 /// The rows of every entry, and the tables before the first and after each.
 fn history(entries: &[Entry]) -> (Vec<Vec<Row>>, Vec<Table>) {
-    let (mut replica, mut outcomes) = (Replica::new(LIMITS), Vec::new());
+    let mut replica = Replica::new(LIMITS);
+    let mut outcomes = Vec::new();
     let mut tables = vec![replica.table.clone()];
     for entry in entries {
         let applied = replica.machine.clone().apply(entry, &replica.table).unwrap();
@@ -181,7 +183,8 @@ fn dropped(entries: &[Entry]) -> Vec<KeyspaceId> {
 proptest! {
     #[test]
     fn the_machine_does_what_the_model_does(entries in any_log()) {
-        let (mut replica, mut model) = (Replica::new(LIMITS), Model::new(LIMITS));
+        let mut replica = Replica::new(LIMITS);
+        let mut model = Model::new(LIMITS);
         for entry in entries {
             let expected = model.entry(&entry.payload);
             prop_assert_eq!(replica.one(entry.payload), expected);
@@ -278,8 +281,10 @@ proptest! {
         reads in vec(any::<Index>(), 12),
     ) {
         let (outcomes, tables) = history(&entries);
-        let (a, b) = (bounds.0.index(tables.len()), bounds.1.index(tables.len()));
-        let (from, to) = (a.min(b), a.max(b));
+        let a = bounds.0.index(tables.len());
+        let b = bounds.1.index(tables.len());
+        let from = a.min(b);
+        let to = a.max(b);
         let mut snapshot = Table::default();
         let places: Vec<_> = tables[to].0.keys().chain(tables[from].0.keys()).cloned().collect();
         for (place, read) in places.into_iter().zip(reads.iter().cycle()) {
@@ -301,7 +306,8 @@ proptest! {
         entries in any_log(),
         failures in vec(0..4_usize, 40),
     ) {
-        let (mut replica, mut untroubled) = (Replica::new(LIMITS), Replica::new(LIMITS));
+        let mut replica = Replica::new(LIMITS);
+        let mut untroubled = Replica::new(LIMITS);
         for (entry, reads) in entries.into_iter().zip(failures) {
             let before = replica.machine.clone();
             let failing = Failing { table: &replica.table, reads: Cell::new(reads) };

@@ -67,7 +67,8 @@ fn stored(replica: &Replica, key: &str) -> Option<Stored> {
 }
 
 fn value(created: u64, modified: u64, text: &str) -> Option<Stored> {
-    let (created, modified) = (Revision(created), Revision(modified));
+    let created = Revision(created);
+    let modified = Revision(modified);
     Some(Stored { created, modified, value: Some(bytes(text)), ..Stored::default() })
 }
 

@@ -13,7 +13,8 @@ fn any_result() -> impl Strategy<Value = StepResult> {
     let numbers = (any::<bool>(), option::of(any::<u64>()), any::<u64>());
     (numbers, former, special, any_end()).prop_map(
         |((existed, created, value_bytes), former, (is_set, count, elements), expires_at)| {
-            let (created, former) = (created.map(Revision), former.map(Bytes::from));
+            let created = created.map(Revision);
+            let former = former.map(Bytes::from);
             StepResult {
                 existed,
                 created,
@@ -105,7 +106,8 @@ proptest! {
         reply in any_reply(),
         bytes_max in 0..100_usize,
     ) {
-        let (short, whole) = (reply.clone().shortened(bytes_max), reply.encode().len());
+        let short = reply.clone().shortened(bytes_max);
+        let whole = reply.encode().len();
         prop_assert!(short.encode().len() <= whole);
         prop_assert_eq!(short == reply, whole <= bytes_max || short.encode().len() == whole);
         prop_assert_eq!(std::mem::discriminant(&short), std::mem::discriminant(&reply));

@@ -88,7 +88,8 @@ fn a_command_is_executed_repeated_or_refused() {
 fn bound(user: &str, key: &str, session: SessionStamp) -> SessionStamp {
     let action = Action::GetAndSet(Bytes::from_static(b"v"));
     let step = Step { keyspace: KeyspaceId(5), key: Key::from(key), action };
-    let (session, operation) = (Some(session), Operation::Write(vec![step]));
+    let session = Some(session);
+    let operation = Operation::Write(vec![step]);
     let mut command = Command { stamp: Timestamp(1), value_bytes_max: 9, session, operation };
     command.bind(user);
     command.session.expect("it has one")
@@ -116,7 +117,8 @@ fn a_session_is_its_users_and_a_reply_is_for_its_request() {
 
 #[test]
 fn a_command_is_known_again_while_nodes_hear_of_rights() {
-    let (open, closed) = (bound("", "boss", stamp(1, 0)), bound("root", "boss", stamp(1, 0)));
+    let open = bound("", "boss", stamp(1, 0));
+    let closed = bound("root", "boss", stamp(1, 0));
     // Earlier programs named no request in open clusters.
     let earlier = stamp(1, 0);
     let pairs = [(open, closed), (open, earlier), (closed, earlier)];
@@ -201,7 +203,8 @@ fn remembered_replies_are_bounded_in_bytes() {
 fn a_large_reply_is_remembered_without_what_makes_it_large() {
     let limits = SessionLimits { reply_bytes_max: 100, ..SessionLimits::default() };
     let refusal = |value: Option<Vec<u8>>| {
-        let (created, modified) = (Revision(1), Revision(2));
+        let created = Revision(1);
+        let modified = Revision(2);
         let current = Some(Stored {
             value: value.map(Bytes::from),
             created,

@@ -131,7 +131,9 @@ fn a_quorum_that_cannot_be_met_is_an_error() {
     effects(&mut list);
     list.on_refusal(NodeId(1), Refusal::StaleRing, Moment(1));
     let refusals = vec![(NodeId(1), Refusal::StaleRing)];
-    let (required, received, outcome) = (2, 0, Outcome::NotAttempted);
+    let required = 2;
+    let received = 0;
+    let outcome = Outcome::NotAttempted;
     let failed = RequestError::QuorumFailed { required, received, refusals, outcome };
     assert!(is_refused_for(&failed, Refusal::StaleRing));
     assert_eq!(effects(&mut list), [ListEffect::Answer(Err(failed))]);
@@ -177,7 +179,9 @@ proptest! {
                 _ => drop(model.insert(key(*at), record)),
             }
         }
-        let (mut after, mut all, mut stale) = (None, Vec::new(), BTreeSet::new());
+        let mut after = None;
+        let mut all = Vec::new();
+        let mut stale = BTreeSet::new();
         loop {
             let pages = replicas.iter().map(|(rows, max)| listed(rows, after.as_ref(), *max));
             let merged = merge(Merge::Lww, pages.collect());

@@ -17,7 +17,9 @@ struct Reading {
 impl Scripted for Reading {
     fn on_event(&mut self, event: &str) {
         let mut words = event.split_whitespace();
-        let (verb, argument, now) = (words.next().expect("an event"), words.next(), self.now);
+        let verb = words.next().expect("an event");
+        let argument = words.next();
+        let now = self.now;
         let read = &mut self.read;
         match verb {
             "found" | "incomplete" => {

@@ -5,7 +5,8 @@ use crate::types::{Incarnation, Timestamp};
 impl Scripted for WriteQuorum {
     fn on_event(&mut self, event: &str) {
         let mut words = event.split_whitespace();
-        let (verb, now) = (words.next().expect("an event"), Moment(1));
+        let verb = words.next().expect("an event");
+        let now = Moment(1);
         match verb {
             "ack" => self.on_ack(script::node(words.next()), rank(words.next()), now),
             "refuse" => {

@@ -346,7 +346,8 @@ impl World {
 
     fn finish_write(&mut self) {
         let Some(write) = self.write.take() else { return };
-        let (first, last) = (&write[0], &write[write.len() - 1]);
+        let first = &write[0];
+        let last = &write[write.len() - 1];
         self.disk.truncate(first.index.0 as usize - 1);
         assert_eq!(self.disk.len() as u64 + 1, first.index.0, "a gap on disk");
         self.log.stable_to(last.position());

@@ -166,7 +166,8 @@ fn a_hint_and_its_answer_skip_whole_terms() {
         (&[3, 3], &[1, 1, 1], &[2, 0]),
     ];
     for (leader, follower, expected) in cases {
-        let (leader, follower) = (log(leader), log(follower));
+        let leader = log(leader);
+        let follower = log(follower);
         let mut at = leader.last_index();
         let mut probed = vec![at.0];
         while let Some(term) =
@@ -247,7 +248,8 @@ fn compaction_keeps_the_membership_in_force_and_those_behind_it() {
 
 #[test]
 fn a_cut_by_bytes_keeps_the_latest_entries_that_fit() {
-    let (log, each) = (log(&[1; 6]), entry(1, 1).cost_bytes());
+    let log = log(&[1; 6]);
+    let each = entry(1, 1).cost_bytes();
     let cuts =
         [0, each - 1, each, 3 * each, 9 * each].map(|kept| log.cut_keeping(LogIndex(5), kept));
     assert_eq!(cuts, [5, 5, 4, 2, 0].map(LogIndex));

@@ -92,7 +92,8 @@ fn tally(membership: &Membership, votes: &[(u64, bool)]) -> Tally {
 #[test]
 fn an_election_is_won_by_a_majority_and_lost_once_none_is_possible() {
     // Section 3.4.
-    let (yes, no) = (true, false);
+    let yes = true;
+    let no = false;
     type Case<'a> = (&'a [u64], &'a [(u64, bool)], Tally);
     let cases: [Case; 10] = [
         (&[1], &[], Tally::Open),
@@ -115,7 +116,8 @@ fn an_election_is_won_by_a_majority_and_lost_once_none_is_possible() {
 fn a_joint_election_needs_both_majorities() {
     // Section 4.3.
     let joint = membership(&[1, 4, 5], &[1, 2, 3], &[]);
-    let (yes, no) = (true, false);
+    let yes = true;
+    let no = false;
     let cases: [(&[(u64, bool)], Tally); 5] = [
         (&[(1, yes), (2, yes), (3, yes)], Tally::Open),
         (&[(1, yes), (4, yes), (5, yes)], Tally::Open),

@@ -85,7 +85,9 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 proptest! {
     #[test]
     fn a_read_is_served_once_and_by_a_round_begun_after_it_came(steps in steps()) {
-        let (mut queue, mut round, mut next_token) = (ReadQueue::default(), 0u64, 0u64);
+        let mut queue = ReadQueue::default();
+        let mut round = 0u64;
+        let mut next_token = 0u64;
         // The last round begun before each read that is not served.
         let mut came: BTreeMap<u64, u64> = BTreeMap::new();
         for step in steps {

@@ -45,14 +45,16 @@ fn a_change_needs_an_established_leader_that_is_not_leaving() {
 fn one_change_at_a_time_and_none_that_was_meant_for_another_membership() {
     let mut raft = established();
     let to = target(&[1, 2, 3], &[4]);
-    let (expected, in_force) = (LogIndex(1), LogIndex(0));
+    let expected = LogIndex(1);
+    let in_force = LogIndex(0);
     let refused = Err(OrderError::Stale { expected, in_force });
     assert_eq!(raft.propose_membership(&to, expected), refused);
     assert_eq!(change(&mut raft, target(&[1, 2, 3], &[])), None, "nothing to change");
 
     assert_eq!(change(&mut raft, to.clone()), Some(at(3, 2)));
     assert_eq!(raft.log().membership(), &membership(&[1, 2, 3], &[4]));
-    let (expected, in_force) = (LogIndex(0), LogIndex(3));
+    let expected = LogIndex(0);
+    let in_force = LogIndex(3);
     let refused = Err(OrderError::Stale { expected, in_force });
     assert_eq!(raft.propose_membership(&to, expected), refused);
     let refused = Err(OrderError::Uncommitted { index: in_force });

@@ -172,7 +172,9 @@ fn a_restart_begins_with_what_was_durable() {
     state.hard_state = HardState { term: Term(4), voted_for: Some(id(3)), commit: LogIndex(1) };
     state.applied = LogIndex(2);
     let mut raft = Raft::new(id(1), options(), state, 7, 50);
-    let (term, commit, applied) = (raft.term(), raft.commit(), raft.applied());
+    let term = raft.term();
+    let commit = raft.commit();
+    let applied = raft.applied();
     assert_eq!((term, commit, applied), (Term(4), LogIndex(2), LogIndex(2)));
     assert_eq!((raft.log().last(), raft.has_ready()), (at(3, 2), false));
     assert_eq!(granted(&tell(&mut raft, 2, 4, vote(at(9, 9)))), Some(false));

@@ -89,7 +89,8 @@ fn a_pre_vote_changes_nothing() {
     ];
     for (term, last, expected, answered) in cases {
         let mut raft = replica(&[1, 2]);
-        let (before, deadline) = (raft.term(), raft.deadline());
+        let before = raft.term();
+        let deadline = raft.deadline();
         let replies = tell(&mut raft, 2, term, pre_vote(last));
         assert_eq!((granted(&replies), replies[0].term), (Some(expected), Term(answered)));
         assert_eq!((raft.term(), raft.deadline()), (before, deadline));

@@ -146,7 +146,8 @@ impl Group {
     }
 
     pub(super) fn deliver(&mut self, message: Message) {
-        let (from, to) = (message.from.0, message.to.0);
+        let from = message.from.0;
+        let to = message.to.0;
         if self.cut.contains(&(from, to)) {
             return;
         }

@@ -217,7 +217,8 @@ fn proposals_need_a_leader_with_room() {
     raft.now = 100;
     let (mut raft, term) = established(&[1]);
     assert!(raft.propose(command.clone()).is_ok());
-    let (bytes, bytes_max) = (6_032, 10_000);
+    let bytes = 6_032;
+    let bytes_max = 10_000;
     let refused = OrderError::TooMuchUncommitted { bytes, bytes_max };
     assert_eq!(raft.propose(command.clone()), Err(refused));
     settle(&mut raft);

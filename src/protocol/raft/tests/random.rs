@@ -132,7 +132,8 @@ impl Storm {
             start.into_iter().for_each(|start| self.group.install(to.0, start));
             self.group.raft(from).snapshot_done(to, through);
         } else if self.dice.roll(4) == 0 {
-            let (from, to) = (self.someone(), self.someone());
+            let from = self.someone();
+            let to = self.someone();
             let start = self.group.snapshot_of(from);
             start.into_iter().for_each(|start| self.group.install(to, start));
         }
@@ -144,7 +145,8 @@ impl Storm {
     }
 
     fn restart(&mut self) {
-        let (number, seed) = (self.someone(), self.dice.roll(u64::MAX));
+        let number = self.someone();
+        let seed = self.dice.roll(u64::MAX);
         self.group.restart(number, seed);
         // Whoever asked for a snapshot there has forgotten it, or is told that it failed.
         for (from, to, _) in std::mem::take(&mut self.group.snapshots) {
@@ -173,7 +175,8 @@ impl Storm {
         let Some(leader) = self.someone_leading() else { return };
         let Target { mut voters, mut learners } = target(&[], &[]);
         for number in 1..=5 {
-            let (voter, learner) = (target(&[number], &[]), self.dice.roll(2) == 0);
+            let voter = target(&[number], &[]);
+            let learner = self.dice.roll(2) == 0;
             match self.dice.roll(3) {
                 0 | 1 => voters.extend(voter.voters),
                 _ if learner => learners.extend(voter.voters),
@@ -193,7 +196,8 @@ impl Storm {
     }
 
     fn break_stream(&mut self) {
-        let (one, other) = (self.someone(), self.someone());
+        let one = self.someone();
+        let other = self.someone();
         self.group.raft(one).on_unreachable(super::id(other));
         let between = |from: u64, to: u64| (from, to) == (one, other) || (to, from) == (one, other);
         self.group.network.retain(|message| !between(message.from.0, message.to.0));
@@ -202,7 +206,8 @@ impl Storm {
     /// Somebody sees nothing for a while, or only the time stands still for it; whoever that
     /// happened to before goes on.
     fn pause(&mut self) {
-        let (paused, now) = (self.someone(), self.group.now);
+        let paused = self.someone();
+        let now = self.group.now;
         let freezes = !self.group.clocks_agree && self.dice.roll(2) == 0;
         for number in self.group.numbers() {
             let member = self.group.members.get_mut(&number).unwrap();
@@ -258,7 +263,8 @@ fn random_faults_do_no_harm_and_end() {
         run(seed);
         return;
     }
-    let (mut committed, mut reads) = (0, 0);
+    let mut committed = 0;
+    let mut reads = 0;
     for seed in 1..=150 {
         println!("to replay: RAFT_SEED={seed} cargo test protocol::raft::tests::random");
         let (more_committed, more_reads) = run(seed);

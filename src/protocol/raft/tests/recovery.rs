@@ -11,7 +11,8 @@ fn survivor(terms: &[u64]) -> Raft {
     let position = former.log().last().next_life();
     let membership = membership(&[4], &[]);
     let start = LogStart { position, membership, membership_index: position.index };
-    let (hard_state, entries) = (HardState::default(), Vec::new());
+    let hard_state = HardState::default();
+    let entries = Vec::new();
     let restored = Restored { hard_state, start, entries, applied: position.index };
     let mut raft = Raft::new(id(4), options(), restored, 7, 0);
     raft.tick(raft.deadline());
@@ -33,7 +34,8 @@ fn whoever_comes_to_the_next_life_begins_with_a_snapshot() {
             Body::Append(append) if message.to == id(2) => Some(append.previous.index.0),
             _ => None,
         });
-        let (term, body) = (raft.term(), rejected(probe.expect("a probe"), last));
+        let term = raft.term();
+        let body = rejected(probe.expect("a probe"), last);
         raft.step(Message { from: id(2), to: id(4), term, body });
         assert_eq!(raft.ready().snapshots_wanted, [(id(2), start.index)], "{last:?}");
     }

@@ -32,7 +32,8 @@ impl SystemState {
         let wanted = self.replicas_wanted();
         let placement = self.groups.get_mut(&group).ok_or(SystemRefusal::UnknownGroup { group })?;
         if placement.nodes() != *nodes {
-            let (sent, held) = (expected_generation, placement.generation);
+            let sent = expected_generation;
+            let held = placement.generation;
             if sent != held {
                 return Err(SystemRefusal::StaleGeneration { group, sent, held });
             }

@@ -103,7 +103,8 @@ impl SystemState {
             None => self.enrol(node, member.clone(), joins),
             Some(known) if known == *member => {}
             Some(known) if known.revision >= member.revision => {
-                let (sent, held) = (member.revision, known.revision);
+                let sent = member.revision;
+                let held = known.revision;
                 return Err(SystemRefusal::StaleDescription { node, sent, held });
             }
             Some(known) => self.replace(index, node, &known, member.clone()),

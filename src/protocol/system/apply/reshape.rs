@@ -43,7 +43,8 @@ impl SystemState {
         let own = self.members.get(&node).and_then(|known| known.seat).unwrap_or(node);
         let mut others = self.members.iter().filter(|(other, _)| **other != node);
         if others.any(|(_, known)| known.seat == Some(own)) {
-            let (standing, asked) = ("replaced".to_owned(), asked.to_owned());
+            let standing = "replaced".to_owned();
+            let asked = asked.to_owned();
             return Err(SystemRefusal::WrongStanding { node, standing, asked });
         }
         Ok(())
@@ -157,7 +158,8 @@ impl SystemState {
         if wanted == *self.placing.target_layout() && !self.placing.is_target_outdated() {
             return false;
         }
-        let (factors, partitions) = (self.factors(), self.partitions());
+        let factors = self.factors();
+        let partitions = self.partitions();
         let rings = |placing: &Placing| Rings::new(placing, partitions, &factors);
         self.placing.retarget(wanted, rings, partitions);
         true

@@ -99,7 +99,9 @@ fn a_restoration_reads_as_programs_of_protocol_10_write_it() {
         limits: LimitsAsked::default(),
         overwrites: false,
     };
-    let (backup, keyspaces, run) = ("b".to_owned(), vec![restoration], None);
+    let backup = "b".to_owned();
+    let keyspaces = vec![restoration];
+    let run = None;
     let command = SystemCommand::Backup(BackupCommand::Restore { backup, keyspaces, run });
     let request = SystemRequest { request_id: 9, command };
     let text = concat!(
@@ -109,7 +111,8 @@ fn a_restoration_reads_as_programs_of_protocol_10_write_it() {
     );
     assert_eq!(String::from_utf8(request.encode()).unwrap(), text);
     assert_eq!(SystemRequest::decode(text.as_bytes()).unwrap(), request);
-    let (keyspaces, backup) = ([KeyspaceId(7)].into(), Some("b".to_owned()));
+    let keyspaces = [KeyspaceId(7)].into();
+    let backup = Some("b".to_owned());
     let restored = BackupCommand::Restored { keyspaces, run, backup };
     let request = SystemRequest { request_id: 9, command: SystemCommand::Backup(restored) };
     let text = concat!(

@@ -252,14 +252,16 @@ impl Rings {
         (others, to): (&Rings, LayoutId),
         partition: PartitionId,
     ) -> Move {
-        let (mut gained, mut lost) = (BTreeSet::new(), BTreeSet::new());
+        let mut gained = BTreeSet::new();
+        let mut lost = BTreeSet::new();
         for factors in self.by_factor.keys() {
             let old = self.owners_by(*factors, from, partition);
             let new = others.owners_by(*factors, to, partition);
             gained.extend(new.iter().filter(|node| !old.contains(node)));
             lost.extend(old.iter().filter(|node| !new.contains(node)));
         }
-        let (gained, lost) = (gained.into_iter().collect(), lost.into_iter().collect());
+        let gained = gained.into_iter().collect();
+        let lost = lost.into_iter().collect();
         Move { partition, gained, lost }
     }
 
@@ -306,7 +308,8 @@ impl Placing {
         rings: &Rings,
         epoch: Epoch,
     ) -> bool {
-        let (to, mut began) = (self.target, false);
+        let to = self.target;
+        let mut began = false;
         for partition in partitions {
             let place = self.place_mut(*partition);
             if place.moving.is_none() && place.at != to {

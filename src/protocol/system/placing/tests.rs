@@ -100,7 +100,8 @@ fn reads_go_to_the_new_owners_once_each_of_them_has_all_rows() {
 }
 
 fn alter(name: &str, factor: u32) -> SystemCommand {
-    let (name, limits) = (name.to_owned(), LimitsAsked::default());
+    let name = name.to_owned();
+    let limits = LimitsAsked::default();
     let Replication { read_quorum, write_quorum, .. } = Replication::majority_of(factor);
     let replication = asked(Some(factor), Some(read_quorum), Some(write_quorum));
     SystemCommand::AlterKeyspace { name, replication, limits }
@@ -115,7 +116,8 @@ fn a_keyspace_gets_another_factor_partition_by_partition() {
     for factor in [5, 2] {
         let old = cluster.state.keyspace_named("k").unwrap().replication;
         cluster.apply(alter("k", factor)).unwrap();
-        let (state, new) = (&cluster.state, Replication::majority_of(factor));
+        let state = &cluster.state;
+        let new = Replication::majority_of(factor);
         let spread = state.keyspace_named("k").unwrap().spread();
         assert_eq!(spread.on(state.placing().locate(PartitionId(0)).read_layout()), old);
         assert_eq!((spread.on(state.placing().target()), spread.now), (new, new));
@@ -179,7 +181,8 @@ fn a_node_that_lost_its_rows_takes_them_anew() {
     assert_eq!(waiting(&cluster), 8);
     let moving = cluster.state.placing().moving();
     let partitions = moving.map(|(partition, _, moving)| (partition, moving.since)).collect();
-    let (node, incarnation) = (NodeId(2), Incarnation(7));
+    let node = NodeId(2);
+    let incarnation = Incarnation(7);
     cluster.apply(SystemCommand::Synced { node, incarnation, partitions }).unwrap();
     assert_eq!(waiting(&cluster), 0);
     cluster.apply(describe(2, 2, |member| member.incarnation = Incarnation(8))).unwrap();
@@ -305,7 +308,8 @@ fn apply(cluster: &mut Cluster, rows: &mut Rows, event: Event) {
             if let Some((node, _)) = lost.filter(|_| before.is_some())
                 && life(&cluster.state, node) != before
             {
-                let (state, rings) = (&cluster.state, rings(&cluster.state));
+                let state = &cluster.state;
+                let rings = rings(&cluster.state);
                 rows.held.retain(|(partition, holder), _| {
                     *holder != node || owners_in(&rings, state, *partition).contains(&node)
                 });
@@ -355,8 +359,8 @@ proptest! {
             let state = &cluster.state;
             rows.check(state);
             for partition in partition_ids(8) {
-                let (was, is) =
-                    (before.placing().locate(partition), state.placing().locate(partition));
+                let was = before.placing().locate(partition);
+                let is = state.placing().locate(partition);
                 let moved = (was.at, was.next) != (is.at, is.next);
                 prop_assert!(!moved || before.epoch() < state.epoch());
                 prop_assert!(was.read_fence <= is.read_fence, "{was:?} {is:?}");

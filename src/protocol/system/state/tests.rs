@@ -91,7 +91,9 @@ fn in_a_state_of_the_first_format_every_member_has_its_place() {
 fn a_replica_is_run_only_in_the_life_that_it_was_given_to() {
     let mut cluster = Cluster::sized(3);
     cluster.apply(strong("orders", 3)).unwrap();
-    let (group, node, first) = (GroupId(5), NodeId(2), Incarnation(7));
+    let group = GroupId(5);
+    let node = NodeId(2);
+    let first = Incarnation(7);
     let voted = cluster.state.own_replica(group, node, first).unwrap();
     let system = cluster.state.own_replica(GroupId::SYSTEM, node, first).unwrap();
     assert_eq!(cluster.state.own_replica(group, node, Incarnation(8)), None);
@@ -109,8 +111,10 @@ fn a_state_has_the_rights_of_another_once_it_knows_all_their_changes() {
     let mut before = cluster.state.clone();
     cluster.apply(strong("orders", 3)).unwrap();
     assert!(before.has_rights_of(&cluster.state), "a keyspace changes no rights");
-    let (name, create) = ("alice".to_owned(), true);
-    let (grant, revoke) = (BTreeSet::new(), BTreeSet::new());
+    let name = "alice".to_owned();
+    let create = true;
+    let grant = BTreeSet::new();
+    let revoke = BTreeSet::new();
     let user = SystemCommand::Access(AccessCommand::ChangeUser { name, create, grant, revoke });
     for change in [user, remove(3)] {
         cluster.apply(change).unwrap();

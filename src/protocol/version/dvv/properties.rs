@@ -120,7 +120,8 @@ proptest! {
         let World { rows, .. } = world(steps);
         let [a, b, c] = <[Siblings; REPLICAS]>::try_from(rows).expect("three rows");
         prop_assert_eq!(a.joined(&b), b.joined(&a));
-        let (left, right) = (a.joined(&b).joined(&c), a.joined(&b.joined(&c)));
+        let left = a.joined(&b).joined(&c);
+        let right = a.joined(&b.joined(&c));
         prop_assert!(left.says_the_same_as(&right), "whatever its height");
         prop_assert_eq!(a.joined(&a), a.clone());
         prop_assert_eq!(a.joined(&b).joined(&a), a.joined(&b));

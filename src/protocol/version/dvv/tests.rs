@@ -68,7 +68,8 @@ fn a_context_is_reached_by_rows_that_have_heard_of_all_of_it() {
 #[test]
 fn siblings_of_many_bytes_are_refused_and_one_value_never() {
     let large = Bytes::from(vec![0; SIBLINGS_BYTES_MAX / 2 + 1]);
-    let (nothing, blind) = (Siblings::default(), Context::default());
+    let nothing = Siblings::default();
+    let blind = Context::default();
     let huge = Bytes::from(vec![0; SIBLINGS_BYTES_MAX + 1]);
     assert!(nothing.written(dot(1, 1), Some(huge), &blind).is_ok());
     let one = nothing.written(dot(1, 1), Some(large.clone()), &blind).expect("one");
@@ -77,7 +78,8 @@ fn siblings_of_many_bytes_are_refused_and_one_value_never() {
 
 #[test]
 fn too_many_siblings_are_refused_unless_they_become_fewer() {
-    let (mut row, mut other) = (Siblings::default(), Siblings::default());
+    let mut row = Siblings::default();
+    let mut other = Siblings::default();
     for stamp in 1..=SIBLINGS_MAX as u64 {
         row = written(&row, (stamp, 1), "v", &Context::default());
         other = written(&other, (stamp, 2), "v", &Context::default());
@@ -95,13 +97,15 @@ fn too_many_siblings_are_refused_unless_they_become_fewer() {
 
 #[test]
 fn a_join_is_above_parts_of_the_same_stamp() {
-    let (nothing, blind) = (Siblings::default(), Context::default());
-    let (one, two) =
-        (written(&nothing, (5, 1), "a", &blind), written(&nothing, (5, 2), "b", &blind));
+    let nothing = Siblings::default();
+    let blind = Context::default();
+    let one = written(&nothing, (5, 1), "a", &blind);
+    let two = written(&nothing, (5, 2), "b", &blind);
     let both = one.joined(&two);
     assert!(both.version() > one.version().max(two.version()));
     // A life whose row was reaped in between knows fewer of its own events.
-    let (old, new) = (written(&one, (6, 3), "c", &blind), written(&nothing, (7, 1), "d", &blind));
+    let old = written(&one, (6, 3), "c", &blind);
+    let new = written(&nothing, (7, 1), "d", &blind);
     let joined = old.joined(&new);
     assert!(joined.version() > old.version().max(new.version()));
     assert_eq!(texts(&joined), ["c", "d"], "the later event tells that the earlier is covered");
@@ -127,7 +131,8 @@ fn nothing_written_has_no_version_and_adds_nothing() {
 fn a_context_is_text_for_one_key() {
     let row = written(&Siblings::default(), (1, 1), "a", &Context::default());
     let row = written(&row, (2, 2), "b", &Context::default());
-    let (key, other) = (Key::from("k"), Key::from("l"));
+    let key = Key::from("k");
+    let other = Key::from("l");
     let keyspace = KeyspaceId::DEFAULT;
     let text = row.context().to_text((keyspace, &key));
     assert!(text.bytes().all(|it| it.is_ascii_alphanumeric() || b"-_".contains(&it)), "{text}");

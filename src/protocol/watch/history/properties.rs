@@ -54,7 +54,8 @@ fn rows(index: u64, keys: &[(u32, u8, bool)]) -> Vec<Row> {
     let mut by_key: BTreeMap<(u32, u8), bool> = BTreeMap::new();
     by_key.extend(keys.iter().map(|(keyspace, key, is_put)| ((*keyspace, *key), *is_put)));
     let row = |((keyspace, key), is_put): ((u32, u8), bool)| {
-        let (created, modified) = (Revision(index), Revision(index));
+        let created = Revision(index);
+        let modified = Revision(index);
         let value = is_put.then(|| Bytes::from(vec![b'v'; usize::from(key) * 10]));
         let record = Stored { created, modified, value, ..Stored::default() }.to_record();
         Row { keyspace: KeyspaceId(keyspace), key: Key(Bytes::from(vec![b'k', key])), record }
@@ -88,7 +89,8 @@ impl Model {
         });
         let events: Vec<WatchEvent> = events.collect();
         if !events.is_empty() {
-            let (index, revision) = (LogIndex(self.applied), Revision(self.applied));
+            let index = LogIndex(self.applied);
+            let revision = Revision(self.applied);
             self.entries.push(WatchEntry { index, revision, events });
         }
     }

@@ -11,7 +11,8 @@ const KEYSPACE: KeyspaceId = KeyspaceId(1);
 const LIMITS: HistoryLimits = HistoryLimits { events_max: 4, bytes_max: 10_000 };
 
 fn row_in(keyspace: KeyspaceId, key: &str, at: u64, value: Option<&str>) -> Row {
-    let (created, modified) = (Revision(at), Revision(at));
+    let created = Revision(at);
+    let modified = Revision(at);
     let value = value.map(|text| Bytes::copy_from_slice(text.as_bytes()));
     let record = Stored { created, modified, value, ..Stored::default() }.to_record();
     Row { keyspace, key: Key::from(key), record }

@@ -71,16 +71,20 @@ impl Model {
 
     fn change(&mut self, known: &mut BTreeMap<GroupId, StoredLog>) -> GroupRecord {
         self.term += 1;
-        let (group, term) = (GroupId(self.rng.random_range(0..GROUPS)), self.term);
+        let group = GroupId(self.rng.random_range(0..GROUPS));
+        let term = self.term;
         let Some(log) = known.get_mut(&group) else {
-            let (replica, hard_state) = (ReplicaId(term), hard_state(term));
-            let (start, entries) = (start(position(0, 0)), Vec::new());
+            let replica = ReplicaId(term);
+            let hard_state = hard_state(term);
+            let start = start(position(0, 0));
+            let entries = Vec::new();
             let founding = GroupRecord::founding(group, replica, hard_state, start.clone());
             known.insert(group, StoredLog { replica, hard_state, start, entries });
             return founding;
         };
         let replica = log.replica;
-        let (first, held) = (log.start.position.index.0 + 1, log.entries.len());
+        let first = log.start.position.index.0 + 1;
+        let held = log.entries.len();
         match self.rng.random_range(0..12) {
             0 => {
                 known.remove(&group);
@@ -122,8 +126,10 @@ impl Model {
 fn what_groups_remember_outlives_crashes_and_the_logs_beginning() {
     let dropped = Mutex::new(0);
     for_seeds("what_groups_remember_outlives_crashes_and_the_logs_beginning", 150, |seed| {
-        let (rng, applied) = (StdRng::seed_from_u64(seed), Lsn(0));
-        let (known, in_doubt) = (BTreeMap::new(), Vec::new());
+        let rng = StdRng::seed_from_u64(seed);
+        let applied = Lsn(0);
+        let known = BTreeMap::new();
+        let in_doubt = Vec::new();
         let mut model = Model { rng, known, in_doubt, applied, term: 0 };
         let mut files = MemoryFiles::new(seed % 2 == 1);
         for _ in 0..8 {

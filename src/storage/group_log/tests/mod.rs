@@ -95,7 +95,8 @@ fn a_start_elsewhere_keeps_nothing() {
 
 #[test]
 fn what_does_not_fit_is_an_error_and_changes_nothing() {
-    let (group, replica) = (GROUP, REPLICA);
+    let group = GROUP;
+    let replica = REPLICA;
     let before = [founding(), entries(1..=4, 1), begins_at(2, 1)];
     let jumps = vec![entry(5, 1), entry(7, 1)];
     let jumping = GroupRecord { group, replica, change: GroupChange::Entries(jumps) };
@@ -140,8 +141,11 @@ fn a_group_without_its_beginning_is_an_error_at_the_end_of_recovery() {
 
 #[test]
 fn a_group_that_stands_without_all_its_entries_is_an_error_at_the_end_of_recovery() {
-    let (group, replica) = (GROUP, REPLICA);
-    let (hard_state, start, last) = (hard_state(1), start(position(2, 1)), LogIndex(4));
+    let group = GROUP;
+    let replica = REPLICA;
+    let hard_state = hard_state(1);
+    let start = start(position(2, 1));
+    let last = LogIndex(4);
     let change = GroupChange::Standing { hard_state, start, last };
     let standing = GroupRecord { group, replica, change };
     let third = GroupRecord { group, replica, change: GroupChange::Carried(vec![entry(3, 1)]) };
@@ -154,7 +158,8 @@ fn a_group_that_stands_without_all_its_entries_is_an_error_at_the_end_of_recover
 
 #[test]
 fn what_changes_while_it_is_carried_over_must_be_carried_over_anew() {
-    let (group, replica) = (GROUP, REPLICA);
+    let group = GROUP;
+    let replica = REPLICA;
     let (mut logs, _) = told(&[founding(), entries(1..=2, 1)]);
     let overdue = logs.overdue(Lsn(1), RECORD_BYTES_MAX);
     let vote = GroupRecord { group, replica, change: GroupChange::HardState(hard_state(1)) };
@@ -181,7 +186,8 @@ fn what_is_carried_over_is_bounded_by_record_and_by_turn() {
     logs.recovered().unwrap();
     let command = Payload::Command(Bytes::from(vec![7; 1000]));
     for number in 0..4 {
-        let (group, replica) = (GroupId(number), ReplicaId(u64::from(number)));
+        let group = GroupId(number);
+        let replica = ReplicaId(u64::from(number));
         let founding = GroupRecord::founding(group, replica, hard_state(1), start(position(0, 0)));
         logs.on_record(Lsn(1), &founding).unwrap();
         let entry =
@@ -273,7 +279,8 @@ impl World {
         let record = match self.model.remove(&group) {
             Some(log) => GroupRecord::removed(group, log.replica),
             None => {
-                let (replica, hard_state) = (ReplicaId(self.term), HardState::default());
+                let replica = ReplicaId(self.term);
+                let hard_state = HardState::default();
                 let start = start(position(self.term % 3, 1));
                 let founding = GroupRecord::founding(group, replica, hard_state, start.clone());
                 let log = StoredLog { replica, hard_state, start, entries: Vec::new() };
@@ -288,7 +295,8 @@ impl World {
         let term = self.term;
         let Some(log) = self.model.get_mut(&group) else { return };
         let replica = log.replica;
-        let (first, held) = (log.start.position.index.0 + 1, log.entries.len() as u64);
+        let first = log.start.position.index.0 + 1;
+        let held = log.entries.len() as u64;
         let record = match *step {
             Step::Append { replaced, count, .. } => {
                 let kept = held - replaced.min(held);

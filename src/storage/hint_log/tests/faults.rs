@@ -81,7 +81,8 @@ fn an_unreadable_segment_is_set_aside_and_the_rest_delivered() {
 fn damage_met_while_reading_is_passed_over() {
     let files = flushed();
     let (log, _) = open(&files);
-    let (second, third) = (files.names()[1].clone(), files.names()[2].clone());
+    let second = files.names()[1].clone();
+    let third = files.names()[2].clone();
     let first_read = log.read(A, 0, 100).unwrap();
     files.edit(&second, |bytes| *bytes.last_mut().unwrap() ^= 1);
     files.edit(&third, |bytes| bytes[SEGMENT_HEADER_BYTES] ^= 1);

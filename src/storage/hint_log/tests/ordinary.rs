@@ -59,7 +59,8 @@ fn hints_survive_a_restart_and_sequences_go_on() {
 fn files_go_as_they_are_acknowledged() {
     let files = flushed();
     let (log, _) = open(&files);
-    let (before, bytes) = (files.names().len(), log.bytes(A));
+    let before = files.names().len();
+    let bytes = log.bytes(A);
     log.acknowledge(A, 15).unwrap();
     assert!(files.names().len() < before && log.bytes(A) < bytes);
     assert_eq!(numbers(&log, A), range(16..30));

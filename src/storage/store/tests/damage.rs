@@ -28,7 +28,8 @@ fn rows() -> Vec<Record> {
 }
 
 fn open(dir: &Path, kind: EngineKind) -> (Arc<dyn Engine>, Option<Quarantine>) {
-    let (engine, engine_cache_bytes) = (Some(kind), CACHE_BYTES);
+    let engine = Some(kind);
+    let engine_cache_bytes = CACHE_BYTES;
     let options = StorageOptions { engine, engine_cache_bytes, ..StorageOptions::default() };
     EngineFolder::of(dir, options).unwrap().open().unwrap()
 }

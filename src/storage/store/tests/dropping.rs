@@ -156,7 +156,9 @@ impl World {
         let disk = MemoryDisk::new();
         let engine = Arc::new(MemoryEngine::open(Arc::clone(&disk)));
         let store = Store::new(engine.clone()).unwrap();
-        let (log, model, dropped) = (Vec::new(), BTreeMap::new(), BTreeSet::new());
+        let log = Vec::new();
+        let model = BTreeMap::new();
+        let dropped = BTreeSet::new();
         World { disk, engine, store, log, model, dropped, lsn: 0 }
     }
 

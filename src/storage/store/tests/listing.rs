@@ -69,7 +69,8 @@ fn a_page_ends_at_its_bytes_and_values_that_are_left_out_do_not_count() {
 #[test]
 fn a_page_of_large_rows_reads_few_more_rows_than_it_has() {
     let (engine, store) = probed();
-    let (place, record) = ((KEYSPACE, PARTITION), record(5, 1, Some(&"v".repeat(4096))));
+    let place = (KEYSPACE, PARTITION);
+    let record = record(5, 1, Some(&"v".repeat(4096)));
     let row = |key: u32| {
         let key = Key::from(key.to_string());
         (PARTITION, Row { keyspace: KEYSPACE, key, record: record.clone() })
@@ -79,7 +80,8 @@ fn a_page_of_large_rows_reads_few_more_rows_than_it_has() {
     feed_all(&store);
     engine.take_rows_scanned();
     for rows in [1, 8, 64] {
-        let (bytes_max, read_max) = (rows * 4096, u64::from(2 * rows + 4));
+        let bytes_max = rows * 4096;
+        let read_max = u64::from(2 * rows + 4);
         let listed = store.list(place, &ListRange { bytes_max, ..range("", 2000) }).unwrap();
         assert_eq!(listed.rows.len(), rows as usize);
         assert!(engine.take_rows_scanned() <= read_max, "a listing of {rows}");

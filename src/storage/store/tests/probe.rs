@@ -19,7 +19,8 @@ pub(super) struct Probe {
 
 impl Probe {
     pub(super) fn new(inner: MemoryEngine) -> Self {
-        let (gets, rows_scanned) = (AtomicU64::new(0), AtomicU64::new(0));
+        let gets = AtomicU64::new(0);
+        let rows_scanned = AtomicU64::new(0);
         Probe { inner, gets, rows_scanned, failing: AtomicBool::new(false) }
     }
 

@@ -59,7 +59,8 @@ fn a_list_has_the_rows_of_its_buckets_in_order_and_goes_on() {
     for buckets in [Buckets::ALL, some, Buckets::NONE] {
         let wanted = |key: &&Key| buckets.contains(crate::protocol::merkle::bucket_of(key));
         let expected: Vec<&Key> = rows.iter().map(|(_, row)| &row.key).filter(wanted).collect();
-        let (mut listed, mut after) = (Vec::new(), None);
+        let mut listed = Vec::new();
+        let mut after = None;
         loop {
             let list = store.rows_of((KEYSPACE, partition), &buckets, after).unwrap();
             assert!(list.rows.len() <= 1024);

@@ -21,7 +21,8 @@ impl Sound {
     }
 
     fn on(files: MemoryFiles, closed: bool) -> Sound {
-        let (records, last_batch) = (rows(1..27), 2);
+        let records = rows(1..27);
+        let last_batch = 2;
         let mut wal = open(&files).wal;
         for batch in records.chunks(3) {
             wal.commit(batch).unwrap();

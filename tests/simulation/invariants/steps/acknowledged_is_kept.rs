@@ -17,7 +17,9 @@ pub(super) struct AcknowledgedIsKept {
 
 impl Invariant for AcknowledgedIsKept {
     fn check(&mut self, view: View<'_>) -> Result<(), String> {
-        let (id, core, log) = (view.id(), view.core, view.core.log());
+        let id = view.id();
+        let core = view.core;
+        let log = view.core.log();
         if let Some((term, at)) =
             self.acknowledged.get(&id).filter(|(term, _)| *term == core.term())
         {

@@ -9,8 +9,11 @@ pub(super) struct AppliedIsCommitted;
 
 impl Invariant for AppliedIsCommitted {
     fn check(&mut self, view: View<'_>) -> Result<(), String> {
-        let (id, core) = (view.id(), view.core);
-        let (applied, commit, last) = (view.applied, core.commit(), core.log().last_index());
+        let id = view.id();
+        let core = view.core;
+        let applied = view.applied;
+        let commit = core.commit();
+        let last = core.log().last_index();
         ensure(applied <= commit && commit <= last, || {
             format!("{id}: applied {applied}, committed {commit}, last {last}")
         })?;

@@ -15,8 +15,10 @@ pub(super) struct CommitsOnlyItsOwnTerm {
 
 impl Invariant for CommitsOnlyItsOwnTerm {
     fn check(&mut self, view: View<'_>) -> Result<(), String> {
-        let ((id, life), core) = (view.life(), view.core);
-        let (term, commit) = (core.term(), core.commit());
+        let (id, life) = view.life();
+        let core = view.core;
+        let term = core.term();
+        let commit = core.commit();
         let key = (id, life, term);
         if !core.is_leader() {
             // Kept for the case that this replica is elected in the same term.

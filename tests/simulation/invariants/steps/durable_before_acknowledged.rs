@@ -40,7 +40,8 @@ fn voted(view: View<'_>, message: &Message, candidate: ReplicaId) -> Result<(), 
 
 /// The sender's disk holds what its leader has up to `index`, as far as that leader can be asked.
 fn holds(view: View<'_>, message: &Message, index: LogIndex) -> Result<(), String> {
-    let (id, replicas) = (view.id(), view.replicas);
+    let id = view.id();
+    let replicas = view.replicas;
     let last = replicas.last(id);
     ensure(index <= last.index, || format!("{message:?} leaves while the disk ends at {last:?}"))?;
     let asked = replicas.led_term_at(message.to, message.term, index);

@@ -17,7 +17,8 @@ impl Invariant for ElectionSafety {
         if !view.core.is_leader() {
             return Ok(());
         }
-        let (term, life) = (view.core.term(), view.life());
+        let term = view.core.term();
+        let life = view.life();
         let first = *self.leaders.entry(term).or_insert(life);
         ensure(first == life, || {
             format!("term {term} is led by {life:?} and by {first:?} (replica, life)")

@@ -20,7 +20,8 @@ impl Invariant for LeaderAppendOnly {
         if !view.core.is_leader() {
             return Ok(());
         }
-        let ((id, life), log) = (view.life(), view.core.log());
+        let (id, life) = view.life();
+        let log = view.core.log();
         let end = self.ends.entry((id, life, view.core.term())).or_default();
         let kept = end.index <= log.start().index || log.matches(*end);
         let before = std::mem::replace(end, log.last());

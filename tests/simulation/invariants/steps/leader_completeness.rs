@@ -15,7 +15,9 @@ pub(super) struct LeaderCompleteness {
 
 impl Invariant for LeaderCompleteness {
     fn check(&mut self, view: View<'_>) -> Result<(), String> {
-        let ((id, life), term, log) = (view.life(), view.core.term(), view.core.log());
+        let (id, life) = view.life();
+        let term = view.core.term();
+        let log = view.core.log();
         if !view.core.is_leader() || !self.seen.insert((id, life, term)) {
             return Ok(());
         }

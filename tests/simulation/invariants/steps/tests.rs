@@ -63,9 +63,12 @@ fn alone() -> Membership {
 
 /// A follower in this term that has committed so much.
 fn follower(term: u64, commit: u64, entries: Vec<Entry>) -> Raft {
-    let (position, membership) = (LogPosition::default(), alone());
+    let position = LogPosition::default();
+    let membership = alone();
     let start = LogStart { position, membership, membership_index: LogIndex(0) };
-    let (term, voted_for, commit) = (Term(term), None, LogIndex(commit));
+    let term = Term(term);
+    let voted_for = None;
+    let commit = LogIndex(commit);
     let hard_state = HardState { term, voted_for, commit };
     let applied = LogIndex(0);
     Raft::new(ReplicaId(1), OPTIONS, Restored { hard_state, start, entries, applied }, 1, 0)
@@ -108,7 +111,9 @@ impl Story {
 }
 
 fn sent(term: u64, body: Body) -> [Event; 1] {
-    let (from, to, term) = (ReplicaId(1), ReplicaId(2), Term(term));
+    let from = ReplicaId(1);
+    let to = ReplicaId(2);
+    let term = Term(term);
     [Event::Sent(Message { from, to, term, body })]
 }
 
@@ -139,7 +144,8 @@ fn leader_append_only_fails_for_a_leader_whose_log_shrinks() {
 #[test]
 fn log_matching_fails_for_two_entries_of_one_position() {
     let mut rule = log_matching::LogMatching::default();
-    let (story, core) = (Story::default(), follower(1, 0, vec![]));
+    let story = Story::default();
+    let core = follower(1, 0, vec![]);
     assert!(story.says(&mut rule, &core, &[Event::Applied(entry(1, 1, "a"))]));
     assert!(story.says(&mut rule, &core, &[Event::Applied(entry(1, 2, "b"))]));
     assert!(!story.says(&mut rule, &core, &[Event::Applied(entry(1, 1, "b"))]));

@@ -37,7 +37,8 @@ impl Replica {
         let engine = MemoryEngine::open(MemoryDisk::new());
         let store = Store::new(Arc::new(engine)).unwrap();
         store.create_keyspace(KEYSPACE).unwrap();
-        let (id, own) = (GroupId(3), ReplicaId(1));
+        let id = GroupId(3);
+        let own = ReplicaId(1);
         let voters = Membership::founding(BTreeMap::from([(own, NodeId(1))]));
         let beginning = new_group(id, own, voters, &store).unwrap();
         let options = Options {
@@ -119,7 +120,8 @@ impl Replica {
     }
 
     fn order(&mut self, operation: Operation) -> oneshot::Receiver<Answer> {
-        let (stamp, value_bytes_max) = (Timestamp(self.lsn), 1 << 20);
+        let stamp = Timestamp(self.lsn);
+        let value_bytes_max = 1 << 20;
         let command = Command { stamp, value_bytes_max, session: None, operation };
         let (asker, answer) = oneshot::channel();
         assert!(self.group.propose(command.encode(), Asker::Own(asker)).is_none());
@@ -242,7 +244,8 @@ fn what_is_applied_and_published_while_something_is_fetched_is_in_the_answer() {
             replica.publish();
         }
         let answers: Vec<_> = replica.take(fetched).into_iter().map(text).collect();
-        let (a, b) = (Bytes::from_static(b"12"), Bytes::from_static(b"1"));
+        let a = Bytes::from_static(b"12");
+        let b = Bytes::from_static(b"1");
         let listed = vec![("a".to_owned(), a.clone()), ("b".to_owned(), b)];
         assert_eq!(answers, [vec![(String::new(), a)], listed], "published: {publish}");
         drop((row, list));
@@ -314,7 +317,8 @@ fn what_was_fetched_before_a_snapshot_came_is_read_again() {
         let (before, after) =
             if taken_before_its_end { (fetched, vec![]) } else { (vec![], fetched) };
         assert!(replica.take(before).is_empty());
-        let (own, nobody) = (ReplicaId(1), Membership::default());
+        let own = ReplicaId(1);
+        let nobody = Membership::default();
         let again = new_group(GroupId(3), own, nobody, &replica.store).unwrap();
         replica.group.install(again.machine);
         assert!(replica.take(after).is_empty());
@@ -335,7 +339,8 @@ fn mortal(keyspace: KeyspaceId) -> Operation {
 
 #[test]
 fn values_end_although_a_keyspace_with_others_is_dropped_just_before() {
-    let (mut replica, dropped) = (Replica::new(), KeyspaceId(KEYSPACE.0 + 1));
+    let mut replica = Replica::new();
+    let dropped = KeyspaceId(KEYSPACE.0 + 1);
     replica.order(mortal(KEYSPACE));
     replica.order(mortal(dropped));
     replica.settle();
@@ -357,7 +362,8 @@ fn values_that_end_are_searched_for_anew_only_behind_a_snapshot() {
     replica.order(mortal(KEYSPACE));
     replica.settle();
     assert!(replica.group.ends.is_searched && replica.group.ends.due(1000).len() == 1);
-    let (own, nobody) = (ReplicaId(1), Membership::default());
+    let own = ReplicaId(1);
+    let nobody = Membership::default();
     let again = new_group(GroupId(3), own, nobody, &replica.store).unwrap();
     replica.group.install(again.machine);
     let ends = &mut replica.group.ends;

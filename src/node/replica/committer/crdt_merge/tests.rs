@@ -40,7 +40,8 @@ impl Replica {
 
     /// Commits these together; what became of each.
     fn commit(&mut self, asked: Vec<Asked>) -> (usize, Vec<Joined>) {
-        let (mut placed, mut records) = (Vec::new(), Vec::new());
+        let mut placed = Vec::new();
+        let mut records = Vec::new();
         for (at, one) in asked.into_iter().enumerate() {
             let (record, mint) = match one {
                 Asked::Mint(mint) => (Record::new(Version::NONE, None), Some(mint)),
@@ -50,7 +51,9 @@ impl Replica {
                     continue;
                 }
             };
-            let (partition, origin, seen) = (PARTITION, Origin::Other, None);
+            let partition = PARTITION;
+            let origin = Origin::Other;
+            let seen = None;
             placed.push(Placed { partition, origin, reply: at, seen, mint });
             let row = Row { keyspace: keyspace(), key: Key::from("k"), record };
             records.push(LogRecord::Row(row));
@@ -155,7 +158,8 @@ fn elements(added: &[&'static str], removed: &[&'static str], seen: Option<Conte
 
 #[test]
 fn elements_are_taken_out_only_by_who_has_heard_of_them() {
-    let (mut here, mut there) = (Replica::new(), Replica::new());
+    let mut here = Replica::new();
+    let mut there = Replica::new();
     let first = here.one(elements(&["a", "b"], &[], None)).expect("taken");
     let seen = row(&first).context();
     let asked = || elements(&["c"], &["a"], Some(seen.clone()));
@@ -169,7 +173,8 @@ fn elements_are_taken_out_only_by_who_has_heard_of_them() {
 
 #[test]
 fn rows_are_joined_and_what_is_no_news_is_not_written() {
-    let (mut here, mut there) = (Replica::new(), Replica::new());
+    let mut here = Replica::new();
+    let mut there = Replica::new();
     let ours = here.one(put("a", None)).expect("taken");
     let theirs = there.one(put("b", None)).expect("taken");
     let joined = here.one(Asked::Row(theirs.clone())).expect("taken");
@@ -226,10 +231,12 @@ fn a_join_that_no_message_carries_is_refused() {
 fn copies_that_mend_a_damaged_row_are_joined_with_each_other() {
     let engine = MemoryEngine::open(MemoryDisk::new());
     engine.create_keyspace(keyspace()).expect("a keyspace");
-    let (key, value) = (Key::from("k"), Some(Bytes::from_static(b"damage")));
+    let key = Key::from("k");
+    let value = Some(Bytes::from_static(b"damage"));
     let damage = engine::Change { keyspace: keyspace(), partition: PARTITION, key, value };
     engine.apply(&[damage], Lsn(1)).expect("applied");
-    let (mut one, mut other) = (Replica::new(), Replica::new());
+    let mut one = Replica::new();
+    let mut other = Replica::new();
     let first = one.one(put("a", None)).expect("taken");
     let second = other.one(put("b", None)).expect("taken");
     let mut replica = Replica { commits: 1, ..Replica::over(engine) };

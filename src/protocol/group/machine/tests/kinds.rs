@@ -227,7 +227,8 @@ fn an_end_is_kept_by_what_changes_the_value_and_goes_with_what_replaces_it() {
 #[test]
 fn what_is_stored_is_made_again_by_its_actions() {
     let set = |replica: &mut Replica| act(replica, at(1), update(&["a", "b"], &[])).unwrap();
-    let (mut ending, mut of_set) = (ending(), replica());
+    let mut ending = ending();
+    let mut of_set = replica();
     set(&mut of_set);
     act(&mut of_set, at(1), Action::SetEnd(Some(Expiry(9)))).unwrap();
     act(&mut ending, at(5), Action::Append(bytes("0"))).unwrap();

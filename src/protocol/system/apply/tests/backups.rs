@@ -9,14 +9,17 @@ use crate::types::{KeyspaceId, LogIndex, Merge};
 
 /// Restores these keyspaces; whether their keys may be written over.
 fn restore(backup: &str, names: &[&str], merge: Merge, overwrites: bool) -> SystemCommand {
-    let (mode, replication) = (Mode::Quorum, Replication::default());
+    let mode = Mode::Quorum;
+    let replication = Replication::default();
     let created = Marker { index: LogIndex(0), request_id: 0 };
     let restoration = |name: &&str| {
-        let (id, name) = (KeyspaceId::numbered(99, merge), (*name).to_owned());
+        let id = KeyspaceId::numbered(99, merge);
+        let name = (*name).to_owned();
         Restoration::new(Keyspace::new(id, name, mode, replication, created), None, overwrites)
     };
     let keyspaces = names.iter().map(restoration).collect();
-    let (backup, run) = (backup.to_owned(), None);
+    let backup = backup.to_owned();
+    let run = None;
     SystemCommand::Backup(BackupCommand::Restore { backup, keyspaces, run })
 }
 
@@ -29,7 +32,8 @@ fn restored(keyspaces: &[KeyspaceId], run: Option<u64>) -> SystemCommand {
 #[test]
 fn keys_are_written_over_only_with_leave_or_to_go_on() {
     let mut cluster = Cluster::sized(1);
-    let (lww, set) = (Merge::Lww, Merge::Set);
+    let lww = Merge::Lww;
+    let set = Merge::Set;
     let ids = [1, 2].map(|number| KeyspaceId::numbered(number, set));
     let restored = restored(&ids, None);
     // A command, the reason why it is refused, and how many keyspaces lack rows then.
@@ -82,7 +86,8 @@ fn a_restoration_of_an_earlier_program_ends_by_the_name_of_its_backup() {
     cluster.apply(restore("b", &["orders"], Merge::Lww, true)).unwrap();
     let orders = cluster.state.keyspace_named("orders").unwrap().id;
     for (name, lacks) in [("a", true), ("b", false)] {
-        let (keyspaces, backup) = ([orders].into(), Some(name.to_owned()));
+        let keyspaces = [orders].into();
+        let backup = Some(name.to_owned());
         let over = BackupCommand::Restored { keyspaces, run: None, backup };
         cluster.apply(SystemCommand::Backup(over)).unwrap();
         assert_eq!(cluster.state.backups().restoring.contains_key(&orders), lacks, "{name}");

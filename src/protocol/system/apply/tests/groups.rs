@@ -79,7 +79,8 @@ fn a_placement_has_rules() {
     assert_eq!(refusal, "group 4 does not exist");
     cluster.apply(strong("orders", 3)).unwrap();
     let group = &cluster.state.groups()[&GroupId(4)];
-    let (generation, present) = (group.generation, group.nodes());
+    let generation = group.generation;
+    let present = group.nodes();
     let other = *nodes(1..=5).difference(&present).next().unwrap();
     let moved: BTreeSet<NodeId> = present.iter().skip(1).copied().chain([other]).collect();
     let few: BTreeSet<NodeId> = present.iter().take(2).copied().collect();

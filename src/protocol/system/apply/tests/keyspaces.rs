@@ -130,7 +130,8 @@ fn a_quorum_keyspace_is_altered_within_the_rules() {
         (asked(Some(1), Some(1), Some(1)), replication(1, 1, 1)),
     ];
     for (asked, expected) in steps {
-        let (epoch, before) = (cluster.state.epoch(), of(&cluster, "k"));
+        let epoch = cluster.state.epoch();
+        let before = of(&cluster, "k");
         let reply = cluster.apply(alter("k", asked));
         assert_eq!(reply, Ok(SystemReply::Altered { keyspace: KeyspaceId(1) }));
         assert_eq!(of(&cluster, "k"), expected);
@@ -214,7 +215,8 @@ fn a_request_that_comes_twice_is_answered_alike() {
 fn an_alteration_that_comes_again_undoes_none_that_was_made_since() {
     let mut cluster = Cluster::sized(1);
     cluster.apply(create("k", Mode::Quorum, NOTHING)).unwrap();
-    let (five, one) = (asked(Some(5), None, None), asked(Some(1), Some(1), Some(1)));
+    let five = asked(Some(5), None, None);
+    let one = asked(Some(1), Some(1), Some(1));
     let altered = Ok(SystemReply::Altered { keyspace: KeyspaceId(1) });
     assert_eq!(cluster.request(100, alter("k", five)), altered);
     cluster.settle();

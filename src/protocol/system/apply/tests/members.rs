@@ -14,12 +14,15 @@ fn a_removal_ends_all_join_tickets_and_a_leave_those_of_the_node_that_goes() {
     let joiner = |maker: u64| 10 + maker;
     let hash = |maker: u64| Sha256([maker as u8; 32]);
     let ticket = |maker: u64| {
-        let (hash, maker) = (hash(maker), format!("node {}", NodeId(maker)));
+        let hash = hash(maker);
+        let maker = format!("node {}", NodeId(maker));
         let ticket = JoinTicket { expires_ms: 9, nodes: 1, used_by: Default::default(), maker };
         SystemCommand::Access(AccessCommand::AddJoinTicket { hash, ticket })
     };
     let uses = |maker: u64| {
-        let (hash, node, key) = (hash(maker), NodeId(joiner(maker)), Sha256([7; 32]));
+        let hash = hash(maker);
+        let node = NodeId(joiner(maker));
+        let key = Sha256([7; 32]);
         SystemCommand::Access(AccessCommand::UseJoinTicket { hash, node, now_ms: 0, key })
     };
     // The protocol version, the command, and whose tickets are left.
@@ -91,7 +94,8 @@ fn only_what_the_ring_depends_on_and_lost_rows_begin_an_epoch() {
             let was = &before.groups()[group];
             assert_eq!(placement.nodes(), was.nodes(), "{what}");
             assert_eq!(placement.founders, was.founders, "{what}");
-            let (old, new) = (was.replica_on(NodeId(2)), placement.replica_on(NodeId(2)));
+            let old = was.replica_on(NodeId(2));
+            let new = placement.replica_on(NodeId(2));
             assert_eq!(old != new, renewed, "{what}");
             assert_eq!(placement.replica_on(NodeId(1)), was.replica_on(NodeId(1)), "{what}");
             let generation = if renewed { cluster.index.0 } else { was.generation };

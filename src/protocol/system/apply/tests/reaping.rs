@@ -51,7 +51,8 @@ fn another_life_and_nodes_that_are_no_owners_have_nothing_to_tell() {
     let began = cluster.state.epoch();
     tell(&mut cluster, 1, 50, began);
     tell(&mut cluster, 2, 50, began);
-    let (node, incarnation) = (NodeId(3), Incarnation(99));
+    let node = NodeId(3);
+    let incarnation = Incarnation(99);
     let partitions = BTreeMap::from([(P, Share { at: Timestamp(50), epoch: began })]);
     cluster.apply(SystemCommand::Shared { node, incarnation, partitions }).unwrap();
     assert_eq!(cluster.state.reaping().floor(P), ReapFloor::default());
@@ -114,7 +115,8 @@ fn rows_that_come_to_lie_on_more_nodes_are_to_be_compared_anew() {
     let mut cluster = settled(4);
     let began = cluster.state.epoch();
     let replication = asked(Some(4), None, None);
-    let (name, limits) = ("default".to_owned(), LimitsAsked::default());
+    let name = "default".to_owned();
+    let limits = LimitsAsked::default();
     cluster.apply(SystemCommand::AlterKeyspace { name, replication, limits }).unwrap();
     for node in 1..=4 {
         tell(&mut cluster, node, 50, began);
