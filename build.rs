@@ -1,18 +1,18 @@
-//! Compiles `proto/` to Rust with a compiler that is itself a crate: no `protoc` is needed.
+//! Compiles `proto/` to Rust with `protox`, so that `protoc` does not have to be installed.
 
 use std::error::Error;
 use std::path::PathBuf;
 
 use protox::prost_reflect::prost::Message;
 
-/// What clients may call. What it imports is compiled along.
+/// The client API. Imported files are compiled too.
 const PUBLIC: [&str; 2] = ["proto/kv.proto", "proto/admin.proto"];
 
-/// What nodes say to each other.
+/// The protocol between nodes.
 const INTERNAL: [&str; 2] = ["proto/cluster.proto", "proto/rows.proto"];
 
-/// How JSON shows fields that it does not show as they are.
-const IN_JSON: [(&str, &[&str]); 3] = [
+/// Serde attributes for the fields whose JSON form differs from the default.
+const JSON_ATTRIBUTES: [(&str, &[&str]); 3] = [
     (
         "#[serde(skip)]",
         &[
@@ -21,10 +21,10 @@ const IN_JSON: [(&str, &[&str]); 3] = [
             "Member.read_latency_us",
             "Member.write_latency_us",
             "Member.slow",
-            "NodeReport.reaches",
-            "NodeReport.finds_slow",
-            "NodeReport.keeps_bytes",
-            "NodeReport.work",
+            "NodeReport.connected_peers",
+            "NodeReport.slow_peers",
+            "NodeReport.hint_bytes_by_target",
+            "NodeReport.tasks",
             "NodeReport.history",
             "Load.buckets_per_second",
         ],
@@ -55,17 +55,25 @@ fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=proto");
     let descriptors = protox::compile(PUBLIC.into_iter().chain(INTERNAL), ["proto"])?;
     let out = PathBuf::from(std::env::var("OUT_DIR")?);
-    // Reflection serves what clients may call; the protocol between nodes is not among it.
+    // gRPC reflection exposes only the client API, not the protocol between nodes.
     let public = protox::compile(PUBLIC, ["proto"])?;
     std::fs::write(out.join("public.bin"), public.encode_to_vec())?;
-    // Calls without a method are refused, so that tests and benchmarks serve only what they need.
+    // Default stubs return `Unimplemented`, so tests and benchmarks implement only the methods that
+    // they need.
     let mut code = tonic_prost_build::configure().generate_default_stubs(true).bytes(".");
     code = code.type_attribute(".coterie.v1", "#[derive(serde::Serialize)]");
-    // Else a message of empty calls would take hundreds of times its size.
+    // Without boxing, a message full of empty calls would decode to hundreds of times its size.
     code = code.boxed(".coterie.v1.PipelinedCall.request");
-    // The manifest of a backup has it as it is listed.
+    // Backup manifests embed this message, so it must be deserializable too.
     code = code.type_attribute(".coterie.v1.Backup", "#[derive(serde::Deserialize)]");
-    for (attribute, fields) in IN_JSON {
+    // Existing backups use these keys in their manifests.
+    for (field, key) in
+        [("started_ms", "begun_ms"), ("completed_ms", "ended_ms"), ("error", "problem")]
+    {
+        let attribute = format!(r#"#[serde(alias = "{key}")]"#);
+        code = code.field_attribute(format!(".coterie.v1.Backup.{field}"), attribute);
+    }
+    for (attribute, fields) in JSON_ATTRIBUTES {
         for field in fields {
             code = code.field_attribute(format!(".coterie.v1.{field}"), attribute);
         }

@@ -1,6 +1,6 @@
-//! What single decisions and steps of the storage path cost.
+//! Microbenchmarks of the ring, the quorum state machines, the store and the WAL.
 //!
-//! `cargo bench --bench cores`. Figures of a whole request are those of `benches/ceiling`.
+//! Run with `cargo bench --bench cores`. `benches/ceiling` measures whole requests.
 
 #[path = "../tests/simulation/memory.rs"]
 mod memory;
@@ -10,52 +10,56 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie::node::context::env::{Env, Machine};
-use coterie::protocol::message::{Found, Holding, Rank, Want};
-use coterie::protocol::quorum::Primary;
-use coterie::protocol::quorum::read::{ReadEffect, ReadQuorum, ReadSetup};
-use coterie::protocol::quorum::write::{WriteEffect, WriteQuorum, WriteSetup};
+use coterie::node::context::env::{Env, SystemEnv};
+use coterie::protocol::message::{ReadMode, RecordOrVersion, ReplicaReadResult, VersionRank};
+use coterie::protocol::quorum::PrimaryReplica;
+use coterie::protocol::quorum::read::{ReadEffect, ReadParams, ReadQuorum};
+use coterie::protocol::quorum::write::{WriteEffect, WriteParams, WriteQuorum};
 use coterie::protocol::ring::{Ring, RingMember};
 use coterie::storage::disk::DiskFiles;
 use coterie::storage::store::Store;
-use coterie::storage::wal::{LogRecord, Wal};
+use coterie::storage::wal::{Wal, WalRecord};
 use coterie::types::{
-    Epoch, Incarnation, Key, KeyspaceId, Lsn, Merge, Moment, NodeId, PartitionId, Record, Row,
-    Timestamp, Version,
+    Epoch, Incarnation, Key, KeyspaceId, Lsn, MergeStrategy, Moment, NodeId, PartitionId, Record,
+    Row, Timestamp, Version,
 };
 use coterie::{protocol, storage, types};
 use memory::{MemoryDisk, MemoryEngine};
 
-/// Rows of a group commit at 64 callers, when all of them wait for it.
+/// Number of rows in each benchmarked write batch. It matches one group commit when 64 concurrent
+/// clients each write one row.
 const COMMIT_ROWS: u64 = 64;
-/// Rows that the store holds.
+/// Number of rows that the store is filled with before it is benchmarked.
 const STORED_ROWS: u64 = 100_000;
 const VALUE_BYTES: usize = 100;
 const START: Moment = Moment(0);
 const DEADLINE: Moment = Moment(2_000_000);
 
-/// Rounds in which a step is timed, the median of which is told, and how long one lasts at least.
+/// Number of timed rounds per benchmark. The median time is reported.
 const ROUNDS: usize = 11;
+/// Minimum duration of one timed round. The number of iterations per round is doubled until a round
+/// takes this long.
 const ROUND_TIME: Duration = Duration::from_millis(20);
 
 fn main() {
-    ring();
-    quorum();
-    store();
-    wal();
+    bench_ring();
+    bench_quorum();
+    bench_store();
+    bench_wal();
 }
 
-/// Prints how long a step takes. Making what it is given does not count.
-fn measure<I, O>(name: &str, mut given: impl FnMut() -> I, mut step: impl FnMut(I) -> O) {
-    let clock = Machine::new();
+/// Prints the median time of `step`. The time that `setup` takes to create its input is excluded.
+fn print_median_time<I, O>(name: &str, mut setup: impl FnMut() -> I, mut step: impl FnMut(I) -> O) {
+    let clock = SystemEnv::new();
     let mut round = |steps: u32| {
-        let all: Vec<I> = (0..steps).map(|_| given()).collect();
-        let begun = clock.now();
-        for each in all {
-            black_box(step(each));
+        let inputs: Vec<I> = (0..steps).map(|_| setup()).collect();
+        let started = clock.now();
+        for input in inputs {
+            black_box(step(input));
         }
-        clock.now().since(begun)
+        clock.now().since(started)
     };
+    // Double the number of iterations until a round is long enough to time.
     let mut steps = 1;
     while round(steps) < ROUND_TIME {
         steps *= 2;
@@ -65,134 +69,140 @@ fn measure<I, O>(name: &str, mut given: impl FnMut() -> I, mut step: impl FnMut(
     println!("{name:<45}{:>12.2?}", times[ROUNDS / 2] / steps);
 }
 
-fn ring() {
+fn bench_ring() {
     let member = |number| RingMember::new(NodeId(number), "", 128);
     let members: Vec<RingMember> = (1..=5).map(member).collect();
-    let make = || Ring::new(Epoch(1), 256, 3, &members).expect("a sound ring");
-    let ring = make();
+    let build = || Ring::new(Epoch(1), 256, 3, &members).expect("the ring parameters are valid");
+    let ring = build();
     let key = Key::from("key-000000000042");
     let first = |key| ring.primaries(ring.partition_of(key)).first().copied();
-    measure("ring: primaries of a key", || &key, first);
-    measure("ring: made of 5 nodes with 128 vnodes", || (), |()| make());
+    print_median_time("ring: look up the primaries of a key", || &key, first);
+    print_median_time("ring: build with 5 nodes of 128 vnodes", || (), |()| build());
 }
 
-fn primaries() -> Vec<Primary> {
-    (1..=3).map(|number| Primary { node: NodeId(number), reachable: true }).collect()
+fn three_reachable_primaries() -> Vec<PrimaryReplica> {
+    (1..=3).map(|number| PrimaryReplica { node: NodeId(number), reachable: true }).collect()
 }
 
-fn quorum_write() -> usize {
-    let setup = WriteSetup {
-        coming: None,
-        primaries: primaries(),
+fn run_quorum_write() -> usize {
+    let setup = WriteParams {
+        next_owners: None,
+        primaries: three_reachable_primaries(),
         fallbacks: Vec::new(),
         required: 2,
         sloppy: false,
         deadline: DEADLINE,
     };
     let mut write = WriteQuorum::new(setup, START);
-    let mut answers = 0;
+    let mut responses = 0;
     let mut sent = Vec::new();
     while !write.is_done() {
         while let Some(effect) = write.poll() {
             match effect {
                 WriteEffect::Send { to, .. } => sent.push(to),
-                WriteEffect::Answer(_) => answers += 1,
+                WriteEffect::Respond(_) => responses += 1,
                 WriteEffect::Hint { .. } => {}
             }
         }
         let Some(from) = sent.pop() else { break };
-        write.on_ack(from, Rank::Newest, START);
+        write.on_ack(from, VersionRank::Newest, START);
     }
-    answers
+    responses
 }
 
-fn quorum_read() -> usize {
-    let setup = ReadSetup {
-        primaries: primaries(),
+fn run_quorum_read() -> usize {
+    let setup = ReadParams {
+        primaries: three_reachable_primaries(),
         required: 2,
-        merge: Merge::Lww,
+        merge: MergeStrategy::Lww,
         seen: None,
         at_least: None,
         blocking_repair: true,
-        alongside: None,
+        second_owners: None,
         hedge_after: Some(Duration::from_millis(20)),
         deadline: DEADLINE,
     };
     let mut read = ReadQuorum::new(setup, START);
-    let mut answers = 0;
-    let mut asked = Vec::new();
+    let mut responses = 0;
+    let mut requests = Vec::new();
     while !read.is_done() {
         while let Some(effect) = read.poll() {
             match effect {
-                ReadEffect::Ask { to, want } => asked.push((to, want)),
-                ReadEffect::Answer(_) => answers += 1,
+                ReadEffect::SendRequest { to, want } => requests.push((to, want)),
+                ReadEffect::Respond(_) => responses += 1,
                 ReadEffect::Repair { .. } => {}
             }
         }
-        let Some((from, want)) = asked.pop() else { break };
-        read.on_found(from, found(want), START);
+        let Some((from, want)) = requests.pop() else { break };
+        read.on_response(from, replica_read_result(want), START);
     }
-    answers
+    responses
 }
 
-fn found(want: Want) -> Found {
-    let record = record(7);
+fn replica_read_result(want: ReadMode) -> ReplicaReadResult {
+    let record = sample_record(7);
     let holding = match want {
-        Want::Value => Holding::Record(record),
-        Want::Version => Holding::Version(record.version),
+        ReadMode::Value => RecordOrVersion::Record(record),
+        ReadMode::Version => RecordOrVersion::Version(record.version),
     };
-    Found { holding: Some(holding), complete: true }
+    ReplicaReadResult { record: Some(holding), complete: true }
 }
 
-fn quorum() {
-    assert_eq!((quorum_write(), quorum_read()), (1, 1), "each is answered once");
-    measure("quorum: a write of 3, answered at 2", || (), |()| quorum_write());
-    measure("quorum: a read of 2 of 3", || (), |()| quorum_read());
+fn bench_quorum() {
+    assert_eq!(
+        (run_quorum_write(), run_quorum_read()),
+        (1, 1),
+        "each operation responds exactly once"
+    );
+    print_median_time("quorum: write with N=3, W=2", || (), |()| run_quorum_write());
+    print_median_time("quorum: read with N=3, R=2", || (), |()| run_quorum_read());
 }
 
-fn record(number: u64) -> Record {
+fn sample_record(number: u64) -> Record {
     let version = Version { timestamp: Timestamp(number + 1), incarnation: Incarnation(1) };
     Record::new(version, Some(Bytes::from(vec![0xff; VALUE_BYTES])))
 }
 
-fn row(number: u64) -> Row {
+fn sample_row(number: u64) -> Row {
     let key = Key::from(format!("key-{number:012}"));
-    Row { keyspace: KeyspaceId::DEFAULT, key, record: record(number) }
+    Row { keyspace: KeyspaceId::DEFAULT, key, record: sample_record(number) }
 }
 
-fn store_of(rows: u64) -> Store {
+fn store_with_rows(rows: u64) -> Store {
     let engine = Arc::new(MemoryEngine::open(MemoryDisk::new()));
-    let store = Store::new(engine).expect("an empty engine");
-    store.create_keyspace(KeyspaceId::DEFAULT).expect("a new keyspace");
-    let placed = (0..rows).map(|number| (PartitionId(0), row(number)));
-    store.publish(Lsn(rows), placed, START);
+    let store = Store::new(engine).expect("open the store");
+    store.create_keyspace(KeyspaceId::DEFAULT).expect("create the keyspace");
+    let partitioned_rows = (0..rows).map(|number| (PartitionId(0), sample_row(number)));
+    store.publish_rows(Lsn(rows), partitioned_rows, START);
     store
 }
 
-fn store() {
-    let store = store_of(STORED_ROWS);
-    let key = row(STORED_ROWS / 2).key;
+fn bench_store() {
+    let store = store_with_rows(STORED_ROWS);
+    let key = sample_row(STORED_ROWS / 2).key;
     let read = |key| store.read((KeyspaceId::DEFAULT, PartitionId(0)), key);
-    measure("store: read of a row in memory", || &key, read);
+    print_median_time("store: read a row from the memtable", || &key, read);
     let mut next = STORED_ROWS;
     let batch = || {
         next += COMMIT_ROWS;
-        let rows = (next - COMMIT_ROWS..next).map(|number| (PartitionId(0), row(number)));
+        let rows = (next - COMMIT_ROWS..next).map(|number| (PartitionId(0), sample_row(number)));
         (Lsn(next), rows.collect::<Vec<_>>())
     };
-    let publish = |(lsn, rows): (Lsn, Vec<_>)| store.publish(lsn, rows.into_iter(), START);
-    measure("store: publish of 64 rows", batch, publish);
+    let publish = |(lsn, rows): (Lsn, Vec<_>)| store.publish_rows(lsn, rows.into_iter(), START);
+    print_median_time("store: publish 64 rows", batch, publish);
 }
 
-fn wal() {
-    let directory = tempfile::tempdir().expect("a directory");
-    let files = Arc::new(DiskFiles::open(directory.path()).expect("a locked directory"));
-    let (mut wal, _) = Wal::open(files, 64 << 20, Lsn(0), &mut |_, _| Ok(())).expect("a new log");
-    let records: Vec<LogRecord> = (0..COMMIT_ROWS).map(|n| LogRecord::Row(row(n))).collect();
+fn bench_wal() {
+    let directory = tempfile::tempdir().expect("create a temporary directory");
+    let files = Arc::new(DiskFiles::open(directory.path()).expect("lock the directory"));
+    let (mut wal, _) =
+        Wal::open(files, 64 << 20, Lsn(0), &mut |_, _| Ok(())).expect("open the WAL");
+    let records: Vec<WalRecord> = (0..COMMIT_ROWS).map(|n| WalRecord::Row(sample_row(n))).collect();
     let commit = |()| {
-        let last = wal.commit(&records).expect("a sound log");
-        // Keep the directory small: nothing is ever replayed.
-        wal.drop_through(last).expect("a sound log")
+        let last = wal.commit(&records).expect("commit to the WAL");
+        // Delete old WAL segments so that the directory stays small. The benchmark never replays
+        // them.
+        wal.truncate_through(last).expect("truncate the WAL")
     };
-    measure("wal: commit of 64 rows, with its fdatasync", || (), commit);
+    print_median_time("wal: commit 64 rows, including fdatasync", || (), commit);
 }

@@ -1,7 +1,7 @@
-# Tests of alerts.yml: promtool test rules docker/alerts.test.yml
+# Unit tests for alerts.yml. Run with: promtool test rules docker/alerts.test.yml
 rule_files: [alerts.yml]
 tests:
-  - name: a healthy node with old troubles and short ones raises nothing
+  - name: past and transient problems on a healthy node fire no alerts
     interval: 1m
     input_series:
       - { series: 'up{job="coterie"}', values: 1x70 }
@@ -24,18 +24,18 @@ tests:
       - { series: 'coterie_storage_failed{job="coterie"}', values: 0x70 }
       - { series: 'coterie_corrupt_rows_total{job="coterie"}', values: 4x70 }
       - { series: 'coterie_clock_error_seconds{job="coterie"}', values: 0x70 }
-      - { series: 'coterie_hints_refused_total{job="coterie"}', values: 4x70 }
+      - { series: 'coterie_hints_rejected_total{job="coterie"}', values: 4x70 }
       - { series: 'coterie_hints_expired_total{job="coterie"}', values: 4x70 }
-      - { series: 'coterie_partitions_unsettled{job="coterie"}', values: 99-1x70 }
+      - { series: 'coterie_partitions_moving{job="coterie"}', values: 99-1x70 }
       - { series: 'coterie_client_connections{job="coterie"}', values: 50x70 }
-      - { series: 'coterie_client_connections_max{job="coterie"}', values: 100x70 }
+      - { series: 'coterie_client_connections_limit{job="coterie"}', values: 100x70 }
       - { series: 'coterie_backup_failures_total{job="coterie"}', values: 4x70 }
       - { series: 'coterie_backup_age_seconds{job="coterie",destination="d"}', values: 86400x70 }
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 69m
         exp_samples: []
-  - name: each trouble raises its alert, and a member that is down is no cut link
+  - name: each problem fires its alert, and a down member does not fire CoteriePeerDisconnected
     interval: 1m
     input_series:
       - { series: 'up{job="coterie"}', values: 0x70 }
@@ -57,11 +57,11 @@ tests:
       - { series: 'coterie_storage_failed{job="coterie"}', values: 1x70 }
       - { series: 'coterie_corrupt_rows_total{job="coterie"}', values: 0x60 1x10 }
       - { series: 'coterie_clock_error_seconds{job="coterie"}', values: 3x70 }
-      - { series: 'coterie_hints_refused_total{job="coterie"}', values: 0x70 }
+      - { series: 'coterie_hints_rejected_total{job="coterie"}', values: 0x70 }
       - { series: 'coterie_hints_expired_total{job="coterie"}', values: 0+1x70 }
-      - { series: 'coterie_partitions_unsettled{job="coterie"}', values: 9x70 }
+      - { series: 'coterie_partitions_moving{job="coterie"}', values: 9x70 }
       - { series: 'coterie_client_connections{job="coterie"}', values: 95x70 }
-      - { series: 'coterie_client_connections_max{job="coterie"}', values: 100x70 }
+      - { series: 'coterie_client_connections_limit{job="coterie"}', values: 100x70 }
       - { series: 'coterie_backup_failures_total{job="coterie"}', values: 0x60 1x10 }
       - { series: 'coterie_backup_age_seconds{job="coterie",destination="d"}', values: 180000x70 }
     promql_expr_test:
@@ -72,21 +72,21 @@ tests:
           - { labels: '{alertname="CoterieMemberDown"}', value: 1 }
           - { labels: '{alertname="CoterieQuorumLost"}', value: 1 }
           - { labels: '{alertname="CoterieGroupsWithoutLeader"}', value: 1 }
-          - { labels: '{alertname="CoterieRequestsFail"}', value: 1 }
-          - { labels: '{alertname="CoterieRequestsSlow"}', value: 1 }
+          - { labels: '{alertname="CoterieHighErrorRate"}', value: 1 }
+          - { labels: '{alertname="CoterieHighLatency"}', value: 1 }
           - { labels: '{alertname="CoterieNodeSlow"}', value: 1 }
           - { labels: '{alertname="CoterieDiskSlow"}', value: 1 }
-          - { labels: '{alertname="CoterieDiskFillsUp"}', value: 1 }
+          - { labels: '{alertname="CoterieDiskFillingUp"}', value: 1 }
           - { labels: '{alertname="CoterieDiskFull"}', value: 1 }
           - { labels: '{alertname="CoterieStorageFailed"}', value: 1 }
-          - { labels: '{alertname="CoterieRowsDamaged"}', value: 1 }
-          - { labels: '{alertname="CoterieClockWrong"}', value: 1 }
+          - { labels: '{alertname="CoterieRowsCorrupt"}', value: 1 }
+          - { labels: '{alertname="CoterieClockSkew"}', value: 1 }
           - { labels: '{alertname="CoterieHintsLost"}', value: 1 }
-          - { labels: '{alertname="CoterieTransfersStand"}', value: 1 }
+          - { labels: '{alertname="CoterieTransfersStalled"}', value: 1 }
           - { labels: '{alertname="CoterieConnectionsNearLimit"}', value: 1 }
-          - { labels: '{alertname="CoterieBackupFails"}', value: 1 }
-          - { labels: '{alertname="CoterieBackupOld"}', value: 1 }
-  - name: a member that is up and not connected is a cut link
+          - { labels: '{alertname="CoterieBackupFailing"}', value: 1 }
+          - { labels: '{alertname="CoterieBackupOverdue"}', value: 1 }
+  - name: a live but disconnected member fires CoteriePeerDisconnected
     interval: 1m
     input_series:
       - { series: 'coterie_members{job="coterie"}', values: 3x70 }
@@ -96,4 +96,4 @@ tests:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 69m
         exp_samples:
-          - { labels: '{alertname="CoterieLinkCut"}', value: 1 }
+          - { labels: '{alertname="CoteriePeerDisconnected"}', value: 1 }

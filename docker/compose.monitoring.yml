@@ -1,15 +1,17 @@
-# Prometheus and Grafana beside the five nodes of compose.yml; these two images are pulled.
-# Prometheus needs a user who sees metrics, its token, and the certificate of the cluster's authority.
-# Once the nodes run, make them:
+# Adds Prometheus and Grafana to the cluster in compose.yml. Both images are pulled from Docker Hub.
+#
+# Prometheus needs the token of a user who may read metrics, and the cluster's CA certificate.
+# Create them once the nodes are running:
 #   export COMPOSE_FILE=docker/compose.yml
 #   mkdir docker/secrets
 #   docker-compose exec -T n1 coterie user create prometheus --role observer
 #   docker-compose exec -T n1 coterie token create prometheus > docker/secrets/token
 #   docker cp "$(docker-compose ps -q n1):/data/keys/ca.pem" - | tar -xOf - > docker/secrets/ca.pem
-# Its container reads the two files as another user, so leave them readable. Then start both:
+# Keep both files world-readable, because the container runs as a different user. Then start:
 #   docker-compose -f docker/compose.yml -f docker/compose.monitoring.yml up -d
-# Grafana then shows the nodes on http://127.0.0.1:3000 (read-only without a login), Prometheus
-# answers queries on http://127.0.0.1:9090, and shows the alerts of alerts.yml under /alerts.
+#
+# Grafana:    http://127.0.0.1:3000 (read-only without a login)
+# Prometheus: http://127.0.0.1:9090 (the alerts from alerts.yml are under /alerts)
 version: "3.8"
 
 services:

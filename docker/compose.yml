@@ -1,26 +1,35 @@
-# A secure cluster of five nodes on a network of their own. Clients reach them on the loopback ports
-# 7400, 7410, … 7440:
+# A secure five-node cluster on a private network. Clients connect to the loopback ports 7400, 7410,
+# 7420, 7430 and 7440.
+#
+# Start the cluster:
 #   docker build -f docker/Dockerfile -t coterie .
 #   docker-compose -f docker/compose.yml up -d
-# Only users are served. This prints a command that logs you in, good for 30 minutes:
+#
+# The cluster requires authentication. Print a login command, which is valid for 30 minutes:
 #   docker-compose -f docker/compose.yml exec n1 coterie token create admin --login
-# Run that command on this machine. Then:
+# Run the printed command on the host, and then:
 #   coterie put greeting hello
 #   coterie get greeting
-# With --node 127.0.0.1:7400,127.0.0.1:7410 this goes on when n1 is down.
-# Other programs need a token, and the certificate of the cluster's authority:
+# Add --node 127.0.0.1:7400,127.0.0.1:7410 to fail over when n1 is down.
+#
+# Other clients need a token and the cluster's CA certificate:
 #   docker cp "$(docker-compose -f docker/compose.yml ps -q n1):/data/keys/ca.pem" ca.pem
 #   TOKEN=$(coterie token create admin --expires 1d)
 #   curl --cacert ca.pem -H "Authorization: Bearer $TOKEN" https://localhost:7410/kv/greeting
 #
-# Whenever n1 starts, it writes a join token to a volume that all nodes share. New nodes wait for it
-# there. It is good for 30 minutes: to add a node later, start n1 again.
-# COTERIE_INSECURE=true founds an open cluster instead: everything travels in clear, and whoever
-# reaches its network can read and change everything.
-# COTERIE_NETWORK moves the network (its first three numbers) and COTERIE_PORT_1 … _5 the ports, if
-# they are taken: log in at n1's port then. compose.monitoring.yml adds Prometheus and Grafana.
-# With three replicas over three zones each zone has a copy of everything, so that a whole zone may be
-# lost; n3, alone in its zone, therefore holds every key.
+# At each startup, n1 writes a join token to a shared volume, where new nodes wait for it. The token
+# expires after 30 minutes. To add a node later, restart n1.
+#
+# Variables:
+#   COTERIE_INSECURE=true  Bootstrap an insecure cluster. Traffic is plaintext, and anyone with
+#                          access to the network can read and change all data.
+#   COTERIE_NETWORK        The first three octets of the subnet.
+#   COTERIE_PORT_1 to _5   The host ports. If you change n1's port, log in on that port.
+#
+# The three replicas of each key are in three different zones, so the cluster survives the loss of a
+# zone. n3 is the only node in its zone and therefore stores every key.
+#
+# compose.monitoring.yml adds Prometheus and Grafana.
 version: "3.8"
 
 x-node: &node

@@ -1,4 +1,4 @@
-# Scrapes the five nodes of compose.yml over their own network.
+# Scrapes the five nodes of compose.yml over their private network.
 global:
   scrape_interval: 5s
   evaluation_interval: 15s
@@ -7,7 +7,7 @@ rule_files: [alerts.yml]
 
 scrape_configs:
   - job_name: coterie
-    # An open cluster (COTERIE_INSECURE=true) needs none of these three.
+    # Remove the next three lines for an insecure cluster (COTERIE_INSECURE=true).
     scheme: https
     authorization: { credentials_file: secrets/token }
     tls_config: { ca_file: secrets/ca.pem, server_name: coterie-node }

@@ -1,7 +1,8 @@
-//! The one conversion between protobuf and the vocabulary of requests (`protocol::kv`).
+//! Conversions between the public protobuf messages and the request types in `protocol::kv`.
 //!
-//! A field that cannot be served is [`RequestError::Invalid`] and names the field, what was sent
-//! and what would be right. Nothing here knows a keyspace's mode or a node's limits.
+//! An invalid field produces [`RequestError::Invalid`] with the field name, the value received and
+//! the expected form. Checks that depend on the keyspace mode or on the node's limits happen later,
+//! in the node.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -10,15 +11,15 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::proto::v1;
-use crate::proto::v1::condition::Expect as Expected;
-use crate::proto::v1::step::Action as Sent;
+use crate::proto::v1::condition::Expect as ProtoExpect;
+use crate::proto::v1::operation::Action as ProtoAction;
 use crate::protocol::access::Caller;
 use crate::protocol::consistency::Consistency;
-use crate::protocol::group::command::{Action, Expect, SessionStamp, SetUpdate};
-use crate::protocol::group::reply::StepResult;
-use crate::protocol::group::stored::Stored;
+use crate::protocol::group::command::{Action, Precondition, SessionTag, SetUpdate};
+use crate::protocol::group::reply::TxnOpResult;
+use crate::protocol::group::stored::StoredValue;
 use crate::protocol::kv::{
-    Guarantee, Operation, Receipt, Replicas, Request, RequestError, RequestOptions, Seen,
+    CausalToken, Guarantee, Operation, QuorumSize, Receipt, Request, RequestError, RequestOptions,
 };
 use crate::protocol::quorum::level::Level;
 use crate::protocol::raft::Role;
@@ -28,31 +29,34 @@ use crate::types::{
     ReplicaId, Revision, Term, Token, Version,
 };
 
-/// Bytes of a value that are told in the details of an error. Clients take little in trailers
-/// (8 KiB is what gRPC recommends them to), where details are written in base64.
-const TOLD_VALUE_BYTES_MAX: usize = 4096;
+/// Maximum size of a value that is included in the details of an error.
+///
+/// The details travel base64-encoded in a trailer, and gRPC recommends that clients limit trailers
+/// to 8 KiB.
+const MAX_DETAIL_VALUE_BYTES: usize = 4096;
 
-/// The trailer of gRPC that carries what is known of a failed request's effect.
+/// gRPC trailer that reports whether a failed request may have taken effect.
 pub(crate) const OUTCOME_TRAILER: &str = "coterie-outcome";
-/// The trailer that carries an error's stable word.
+/// gRPC trailer that carries the stable error code.
 pub(crate) const CODE_TRAILER: &str = "coterie-code";
-/// The trailer that tells, in milliseconds, how long to wait before asking again.
+/// gRPC trailer that carries the time to wait before a retry, in milliseconds.
 pub(crate) const RETRY_AFTER_TRAILER: &str = "retry-after-ms";
-/// The name under which gRPC's metadata and HTTP's headers carry the leader's client address.
-pub(crate) const LEADER: &str = "coterie-leader";
-/// Calls in one message of `Kv/Pipeline`, and those under way on one stream.
-pub(crate) const PIPELINED_CALLS_MAX: usize = 1024;
-/// The stable word of a key without a value.
+/// Name of the gRPC metadata entry and HTTP header that carry the leader's client address.
+pub(crate) const LEADER_HEADER: &str = "coterie-leader";
+/// Maximum number of calls in one `Kv/Pipeline` message, and in flight on one stream.
+pub(crate) const MAX_PIPELINED_CALLS: usize = 1024;
+/// Error code for a key that has no value.
 pub(crate) const NOT_FOUND: &str = "not_found";
 
-/// A part of a request that can be served, or not.
+/// Result of parsing or validating part of a request.
 pub(crate) type Result<T, E = RequestError> = std::result::Result<T, E>;
 
+/// Returns a [`RequestError::Invalid`], which is displayed as `{field}: {problem}`.
 pub(crate) fn invalid(field: &'static str, problem: impl Into<String>) -> RequestError {
     RequestError::Invalid { field, problem: problem.into() }
 }
 
-/// A value as text when it is UTF-8, else the bytes untouched.
+/// Returns the value as a string if it is valid UTF-8, and the original bytes otherwise.
 pub(crate) fn text_or_bytes(value: Bytes) -> Result<String, Bytes> {
     match std::str::from_utf8(&value) {
         Ok(text) => Ok(text.to_owned()),
@@ -60,95 +64,101 @@ pub(crate) fn text_or_bytes(value: Bytes) -> Result<String, Bytes> {
     }
 }
 
-/// A field as messages have it.
-pub(crate) trait Told<T> {
-    fn told(self) -> T;
+/// Conversion of a field to its protobuf representation.
+pub(crate) trait ToProto<T> {
+    fn to_proto(self) -> T;
 }
 
-macro_rules! told {
-    ($($($from:ty),+ => $into:ty: $told:expr;)*) => {$($(
-        impl $crate::codec::Told<$into> for $from {
-            fn told(self) -> $into {
-                let told: fn($from) -> $into = $told;
-                told(self)
+/// Implements [`ToProto`] from a list of `Source => Target: conversion;` entries.
+macro_rules! impl_to_proto {
+    ($($($from:ty),+ => $into:ty: $convert:expr;)*) => {$($(
+        impl $crate::codec::ToProto<$into> for $from {
+            fn to_proto(self) -> $into {
+                let convert: fn($from) -> $into = $convert;
+                convert(self)
             }
         }
     )+)*};
 }
-pub(crate) use told;
+pub(crate) use impl_to_proto;
 
-told! {
-    bool => bool: |it| it;
-    u32 => u32: |it| it;
-    u64 => u64: |it| it;
-    i64 => i64: |it| it;
-    Bytes => Bytes: |it| it;
+impl_to_proto! {
+    bool => bool: |value| value;
+    u32 => u32: |value| value;
+    u64 => u64: |value| value;
+    i64 => i64: |value| value;
+    Bytes => Bytes: |value| value;
     usize => u32: |count| count as u32;
     usize => u64: |count| count as u64;
     GroupId => u32: |group| u32::from(group.0);
     PartitionId => u32: |partition| u32::from(partition.0);
     Epoch => u64: |epoch| epoch.0;
-    Expiry => u64: |end| end.0;
+    Expiry => u64: |expiry| expiry.0;
     LogIndex => u64: |index| index.0;
     ReplicaId => u64: |replica| replica.0;
     Term => u64: |term| term.0;
     Token => u64: |token| token.0;
     String, &str, ClusterId, Incarnation, NodeId, Key, Role, SocketAddr, Version => String:
-        |it| it.to_string();
+        |value| value.to_string();
 }
 
-impl<A: Told<B>, B> Told<Vec<B>> for Vec<A> {
-    fn told(self) -> Vec<B> {
-        self.into_iter().map(A::told).collect()
+impl<A: ToProto<B>, B> ToProto<Vec<B>> for Vec<A> {
+    fn to_proto(self) -> Vec<B> {
+        self.into_iter().map(A::to_proto).collect()
     }
 }
 
-impl<A: Told<B>, B> Told<Option<B>> for Option<A> {
-    fn told(self) -> Option<B> {
-        self.map(A::told)
+impl<A: ToProto<B>, B> ToProto<Option<B>> for Option<A> {
+    fn to_proto(self) -> Option<B> {
+        self.map(A::to_proto)
     }
 }
 
-/// An empty text stands for what is not known.
-impl<A: Told<String>> Told<String> for Option<A> {
-    fn told(self) -> String {
-        self.map(A::told).unwrap_or_default()
+/// `None` becomes the empty string, which is the protobuf default.
+impl<A: ToProto<String>> ToProto<String> for Option<A> {
+    fn to_proto(self) -> String {
+        self.map(A::to_proto).unwrap_or_default()
     }
 }
 
-/// Makes one struct of another: first the fields that both have, then the others.
+/// Builds a struct from another struct that has fields with the same names.
+///
+/// Each field listed by name after `=>` is taken from the source struct and converted with
+/// [`ToProto`]. Any other fields of the new struct are given after those, as `field: value` pairs.
 macro_rules! same_fields {
-    ($($into:ident)::+, $of:ident => $($same:ident)* $(, $field:ident: $value:expr)* $(,)?) => {
-        $($into)::+ { $($same: $crate::codec::Told::told($of.$same),)* $($field: $value,)* }
+    ($($into:ident)::+, $from:ident => $($same:ident)* $(, $field:ident: $value:expr)* $(,)?) => {
+        $($into)::+ { $($same: $crate::codec::ToProto::to_proto($from.$same),)* $($field: $value,)* }
     };
 }
 pub(crate) use same_fields;
 
-/// Values travel as text where they are UTF-8, so that people can read and write them, and else as
-/// bytes. Protobuf makes a type of each place where one stands.
-macro_rules! data {
-    ($($place:ident)*) => {$(
-        impl From<v1::$place::Data> for Bytes {
-            fn from(data: v1::$place::Data) -> Self {
+/// Implements conversions between `Bytes` and the `data` oneof of each listed message.
+///
+/// A value is sent as text if it is valid UTF-8, so that it is readable in tools such as grpcurl,
+/// and as bytes otherwise. Prost generates a separate type for each oneof, hence the macro.
+macro_rules! impl_data_conversions {
+    ($($message:ident)*) => {$(
+        impl From<v1::$message::Data> for Bytes {
+            fn from(data: v1::$message::Data) -> Self {
                 match data {
-                    v1::$place::Data::Value(text) => Bytes::from(text),
-                    v1::$place::Data::ValueBytes(bytes) => bytes,
+                    v1::$message::Data::Value(text) => Bytes::from(text),
+                    v1::$message::Data::ValueBytes(bytes) => bytes,
                 }
             }
         }
 
-        impl From<Bytes> for v1::$place::Data {
+        impl From<Bytes> for v1::$message::Data {
             fn from(value: Bytes) -> Self {
                 match text_or_bytes(value) {
-                    Ok(text) => v1::$place::Data::Value(text),
-                    Err(bytes) => v1::$place::Data::ValueBytes(bytes),
+                    Ok(text) => v1::$message::Data::Value(text),
+                    Err(bytes) => v1::$message::Data::ValueBytes(bytes),
                 }
             }
         }
     )*};
 }
 
-data! {
+impl_data_conversions! {
     put_request append_request compare_and_set_request get_and_set_request get_and_set_response
     sibling get_response listed_row batch_get_result batch_put_item watch_event
 }
@@ -159,89 +169,111 @@ impl From<Bytes> for v1::Sibling {
     }
 }
 
-/// A request's key, without copying it.
-pub(crate) fn key(text: String) -> Result<Key> {
+/// Validates a key and converts it without copying.
+pub(crate) fn parse_key(text: String) -> Result<Key> {
     if text.is_empty() {
-        return Err(invalid("key", "is empty; a key has at least one byte"));
+        return Err(invalid("key", "must not be empty"));
     }
     Ok(Key::from(text))
 }
 
-/// The value that a request brings along.
-pub(crate) fn value(data: Option<impl Into<Bytes>>) -> Result<Bytes> {
-    let missing = || invalid("data", "is absent; set value (text) or value_bytes (base64 in JSON)");
+/// Returns the value in a request's `data` field, which is required.
+pub(crate) fn parse_value(data: Option<impl Into<Bytes>>) -> Result<Bytes> {
+    let missing = || invalid("data", "missing; set value (text) or value_bytes (base64 in JSON)");
     data.map(Into::into).ok_or_else(missing)
 }
 
-/// The sender of a request, and how long it waits.
+/// The authenticated caller of a request and the timeout that the client specified, if any.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Origin {
+pub(crate) struct RequestOrigin {
     pub(crate) caller: Option<Arc<Caller>>,
     pub(crate) timeout: Option<Duration>,
 }
 
-/// The options of a request. An empty keyspace is the default one, an empty context none.
-pub(crate) fn options(
+/// Builds the options of a request.
+///
+/// An empty `keyspace` selects the default keyspace, and an empty `context` means no context.
+pub(crate) fn request_options(
     keyspace: String,
     guarantee: Guarantee,
     context: &str,
-    Origin { caller, timeout }: Origin,
+    RequestOrigin { caller, timeout }: RequestOrigin,
 ) -> Result<RequestOptions> {
     let keyspace = (!keyspace.is_empty()).then(|| Arc::from(keyspace));
-    let seen = if context.is_empty() { None } else { Some(seen(context)?) };
-    Ok(RequestOptions { keyspace, guarantee, seen, timeout, caller })
+    let causal_token = if context.is_empty() { None } else { Some(parse_context(context)?) };
+    Ok(RequestOptions { keyspace, guarantee, causal_token, timeout, caller })
 }
 
-/// A context as clients give it back: the version of an earlier receipt or, in a keyspace that
-/// joins copies, its context. Which of them is right is for the node to say.
-pub(crate) fn seen(text: &str) -> Result<Seen> {
+/// Parses a causal context that a client copied from an earlier receipt.
+///
+/// The text is either a plain version or, in a keyspace that merges concurrent writes, an encoded
+/// dotted version vector context. The node later checks that the keyspace uses the form that was
+/// given.
+pub(crate) fn parse_context(text: &str) -> Result<CausalToken> {
     match text.parse() {
-        Ok(version) => Ok(Seen::Version(version)),
-        Err(_) if Context::is_text(text) => Ok(Seen::Context(text.into())),
-        Err(error) => {
-            Err(invalid("context", format!("{error}; send a receipt's version, or its context")))
-        }
+        Ok(version) => Ok(CausalToken::Version(version)),
+        Err(_) if Context::is_well_formed(text) => Ok(CausalToken::Context(text.into())),
+        Err(error) => Err(invalid(
+            "context",
+            format!("{error}; use the version or context from an earlier receipt"),
+        )),
     }
 }
 
-/// The guarantee of a quorum. An explicit number of replicas wins over a level; 0 is none.
-pub(crate) fn quorum(level: i32, number: u32, sloppy: Option<bool>) -> Result<Guarantee> {
+/// Builds the consistency options ([`Guarantee`]) of a request to a quorum keyspace from its
+/// protobuf fields.
+///
+/// A nonzero `replica_count` (R or W) overrides `level`. A count of 0 means that the client did not
+/// set one.
+pub(crate) fn quorum_guarantee(
+    level: i32,
+    replica_count: u32,
+    sloppy: Option<bool>,
+) -> Result<Guarantee> {
     let level = match v1::Level::try_from(level) {
         Ok(v1::Level::Unspecified) => None,
         Ok(v1::Level::One) => Some(Level::One),
         Ok(v1::Level::Quorum) => Some(Level::Quorum),
         Ok(v1::Level::All) => Some(Level::All),
         Err(_) => {
-            let right = "LEVEL_ONE (1), LEVEL_QUORUM (2) or LEVEL_ALL (3)";
-            return Err(invalid("level", format!("{level} is not a level; use {right}")));
+            let hint = "LEVEL_ONE (1), LEVEL_QUORUM (2) or LEVEL_ALL (3)";
+            return Err(invalid("level", format!("unknown level {level}; use {hint}")));
         }
     };
-    let count = (number > 0).then_some(Replicas::Count(number));
-    Ok(Guarantee::of_quorum(count.or(level.map(Replicas::Level)), sloppy))
+    let count = (replica_count > 0).then_some(QuorumSize::Count(replica_count));
+    Ok(Guarantee::for_quorum(count.or(level.map(QuorumSize::Level)), sloppy))
 }
 
-/// The guarantee of a read of a strong keyspace.
-pub(crate) fn fresh(consistency: i32, max_staleness_ms: u64) -> Result<Guarantee> {
-    let promise = v1::Consistency::try_from(consistency).map_err(|_| {
-        let right = "CONSISTENCY_LINEARIZABLE (1), CONSISTENCY_LEASE (2) or CONSISTENCY_STALE (3)";
-        invalid("consistency", format!("{consistency} is not a consistency; use {right}"))
+/// Builds the consistency options ([`Guarantee`]) of a read from a strong keyspace from its
+/// protobuf fields. A `max_staleness_ms` of 0 means that the client did not set it.
+pub(crate) fn read_guarantee(consistency: i32, max_staleness_ms: u64) -> Result<Guarantee> {
+    let requested = v1::Consistency::try_from(consistency).map_err(|_| {
+        let hint = "CONSISTENCY_LINEARIZABLE (1), CONSISTENCY_LEASE (2) or CONSISTENCY_STALE (3)";
+        invalid("consistency", format!("unknown consistency {consistency}; use {hint}"))
     })?;
     let staleness = (max_staleness_ms > 0).then(|| Duration::from_millis(max_staleness_ms));
-    Ok(self::consistency(promise, staleness)?.map_or(Guarantee::Default, Guarantee::Fresh))
+    Ok(self::parse_consistency(requested, staleness)?
+        .map_or(Guarantee::Default, Guarantee::StrongRead))
 }
 
-/// The consistency that a reader asks for; `None` when it does not say.
-pub(crate) fn consistency(
-    promise: v1::Consistency,
+/// Validates the requested read consistency. Returns `None` if it is unspecified.
+pub(crate) fn parse_consistency(
+    requested: v1::Consistency,
     max_staleness: Option<Duration>,
 ) -> Result<Option<Consistency>> {
-    let consistency = match (promise, max_staleness) {
+    let consistency = match (requested, max_staleness) {
         (v1::Consistency::Stale, Some(max_staleness)) => Consistency::Stale { max_staleness },
         (v1::Consistency::Stale, None) => {
-            let problem = "is absent; a stale read says how old what it reads may be, as in 500 ms";
+            let problem =
+                "required for stale reads; set the maximum age of the result, such as 500 ms";
             return Err(invalid("max_staleness", problem));
         }
-        (_, Some(_)) => return Err(invalid("max_staleness", "goes with the consistency stale")),
+        (_, Some(_)) => {
+            return Err(invalid(
+                "max_staleness",
+                "only applies to stale reads; remove it, or set the consistency to stale",
+            ));
+        }
         (v1::Consistency::Unspecified, None) => return Ok(None),
         (v1::Consistency::Linearizable, None) => Consistency::Linearizable,
         (v1::Consistency::Lease, None) => Consistency::Lease,
@@ -249,119 +281,153 @@ pub(crate) fn consistency(
     Ok(Some(consistency))
 }
 
-/// The guarantee of a write of a strong keyspace.
-pub(crate) fn guarded(
+/// Builds the options ([`Guarantee`]) of a write to a strong keyspace: the session that
+/// deduplicates retries, and the condition that must hold.
+pub(crate) fn write_guarantee(
     session: Option<v1::Session>,
     condition: Option<v1::Condition>,
 ) -> Result<Guarantee> {
-    let session = session.map(|sent| stamp(&sent)).transpose()?;
-    Ok(Guarantee::of_group(condition.map(expect).transpose()?, session))
+    let session = session.map(|proto| parse_session(&proto)).transpose()?;
+    Ok(Guarantee::for_strong_write(condition.map(parse_condition).transpose()?, session))
 }
 
-/// Which use of which session a write is.
-pub(crate) fn stamp(sent: &v1::Session) -> Result<SessionStamp> {
-    let is_id = sent.client.len() == 16 && sent.client.bytes().all(|it| it.is_ascii_hexdigit());
-    let client: Option<ClientId> = if is_id { sent.client.parse().ok() } else { None };
+/// Parses the client ID and sequence numbers that deduplicate retries of a write.
+pub(crate) fn parse_session(session: &v1::Session) -> Result<SessionTag> {
+    let is_id =
+        session.client.len() == 16 && session.client.bytes().all(|byte| byte.is_ascii_hexdigit());
+    let client: Option<ClientId> = if is_id { session.client.parse().ok() } else { None };
     let client = client.ok_or_else(|| {
-        let right = "it is 16 hexadecimal digits, drawn at random for each session";
-        invalid("session", format!("{:?} is not a client; {right}", sent.client))
+        let hint = "use 16 hexadecimal digits, chosen at random for each session";
+        invalid("session", format!("invalid client ID {:?}; {hint}", session.client))
     })?;
-    let v1::Session { sequence, acknowledged, .. } = *sent;
+    let v1::Session { sequence, acknowledged, .. } = *session;
     if sequence == 0 {
-        return Err(invalid("session", "sequence is 0; the first write of a session has 1"));
+        return Err(invalid("session", "invalid sequence number 0; sequence numbers start at 1"));
     }
-    Ok(SessionStamp { client, sequence, acknowledged, opens: true, request: None })
+    Ok(SessionTag { client, sequence, acknowledged, can_open: true, request: None })
 }
 
-impl From<SessionStamp> for v1::Session {
-    fn from(SessionStamp { client, sequence, acknowledged, .. }: SessionStamp) -> Self {
+impl From<SessionTag> for v1::Session {
+    fn from(SessionTag { client, sequence, acknowledged, .. }: SessionTag) -> Self {
         v1::Session { client: client.to_string(), sequence, acknowledged }
     }
 }
 
-pub(crate) fn expect(condition: v1::Condition) -> Result<Expect> {
+/// Parses the condition of a conditional write.
+pub(crate) fn parse_condition(condition: v1::Condition) -> Result<Precondition> {
     match condition.expect {
-        Some(Expected::Absent(true)) => Ok(Expect::Absent),
-        Some(Expected::Present(true)) => Ok(Expect::Present),
-        Some(Expected::Version(text)) => {
-            let right = |error| format!("{error}; send a receipt's version");
-            let version = text.parse().map_err(|error| invalid("condition", right(error)))?;
-            Ok(changed_at(version))
+        Some(ProtoExpect::Absent(true)) => Ok(Precondition::Absent),
+        Some(ProtoExpect::Present(true)) => Ok(Precondition::Present),
+        Some(ProtoExpect::Version(text)) => {
+            let hint = |error| format!("{error}; use the version from an earlier receipt");
+            let version = text.parse().map_err(|error| invalid("condition", hint(error)))?;
+            Ok(version_precondition(version))
         }
-        Some(Expected::Value(text)) => Ok(Expect::Value(Bytes::from(text))),
-        Some(Expected::ValueBytes(bytes)) => Ok(Expect::Value(bytes)),
-        Some(Expected::Absent(false) | Expected::Present(false)) => {
-            Err(invalid("condition", "false expects nothing; set absent or present to true"))
+        Some(ProtoExpect::Value(text)) => Ok(Precondition::Value(Bytes::from(text))),
+        Some(ProtoExpect::ValueBytes(bytes)) => Ok(Precondition::Value(bytes)),
+        Some(ProtoExpect::Absent(false) | ProtoExpect::Present(false)) => {
+            Err(invalid("condition", "absent and present cannot be false; set one of them to true"))
         }
         None => {
-            let right = "set absent, present, version, value or value_bytes";
-            Err(invalid("condition", format!("expects nothing; {right}")))
+            let hint = "set one of absent, present, version, value or value_bytes";
+            Err(invalid("condition", format!("must not be empty; {hint}")))
         }
     }
 }
 
-/// Expects a key to have been last changed at a version. A version of a leaderless keyspace is
-/// none that a strong keyspace has, so with it the condition does not hold.
-pub(crate) fn changed_at(version: Version) -> Expect {
-    Revision::of(version).map_or(NEVER, Expect::Revision)
+/// Returns the precondition that a key was last modified at `version`.
+///
+/// Preconditions compare revisions, which are the versions that a Raft group assigns. A version
+/// that came from a quorum keyspace cannot be converted to a revision, so it yields a precondition
+/// that always fails.
+pub(crate) fn version_precondition(version: Version) -> Precondition {
+    Revision::from_version(version).map_or(ALWAYS_FAILS, Precondition::Revision)
 }
 
-/// Expects what no key is: the first entry of a group has a higher revision.
-pub(crate) const NEVER: Expect = Expect::Revision(Revision(0));
+/// A precondition that always fails. It requires revision 0, which no key can have: a Raft group
+/// assigns revisions to its writes, and even the first is above 0.
+pub(crate) const ALWAYS_FAILS: Precondition = Precondition::Revision(Revision(0));
 
-pub(crate) fn transaction(steps: Vec<v1::Step>, options: RequestOptions) -> Result<Request> {
-    let steps: Vec<(Key, Action)> = steps.into_iter().map(step).collect::<Result<_, _>>()?;
-    let Some((key, _)) = steps.first() else {
-        return Err(invalid("steps", "is empty; a transaction has at least one step"));
+/// Builds a transaction request, which is routed by the key of its first operation.
+pub(crate) fn parse_transaction(
+    operations: Vec<v1::Operation>,
+    options: RequestOptions,
+) -> Result<Request> {
+    let operations: Vec<(Key, Action)> =
+        operations.into_iter().map(parse_operation).collect::<Result<_, _>>()?;
+    let Some((key, _)) = operations.first() else {
+        return Err(invalid("operations", "a transaction must have at least one operation"));
     };
-    Ok(Request { key: key.clone(), operation: Operation::Transact(steps), options })
+    Ok(Request { key: key.clone(), operation: Operation::Transact(operations), options })
 }
 
-fn step(step: v1::Step) -> Result<(Key, Action)> {
-    let key = key(step.key)?;
-    let meant = |is_meant: bool, name: &str, action| {
-        let problem = || invalid("steps", format!("{name} of {key} is false; leave the step out"));
-        if is_meant { Ok(action) } else { Err(problem()) }
+/// Parses one operation of a transaction into its key and action.
+fn parse_operation(operation: v1::Operation) -> Result<(Key, Action)> {
+    let key = parse_key(operation.key)?;
+    // In protobuf, an action without an argument (such as delete) is a boolean field. Setting it to
+    // `false` has no meaning, so such an operation is rejected.
+    let require_true = |flag: bool, name: &str, action| {
+        let problem = || {
+            let hint = "set it to true or remove the operation";
+            invalid("operations", format!("{name} is false for key \"{key}\"; {hint}"))
+        };
+        if flag { Ok(action) } else { Err(problem()) }
     };
-    let action = match step.action {
-        Some(Sent::Put(value)) => Action::Put(value),
-        Some(Sent::Append(suffix)) => Action::Append(suffix),
-        Some(Sent::Delete(is_meant)) => meant(is_meant, "delete", Action::Delete)?,
-        Some(Sent::Check(condition)) => Action::Check(expect(condition)?),
-        Some(Sent::Read(is_meant)) => meant(is_meant, "read", Action::Read)?,
-        Some(Sent::GetAndDelete(is_meant)) => {
-            meant(is_meant, "get_and_delete", Action::GetAndDelete)?
+    let action = match operation.action {
+        Some(ProtoAction::Put(value)) => Action::Put(value),
+        Some(ProtoAction::Append(suffix)) => Action::Append(suffix),
+        Some(ProtoAction::Delete(flag)) => require_true(flag, "delete", Action::Delete)?,
+        Some(ProtoAction::Check(condition)) => Action::Check(parse_condition(condition)?),
+        Some(ProtoAction::Read(flag)) => require_true(flag, "read", Action::Read)?,
+        Some(ProtoAction::GetAndDelete(flag)) => {
+            require_true(flag, "get_and_delete", Action::GetAndDelete)?
         }
-        Some(Sent::Replace(value)) => Action::Replace(value),
-        Some(Sent::Add(by)) => Action::Add(by),
-        Some(Sent::ChangeSet(v1::SetChange { add, remove })) => {
-            Action::UpdateSet(set_update(add, remove))
+        Some(ProtoAction::Replace(value)) => Action::Replace(value),
+        Some(ProtoAction::Add(by)) => Action::Add(by),
+        Some(ProtoAction::ChangeSet(v1::SetChange { add, remove })) => {
+            Action::UpdateSet(build_set_update(add, remove))
         }
-        Some(Sent::ExpiresAtMs(end)) => Action::SetEnd((end > 0).then_some(Expiry(end))),
-        None => return Err(invalid("steps", format!("the step of {key} does nothing"))),
+        Some(ProtoAction::ExpiresAtMs(expiry)) => {
+            Action::SetExpiry((expiry > 0).then_some(Expiry(expiry)))
+        }
+        None => {
+            return Err(invalid(
+                "operations",
+                format!(
+                    "the operation on key \"{key}\" has no action; set one, such as put, delete \
+                     or read"
+                ),
+            ));
+        }
     };
     Ok((key, action))
 }
 
-pub(crate) fn set_update(add: Vec<String>, remove: Vec<String>) -> SetUpdate {
-    let [add, remove] = [add, remove].map(|it| it.into_iter().map(Bytes::from).collect());
+pub(crate) fn build_set_update(add: Vec<String>, remove: Vec<String>) -> SetUpdate {
+    let [add, remove] =
+        [add, remove].map(|elements| elements.into_iter().map(Bytes::from).collect());
     SetUpdate { add, remove, ..SetUpdate::default() }
 }
 
-impl From<StepResult> for v1::StepResult {
-    fn from(result: StepResult) -> Self {
-        same_fields!(v1::StepResult, result => existed value_bytes former is_set count elements,
-            expires_at_ms: result.expires_at.told(),
+impl From<TxnOpResult> for v1::OperationResult {
+    fn from(result: TxnOpResult) -> Self {
+        same_fields!(v1::OperationResult, result => existed value_bytes previous is_set count elements,
+            expires_at_ms: result.expires_at.to_proto(),
         )
     }
 }
 
-pub(crate) fn condition_failed(step: usize, current: Option<&Stored>) -> v1::ConditionFailed {
+/// Builds the error details for a failed condition. A value larger than `MAX_DETAIL_VALUE_BYTES` is
+/// omitted.
+pub(crate) fn condition_failed_details(
+    operation_index: usize,
+    current: Option<&StoredValue>,
+) -> v1::ConditionFailed {
     let value = current.and_then(|current| current.value.clone());
     v1::ConditionFailed {
-        step: u32::try_from(step).unwrap_or(u32::MAX),
+        operation_index: u32::try_from(operation_index).unwrap_or(u32::MAX),
         found: current.is_some(),
-        value: value.filter(|value| value.len() <= TOLD_VALUE_BYTES_MAX).unwrap_or_default(),
+        value: value.filter(|value| value.len() <= MAX_DETAIL_VALUE_BYTES).unwrap_or_default(),
         version: current.map(|current| current.modified.to_string()).unwrap_or_default(),
     }
 }
@@ -371,7 +437,7 @@ impl From<Receipt> for v1::Receipt {
         same_fields!(v1::Receipt, receipt =>
             version required replicas acknowledged hinted fallbacks repaired under_replicated
             consistency leader unseen siblings context,
-            expires_at_ms: receipt.expires_at.told(),
+            expires_at_ms: receipt.expires_at.to_proto(),
         )
     }
 }

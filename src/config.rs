@@ -1,11 +1,13 @@
-//! Settings of a node for its operator, with defaults; flags, environment and TOML end up here.
+//! Node configuration and its defaults.
 //!
-//! `settings` lists every setting once, for all three sources; `load` merges them; `validate` says
-//! what does not fit together; `changed_files` has files read again. `running` shows and
-//! changes the settings of a running node, which reads the changeable ones from `live`. `memory`
-//! divides a node's memory among its parts.
+//! * `settings` defines each setting once, for flags, environment variables and the TOML file.
+//! * `load` merges these sources into a [`Config`], and `validate` checks the result.
+//! * `memory` derives the sizes of memtables, queues and caches from the memory limit.
+//! * `running` shows and changes the settings of a running node.
+//! * `live` holds the current values of the settings that can change at runtime.
+//! * `file_watch` detects changes to files that settings refer to.
 
-pub(crate) mod changed_files;
+pub(crate) mod file_watch;
 pub(crate) mod live;
 pub(crate) mod load;
 pub(crate) mod memory;
@@ -23,25 +25,28 @@ use std::time::Duration;
 use clap::ValueEnum;
 
 use crate::protocol::compatibility::ProtocolVersion;
-use crate::protocol::system::keyspace::DEFAULT_NAME;
-pub use crate::protocol::system::settings::{ClusterSettings, Replication};
+use crate::protocol::system::keyspace::DEFAULT_KEYSPACE_NAME;
+pub use crate::protocol::system::replication::Replication;
+pub use crate::protocol::system::settings::ClusterSettings;
 pub use crate::protocol::watch::history::HistoryLimits;
 
-/// Bytes of a row's key and value at most, siblings joined, on every node whatever it is set to: it
-/// fits into a message between nodes, and every log takes what fits into one.
-pub const ROW_BYTES_MAX: usize = 56 << 20;
+/// Maximum size of a row's key and value, including all siblings.
+///
+/// This limit is not configurable. It ensures that any row fits into a peer message, and that any
+/// node's WAL can store it.
+pub const MAX_ROW_BYTES: usize = 56 << 20;
 
-/// Worker threads for each of so many nodes that share this machine: their share of its cores.
-pub fn share_of_cores(nodes: usize) -> usize {
+/// Returns the number of worker threads per node when `nodes` nodes share this machine.
+pub fn threads_per_node(nodes: usize) -> usize {
     let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
     (cores / nodes.max(1)).max(1)
 }
 
-/// Settings that all nodes of a cluster are to have alike: what they mean to one node rests on what
-/// the others do.
-const ALIKE: [&str; 2] = ["lease-reads", "max-clock-offset"];
+/// Settings that must have the same value on all nodes, because each node relies on the behavior of
+/// the others.
+const CLUSTER_WIDE_SETTINGS: [&str; 2] = ["lease-reads", "max-clock-offset"];
 
-/// Structs whose fields stand with their defaults.
+/// Declares structs with a default value next to each field, and implements `Default` for them.
 macro_rules! with_defaults {
     ($($(#[$about:meta])* pub struct $name:ident {
         $($(#[$meaning:meta])* pub $field:ident: $type:ty = $default:expr,)*
@@ -60,307 +65,346 @@ macro_rules! with_defaults {
 }
 
 with_defaults! {
-    /// Everything that one node needs to know before it starts. Some of it can change later:
-    /// a running node reads those values from `config::live`.
+    /// The configuration of a node.
+    ///
+    /// A running node reads the current values of dynamic settings from `config::live`.
     #[derive(Clone, Debug, PartialEq)]
     pub struct Config {
-        /// The node's human name.
+        /// The human-readable node name.
         pub name: String = String::new(),
-        /// Where everything that survives a restart lies.
+        /// The directory for all persistent state.
         pub data_dir: PathBuf = PathBuf::from("coterie-data"),
-        /// Bytes of memory that the process is to stay below; `None` where nobody watches that.
+        /// The memory limit of the process in bytes. `None` disables memory management.
         pub memory: Option<u64> = None,
-        /// The key that encrypts what clients write there; in clear without one.
+        /// The key file for encrypting client data at rest. `None` stores it in plaintext.
         pub encryption_key_file: Option<PathBuf> = None,
-        /// The key that encrypts backups; in clear without one.
+        /// The key file for encrypting backups. `None` stores them in plaintext.
         pub backup_key_file: Option<PathBuf> = None,
-        /// Where clients (gRPC and HTTP) are served.
+        /// The listen address for clients (gRPC, HTTP and RESP).
         pub listen: SocketAddr = SocketAddr::from((Ipv4Addr::LOCALHOST, 7400)),
-        /// The client address that others are told; `listen` when absent.
+        /// The advertised client address. Defaults to `listen`.
         pub advertise: Option<SocketAddr> = None,
-        /// Where peers (TCP) and gossip (UDP) are served.
+        /// The listen address for peer connections (TCP) and gossip (UDP).
         pub peer_listen: SocketAddr = SocketAddr::from((Ipv4Addr::LOCALHOST, 7401)),
-        /// The peer address that others are told; `peer_listen` when absent.
+        /// The advertised peer address. Defaults to `peer_listen`.
         pub peer_advertise: Option<SocketAddr> = None,
-        /// Peer addresses (`host:port`) of nodes to join. Empty: found a cluster, or resume one.
+        /// Peer addresses (`host:port`) through which to join. If empty, the node bootstraps a new
+        /// cluster or resumes its existing one.
         pub seeds: Vec<String> = Vec::new(),
-        /// The name of the node that founds the cluster although it has seeds, if all are new.
-        pub founder: Option<String> = None,
-        /// The failure domain; empty for none.
+        /// The name of the node that bootstraps a new cluster if none of the seed nodes belongs to
+        /// a cluster yet.
+        pub bootstrap_node: Option<String> = None,
+        /// The node's failure domain, such as a rack or an availability zone. Empty if none is
+        /// configured.
         pub zone: String = String::new(),
-        /// Virtual nodes for a node of capacity 1.
+        /// The number of virtual nodes that this node claims on the ring when `capacity` is 1. The
+        /// actual number is scaled by `capacity`.
         pub vnodes: u32 = 128,
-        /// This node's share of the data relative to others.
+        /// This node's share of the data, relative to other nodes.
         pub capacity: f64 = 1.0,
-        /// Q, for the founder; those that join take the cluster's. A power of two up to 32768.
+        /// The number of partitions (Q), a power of two up to 32768. Used only by the bootstrap
+        /// node; joining nodes adopt the cluster's value.
         pub partitions: u32 = 256,
-        /// N, R and W; `None` takes the cluster's, or the default when founding.
+        /// The replication factor (N) and the read and write quorums (R and W). With `None`, a
+        /// joining node adopts the cluster's values, and a bootstrap node uses the defaults.
         pub replication: Option<Replication> = None,
-        /// Whether the node takes its place on the ring by itself when it joins.
-        pub join: Initiative = Initiative::Auto,
-        /// Whether a newer protocol version is used as soon as all members speak it.
-        pub finalize: Initiative = Initiative::Auto,
-        /// The newest protocol version that the node speaks.
-        pub protocol_version_max: ProtocolVersion = ProtocolVersion::NEWEST,
-        /// Whether fallback replicas may count towards write quorums unless a request says
-        /// otherwise.
+        /// Whether a node that has joined the cluster is added to the ring automatically or by an
+        /// operator.
+        pub join: Trigger = Trigger::Auto,
+        /// Whether an upgrade is finalized automatically or by an operator. Finalizing switches the
+        /// cluster to a newer protocol version once all members support that version.
+        pub finalize: Trigger = Trigger::Auto,
+        /// The newest protocol version that the node supports.
+        pub max_protocol_version: ProtocolVersion = ProtocolVersion::NEWEST,
+        /// Whether writes use a sloppy quorum by default. In a sloppy quorum, a fallback node can
+        /// store a write for an unreachable replica, and the fallback node counts toward W. A
+        /// request can override this setting.
         pub sloppy: bool = false,
-        /// Encryption of both ports.
+        /// The TLS settings for the client and peer ports.
         pub tls: TlsOptions = TlsOptions::default(),
-        /// The audit log.
+        /// The settings of the audit log.
         pub audit: AuditOptions = AuditOptions::default(),
-        /// The address of the collector that takes traces; nothing is traced without one.
+        /// The URL of the OTLP trace collector. `None` disables tracing.
         pub otlp_endpoint: Option<String> = None,
-        /// The share of requests without a `traceparent` that are traced, from 0 to 1.
+        /// The sampling ratio, from 0 to 1, for requests without a `traceparent` header.
         pub trace_ratio: f64 = 0.01,
-        /// How a new node comes to a certificate where its operator gives none.
-        pub enrolment: EnrolmentOptions = EnrolmentOptions::default(),
-        /// Clients that speak Redis's protocol.
+        /// How a new node obtains a certificate if the operator provides none.
+        pub enrollment: EnrollmentOptions = EnrollmentOptions::default(),
+        /// Options for Redis clients.
         pub redis: RedisOptions = RedisOptions::default(),
-        /// Bounds on what clients may send.
+        /// Limits on client requests.
         pub limits: Limits = Limits::default(),
-        /// Bounds on hinted handoff.
+        /// Limits on hinted handoff.
         pub hints: HintLimits = HintLimits::default(),
-        /// Bytes per second of moving partitions that the node takes over, and as many that it
-        /// gives, at most.
+        /// The rate limit for partition transfers, applied separately to sending and receiving.
         pub transfer_bytes_per_second: u64 = 16 << 20,
-        /// How replicas are compared.
+        /// The settings of anti-entropy, scrubbing and tombstone reaping.
         pub anti_entropy: AntiEntropyOptions = AntiEntropyOptions::default(),
-        /// The write-ahead log and the tables behind it.
+        /// The settings of the WAL, the memtable and the storage engine.
         pub storage: StorageOptions = StorageOptions::default(),
-        /// The logs and snapshots of Raft groups.
+        /// The settings of Raft groups, such as log compaction and snapshots.
         pub groups: GroupOptions = GroupOptions::default(),
     }
 
-    /// How often replicas of quorum keyspaces are compared, and how fast they are repaired.
+    /// The schedule and rate limits of anti-entropy in quorum keyspaces.
     #[derive(Clone, Copy, Debug, PartialEq)]
     pub struct AntiEntropyOptions {
-        /// Every partition is compared with each other replica of it once in this time; zero for
-        /// only on demand.
+        /// How often each partition is compared with each of its other replicas. Zero disables
+        /// scheduled comparisons, so that they run only on demand.
         pub interval: Duration = Duration::from_secs(600),
-        /// Once in this time all rows of a partition are read and checked; zero for never.
+        /// How often all rows of a partition are read and verified. Zero disables scrubbing.
         pub scrub_interval: Duration = Duration::from_secs(7 * 24 * 3600),
-        /// Bytes of rows per second that this node copies, either way.
+        /// The rate limit for rows that this node sends or fetches during repair.
         pub bytes_per_second: u64 = 4 << 20,
-        /// Bytes of rows per second that this node reads for comparisons that are not urgent, and
-        /// as many for reaping.
+        /// The rate limit for reading local rows during anti-entropy comparisons that are not
+        /// urgent. Tombstone reaping has its own limiter, which uses the same rate.
         pub read_bytes_per_second: u64 = 16 << 20,
-        /// How old a delete, or a value that has expired, must be before it can be reaped; zero for
-        /// never. Longer than the hint window.
+        /// The minimum age of a tombstone or expired value before it can be reaped (purged from
+        /// storage). Zero disables reaping.
+        ///
+        /// Must exceed the hint window. Otherwise, a late hint could resurrect a value whose
+        /// tombstone is gone.
         pub reap_after: Duration = Duration::from_secs(6 * 3600),
     }
 
-    /// How Raft groups work: when their logs are cut, how snapshots travel. Nodes need not agree on
-    /// it, but on leases.
+    /// Options for Raft log compaction, snapshots and reads. Only `lease_reads` must match across
+    /// nodes.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub struct GroupOptions {
-        /// A log longer than this many entries is compacted.
-        pub log_entries_max: u64 = 256,
-        /// Entries that a compaction leaves, for followers that are a little behind.
-        pub log_entries_kept: u64 = 64,
-        /// Bytes of rows after which a chunk of a snapshot is cut.
+        /// The Raft log is compacted when it exceeds this many entries.
+        pub max_log_entries: u64 = 256,
+        /// The number of entries retained by a compaction, so that slightly lagging followers do
+        /// not need a snapshot.
+        pub retained_log_entries: u64 = 64,
+        /// The target size of a snapshot chunk, in bytes of rows.
         pub snapshot_chunk_bytes: usize = 256 << 10,
-        /// Bytes after which what a group writes goes on in another record: one record must fit
-        /// into a segment of the log, whatever a replica has to catch up on.
-        pub record_bytes_max: usize = 1 << 20,
-        /// Whether leaders serve lease reads without asking the others. It must be the same on all
-        /// nodes: one that does not know of leases votes too soon after a restart.
+        /// The size at which a Raft group starts a new WAL record for its unwritten changes.
+        ///
+        /// A lagging replica can receive many entries at once. Splitting them across several WAL
+        /// records ensures that each record fits in one WAL segment.
+        pub max_record_bytes: usize = 1 << 20,
+        /// Whether a Raft leader that holds a lease serves reads without contacting its followers.
+        ///
+        /// Must match on all nodes. Otherwise, a node with leases disabled could restart and vote
+        /// for a new leader before the old leader's lease has expired.
         pub lease_reads: bool = false,
-        /// Limits on the latest changes that this node's replicas keep in memory for clients that
-        /// watch.
+        /// Limits on the recent changes that this node keeps in memory for watches.
         pub watch_history: HistoryLimits =
-            HistoryLimits { events_max: 65_536, bytes_max: 32 << 20 },
+            HistoryLimits { max_events: 65_536, max_bytes: 32 << 20 },
     }
 
-    /// Bounds on what clients may send and how long they may wait.
+    /// Limits on the size, concurrency and duration of client requests.
     #[derive(Clone, Debug, PartialEq)]
     pub struct Limits {
-        /// Bytes of a key.
-        pub key_bytes_max: usize = 2 * 1024,
-        /// Bytes of a value.
-        pub value_bytes_max: usize = 1024 * 1024,
-        /// Bytes of a value from which on the node warns.
-        pub value_bytes_warn: usize = 128 * 1024,
-        /// Keys of one batch request.
-        pub batch_keys_max: usize = 1000,
-        /// Client requests that a node coordinates at once.
-        pub requests_in_flight_max: usize = 4096,
-        /// Connections that clients have with a node at once.
-        pub connections_max: usize = 10_000,
-        /// Bytes of requests that have not come whole, and of answers that nobody has read; two
-        /// values of the largest size fit in any case.
-        pub pending_bytes_max: usize = 256 << 20,
-        /// Watches that clients have open on a node at once.
-        pub watches_max: usize = 256,
-        /// How long a request may take when the client does not say.
+        /// The maximum key size.
+        pub max_key_bytes: usize = 2 * 1024,
+        /// The maximum value size.
+        pub max_value_bytes: usize = 1024 * 1024,
+        /// The value size at which the node logs a warning.
+        pub warn_value_bytes: usize = 128 * 1024,
+        /// The maximum number of keys in a batch request.
+        pub max_batch_keys: usize = 1000,
+        /// The maximum number of client requests that the node coordinates concurrently.
+        pub max_requests_in_flight: usize = 4096,
+        /// The maximum number of client connections.
+        pub max_connections: usize = 10_000,
+        /// The maximum total size of partially received requests and unread responses. The
+        /// effective limit is at least twice `max_value_bytes`.
+        pub max_pending_bytes: usize = 256 << 20,
+        /// The maximum number of open watches.
+        pub max_watches: usize = 256,
+        /// The timeout of requests that do not specify one.
         pub request_timeout: Duration = Duration::from_secs(2),
-        /// The longest timeout that a client may ask for.
-        pub request_timeout_max: Duration = Duration::from_secs(60),
-        /// How far clocks may differ: a node learns from no stamp further ahead, and goes by its
-        /// peers' time where its own clock is further off.
+        /// The maximum timeout that a request can specify.
+        pub max_request_timeout: Duration = Duration::from_secs(60),
+        /// The maximum tolerated offset between the clocks of two nodes.
+        ///
+        /// A node does not advance its hybrid logical clock to a received timestamp that is more
+        /// than this offset in the future. If a node's wall clock differs from its peers' clocks by
+        /// more than this offset, the node uses the peers' time instead.
         pub max_clock_offset: Duration = Duration::from_millis(500),
     }
 
-    /// How clients that speak Redis's protocol are served.
+    /// Options for clients that use the Redis protocol.
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct RedisOptions {
-        /// The keyspace in which a connection begins.
-        pub keyspace: String = DEFAULT_NAME.to_owned(),
-        /// Transactions whose keys do not all lie in one partition.
-        pub multi: Multi = Multi::Each,
+        /// The keyspace that a new Redis connection uses until it selects another one.
+        pub keyspace: String = DEFAULT_KEYSPACE_NAME.to_owned(),
+        /// How to handle a Redis `MULTI` transaction that cannot run atomically, for example
+        /// because its keys span several partitions.
+        pub multi: MultiPolicy = MultiPolicy::Each,
     }
 
-    /// Bounds on hinted handoff.
+    /// Limits on hinted handoff.
     #[derive(Clone, Copy, Debug, PartialEq)]
     pub struct HintLimits {
-        /// For how long after a node was last seen writes are kept for it, and how old a hint may
-        /// get.
+        /// How long other nodes keep storing hints for an unreachable node after it was last seen.
+        /// This is also the maximum age of a hint.
         pub window: Duration = Duration::from_secs(3 * 3600),
-        /// Bytes kept for one absent node.
-        pub bytes_per_target_max: u64 = 1 << 30,
-        /// Bytes per second delivered to one returned node.
+        /// The maximum size of the hints stored for one node.
+        pub max_bytes_per_target: u64 = 1 << 30,
+        /// The rate limit for delivering hints to one node.
         pub replay_bytes_per_second: u64 = 16 << 20,
     }
 
-    /// The write-ahead log and the tables behind it.
+    /// Options for the WAL, the memtable and the storage engine.
     #[derive(Clone, Copy, Debug, PartialEq)]
     pub struct StorageOptions {
-        /// Bytes of one log segment.
+        /// The size of a WAL segment.
         pub wal_segment_bytes: u64 = 32 << 20,
-        /// How long a group commit gathers when writers are concurrent; a lone writer never waits.
+        /// How long a group commit waits for more concurrent writers. A single writer never waits.
         pub group_commit_interval: Duration = Duration::from_millis(2),
-        /// Bytes of log records that may wait for a group commit before writes are refused.
-        pub wal_queue_bytes_max: usize = 64 << 20,
-        /// Bytes of the in-memory table from which on it is fed to the engine.
-        pub memtable_bytes_max: usize = 32 << 20,
-        /// Age of the in-memory table from which on it is fed to the engine.
-        pub memtable_age_max: Duration = Duration::from_secs(30),
-        /// The engine; `None` takes that of the data directory, and sled for a new one.
+        /// The maximum total size of the WAL records that are waiting for a group commit. Further
+        /// writes are rejected.
+        pub max_wal_queue_bytes: usize = 64 << 20,
+        /// The size at which the memtable is flushed to the engine.
+        pub max_memtable_bytes: usize = 32 << 20,
+        /// The age at which the memtable is flushed to the engine.
+        pub max_memtable_age: Duration = Duration::from_secs(30),
+        /// The storage engine. `None` uses the engine of the existing data directory, or sled for a
+        /// new one.
         pub engine: Option<EngineKind> = None,
-        /// Bytes of memory that the engine's cache takes.
+        /// The size of the engine's cache.
         pub engine_cache_bytes: u64 = 64 << 20,
-        /// Free bytes of the file system below which writes are refused.
+        /// Writes are rejected when free disk space falls below this size.
         pub disk_reserve_bytes: u64 = 256 << 20,
     }
 }
 
 impl Config {
-    /// The addresses by which others reach this node, for its certificate.
-    pub(crate) fn addresses(&self) -> Vec<IpAddr> {
-        let told = [self.advertise, self.peer_advertise, Some(self.listen), Some(self.peer_listen)];
-        let told = told.into_iter().flatten().map(|address| address.ip());
-        told.filter(|ip| !ip.is_unspecified()).collect::<BTreeSet<IpAddr>>().into_iter().collect()
+    /// Returns the IP addresses at which this node is reachable, for inclusion in its certificate.
+    pub(crate) fn certificate_addresses(&self) -> Vec<IpAddr> {
+        let certificate_addresses =
+            [self.advertise, self.peer_advertise, Some(self.listen), Some(self.peer_listen)];
+        let certificate_addresses =
+            certificate_addresses.into_iter().flatten().map(|address| address.ip());
+        certificate_addresses
+            .filter(|ip| !ip.is_unspecified())
+            .collect::<BTreeSet<IpAddr>>()
+            .into_iter()
+            .collect()
     }
 
-    /// The settings that all nodes are to have alike, by name, as an operator writes them.
-    pub(crate) fn alike(&self) -> BTreeMap<String, String> {
-        let draft = settings::Draft { config: self.clone(), ..settings::Draft::default() };
-        let alike = settings::all().filter(|setting| ALIKE.contains(&setting.name));
-        alike.map(|setting| (setting.name.to_owned(), (setting.show)(&draft))).collect()
+    /// Returns the formatted values of the settings that must match on all nodes, by name.
+    pub(crate) fn cluster_wide_settings(&self) -> BTreeMap<String, String> {
+        let draft =
+            settings::ConfigDraft { config: self.clone(), ..settings::ConfigDraft::default() };
+        let shared =
+            settings::all().filter(|setting| CLUSTER_WIDE_SETTINGS.contains(&setting.name));
+        shared.map(|setting| (setting.name.to_owned(), (setting.show)(&draft))).collect()
     }
 }
 
 impl Limits {
-    /// The bytes that may be pending in effect: two values of the largest size fit in any case.
-    pub(crate) fn pending_bytes(&self) -> usize {
-        self.pending_bytes_max.max(2 * self.value_bytes_max)
+    /// Returns the effective limit on the bytes buffered for partially received requests and unread
+    /// responses. It is `max_pending_bytes`, raised if necessary to fit two values of the maximum
+    /// size.
+    pub(crate) fn effective_max_pending_bytes(&self) -> usize {
+        self.max_pending_bytes.max(2 * self.max_value_bytes)
     }
 }
 
-/// Whether connections must be encrypted.
+/// Whether plaintext connections are accepted in addition to TLS.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
-pub enum TlsUse {
-    /// All of them.
+pub enum TlsMode {
+    /// All connections must use TLS.
     #[default]
     Required,
-    /// Only those of clients and peers that take TLS: while a cluster goes over to it node by node.
+    /// Plaintext is also accepted, to allow a rolling migration to TLS.
     Optional,
 }
 
-/// The files of a node's TLS, and what it asks of others.
+/// A node's TLS files and its requirements on clients and peers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TlsOptions {
-    /// The node's certificate chain in PEM; there is no TLS without it.
+    /// The node's certificate chain in PEM format. `None` disables TLS.
     pub cert: Option<PathBuf>,
-    /// The certificate's private key in PEM.
+    /// The certificate's private key in PEM format.
     pub key: Option<PathBuf>,
-    /// The authorities that sign the certificates of nodes and clients, in PEM.
+    /// The CA certificates that verify nodes and clients, in PEM format.
     pub ca: Option<PathBuf>,
-    /// Whether connections must be encrypted; all must unless it is said.
-    pub usage: Option<TlsUse>,
-    /// Whether clients must show a certificate.
+    /// Whether TLS is required. `None` means required.
+    pub mode: Option<TlsMode>,
+    /// Whether clients must present a certificate.
     pub client_certs: bool,
 }
 
-/// The audit log, and the keyspaces of which it tells more than refusals.
+/// The audit log's destination, and the keyspaces for which it records successful reads and writes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AuditOptions {
-    /// Its file, or `stderr`; there is none without it.
+    /// The log file, or `stderr`. `None` disables the audit log.
     pub log: Option<PathBuf>,
-    /// Keyspaces of which every write is told; `*` stands for all.
+    /// Keyspaces whose writes are all recorded. `*` matches every keyspace.
     pub writes: Vec<String>,
-    /// Keyspaces of which every read is told; `*` stands for all.
+    /// Keyspaces whose reads are all recorded. `*` matches every keyspace.
     pub reads: Vec<String>,
 }
 
-/// How a new node comes to a certificate of its cluster's own authority, or does without.
+/// Options that control how a new node obtains a certificate from the cluster's built-in CA, or
+/// allow it to run without a certificate.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct EnrolmentOptions {
-    /// Whether a founder makes a secure cluster also with certificates of its operator, and
-    /// where only its own machine reaches it.
+pub struct EnrollmentOptions {
+    /// Whether to bootstrap a secure cluster, which authenticates its users.
+    ///
+    /// This option is needed only if the operator provides certificates or the node listens only on
+    /// loopback addresses. In those two cases, a new cluster is not secure by default.
     pub secure: bool,
-    /// Whether other machines may reach a node without certificates.
+    /// Whether the node may be reachable from other machines without TLS.
     pub insecure: bool,
-    /// A join token.
+    /// The token with which to join a secure cluster.
     pub join_token: Option<String>,
-    /// A file that has a join token, now or later.
+    /// A file that contains the join token. The node waits for it to appear.
     pub join_token_file: Option<PathBuf>,
-    /// Where a member writes a join token when it starts.
+    /// A file to which the node writes a new join token at startup.
     pub join_token_out: Option<PathBuf>,
 }
 
 /// The storage engine of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum EngineKind {
-    /// A B-tree, for data that fits into memory.
+    /// A B-tree, for data sets that fit in memory.
     Sled,
-    /// A log-structured merge tree, for more data.
-    Fjall,
+    /// A log-structured merge tree, for larger data sets.
+    Lsm,
 }
 
-/// How logs are written.
+/// The format of the server log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub enum LogFormat {
-    /// Lines for people.
+    /// Human-readable text.
     #[default]
     Text,
-    /// One JSON object a line.
+    /// One JSON object per line.
     Json,
 }
 
-/// The format and the level of the logs.
+/// The format and level of the server log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LogOptions {
-    /// How logs are written.
+    /// The log format.
     pub format: LogFormat,
-    /// A level, or directives as in `RUST_LOG`; `None` leaves it to `RUST_LOG` or the default.
+    /// A log level, or filter directives in `RUST_LOG` syntax. If `None`, the `RUST_LOG`
+    /// environment variable is used, or the default level if that is unset.
     pub level: Option<String>,
 }
 
-/// The treatment of a `MULTI` that no single partition can do.
+/// How to handle a Redis `MULTI` transaction that cannot run atomically, because its keys span
+/// several partitions or belong to a quorum keyspace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Multi {
-    /// Each partition does its part by itself.
+pub enum MultiPolicy {
+    /// The transaction is split, and its parts are executed independently. It is not atomic as a
+    /// whole.
     Each,
-    /// It is refused.
-    Refuse,
+    /// The transaction is rejected.
+    Reject,
 }
 
-/// Whether something is done by itself or when an operator says so.
+/// Whether a cluster change, such as adding a node to the ring, starts automatically or on an
+/// operator's command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Initiative {
-    /// By itself, as soon as it can be.
+pub enum Trigger {
+    /// The change starts automatically, as soon as it is possible.
     Auto,
-    /// When an operator says so.
+    /// The change starts only when an operator requests it.
     Manual,
 }

@@ -1,11 +1,12 @@
-//! Coterie: a leaderless, replicated key-value store in one binary.
+//! Coterie: a replicated key-value store in a single binary.
 //!
-//! The layers, each importing only those to its left:
-//! `types → protocol → {storage, net} → node → {api, cli} → main`. For programs that use a cluster
-//! there is [`Client`]; it stands beside them on `types` and `protocol` alone.
-//! `docs/ARCHITECTURE.md` is a tour.
+//! The crate is layered, and each layer imports only the layers to its left: `types → protocol →
+//! {storage, net} → node → {api, cli} → main`.
+//!
+//! Applications connect to a cluster with [`Client`], which depends only on `types` and `protocol`.
+//! See `docs/ARCHITECTURE.md` for an overview.
 
-// They panic where nobody reads: `cli::output` prints.
+// The print macros panic on a closed pipe. Use `cli::output` instead.
 #![warn(clippy::print_stderr, clippy::print_stdout)]
 
 pub mod api;

@@ -1,6 +1,6 @@
 //! The `coterie` binary.
 
-mod pieces;
+mod chunked_writes;
 
 use std::process::ExitCode;
 

@@ -1,8 +1,11 @@
-//! Code generated from `proto/`. Only `net`, `api`, `client`, `cli` and `backup` may name these
-//! types.
+//! Protobuf messages and gRPC services generated from `proto/`, and conversions between them and
+//! gRPC statuses.
+//!
+//! Only the modules that exchange these messages use them. The protocol and storage layers have
+//! their own types.
 #![allow(missing_docs, unreachable_pub, clippy::all, rustdoc::all)]
 
-/// The public interface: `kv.proto` and `admin.proto`.
+/// The public API: `kv.proto` and `admin.proto`.
 pub mod v1 {
     tonic::include_proto!("coterie.v1");
 
@@ -15,55 +18,60 @@ pub mod cluster {
     tonic::include_proto!("coterie.cluster.v1");
 }
 
-/// Serialises an empty text as null.
+/// Serializes an empty string as `null`.
 pub(crate) fn or_null<S: serde::Serializer>(text: &str, serializer: S) -> Result<S::Ok, S::Error> {
     if text.is_empty() { serializer.serialize_none() } else { serializer.serialize_some(text) }
 }
 
-/// Whether a field says nothing.
+/// Returns true if a field has its default value.
 pub(crate) fn is_empty<T: Default + PartialEq>(field: &T) -> bool {
     *field == T::default()
 }
 
-/// The outcome of a call that shares a stream: the same as that of a call by itself, in a message.
+/// Converts between the result of a unary call and its encoding in a `Pipeline` stream.
 mod outcomes {
     use bytes::Bytes;
     use tonic::metadata::{AsciiMetadataKey, AsciiMetadataValue, KeyAndValueRef, MetadataMap};
     use tonic::{Code, Response, Status};
 
-    use super::v1::any_response::Response as Told;
-    use super::v1::pipelined_answer::Answer;
-    use super::v1::{AnyResponse, CallError, PipelinedAnswer};
+    use super::v1::any_response::Response as CallResponse;
+    use super::v1::pipelined_result::Outcome;
+    use super::v1::{AnyResponse, CallError, PipelinedResult};
 
-    impl PipelinedAnswer {
-        /// The answer to the call of that number.
-        pub fn new(number: u64, outcome: Result<Response<Told>, Status>) -> PipelinedAnswer {
-            let (metadata, answer) = match outcome {
+    impl PipelinedResult {
+        /// Encodes the outcome of a pipelined call. `number` is the ID that the client gave the
+        /// call.
+        pub fn new(
+            number: u64,
+            outcome: Result<Response<CallResponse>, Status>,
+        ) -> PipelinedResult {
+            let (metadata, outcome) = match outcome {
                 Ok(response) => {
-                    let (metadata, told, _) = response.into_parts();
-                    (metadata, Answer::Response(AnyResponse { response: Some(told) }))
+                    let (metadata, response, _) = response.into_parts();
+                    (metadata, Outcome::Response(AnyResponse { response: Some(response) }))
                 }
                 Err(mut status) => {
                     let code = status.code().into();
                     let message = status.message().to_owned();
                     let details = Bytes::copy_from_slice(status.details());
                     let error = CallError { code, message, details };
-                    (std::mem::take(status.metadata_mut()), Answer::Error(error))
+                    (std::mem::take(status.metadata_mut()), Outcome::Error(error))
                 }
             };
-            let text = |it: KeyAndValueRef<'_>| match it {
+            let text = |entry: KeyAndValueRef<'_>| match entry {
                 KeyAndValueRef::Ascii(name, value) => {
                     Some((name.as_str().to_owned(), value.to_str().ok()?.to_owned()))
                 }
                 KeyAndValueRef::Binary(..) => None,
             };
             let metadata = metadata.iter().filter_map(text).collect();
-            PipelinedAnswer { number, metadata, answer: Some(answer) }
+            PipelinedResult { number, metadata, outcome: Some(outcome) }
         }
     }
 
     impl CallError {
-        /// The status that a call by itself would have ended with.
+        /// Converts this error from a pipelined call into the gRPC status that the same call would
+        /// have returned as a unary RPC.
         pub fn into_status(self, metadata: impl IntoIterator<Item = (String, String)>) -> Status {
             let mut trailers = MetadataMap::new();
             for (name, value) in metadata {
@@ -78,8 +86,10 @@ mod outcomes {
     }
 }
 
-/// Details of gRPC statuses. Libraries of all languages expect a `google.rpc.Status` in the trailer
-/// `grpc-status-details-bin`, with the status's own code and message, and take nothing else for it.
+/// Encodes and decodes gRPC error details.
+///
+/// gRPC libraries require the `grpc-status-details-bin` trailer to contain a `google.rpc.Status`
+/// whose code and message match those of the call.
 mod details {
     use bytes::Bytes;
     use prost::Message;
@@ -89,7 +99,7 @@ mod details {
 
     const CONDITION_FAILED: &str = "type.googleapis.com/coterie.v1.ConditionFailed";
 
-    /// `google.rpc.Status`.
+    /// The `google.rpc.Status` message, in which gRPC transmits error details.
     #[derive(Clone, PartialEq, Message)]
     struct RpcStatus {
         #[prost(int32, tag = "1")]
@@ -101,7 +111,7 @@ mod details {
     }
 
     impl ConditionFailed {
-        /// The details of a status with this code and message.
+        /// Encodes this message as the details of a status with the given code and message.
         pub fn to_details(&self, code: tonic::Code, message: &str) -> Bytes {
             let value = self.encode_to_vec();
             let details = vec![Any { type_url: CONDITION_FAILED.to_owned(), value }];
@@ -109,7 +119,8 @@ mod details {
             status.encode_to_vec().into()
         }
 
-        /// Reads the details of a status; `None` when there is no such message among them.
+        /// Decodes a `ConditionFailed` from the details of a gRPC status. Returns `None` if the
+        /// details do not contain one.
         pub fn from_details(details: &[u8]) -> Option<ConditionFailed> {
             let packed = RpcStatus::decode(details).ok()?.details;
             let failed = packed.into_iter().find(|any| any.type_url == CONDITION_FAILED)?;

@@ -1,6 +1,7 @@
-//! The node's metrics: one registry per node, so that several nodes can live in one process.
+//! Prometheus metrics. Each node has its own registry, so that several nodes can run in one
+//! process.
 //!
-//! Names follow Prometheus' conventions: a number that only rises is a counter, and units are
+//! Names follow the Prometheus conventions: monotonic values are counters, and the units are
 //! seconds, bytes and ratios.
 
 mod histogram;
@@ -17,35 +18,38 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
+#[cfg(test)]
+use prometheus_client::{encoding::EncodeMetric, metrics::MetricType};
 
 pub use self::histogram::{Histogram, LATENCY_BUCKETS_S};
-use self::process::Process;
+use self::process::ProcessCollector;
 pub use self::requests::RequestTotals;
-pub(crate) use self::requests::{Operation, is_failure_of_cluster};
-use self::requests::{RequestSeries, Requests};
+pub(crate) use self::requests::{OperationKind, is_server_error};
+use self::requests::{RequestCollector, RequestMetrics};
 use crate::types::PartitionId;
 
-/// A gauge that is set when the metrics are read.
-pub type Reading = Gauge<u64, AtomicU64>;
+/// An integer gauge, set at scrape time.
+pub type IntGauge = Gauge<u64, AtomicU64>;
 
-/// A gauge of seconds, or of a ratio.
-pub type Decimal = Gauge<f64, AtomicU64>;
+/// A floating-point gauge, for seconds and ratios.
+pub type FloatGauge = Gauge<f64, AtomicU64>;
 
-/// The only label of a metric: its name and its value.
+/// A label set with a single name-value pair.
 pub type Label<V> = [(&'static str, V); 1];
 
-/// A metric for each peer, labelled with the peer's id and name.
+/// A metric family labeled with the peer's ID and name.
 pub type ByPeer<M> = Family<[(&'static str, String); 2], M>;
 
 /// Declares the metrics with their names and help texts, and registers them.
 macro_rules! metrics {
     ($($field:ident: $kind:ty, $help:literal;)*) => {
-        /// Everything that a node counts.
+        /// All metrics of one node.
         pub struct Metrics {
             registry: Registry,
-            /// Held while the gauges are set and printed.
+            /// A lock that is held while a scrape updates and encodes the gauges, so that scrapes
+            /// do not overlap.
             pub(crate) scraping: Mutex<()>,
-            pub(crate) requests: Arc<Requests>,
+            pub(crate) requests: Arc<RequestMetrics>,
             $(#[doc = $help] pub $field: $kind,)*
         }
 
@@ -53,7 +57,7 @@ macro_rules! metrics {
             fn default() -> Self {
                 let mut registry = Registry::with_prefix("coterie");
                 let requests = Arc::default();
-                registry.register_collector(Box::new(RequestSeries(Arc::clone(&requests))));
+                registry.register_collector(Box::new(RequestCollector(Arc::clone(&requests))));
                 $(
                     let $field = <$kind>::default();
                     registry.register(stringify!($field), $help, $field.clone());
@@ -61,178 +65,222 @@ macro_rules! metrics {
                 Metrics { registry, scraping: Mutex::default(), requests, $($field,)* }
             }
         }
+
+        /// Returns the name, type and help text of each declared metric.
+        #[cfg(test)]
+        fn declared_metrics() -> Vec<(&'static str, MetricType, &'static str)> {
+            vec![$((stringify!($field), <$kind>::default().metric_type(), $help),)*]
+        }
     };
 }
 
 metrics! {
-    build_info: Family<[(&'static str, String); 2], Reading>,
-        "Always 1; the labels give the program's version and the newest protocol that it speaks";
-    requests_in_flight: Reading, "Client requests that wait for this node's answer";
-    requests_lingering: Reading, "Answered requests that wait for late replicas";
-    requests_cut_short: Counter, "Answered requests that gave up late replicas early";
-    client_connections: Reading, "Connections that clients have with this node";
-    client_connections_max: Reading, "The limit of those connections";
-    client_connections_ended: Counter,
-        "Connections of clients that this node ended: silent, idle, unread, or for others' room";
-    pending_bytes: Reading,
-        "Bytes of requests that have not come whole, and of answers that nobody has read";
-    pending_bytes_refused: Counter, "Requests and answers refused for want of pending bytes";
-    hottest_key_requests_per_second: Reading, "Requests in a second for the key that most are for";
-    background_held_back: Family<Label<&'static str>, Counter>,
-        "Background work that did not begin because the node had much to do for clients";
-    background_pace_ratio: Decimal,
-        "Part of its rates that background work which copies rows may use; 1 while none does";
-    background_pulses_late: Counter,
-        "Times that this node came late to what was due while it copied rows: each slows them";
-    quorum_timeouts: Counter, "Requests whose quorum did not answer in time";
-    reads_hedged: Counter, "Reads that asked another replica because one was slow";
-    reads_aside: Counter, "Reads of rows made off the serving threads: the engine was not durable";
-    keyspace_keys: Family<Label<String>, Reading>, "Keys with a value that this node holds, about";
-    keyspace_bytes: Family<Label<String>, Reading>, "Bytes of those keys and their values, about";
-    transfer_rows: Counter, "Rows taken over of partitions that moved to this node";
-    transfer_bytes: Counter, "Bytes of those rows";
-    partitions_dropped: Counter, "Partitions whose rows were dropped after they had moved away";
-    listed_stale: Counter, "Stale keys found by listings and read once more";
+    build_info: Family<[(&'static str, String); 2], IntGauge>,
+        "Always 1, labeled with the binary version and the newest supported protocol version";
+    requests_in_flight: IntGauge, "Client requests currently being processed";
+    requests_awaiting_replicas: IntGauge, "Requests that have returned but still wait for replicas";
+    replica_waits_abandoned: Counter, "Requests that stopped waiting for late replicas early";
+    client_connections: IntGauge, "Open client connections";
+    client_connections_limit: IntGauge, "Maximum number of client connections";
+    client_connections_closed: Counter,
+        "Client connections closed by this node: inactive, not reading, or evicted at the limit";
+    pending_bytes: IntGauge,
+        "Bytes of partially received requests and unread responses";
+    pending_bytes_rejections: Counter, "Requests and responses rejected at max-pending-bytes";
+    hottest_key_requests_per_second: IntGauge, "Request rate of the most requested key";
+    background_tasks_deferred: Family<Label<&'static str>, Counter>,
+        "Background tasks deferred because of client load";
+    background_throttle_ratio: FloatGauge,
+        "Fraction of the configured rate available to background copying; 1 when none is running";
+    scheduler_lag_events: Counter,
+        "Scheduler lag events during background copying, each of which increases throttling";
+    quorum_timeouts: Counter, "Requests that timed out waiting for a quorum";
+    reads_hedged: Counter, "Reads sent to an additional replica because one was slow";
+    reads_offloaded: Counter, "Row reads offloaded to the blocking pool";
+    keyspace_keys: Family<Label<String>, IntGauge>, "Approximate number of live keys on this node";
+    keyspace_bytes: Family<Label<String>, IntGauge>, "Approximate bytes of live keys and values";
+    transfer_rows: Counter, "Rows received in partition transfers";
+    transfer_bytes: Counter, "Bytes received in partition transfers";
+    partitions_dropped: Counter, "Partitions deleted locally after moving to other nodes";
+    list_stale_keys: Counter, "Stale keys that list requests detected and read again";
     concurrent_writes_discarded: Counter,
-        "Versions that writes with a context met and their writers had not seen: one was discarded";
-    siblings_many: Counter, "Writes after which their key had many siblings";
-    contexts_not_reached: Counter, "Reads of which no replica had what their context names";
-    read_repairs: Counter, "Stale replicas found by reads and sent the newest record";
-    groups: Reading, "Raft groups that this node has a replica of";
-    groups_led: Reading, "Raft groups that this node leads";
-    groups_leaderless: Reading, "Raft groups here of which no leader is known";
-    groups_stopped: Counter, "Raft groups that could not go on here and have stopped";
+        "Versions discarded because a write with a context conflicted with a concurrent write";
+    sibling_warnings: Counter, "Writes that left their key with many siblings";
+    context_read_failures: Counter, "Reads that failed because no replica covered their context";
+    read_repairs: Counter, "Stale replicas repaired by reads";
+    groups: IntGauge, "Raft groups with a replica on this node";
+    groups_led: IntGauge, "Raft groups led by this node";
+    groups_leaderless: IntGauge, "Raft groups on this node with no known leader";
+    groups_stopped: Counter, "Raft groups stopped on this node by an unrecoverable error";
     groups_recovered: Counter,
-        "Raft groups that lost their majority for good and went on with what this node had";
-    group_requests_waiting: Reading, "Requests that wait for a Raft group here";
-    group_snapshots_sent: Counter, "Snapshots of Raft groups begun";
-    group_snapshots_installed: Counter, "Snapshots of Raft groups taken over";
-    watches_open: Reading, "Watches that clients have open here";
-    watches_waiting: Reading, "Watches that wait for a Raft group here, once for each group";
-    watch_events: Counter, "Changes of keys that clients which watch were told of";
-    watches_lost: Counter, "Watches told that what came behind their position is gone";
-    watch_history_events: Reading, "Changes of keys that are kept for those who watch";
-    watch_history_bytes: Reading, "Bytes of those changes";
-    wal_commits: Counter, "Group commits";
-    wal_records: Counter, "Records made durable by group commits";
+        "Raft groups force-recovered from this node's replica after losing their majority";
+    group_requests_waiting: IntGauge, "Requests waiting for a Raft group on this node";
+    group_snapshots_sent: Counter, "Raft snapshot transfers started";
+    group_snapshots_installed: Counter, "Raft snapshots installed";
+    watches_open: IntGauge, "Open client watches";
+    watches_waiting: IntGauge, "Watches waiting on a local Raft group, counted once per group";
+    watch_events: Counter, "Events delivered to watches";
+    watches_lost: Counter, "Watches ended because the history they needed was discarded";
+    watch_history_events: IntGauge, "Events in the watch history";
+    watch_history_bytes: IntGauge, "Size of the watch history in bytes";
+    wal_commits: Counter, "WAL group commits";
+    wal_records: Counter, "Records made durable by WAL group commits";
     wal_syncs: Counter, "fdatasync calls on the write-ahead log";
-    wal_sync_seconds: Histogram, "Time that a group commit takes to write and sync the log";
-    wal_bytes: Reading, "Bytes of the write-ahead log on disk";
-    wal_queue_rows: Reading, "Records that wait for a group commit";
-    group_log_entries: Reading, "Entries that the write-ahead log holds of Raft groups";
-    group_log_bytes: Reading, "Bytes of the entries that the write-ahead log holds of Raft groups";
-    memtable_bytes: Reading, "Bytes of acknowledged rows that the engine does not have yet";
-    memory_bytes_max: Reading, "Bytes of memory that the process is to stay below (--memory)";
-    engine_rows_fed: Counter, "Rows fed to the engine";
-    engine_checkpoints: Counter, "Durable checkpoints of the engine";
-    engine_disk_bytes: Reading, "Bytes of the engine's files";
-    engine_reusable_bytes: Reading, "Bytes of the engine's files that new rows can take";
-    engine_nudges: Counter, "Times that a call of the engine took so long that it was helped on";
-    engine_merges: Counter, "Merges of the engine's tables, which only fjall has";
-    engine_cache_hits: Counter, "Reads that the cache of rows has answered, which only fjall has";
-    engine_cache_misses: Counter, "Reads that the cache of rows could not answer";
-    engine_room_lacking_bytes: Reading, "Bytes that the disk lacks for a merge that is due";
-    corrupt_rows: Counter, "Stored rows that failed their checksum since the start";
-    disk_free_bytes: Reading, "Bytes free on the file system of the data directory";
-    disk_full: Reading, "1 while this node refuses writes because its disk is full";
-    storage_failed: Reading, "1 once the log or the engine has failed: the node needs a restart";
-    writes_refused: Counter, "Replica writes that this node refused";
-    writes_outranked: Counter,
-        "Writes stamped anew because replicas held something newer: another write of the same \
-         moment, or one by a clock that is ahead";
-    clock_error_seconds: Decimal,
-        "Time by which this node's wall clock differs from its peers'; 0 within the allowed offset";
-    hints_kept: Counter, "Hints kept for absent primaries";
-    hints_refused: Counter, "Hints not kept: window, cap or unknown target";
-    hints_redirected: Counter, "Hints given to those who own their keys by now";
-    hints_delivered: Counter, "Hints that their target acknowledged";
-    hints_expired: Counter, "Hints given up: older than the window, or their keyspace was dropped";
-    hint_bytes: ByPeer<Reading>, "Bytes of hints waiting, by target";
-    refill_rows: Counter, "Rows received while refilling after a loss or a join";
-    refill_bytes: Counter, "Bytes of the rows received while refilling";
-    damaged_rows_missed: Counter, "Rows not copied from a node where they are damaged, each time";
-    peer_slow: ByPeer<Reading>, "1 for peers that take much longer than others";
-    peer_read_latency_seconds: ByPeer<Decimal>, "Mean time that a peer lately took for a read";
-    peer_write_latency_seconds: ByPeer<Decimal>, "Mean time that a peer lately took for a write";
-    peer_connected: ByPeer<Reading>, "1 while a stream to the peer stands";
+    wal_sync_seconds: Histogram, "Time to write and sync one WAL group commit";
+    wal_bytes: IntGauge, "Size of the write-ahead log on disk in bytes";
+    wal_queue_rows: IntGauge, "Records waiting for a WAL group commit";
+    group_log_entries: IntGauge, "Raft log entries in the write-ahead log";
+    group_log_bytes: IntGauge, "Size of the Raft log entries in the write-ahead log in bytes";
+    memtable_bytes: IntGauge, "Bytes of acknowledged rows not yet flushed to the storage engine";
+    memory_limit_bytes: IntGauge, "Memory limit of the process in bytes (--memory)";
+    engine_rows_flushed: Counter, "Rows flushed to the storage engine";
+    engine_checkpoints: Counter, "Durable checkpoints of the storage engine";
+    engine_disk_bytes: IntGauge, "Size of the storage engine's files in bytes";
+    engine_reusable_bytes: IntGauge, "Bytes in the storage engine's files that can be reused";
+    engine_stalls: Counter, "Times that a stalled storage engine call had to be unblocked";
+    engine_compactions: Counter, "Compactions (LSM engine only)";
+    engine_cache_hits: Counter, "Row cache hits (LSM engine only)";
+    engine_cache_misses: Counter, "Row cache misses (LSM engine only)";
+    engine_compaction_shortfall_bytes: IntGauge, "Disk bytes lacking for a pending compaction";
+    corrupt_rows: Counter, "Stored rows that failed checksum verification";
+    disk_free_bytes: IntGauge, "Free bytes on the file system of the data directory";
+    disk_full: IntGauge, "1 if this node is rejecting writes because its disk is full";
+    storage_failed: IntGauge, "1 if the WAL or the storage engine has failed and needs a restart";
+    writes_rejected: Counter, "Replica writes rejected by this node";
+    writes_superseded: Counter,
+        "Writes retried with a new timestamp because a replica had a newer version, from a \
+         concurrent write or a fast clock";
+    clock_error_seconds: FloatGauge,
+        "Offset of this node's wall clock from its peers; 0 if within max-clock-offset";
+    hints_stored: Counter, "Hints stored for unreachable primaries";
+    hints_rejected: Counter, "Hints not stored: past the window or size limit, or unknown target";
+    hints_redirected: Counter, "Hints forwarded to the current owners of their keys";
+    hints_delivered: Counter, "Hints acknowledged by their target";
+    hints_expired: Counter, "Hints discarded: older than the hint window, or keyspace dropped";
+    hint_bytes: ByPeer<IntGauge>, "Bytes of undelivered hints, by target node";
+    refill_rows: Counter, "Rows received while refilling after data loss or a join";
+    refill_bytes: Counter, "Bytes received while refilling";
+    corrupt_rows_skipped: Counter, "Rows skipped during a copy because the source was corrupt";
+    peer_slow: ByPeer<IntGauge>, "1 if the peer responds much more slowly than other peers";
+    peer_read_latency_seconds: ByPeer<FloatGauge>, "Recent mean read latency of the peer";
+    peer_write_latency_seconds: ByPeer<FloatGauge>, "Recent mean write latency of the peer";
+    peer_connected: ByPeer<IntGauge>, "1 if the peer is connected";
     peer_messages_sent: ByPeer<Counter>, "Messages sent, by peer";
     peer_messages_received: ByPeer<Counter>, "Messages received, by peer";
     peer_frames_sent: ByPeer<Counter>, "Frames sent, by peer";
-    peer_queued_messages: ByPeer<Reading>, "Messages waiting to be sent, by peer";
-    rows_reaped: Counter, "Tombstones and expired values that were removed for good";
-    late_hints_dropped: Counter, "Hints that were older than deletes which were reaped";
-    outdated_writes_refused: Counter, "Writes that were older than deletes which were reaped";
-    anti_entropy_exchanges: Counter, "Comparisons of a partition with another replica of it";
-    anti_entropy_failures: Counter, "Comparisons that could not be ended";
-    anti_entropy_rows_sent: Counter, "Rows that another replica lacked and was sent";
-    anti_entropy_rows_fetched: Counter, "Rows that this node lacked and another replica had";
-    anti_entropy_row_bytes: Counter, "Bytes of the rows that were sent and fetched";
-    anti_entropy_tree_bytes: Counter, "Bytes of hashes and versions compared, of both replicas";
-    anti_entropy_rows_hashed: Counter, "Rows read to bring hash trees up to date";
-    anti_entropy_wrong_buckets: Counter, "Parts of hash trees that rows changed without a write";
-    anti_entropy_divergent_rows: Family<Label<u32>, Reading>,
-        "Rows of a partition that differed when it was last compared";
-    backup_age_seconds: Family<Label<String>, Reading>,
-        "Seconds since the last scheduled backup that succeeded was due, by destination";
-    backup_failures: Counter, "Scheduled backups that failed, each attempt that this node made";
-    backup_bytes: Counter, "Bytes of backups that this node wrote";
-    audit_lines: Counter, "Lines of the audit log";
-    audit_lines_lost: Counter, "Lines that the audit log lacks: its disk was slow, or full";
-    trace_spans_sent: Counter, "Spans of traces that the collector took";
-    trace_spans_dropped: Counter, "Spans that found no room, or that the collector did not take";
-    strangers_refused: Counter,
-        "Messages of nodes that were no members, as far as this one had heard, and were refused";
-    peer_unsound: Counter, "Times that a peer sent what no sound node sends, and was refused";
-    gossip_restarts: Counter, "Times that gossip had ended and was started anew";
-    gossip_refused: Counter, "Datagrams of gossip that no member had sealed";
-    drained: Reading, "1 while clients and leaders of this node are to go to others";
-    members: Reading, "Members of the cluster";
-    members_up: Reading, "Members that gossip holds to be alive";
-    partitions_unsettled: Reading, "Partitions on their way to where they are to lie";
-    partitions_without_quorum: Reading, "Partitions that cannot be read or written at QUORUM";
-    ring_epoch: Reading, "This node's count of ring changes";
+    peer_queued_messages: ByPeer<IntGauge>, "Messages queued for sending, by peer";
+    rows_reaped: Counter, "Tombstones and expired values permanently removed";
+    late_hints_dropped: Counter, "Hints dropped because they predate reaped tombstones";
+    outdated_writes_rejected: Counter, "Writes rejected because they predate reaped tombstones";
+    anti_entropy_exchanges: Counter, "Anti-entropy comparisons of a partition with a peer";
+    anti_entropy_failures: Counter, "Anti-entropy comparisons that did not complete";
+    anti_entropy_rows_sent: Counter, "Rows sent to other replicas by anti-entropy";
+    anti_entropy_rows_fetched: Counter, "Rows fetched from other replicas by anti-entropy";
+    anti_entropy_row_bytes: Counter, "Bytes of rows sent and fetched by anti-entropy";
+    anti_entropy_tree_bytes: Counter, "Bytes of hashes and versions exchanged by anti-entropy";
+    anti_entropy_rows_hashed: Counter, "Rows read to update hash trees";
+    anti_entropy_mismatched_buckets: Counter, "Hash tree buckets that changed without a write";
+    anti_entropy_divergent_rows: Family<Label<u32>, IntGauge>,
+        "Rows that differed in the last comparison, by partition";
+    backup_age_seconds: Family<Label<String>, IntGauge>,
+        "Seconds since the scheduled time of the last successful backup, by destination";
+    backup_failures: Counter, "Failed attempts at a scheduled backup on this node";
+    backup_bytes: Counter, "Backup bytes written by this node";
+    audit_lines: Counter, "Lines written to the audit log";
+    audit_lines_lost: Counter, "Audit log lines dropped because the disk was slow or full";
+    trace_spans_sent: Counter, "Trace spans accepted by the collector";
+    trace_spans_dropped: Counter, "Trace spans dropped: queue full or export failed";
+    non_member_messages_rejected: Counter,
+        "Peer messages rejected because the sender was not a known member";
+    peer_protocol_violations: Counter, "Peer messages rejected as protocol violations";
+    gossip_restarts: Counter, "Times that the gossip service stopped and was restarted";
+    gossip_datagrams_rejected: Counter, "Gossip datagrams that failed authentication";
+    drained: IntGauge, "1 if this node is drained";
+    members: IntGauge, "Cluster members";
+    members_up: IntGauge, "Cluster members that gossip considers alive";
+    partitions_moving: IntGauge, "Partitions that have not finished moving to their new owners";
+    partitions_without_quorum: IntGauge, "Partitions that are unreadable or unwritable at QUORUM";
+    ring_epoch: IntGauge, "The ring epoch known to this node";
 }
 
 impl Metrics {
-    /// The finished requests of each keyspace that has a label, and of `other` if there are any.
+    /// Returns the request totals of each keyspace that has its own metric label. The remaining
+    /// keyspaces are summed under the name `other`, which is included only if it has counted a
+    /// request.
     pub fn requests_by_keyspace(&self) -> Vec<(String, RequestTotals)> {
-        self.requests.totals()
+        self.requests.totals_by_keyspace()
     }
 
-    /// The number of group commits that were timed, and their seconds in all.
+    /// Returns the number of WAL group commits whose latency was measured, and their total duration
+    /// in seconds.
     pub fn wal_sync_totals(&self) -> (u64, f64) {
-        self.wal_sync_seconds.totals()
+        self.wal_sync_seconds.count_and_sum_seconds()
     }
 
-    /// Notes how many rows of a partition differed; nothing is said of partitions that never did.
-    pub fn note_divergence(&self, partition: PartitionId, rows: u64) {
+    /// Records how many rows of a partition differed between replicas in the last anti-entropy
+    /// comparison. No time series is created for a partition that has never diverged.
+    pub fn record_divergence(&self, partition: PartitionId, rows: u64) {
         let labels = [("partition", u32::from(partition.0))];
         if rows > 0 || self.anti_entropy_divergent_rows.get(&labels).is_some() {
             self.anti_entropy_divergent_rows.get_or_create(&labels).set(rows);
         }
     }
 
-    /// All metrics of the node and of its process, in the OpenMetrics format.
-    pub fn text(&self) -> String {
+    /// Encodes all node and process metrics in the OpenMetrics format.
+    pub fn encode_open_metrics(&self) -> String {
         let mut text = String::new();
         let mut process = Registry::default();
-        process.register_collector(Box::new(Process));
+        process.register_collector(Box::new(ProcessCollector));
         encode_registry(&mut text, &self.registry)
             .and_then(|()| encode(&mut text, &process))
             .expect("invariant: writing to a String does not fail");
         text
     }
+
+    /// Describes every metric that a node can export, sorted by name.
+    #[cfg(test)]
+    pub(crate) fn descriptions() -> std::collections::BTreeSet<MetricDescription> {
+        let describe = |name: &str, kind: &str, help: &str| MetricDescription {
+            name: if kind == "counter" { format!("{name}_total") } else { name.to_owned() },
+            kind: kind.to_owned(),
+            help: help.to_owned(),
+        };
+        // The request and process metrics are produced by collectors instead of being declared in
+        // `metrics!`, so take their descriptions from the output of a scrape.
+        let metrics = Metrics::default();
+        metrics.requests.record(None, OperationKind::Get, None, std::time::Duration::ZERO);
+        let text = metrics.encode_open_metrics();
+        let helps = text.lines().filter_map(|line| line.strip_prefix("# HELP ")?.split_once(' '));
+        let kinds = text.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split_once(' '));
+        let scraped = helps.zip(kinds).map(|((name, help), (_, kind))| describe(name, kind, help));
+        // A scrape omits metric families that have no samples yet, so read the descriptions of the
+        // declared metrics from the `metrics!` declarations instead.
+        let declared = declared_metrics().into_iter().map(|(name, kind, help)| {
+            describe(&format!("coterie_{name}"), kind.as_str(), &format!("{help}."))
+        });
+        scraped.chain(declared).collect()
+    }
 }
 
-/// Turns OpenMetrics into Prometheus' older text format, which declares a counter under its name
-/// with `_total`.
-pub(crate) fn prometheus_text(open_metrics: &str) -> String {
+/// The name, type and help text of a metric, which form one row in the metrics reference
+/// documentation.
+#[cfg(test)]
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct MetricDescription {
+    pub(crate) name: String,
+    pub(crate) kind: String,
+    pub(crate) help: String,
+}
+
+/// Converts OpenMetrics to the older Prometheus text format, in which a counter's declaration
+/// includes the `_total` suffix.
+pub(crate) fn to_prometheus_text(open_metrics: &str) -> String {
     let lines = || open_metrics.lines().filter(|line| *line != "# EOF");
     let counters: BTreeSet<&str> =
-        lines().filter_map(|it| it.strip_prefix("# TYPE ")?.strip_suffix(" counter")).collect();
+        lines().filter_map(|line| line.strip_prefix("# TYPE ")?.strip_suffix(" counter")).collect();
     let convert = |line: &str| match line.splitn(4, ' ').collect::<Vec<_>>()[..] {
-        ["#", word, name, rest] if counters.contains(name) => {
-            format!("# {word} {name}_total {rest}\n")
+        ["#", keyword, name, rest] if counters.contains(name) => {
+            format!("# {keyword} {name}_total {rest}\n")
         }
         _ => format!("{line}\n"),
     };
@@ -249,14 +297,14 @@ mod tests {
     #[test]
     fn finished_requests_are_counted_by_keyspace_and_result() {
         let metrics = Metrics::default();
-        metrics.requests.label_keyspaces(["a"].into_iter());
+        metrics.requests.assign_keyspace_labels(["a"].into_iter());
         let error = RequestError::not_serving("stops");
-        let took = Duration::from_millis(2);
-        metrics.requests.count(Some("a"), Operation::Put, None, took);
-        metrics.requests.count(Some("a"), Operation::Put, Some(&error), took * 1000);
-        metrics.wal_sync_seconds.observe(took);
+        let latency = Duration::from_millis(2);
+        metrics.requests.record(Some("a"), OperationKind::Put, None, latency);
+        metrics.requests.record(Some("a"), OperationKind::Put, Some(&error), latency * 1000);
+        metrics.wal_sync_seconds.observe(latency);
         assert_eq!(metrics.wal_sync_totals(), (1, 0.002));
-        let text = prometheus_text(&metrics.text());
+        let text = to_prometheus_text(&metrics.encode_open_metrics());
         for line in [
             "# TYPE coterie_requests_total counter",
             r#"coterie_requests_total{keyspace="a",operation="put",result="ok"} 1"#,
@@ -266,19 +314,19 @@ mod tests {
             r#"coterie_wal_sync_seconds_bucket{le="0.002"} 1"#,
             r#"coterie_wal_sync_seconds_bucket{le="+Inf"} 1"#,
         ] {
-            assert!(text.lines().any(|it| it == line), "{line} is missing from:\n{text}");
+            assert!(text.lines().any(|actual| actual == line), "{line} is missing from:\n{text}");
         }
     }
 
     #[test]
     fn every_metric_is_declared_once() {
-        // Strict readers of the format refuse a second declaration.
-        let text = Metrics::default().text();
+        // Strict Prometheus parsers reject output that declares the same metric twice.
+        let text = Metrics::default().encode_open_metrics();
         let mut declared: Vec<&str> = text.lines().filter(|l| l.starts_with("# TYPE ")).collect();
-        let all = declared.len();
+        let total = declared.len();
         declared.sort_unstable();
         declared.dedup();
-        assert_eq!(declared.len(), all, "{text}");
+        assert_eq!(declared.len(), total, "{text}");
         assert!(text.contains(r#"_count{keyspace="default",operation="delete"} 0"#), "{text}");
     }
 }

@@ -1,20 +1,20 @@
-//! TLS 1.3 on both ports of a node, and on the way to them.
+//! TLS 1.3 for a node's client and peer ports, and for connections to them.
 //!
-//! * One certificate serves both ports. Nodes, and Coterie's own clients, know a node by the DNS
-//!   name [`NODE_NAME`] in its certificate, wherever it is reached. So a certificate that the same
-//!   authority signed for a client does not make its owner a node.
-//! * The files are read again when they change. A certificate that does not go with its key, as
-//!   while the two are being replaced, changes nothing.
-//! * There is no early data and no resumption: each connection shows its certificates anew.
+//! * One certificate serves both ports. Nodes and Coterie's own clients verify a node by the DNS
+//!   name [`NODE_NAME`] in its certificate, not by its address. Client certificates do not contain
+//!   that name, so they cannot be used to impersonate a node even if they are from the same CA.
+//! * The certificate files are reloaded when they change. A certificate that does not match its
+//!   key, as happens while the two are being replaced, is ignored.
+//! * Early data and session resumption are disabled, so every connection presents its certificates.
 //!
-//! Caveat: while TLS is optional, a node goes on in clear with a peer that does not take it.
-//! An attacker who can change what travels can bring that about.
+//! Limitation: while TLS is optional, a node falls back to plaintext with a peer that does not
+//! support TLS. An active network attacker can force this downgrade.
 
-pub(crate) mod authority;
-pub(crate) mod key_folder;
+pub(crate) mod ca;
+pub(crate) mod key_dir;
+pub(crate) mod peer_certificate;
 pub(crate) mod pinned;
 pub(crate) mod public;
-pub(crate) mod shown;
 
 use std::future::Future;
 use std::io;
@@ -43,276 +43,310 @@ use tokio_util::either::Either;
 use tonic::codegen::Service;
 use webpki::EndEntityCert;
 
-use self::authority::{NodeName, server_name};
-use self::shown::{MemberKeys, Shown};
-use crate::config::changed_files::{Mark, mark_of, next_look};
-use crate::config::{TlsOptions, TlsUse};
+use self::ca::{NodeDnsName, server_name};
+use self::peer_certificate::{MemberKeys, PeerCertificate};
+use crate::config::file_watch::{FileVersion, file_version, wait_for_next_check};
+use crate::config::{TlsMode, TlsOptions};
 
-/// The DNS name that the certificates of nodes bear, and no others.
+/// The DNS name that the certificates of all cluster members share. Any certificate with this name
+/// is accepted as a node's, so it must never be issued to a client.
 pub(crate) const NODE_NAME: &str = "coterie-node";
 
-/// The first byte of a TLS connection (RFC 8446, section 5.1), with which no request in clear
-/// begins.
-const FIRST_BYTE: u8 = 0x16;
+/// The first byte of a TLS connection (RFC 8446, section 5.1). No plaintext request starts with it.
+const TLS_FIRST_BYTE: u8 = 0x16;
 
-/// How long the other side may take to shake hands.
-const HANDSHAKE_TIME_MAX: Duration = Duration::from_secs(10);
+/// Timeout of a TLS handshake.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How many hours before its certificate ends a node begins to warn: 14 days.
-const WARNING_HOURS: u64 = 14 * 24;
+/// How many hours before its certificate expires a node starts to warn (14 days).
+const EXPIRY_WARNING_HOURS: u64 = 14 * 24;
 
-/// Certificates that are good for longer than these ten years are not told apart.
-const HOURS_MAX: u64 = 10 * 365 * 24;
+/// How far into the future to search for a certificate's expiry time, in hours (10 years). A later
+/// expiry is reported as this limit.
+const MAX_EXPIRY_SEARCH_HOURS: u64 = 10 * 365 * 24;
 
-/// How often the log says at most that a connection was not let in: strangers can cause it.
-const REFUSAL_SECONDS: u64 = 10;
+/// Minimum number of seconds between log messages about failed handshakes, which any client can
+/// trigger.
+const REJECTION_LOG_INTERVAL_SECONDS: u64 = 10;
 
-/// A connection, encrypted or in clear.
-pub(crate) type Stream = Either<TcpStream, Box<TlsStream<TcpStream>>>;
+/// A plaintext or TLS connection.
+pub(crate) type MaybeTlsStream = Either<TcpStream, Box<TlsStream<TcpStream>>>;
 
-/// TLS of one node, or the lack of it.
+/// A node's TLS certificates and configuration. It also exists, without certificates, when TLS is
+/// disabled.
 #[derive(Debug)]
-pub(crate) struct Tls {
+pub(crate) struct NodeTls {
     options: TlsOptions,
-    /// `None` where there is no TLS.
-    current: RwLock<Option<Arc<Keys>>>,
-    /// The files as they were when they were last read.
-    seen: Mutex<[Mark; 3]>,
-    /// Why files that have changed are not used.
-    refused: Mutex<Option<String>>,
-    /// When the log last said who was not let in, in seconds.
-    said: Mutex<u64>,
-    members: RwLock<Arc<MemberKeys>>,
+    /// The configurations built from the most recently loaded certificate files, or `None` if TLS
+    /// is disabled.
+    current: RwLock<Option<Arc<TlsConfigs>>>,
+    /// The versions of the certificate, key and CA files when they were last read. Used to detect
+    /// changes to the files.
+    file_versions: Mutex<[FileVersion; 3]>,
+    /// The error from the last reload, if it failed.
+    reload_error: Mutex<Option<String>>,
+    /// When a failed handshake was last logged, in Unix seconds.
+    last_logged: Mutex<u64>,
+    member_keys: RwLock<Arc<MemberKeys>>,
 }
 
-/// The configurations that the files make.
+/// The rustls configurations built from the certificate files.
 #[derive(Debug)]
-struct Keys {
-    /// When other nodes cease to take the certificate: seconds since 1970, to the hour.
-    ends: u64,
-    own: CertificateDer<'static>,
+struct TlsConfigs {
+    /// When the certificate chain expires, in Unix seconds, accurate to one hour.
+    expires_at: u64,
+    certificate: CertificateDer<'static>,
     for_clients: Arc<ServerConfig>,
     for_peers: Arc<ServerConfig>,
     to_peers: Arc<ClientConfig>,
 }
 
-/// Those who connect to a port.
+/// Whether a port serves clients or peers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Side {
+pub(crate) enum PortKind {
     Clients,
     Peers,
 }
 
-impl Tls {
-    /// Reads the files that the options name, if they do.
-    pub(crate) fn open(options: TlsOptions) -> Result<Arc<Tls>, String> {
-        let seen = Mutex::new(marks(&options));
-        let current = RwLock::new(read(&options)?);
-        let (refused, said, members) = Default::default();
-        Ok(Arc::new(Tls { options, current, seen, refused, said, members }))
+impl NodeTls {
+    /// Loads the certificate files named in `options`, if any.
+    pub(crate) fn open(options: TlsOptions) -> Result<Arc<NodeTls>, String> {
+        let file_versions = Mutex::new(current_file_versions(&options));
+        let current = RwLock::new(load_configs(&options)?);
+        let (reload_error, last_logged, member_keys) = Default::default();
+        Ok(Arc::new(NodeTls {
+            options,
+            current,
+            file_versions,
+            reload_error,
+            last_logged,
+            member_keys,
+        }))
     }
 
-    /// Whether connections in clear are refused.
+    /// Returns whether plaintext connections are rejected.
     pub(crate) fn is_required(&self) -> bool {
-        self.options.cert.is_some() && self.options.usage != Some(TlsUse::Optional)
+        self.options.cert.is_some() && self.options.mode != Some(TlsMode::Optional)
     }
 
-    /// This node's name by the cluster's own authority; `None` with another one, or without TLS.
-    pub(crate) fn name(&self) -> Option<NodeName> {
-        NodeName::among(&names_in(&self.current.read().as_ref()?.own))
+    /// Returns the DNS name in this node's certificate that identifies the node and its cluster.
+    /// Returns `None` if TLS is disabled or the certificate is not from the built-in CA.
+    pub(crate) fn node_name(&self) -> Option<NodeDnsName> {
+        NodeDnsName::from_certificate_names(&dns_names(&self.current.read().as_ref()?.certificate))
     }
 
-    /// How long other nodes will take the certificate yet.
-    pub(crate) fn time_left(&self) -> Option<Duration> {
-        let ends = self.current.read().as_ref()?.ends;
-        Some(Duration::from_secs(ends.saturating_sub(UnixTime::now().as_secs())))
+    /// Returns the time until the certificate expires.
+    pub(crate) fn time_until_expiry(&self) -> Option<Duration> {
+        let expires_at = self.current.read().as_ref()?.expires_at;
+        Some(Duration::from_secs(expires_at.saturating_sub(UnixTime::now().as_secs())))
     }
 
-    /// The state of TLS in one word and in a sentence, for people.
-    pub(crate) fn condition(&self) -> (&'static str, String) {
-        if let Some(why) = &*self.refused.lock() {
-            return ("failed", format!("files have changed and cannot be used: {why}"));
+    /// Returns the TLS entry for status output: a state keyword, such as `off` or `failed`, and a
+    /// description.
+    pub(crate) fn status(&self) -> (&'static str, String) {
+        if let Some(reason) = &*self.reload_error.lock() {
+            return ("failed", format!("cannot reload the changed certificate files: {reason}"));
         }
         match (&self.options.cert, self.is_required()) {
-            (None, _) => ("off", "everything travels in clear".to_owned()),
-            (Some(_), true) => ("idle", "clients and peers must speak TLS".to_owned()),
-            (Some(_), false) => ("waiting", "connections in clear are still accepted".to_owned()),
+            (None, _) => ("off", "all traffic is plaintext".to_owned()),
+            (Some(_), true) => ("idle", "TLS is required for clients and peers".to_owned()),
+            (Some(_), false) => ("waiting", "plaintext connections are still accepted".to_owned()),
         }
     }
 
-    /// A warning once the certificate is about to end.
-    pub(crate) fn warning(&self) -> Option<String> {
-        let hours = self.time_left()?.as_secs().div_ceil(3600);
+    /// Returns a warning if the certificate expires soon.
+    pub(crate) fn expiry_warning(&self) -> Option<String> {
+        let hours = self.time_until_expiry()?.as_secs().div_ceil(3600);
         let left = match hours {
-            WARNING_HOURS.. => return None,
+            EXPIRY_WARNING_HOURS.. => return None,
             48.. => format!("{} days", hours / 24),
             _ => format!("{hours} hours"),
         };
         let file = self.options.cert.as_ref()?.display();
-        Some(format!("the certificate {file} is good for {left} more: replace the file"))
+        Some(format!("certificate {file} expires in {left}; replace the file"))
     }
 
-    /// Makes connections to peers. While TLS is optional, one that speaks none is spoken to in
-    /// clear; one whose certificate is not good is not.
-    pub(crate) fn to_peers(&self) -> Connector {
-        let tls = self.current.read().as_ref().map(|keys| Arc::clone(&keys.to_peers));
-        let or_in_clear = !self.is_required();
-        let trusts_cluster = self.name().is_some();
-        let members = self.members();
-        Connector { tls, or_in_clear, members, trusts_cluster, ..Connector::default() }
+    /// Returns a connector for connections to peers. While TLS is optional, the connector falls
+    /// back to plaintext if a peer does not support TLS. It never falls back if a peer presents an
+    /// invalid certificate.
+    pub(crate) fn peer_connector(&self) -> Connector {
+        let tls = self.current.read().as_ref().map(|configs| Arc::clone(&configs.to_peers));
+        let allow_plaintext = !self.is_required();
+        let trusts_only_builtin_ca = self.node_name().is_some();
+        let member_keys = self.member_keys();
+        Connector {
+            tls,
+            allow_plaintext,
+            member_keys,
+            trusts_only_builtin_ca,
+            ..Connector::default()
+        }
     }
 
-    /// Shakes hands over a connection whose first byte has come and is not read yet. One that
-    /// begins in clear stays so.
+    /// Accepts an incoming connection. Performs the TLS handshake if `first_byte`, which the caller
+    /// has peeked from the stream without consuming it, starts a handshake. Otherwise returns the
+    /// stream as plaintext.
     ///
     /// # Errors
-    /// When the other side does not shake hands in time, or shows no certificate that lets it in;
-    /// the log says so.
+    /// Fails if the handshake times out or the certificate is not accepted. The error is logged.
     pub(crate) async fn accept(
         &self,
         stream: TcpStream,
         first_byte: u8,
-        side: Side,
-    ) -> io::Result<Stream> {
+        side: PortKind,
+    ) -> io::Result<MaybeTlsStream> {
         let from = stream.peer_addr();
-        let accepted = self.shake_hands(stream, first_byte, side).await;
+        let accepted = self.handshake(stream, first_byte, side).await;
         if let (Err(error), Ok(from)) = (&accepted, from) {
-            let mut said = self.said.lock();
+            let mut last_logged = self.last_logged.lock();
             let now = UnixTime::now().as_secs();
-            if said.abs_diff(now) >= REFUSAL_SECONDS {
-                *said = now;
-                tracing::warn!(%from, %error, ?side, "a connection was not let in");
+            if last_logged.abs_diff(now) >= REJECTION_LOG_INTERVAL_SECONDS {
+                *last_logged = now;
+                tracing::warn!(%from, %error, ?side, "rejected a TLS connection");
             }
         }
         accepted
     }
 
-    async fn shake_hands(
+    async fn handshake(
         &self,
         stream: TcpStream,
         first_byte: u8,
-        side: Side,
-    ) -> io::Result<Stream> {
-        let keys = self.current.read().clone();
-        let Some(keys) = keys.filter(|_| first_byte == FIRST_BYTE) else {
+        side: PortKind,
+    ) -> io::Result<MaybeTlsStream> {
+        let configs = self.current.read().clone();
+        let Some(configs) = configs.filter(|_| first_byte == TLS_FIRST_BYTE) else {
             return Ok(Either::Left(stream));
         };
         let config = match side {
-            Side::Clients => &keys.for_clients,
-            Side::Peers => &keys.for_peers,
+            PortKind::Clients => &configs.for_clients,
+            PortKind::Peers => &configs.for_peers,
         };
-        let shaking = TlsAcceptor::from(Arc::clone(config)).accept(stream);
-        let stream = tokio::time::timeout(HANDSHAKE_TIME_MAX, shaking).await??;
-        let shown = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
-        let names = shown.map(names_in).unwrap_or_default();
-        // One that is about to join has its own name alone.
-        let joins = self.name().is_some() && NodeName::among(&names).is_some();
-        let is_node = joins || names.iter().any(|name| name.eq_ignore_ascii_case(NODE_NAME));
-        if side == Side::Peers && !is_node {
-            let why = format!("the certificate does not bear the name {NODE_NAME}");
-            return Err(io::Error::new(PermissionDenied, why));
+        let handshake = TlsAcceptor::from(Arc::clone(config)).accept(stream);
+        let stream = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await??;
+        let peer_certificate =
+            stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
+        let names = peer_certificate.map(dns_names).unwrap_or_default();
+        // A peer's certificate normally must contain `NODE_NAME`. The exception is a joining node,
+        // whose certificate from the built-in CA contains only its individual DNS name
+        // (`NodeDnsName`).
+        let is_joining =
+            self.node_name().is_some() && NodeDnsName::from_certificate_names(&names).is_some();
+        let is_node = is_joining || names.iter().any(|name| name.eq_ignore_ascii_case(NODE_NAME));
+        if side == PortKind::Peers && !is_node {
+            let reason = format!(
+                "the peer's certificate does not contain the name {NODE_NAME}, which is required \
+                 on the peer port; use a node certificate, or connect to the client port instead"
+            );
+            return Err(io::Error::new(PermissionDenied, reason));
         }
         Ok(Either::Right(Box::new(stream.into())))
     }
 
-    /// Reads the files again whenever they have changed.
-    pub(crate) async fn follow(self: Arc<Self>) {
+    /// Reloads the certificate files whenever they change.
+    pub(crate) async fn watch_files(self: Arc<Self>) {
         if self.current.read().is_none() {
             return;
         }
         loop {
-            next_look().await;
+            wait_for_next_check().await;
             let this = Arc::clone(&self);
-            // A file system that hangs must hold up nobody who is served.
-            let _unless_it_panics = tokio::task::spawn_blocking(move || this.look()).await;
+            // Use the blocking pool, so that a hung file system does not stall requests.
+            let _joined = tokio::task::spawn_blocking(move || this.reload_if_changed()).await;
         }
     }
 
-    /// Reads the files again if they are not as they were. Blocks on the disk.
-    pub(crate) fn look(&self) {
-        let mut seen = self.seen.lock();
-        let marks = marks(&self.options);
-        if marks != *seen {
-            *seen = marks;
-            *self.refused.lock() = match read(&self.options) {
-                Ok(keys) => {
-                    *self.current.write() = keys;
-                    tracing::info!("the certificates have changed; new connections use them");
+    /// Reloads the certificate files if they have changed. Blocks on disk I/O.
+    pub(crate) fn reload_if_changed(&self) {
+        let mut file_versions = self.file_versions.lock();
+        let latest_versions = current_file_versions(&self.options);
+        if latest_versions != *file_versions {
+            *file_versions = latest_versions;
+            *self.reload_error.lock() = match load_configs(&self.options) {
+                Ok(configs) => {
+                    *self.current.write() = configs;
+                    tracing::info!("reloaded TLS certificates; new connections will use them");
                     None
                 }
-                Err(why) => {
-                    tracing::warn!(%why, "the certificates that were in use stay so");
-                    Some(why)
+                Err(reason) => {
+                    tracing::warn!(%reason, "failed to reload TLS certificates; keeping the previous ones");
+                    Some(reason)
                 }
             };
         }
     }
 }
 
-fn marks(TlsOptions { cert, key, ca, .. }: &TlsOptions) -> [Mark; 3] {
-    [cert, key, ca].map(|path| mark_of(path.as_ref()?))
+/// Returns the modification time and length of the certificate, key and CA files, for detecting
+/// changes.
+fn current_file_versions(TlsOptions { cert, key, ca, .. }: &TlsOptions) -> [FileVersion; 3] {
+    [cert, key, ca].map(|path| file_version(path.as_ref()?))
 }
 
-fn names_in(certificate: &CertificateDer<'_>) -> Vec<String> {
+fn dns_names(certificate: &CertificateDer<'_>) -> Vec<String> {
     let parsed = EndEntityCert::try_from(certificate).ok();
-    parsed.iter().flat_map(|it| it.valid_dns_names()).map(str::to_owned).collect()
+    parsed.iter().flat_map(|parsed| parsed.valid_dns_names()).map(str::to_owned).collect()
 }
 
 /// A certificate chain with its private key.
-type Identity = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
+type CertificateAndKey = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
 
-fn read(options: &TlsOptions) -> Result<Option<Arc<Keys>>, String> {
+fn load_configs(options: &TlsOptions) -> Result<Option<Arc<TlsConfigs>>, String> {
     let TlsOptions { cert: Some(cert), key: Some(key), ca: Some(ca), client_certs, .. } = options
     else {
         return Ok(None);
     };
-    // Where a new certificate is found, that of its authority is, too: it is written first.
-    let own = identity(cert, key)?;
-    let roots = authorities(ca)?;
-    check(&roots, &own.0, UnixTime::now()).map_err(|error| {
+    // Read the certificate before the CA file. A renewal writes them in the opposite order, so a
+    // new certificate implies that the CA file is new too.
+    let local = load_certificate_and_key(cert, key)?;
+    let roots = load_root_certificates(ca)?;
+    verify_chain(&roots, &local.0, UnixTime::now()).map_err(|error| {
         let cert = cert.display();
         let ca = ca.display();
-        format!("other nodes would not take {cert}, with the authorities in {ca}: {error}")
+        format!("other nodes would reject {cert} when verifying it against {ca}: {error}")
     })?;
-    let misfit = |error: rustls::Error| {
+    let key_mismatch = |error: rustls::Error| {
         format!("{} cannot be used with the key in {}: {error}", cert.display(), key.display())
     };
-    Ok(Some(Arc::new(Keys {
-        ends: ends(&roots, &own.0),
-        own: own.0[0].clone(),
-        for_clients: server_config(&roots, &own, *client_certs).map_err(misfit)?,
-        for_peers: server_config(&roots, &own, true).map_err(misfit)?,
-        to_peers: client_config(&roots, Some(&own)).map_err(misfit)?,
+    Ok(Some(Arc::new(TlsConfigs {
+        expires_at: find_chain_expiry_time(&roots, &local.0),
+        certificate: local.0[0].clone(),
+        for_clients: server_config(&roots, &local, *client_certs).map_err(key_mismatch)?,
+        for_peers: server_config(&roots, &local, true).map_err(key_mismatch)?,
+        to_peers: client_config(&roots, Some(&local)).map_err(key_mismatch)?,
     })))
 }
 
-/// Checks a node's certificate as others do when it dials them, and when they dial it.
-fn check(
+/// Verifies a node certificate as peers would, both as a server and as a client certificate.
+fn verify_chain(
     roots: &Arc<RootCertStore>,
     chain: &[CertificateDer<'static>],
     now: UnixTime,
 ) -> Result<(), rustls::Error> {
     let unusable = |error: VerifierBuilderError| rustls::Error::General(error.to_string());
-    let (first, rest) = chain.split_first().expect("invariant: a chain that was read is not empty");
-    let dialled = WebPkiServerVerifier::builder_with_provider(Arc::clone(roots), provider());
-    let dialled = dialled.build().map_err(unusable)?;
-    let name = server_name(NodeName::among(&names_in(first)));
-    dialled.verify_server_cert(first, rest, &name, &[], now)?;
-    let dialling = WebPkiClientVerifier::builder_with_provider(Arc::clone(roots), provider());
-    dialling.build().map_err(unusable)?.verify_client_cert(first, rest, now)?;
+    let (first, rest) = chain.split_first().expect("invariant: a loaded chain is not empty");
+    let server_verifier =
+        WebPkiServerVerifier::builder_with_provider(Arc::clone(roots), crypto_provider());
+    let server_verifier = server_verifier.build().map_err(unusable)?;
+    let name = server_name(NodeDnsName::from_certificate_names(&dns_names(first)));
+    server_verifier.verify_server_cert(first, rest, &name, &[], now)?;
+    let client_verifier =
+        WebPkiClientVerifier::builder_with_provider(Arc::clone(roots), crypto_provider());
+    client_verifier.build().map_err(unusable)?.verify_client_cert(first, rest, now)?;
     Ok(())
 }
 
-/// When other nodes cease to take a certificate that they take now.
-fn ends(roots: &Arc<RootCertStore>, chain: &[CertificateDer<'static>]) -> u64 {
+/// Returns the Unix time at which a currently valid certificate chain expires, accurate to one
+/// hour. It is found by binary search for the latest time at which the chain still verifies.
+fn find_chain_expiry_time(roots: &Arc<RootCertStore>, chain: &[CertificateDer<'static>]) -> u64 {
     let now = UnixTime::now().as_secs();
     let after = |hours: u64| now + hours * 3600;
     let mut good = 0;
-    let mut bad = HOURS_MAX;
+    let mut bad = MAX_EXPIRY_SEARCH_HOURS;
     while bad - good > 1 {
         let middle = u64::midpoint(good, bad);
-        let then = UnixTime::since_unix_epoch(Duration::from_secs(after(middle)));
-        match check(roots, chain, then) {
+        let time = UnixTime::since_unix_epoch(Duration::from_secs(after(middle)));
+        match verify_chain(roots, chain, time) {
             Ok(()) => good = middle,
             Err(_) => bad = middle,
         }
@@ -320,18 +354,20 @@ fn ends(roots: &Arc<RootCertStore>, chain: &[CertificateDer<'static>]) -> u64 {
     after(good)
 }
 
-/// Cryptography without post-quantum key exchange: docs/decisions/0019 has the reason.
-pub(crate) fn provider() -> Arc<CryptoProvider> {
-    #[expect(deprecated, reason = "the alternative takes too long to build")]
+/// Returns the rustls crypto provider, which is based on `ring`. It does not support post-quantum
+/// key exchange (see design decision 0019).
+pub(crate) fn crypto_provider() -> Arc<CryptoProvider> {
+    #[expect(deprecated, reason = "the provider that replaces `ring` takes too long to build")]
     Arc::new(ring::default_provider())
 }
 
 fn server_config(
     roots: &Arc<RootCertStore>,
-    (chain, key): &Identity,
+    identity: &CertificateAndKey,
     certs_required: bool,
 ) -> Result<Arc<ServerConfig>, rustls::Error> {
-    let provider = provider();
+    let (chain, key) = identity;
+    let provider = crypto_provider();
     let verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(roots), provider.clone());
     let verifier = if certs_required { verifier } else { verifier.allow_unauthenticated() };
     let verifier = verifier.build().map_err(|error| rustls::Error::General(error.to_string()))?;
@@ -347,12 +383,12 @@ fn server_config(
 
 fn client_config(
     roots: &Arc<RootCertStore>,
-    identity: Option<&Identity>,
+    client_auth: Option<&CertificateAndKey>,
 ) -> Result<Arc<ClientConfig>, rustls::Error> {
-    let config = ClientConfig::builder_with_provider(provider())
+    let config = ClientConfig::builder_with_provider(crypto_provider())
         .with_protocol_versions(&[&TLS13])?
         .with_root_certificates(Arc::clone(roots));
-    let mut config = match identity {
+    let mut config = match client_auth {
         Some((chain, key)) => config.with_client_auth_cert(chain.clone(), key.clone_key())?,
         None => config.with_no_client_auth(),
     };
@@ -361,75 +397,83 @@ fn client_config(
     Ok(Arc::new(config))
 }
 
-/// How a client connects to nodes: it trusts the authorities in one file, and shows its certificate
-/// if it has one.
-pub(crate) fn to_nodes(
+/// Builds a client configuration that trusts the CAs in the file `ca`, with an optional client
+/// certificate and key.
+pub(crate) fn load_client_config(
     ca: &Path,
-    own: Option<(&Path, &Path)>,
+    client_auth: Option<(&Path, &Path)>,
 ) -> Result<Arc<ClientConfig>, String> {
-    let own = own.map(|(cert, key)| identity(cert, key)).transpose()?;
-    client_config(&authorities(ca)?, own.as_ref())
-        .map_err(|error| format!("the certificate does not go with its key: {error}"))
+    let client_auth =
+        client_auth.map(|(cert, key)| load_certificate_and_key(cert, key)).transpose()?;
+    client_config(&load_root_certificates(ca)?, client_auth.as_ref())
+        .map_err(|error| format!("the client certificate does not match its private key: {error}"))
 }
 
-fn authorities(path: &Path) -> Result<Arc<RootCertStore>, String> {
+fn load_root_certificates(path: &Path) -> Result<Arc<RootCertStore>, String> {
     let mut roots = RootCertStore::empty();
-    for certificate in certificates(path)? {
+    for certificate in load_certificates(path)? {
         let added = roots.add(certificate);
-        added.map_err(|error| format!("{} has no authority: {error}", path.display()))?;
+        added.map_err(|error| {
+            format!("{} contains an invalid CA certificate: {error}", path.display())
+        })?;
     }
     Ok(Arc::new(roots))
 }
 
-fn identity(cert: &Path, key: &Path) -> Result<Identity, String> {
-    let secret = PrivateKeyDer::from_pem_slice(&load(key)?);
-    let secret =
-        secret.map_err(|error| format!("{} has no private key: {error}", key.display()))?;
-    Ok((certificates(cert)?, secret))
+fn load_certificate_and_key(cert: &Path, key: &Path) -> Result<CertificateAndKey, String> {
+    let private_key = PrivateKeyDer::from_pem_slice(&read_file(key)?);
+    let private_key = private_key
+        .map_err(|error| format!("{} contains no private key: {error}", key.display()))?;
+    Ok((load_certificates(cert)?, private_key))
 }
 
-pub(crate) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
-    let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&load(path)?).collect();
+pub(crate) fn load_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
+    let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&read_file(path)?).collect();
     match found {
         Ok(found) if !found.is_empty() => Ok(found),
-        Ok(_) => Err(format!("{} has no certificate in PEM", path.display())),
-        Err(error) => Err(format!("{} is not in PEM: {error}", path.display())),
+        Ok(_) => Err(format!("{} contains no PEM certificate", path.display())),
+        Err(error) => Err(format!("{} is not valid PEM: {error}", path.display())),
     }
 }
 
-fn load(path: &Path) -> Result<Vec<u8>, String> {
+fn read_file(path: &Path) -> Result<Vec<u8>, String> {
     std::fs::read(path).map_err(|error| format!("cannot read {}: {error}", path.display()))
 }
 
-/// Makes the connections of a gRPC channel.
+/// Creates the connections of a gRPC channel.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Connector {
     tls: Option<Arc<ClientConfig>>,
-    /// Whether to go on in clear with a node that speaks no TLS.
-    or_in_clear: bool,
-    /// The node that is to be there. Only certificates of the cluster's own authority tell.
-    expected: Option<NodeName>,
-    members: Arc<MemberKeys>,
-    /// Whether the cluster's own authorities are the only ones that are trusted.
-    trusts_cluster: bool,
-    /// The certificate of the node that was expected and is there.
-    pub(crate) shown: Arc<Mutex<Shown>>,
-    made: Arc<AtomicUsize>,
+    /// Whether to fall back to plaintext if the server does not support TLS.
+    allow_plaintext: bool,
+    /// The node that is expected at the address being dialed. Its identity can be verified only if
+    /// its certificate is from the built-in CA.
+    expected: Option<NodeDnsName>,
+    member_keys: Arc<MemberKeys>,
+    /// Whether only the cluster's built-in CAs are trusted.
+    trusts_only_builtin_ca: bool,
+    /// The certificate that the server presented on the latest connection. It is set only if
+    /// `expected` is set.
+    pub(crate) peer_certificate: Arc<Mutex<PeerCertificate>>,
+    connections: Arc<AtomicUsize>,
 }
 
 impl Connector {
-    /// One that connects in clear where there is no configuration. It counts the connections
-    /// that it has made: before the first, nothing can have been sent.
-    pub(crate) fn new(tls: Option<Arc<ClientConfig>>, made: Arc<AtomicUsize>) -> Connector {
-        Connector { tls, made, ..Connector::default() }
+    /// Creates a connector, which uses plaintext if `tls` is `None`.
+    ///
+    /// The connector counts the connections that it establishes in `connections`. While that count
+    /// is 0, the caller knows that no request can have been sent.
+    pub(crate) fn new(tls: Option<Arc<ClientConfig>>, connections: Arc<AtomicUsize>) -> Connector {
+        Connector { tls, connections, ..Connector::default() }
     }
 
-    /// One that refuses a node whose certificate names another.
-    pub(crate) fn expecting(self, node: NodeName) -> Connector {
+    /// Returns a connector that rejects the server if its certificate names a node other than
+    /// `node`.
+    pub(crate) fn with_expected_node(self, node: NodeDnsName) -> Connector {
         Connector { expected: Some(node), ..self }
     }
 
-    async fn connect(&self, to: &str) -> io::Result<Stream> {
+    async fn connect(&self, to: &str) -> io::Result<MaybeTlsStream> {
         let open = async || {
             let stream = TcpStream::connect(to).await?;
             stream.set_nodelay(true)?;
@@ -437,30 +481,34 @@ impl Connector {
         };
         let stream = open().await?;
         let Some(config) = &self.tls else { return Ok(Either::Left(stream)) };
-        let name = server_name(self.expected.filter(|_| self.trusts_cluster));
-        let shaking = TlsConnector::from(Arc::clone(config)).connect(name, stream);
-        match tokio::time::timeout(HANDSHAKE_TIME_MAX, shaking).await? {
+        let name = server_name(self.expected.filter(|_| self.trusts_only_builtin_ca));
+        let handshake = TlsConnector::from(Arc::clone(config)).connect(name, stream);
+        match tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await? {
             Ok(stream) => {
                 let stream = Either::Right(Box::new(stream.into()));
                 let checked: Result<(), String> = self.expected.map_or(Ok(()), |expected| {
-                    let shown = Shown::by(&stream, self.trusts_cluster);
-                    expected.check(&shown.names)?;
-                    self.members.check(expected.node, &shown)?;
-                    *self.shown.lock() = shown;
+                    let peer_certificate =
+                        PeerCertificate::from_stream(&stream, self.trusts_only_builtin_ca);
+                    expected.check_certificate_names(&peer_certificate.names)?;
+                    self.member_keys.check_peer_key(expected.node, &peer_certificate)?;
+                    *self.peer_certificate.lock() = peer_certificate;
                     Ok(())
                 });
-                checked.map(|()| stream).map_err(|why| io::Error::new(PermissionDenied, why))
+                checked.map(|()| stream).map_err(|reason| io::Error::new(PermissionDenied, reason))
             }
-            Err(error) if !answers_in_clear(&error) => Err(error),
-            Err(_) if self.or_in_clear => Ok(Either::Left(open().await?)),
-            // The library speaks of a corrupt message.
-            Err(_) => Err(io::Error::other("it does not speak TLS")),
+            Err(error) if !is_plaintext_response(&error) => Err(error),
+            Err(_) if self.allow_plaintext => Ok(Either::Left(open().await?)),
+            // Replace rustls's misleading "corrupt message" error.
+            Err(_) => Err(io::Error::other(
+                "server does not support TLS; check the address, and that the server was started \
+                 with a certificate",
+            )),
         }
     }
 }
 
 impl Service<Uri> for Connector {
-    type Response = TokioIo<Stream>;
+    type Response = TokioIo<MaybeTlsStream>;
     type Error = io::Error;
     type Future = Pin<Box<dyn Future<Output = io::Result<Self::Response>> + Send>>;
 
@@ -473,13 +521,14 @@ impl Service<Uri> for Connector {
         Box::pin(async move {
             let to = to.authority().map(ToString::to_string).unwrap_or_default();
             let stream = this.connect(&to).await?;
-            this.made.fetch_add(1, Ordering::Release);
+            this.connections.fetch_add(1, Ordering::Release);
             Ok(TokioIo::new(stream))
         })
     }
 }
 
-fn answers_in_clear(error: &io::Error) -> bool {
+/// Returns whether a handshake failed because the server responded in plaintext.
+fn is_plaintext_response(error: &io::Error) -> bool {
     let cause = error.get_ref().and_then(|inner| inner.downcast_ref());
     matches!(cause, Some(rustls::Error::InvalidMessage(_)))
 }

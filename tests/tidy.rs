@@ -1,7 +1,7 @@
-//! Enforces what of the house style a machine can see, and says what to do instead.
+//! Enforces the parts of the project's style that can be checked automatically.
 //!
-//! `cargo test --test tidy`. The rules on single files stand in `tidy/rules.rs`; here are the
-//! files that they are applied to, and the bounds on the code as a whole.
+//! Run with `cargo test --test tidy`. The per-file rules are in `tidy/rules.rs`. This file selects
+//! the sources and holds the checks that span the whole repository.
 
 #[path = "tidy/cycles.rs"]
 mod cycles;
@@ -13,110 +13,113 @@ mod scanner;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use cycles::cycles;
-use rules::{Finding, RULES, SLEEPERS};
-use scanner::Source;
+use cycles::find_import_cycles;
+use rules::{RULES, RuleViolation, SLEEP_ALLOWLIST};
+use scanner::SourceFile;
 
-/// Where sources stand.
-const FOLDERS: [&str; 4] = ["src", "tests", "benches", "proto"];
+/// The directories to scan.
+const SOURCE_DIRS: [&str; 4] = ["src", "tests", "benches", "proto"];
 
 #[test]
-fn every_file_keeps_the_rules() {
-    let sources = sources();
+fn every_source_file_follows_the_style_rules() {
+    let sources = load_sources();
     let mut findings: Vec<String> = Vec::new();
     for (name, rule) in RULES {
         let found = sources.iter().flat_map(rule);
-        findings.extend(found.map(|finding| shown(name, &finding)));
+        findings.extend(found.map(|finding| format_violation(name, &finding)));
     }
     assert!(findings.is_empty(), "{} findings:\n{}", findings.len(), findings.join("\n"));
 }
 
 #[test]
-fn files_do_not_import_each_other_in_circles() {
-    let circles = cycles(&sources());
-    let shown: Vec<String> = circles.iter().map(|circle| circle.join(", ")).collect();
+fn source_files_have_no_import_cycles() {
+    let found_cycles = find_import_cycles(&load_sources());
+    let descriptions: Vec<String> = found_cycles.iter().map(|cycle| cycle.join(", ")).collect();
     assert!(
-        circles.is_empty(),
-        "{} circles of imports: move what several files need below them, or make one idea one \
-         file\n{}",
-        circles.len(),
-        shown.join("\n")
+        found_cycles.is_empty(),
+        "{} import cycles: move the shared code to a lower module, or merge the files\n{}",
+        found_cycles.len(),
+        descriptions.join("\n")
     );
 }
 
 #[test]
-fn pages_name_files_that_exist() {
-    let top = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let mut pages = vec![top.join("README.md"), top.join("CONTRIBUTING.md")];
-    collect(&top.join("docs"), "md", &mut pages);
+fn docs_refer_to_existing_files() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let mut pages = vec![root.join("README.md"), root.join("CONTRIBUTING.md")];
+    collect_files(&root.join("docs"), "md", &mut pages);
     let is_path = |word: &&str| {
-        ["src/", "tests/", "proto/", "benches/"].iter().any(|it| word.starts_with(it))
+        ["src/", "tests/", "proto/", "benches/"].iter().any(|prefix| word.starts_with(prefix))
     };
     for page in &pages {
-        let text = fs::read_to_string(page).expect("a page is UTF-8");
-        let named = text.split('`').skip(1).step_by(2).filter(is_path);
-        for path in named.filter(|path| !path.contains(['*', ' ', '{', '<'])) {
-            assert!(top.join(path).exists(), "{} names {path}, which is gone", page.display());
+        let text = fs::read_to_string(page).expect("documentation is UTF-8");
+        let referenced = text.split('`').skip(1).step_by(2).filter(is_path);
+        for path in referenced.filter(|path| !path.contains(['*', ' ', '{', '<'])) {
+            assert!(
+                root.join(path).exists(),
+                "{} refers to {path}, which does not exist",
+                page.display()
+            );
         }
     }
 }
 
 #[test]
-fn every_file_is_seen_and_every_excuse_is_needed() {
-    let sources = sources();
-    for needed in ["src/lib.rs", "src/types.rs", "tests/tidy.rs", "build.rs", "proto/kv.proto"] {
-        assert!(sources.iter().any(|source| source.path == needed), "{needed} was not scanned");
+fn required_files_are_scanned_and_sleep_allowlist_has_no_stale_entries() {
+    let sources = load_sources();
+    for required in ["src/lib.rs", "src/types.rs", "tests/tidy.rs", "build.rs", "proto/kv.proto"] {
+        assert!(sources.iter().any(|source| source.path == required), "{required} was not scanned");
     }
-    for (path, reason) in SLEEPERS {
+    for (path, reason) in SLEEP_ALLOWLIST {
         let source = sources.iter().find(|source| source.path == *path);
         let sleeps = source.is_some_and(|source| source.code.contains("::sleep"));
-        assert!(sleeps, "{path} no longer sleeps ({reason}): take it out of SLEEPERS");
+        assert!(sleeps, "{path} no longer sleeps ({reason}): remove it from SLEEP_ALLOWLIST");
     }
 }
 
-fn shown(rule: &str, finding: &Finding) -> String {
-    format!("  {}:{}: [{rule}] {}", finding.path, finding.line, finding.advice)
+fn format_violation(rule: &str, finding: &RuleViolation) -> String {
+    format!("  {}:{}: [{rule}] {}", finding.path, finding.line, finding.remedy)
 }
 
-fn sources() -> Vec<Source> {
-    let top = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let mut paths = vec![top.join("build.rs")];
-    for kind in ["rs", "proto"] {
-        FOLDERS.iter().for_each(|folder| collect(&top.join(folder), kind, &mut paths));
+fn load_sources() -> Vec<SourceFile> {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let mut paths = vec![root.join("build.rs")];
+    for extension in ["rs", "proto"] {
+        SOURCE_DIRS.iter().for_each(|dir| collect_files(&root.join(dir), extension, &mut paths));
     }
     paths.sort();
-    let mut sources: Vec<Source> = paths.iter().map(|path| read(top, path)).collect();
-    let hidden: Vec<String> = sources.iter().flat_map(test_only_files).collect();
+    let mut sources: Vec<SourceFile> = paths.iter().map(|path| read_source(root, path)).collect();
+    let test_only_paths: Vec<String> = sources.iter().flat_map(test_only_files).collect();
     for source in &mut sources {
         let inside = |file: &String| {
             source.path == format!("{file}.rs") || source.path.starts_with(&format!("{file}/"))
         };
-        source.test_only |= hidden.iter().any(inside);
+        source.test_only |= test_only_paths.iter().any(inside);
     }
     sources
 }
 
-/// The files of a kind below a folder.
-fn collect(folder: &Path, kind: &str, paths: &mut Vec<PathBuf>) {
-    let Ok(entries) = fs::read_dir(folder) else { return };
-    for entry in entries.map(|entry| entry.expect("a directory can be listed").path()) {
+/// Recursively collects the files with the given extension.
+fn collect_files(dir: &Path, extension: &str, paths: &mut Vec<PathBuf>) {
+    let Ok(entries) = fs::read_dir(dir) else { return };
+    for entry in entries.map(|entry| entry.expect("the directory is readable").path()) {
         if entry.is_dir() {
-            collect(&entry, kind, paths);
-        } else if entry.extension().is_some_and(|it| it == kind) {
+            collect_files(&entry, extension, paths);
+        } else if entry.extension().is_some_and(|actual| actual == extension) {
             paths.push(entry);
         }
     }
 }
 
-fn read(top: &Path, path: &Path) -> Source {
-    let text = fs::read_to_string(path).expect("a source is UTF-8");
-    let name = path.strip_prefix(top).expect("sources lie below the top");
-    Source::new(&name.to_string_lossy().replace('\\', "/"), &text)
+fn read_source(root: &Path, path: &Path) -> SourceFile {
+    let text = fs::read_to_string(path).expect("source files are UTF-8");
+    let name = path.strip_prefix(root).expect("sources are inside the repository");
+    SourceFile::new(&name.to_string_lossy().replace('\\', "/"), &text)
 }
 
-/// Files, without their `.rs`, that hold the test-only modules which a file declares.
-fn test_only_files(source: &Source) -> Vec<String> {
+/// Returns the paths, without `.rs`, of the test-only modules that a file declares.
+fn test_only_files(source: &SourceFile) -> Vec<String> {
     let stem = source.path.trim_end_matches(".rs");
-    let folder = stem.strip_suffix("/mod").or(stem.strip_suffix("/lib")).unwrap_or(stem);
-    source.test_only_modules().iter().map(|name| format!("{folder}/{name}")).collect()
+    let dir = stem.strip_suffix("/mod").or(stem.strip_suffix("/lib")).unwrap_or(stem);
+    source.test_only_modules().iter().map(|name| format!("{dir}/{name}")).collect()
 }

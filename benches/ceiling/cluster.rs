@@ -3,48 +3,50 @@
 use std::net::SocketAddr;
 use std::process::{Command, Stdio};
 
-use coterie::config::share_of_cores;
+use coterie::config::threads_per_node;
 use coterie::proto::v1;
 use coterie::proto::v1::admin_client::AdminClient;
 use tempfile::TempDir;
 use tonic::transport::Endpoint;
 
 use crate::AnyError;
-use crate::process::{CpuTime, Owned, free_address, resident_bytes, until};
+use crate::process::{ChildGuard, CpuTime, free_address, resident_bytes, wait_until};
 
-/// The metric that counts a node's `fdatasync` calls on its log.
+/// The metric that counts a node's `fdatasync` calls on the WAL.
 const WAL_SYNCS: &str = "coterie_wal_syncs_total";
 
-/// The nodes; they are killed, and their data deleted, when dropped.
-pub(crate) struct Nodes {
+/// A local cluster. Dropping it kills the nodes and deletes their data.
+pub(crate) struct BenchCluster {
     nodes: Vec<Node>,
     _directory: TempDir,
 }
 
+/// A running node process and its client address.
 struct Node {
     client: SocketAddr,
-    process: Owned,
+    process: ChildGuard,
 }
 
-impl Nodes {
-    /// Starts a cluster and waits until every node sees all.
+impl BenchCluster {
+    /// Starts a cluster and waits until every node sees all members up.
     pub(crate) async fn start(count: usize) -> Result<Self, AnyError> {
         let directory = tempfile::tempdir()?;
         let mut nodes = Vec::new();
         let mut seed = None;
         for index in 0..count {
             let peer = free_address()?;
-            nodes.push(start_node(&directory, (index, count), peer, seed)?);
+            nodes.push(start_node(&directory, index, count, peer, seed)?);
             seed = seed.or(Some(peer));
         }
-        let cluster = Nodes { nodes, _directory: directory };
-        until("the nodes do not see each other", async || cluster.all_ready().await).await?;
+        let cluster = BenchCluster { nodes, _directory: directory };
+        wait_until("the cluster did not form", async || cluster.all_nodes_see_all_members().await)
+            .await?;
         Ok(cluster)
     }
 
-    async fn all_ready(&self) -> bool {
+    async fn all_nodes_see_all_members(&self) -> bool {
         for node in &self.nodes {
-            if members_up(node.client).await < self.nodes.len() {
+            if count_members_up(node.client).await < self.nodes.len() {
                 return false;
             }
         }
@@ -59,27 +61,31 @@ impl Nodes {
         self.nodes.iter().map(|node| node.process.0.id())
     }
 
-    pub(crate) fn cpu_times(&self) -> Result<Vec<CpuTime>, AnyError> {
-        self.pids().map(CpuTime::of).collect()
+    pub(crate) fn cpu_time_per_node(&self) -> Result<Vec<CpuTime>, AnyError> {
+        self.pids().map(CpuTime::of_process).collect()
     }
 
-    pub(crate) fn cpu_time(&self) -> Result<CpuTime, AnyError> {
-        Ok(self.cpu_times()?.into_iter().fold(CpuTime::default(), CpuTime::plus))
+    pub(crate) fn total_cpu_time(&self) -> Result<CpuTime, AnyError> {
+        Ok(self.cpu_time_per_node()?.into_iter().fold(CpuTime::default(), CpuTime::plus))
     }
 
-    pub(crate) fn resident_bytes(&self) -> Result<Vec<u64>, AnyError> {
+    pub(crate) fn resident_bytes_per_node(&self) -> Result<Vec<u64>, AnyError> {
         self.pids().map(resident_bytes).collect()
     }
 
-    /// How often each node has synced its log.
-    pub(crate) fn wal_syncs(&self) -> Result<Vec<Option<f64>>, AnyError> {
-        self.nodes.iter().map(|node| Ok(counter(&metrics(node.client)?, WAL_SYNCS))).collect()
+    /// Returns the number of WAL syncs on each node.
+    pub(crate) fn wal_syncs_per_node(&self) -> Result<Vec<Option<f64>>, AnyError> {
+        self.nodes
+            .iter()
+            .map(|node| Ok(sum_counter(&fetch_metrics(node.client)?, WAL_SYNCS)))
+            .collect()
     }
 }
 
 fn start_node(
     directory: &TempDir,
-    (index, count): (usize, usize),
+    index: usize,
+    count: usize,
     peer: SocketAddr,
     seed: Option<SocketAddr>,
 ) -> Result<Node, AnyError> {
@@ -90,22 +96,22 @@ fn start_node(
         .arg(format!("--name=node-{}", index + 1))
         .arg(format!("--data-dir={}", directory.path().join(index.to_string()).display()))
         .arg("--log-level=warn")
-        .arg(format!("--worker-threads={}", share_of_cores(count)))
+        .arg(format!("--worker-threads={}", threads_per_node(count)))
         .arg(format!("--listen={client}"))
         .arg(format!("--peer-listen={peer}"))
         .args(seed.map(|seed| format!("--seeds={seed}")))
         .stdin(Stdio::null())
         .stdout(Stdio::null());
-    let process = Owned(command.spawn()?);
+    let process = ChildGuard(command.spawn()?);
     Ok(Node { client, process })
 }
 
-/// Members that a node sees up; 0 while it does not serve.
-async fn members_up(node: SocketAddr) -> usize {
+/// Returns how many members a node considers up, or 0 if the node is not ready.
+async fn count_members_up(node: SocketAddr) -> usize {
     let Ok(endpoint) = Endpoint::from_shared(format!("http://{node}")) else { return 0 };
     let Ok(channel) = endpoint.connect().await else { return 0 };
-    let answer = AdminClient::new(channel).status(v1::StatusRequest {}).await;
-    let Ok(status) = answer.map(tonic::Response::into_inner) else { return 0 };
+    let response = AdminClient::new(channel).status(v1::StatusRequest {}).await;
+    let Ok(status) = response.map(tonic::Response::into_inner) else { return 0 };
     match status.serving {
         Some(serving) if serving.ready => {
             status.members.iter().filter(|member| member.state == "up").count()
@@ -114,12 +120,12 @@ async fn members_up(node: SocketAddr) -> usize {
     }
 }
 
-fn metrics(node: SocketAddr) -> Result<String, AnyError> {
+fn fetch_metrics(node: SocketAddr) -> Result<String, AnyError> {
     Ok(ureq::get(format!("http://{node}/metrics")).call()?.body_mut().read_to_string()?)
 }
 
-/// A counter in Prometheus' text format, over all its labels.
-fn counter(metrics: &str, name: &str) -> Option<f64> {
+/// Sums a counter over all its labels in the Prometheus text format.
+fn sum_counter(metrics: &str, name: &str) -> Option<f64> {
     let lines = metrics.lines().filter_map(|line| {
         let rest = line.strip_prefix(name)?;
         let value = rest.starts_with([' ', '{']).then(|| rest.rsplit_once(' '))??.1;

@@ -1,4 +1,5 @@
-//! The ceiling: a bare tonic server with the same messages, which does nothing for its answers.
+//! The baseline for the benchmark: a gRPC server that accepts the same get and put messages as a
+//! Coterie node, but responds at once without storing anything.
 
 use std::net::SocketAddr;
 use std::process::{Command, Stdio};
@@ -10,21 +11,22 @@ use tonic::transport::{Endpoint, Server};
 use tonic::{Request, Response, Status};
 
 use crate::AnyError;
-use crate::process::{CpuTime, Owned, free_address, until};
+use crate::process::{ChildGuard, CpuTime, free_address, wait_until};
 
-/// The server, in a process of its own so that its CPU time can be told apart.
+/// The baseline server. It runs in its own process so that its CPU time can be measured separately.
 pub(crate) struct EchoServer {
     pub(crate) address: SocketAddr,
-    process: Owned,
+    process: ChildGuard,
 }
 
 impl EchoServer {
     pub(crate) fn cpu_time(&self) -> Result<CpuTime, AnyError> {
-        CpuTime::of(self.process.0.id())
+        CpuTime::of_process(self.process.0.id())
     }
 }
 
-/// Starts this program once more, as the server.
+/// Starts the baseline server in a child process, by running this benchmark's own executable with
+/// `--echo-server`.
 pub(crate) async fn start(value_size: usize) -> Result<EchoServer, AnyError> {
     let address = free_address()?;
     let child = Command::new(std::env::current_exe()?)
@@ -33,25 +35,27 @@ pub(crate) async fn start(value_size: usize) -> Result<EchoServer, AnyError> {
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .spawn()?;
-    let server = EchoServer { address, process: Owned(child) };
+    let server = EchoServer { address, process: ChildGuard(child) };
     let endpoint = Endpoint::from_shared(format!("http://{address}"))?;
-    until("the bare server does not start", async || endpoint.connect().await.is_ok()).await?;
+    wait_until("the echo server did not start", async || endpoint.connect().await.is_ok()).await?;
     Ok(server)
 }
 
-/// Is the server, until killed.
+/// Serves gets and puts on `address` until the process is killed. Every get returns a value of
+/// `value_size` bytes.
 pub(crate) async fn serve(address: SocketAddr, value_size: usize) -> Result<(), AnyError> {
-    let echo = Echo { value: Bytes::from(vec![0xff; value_size]) };
+    let echo = EchoService { value: Bytes::from(vec![0xff; value_size]) };
     Server::builder().tcp_nodelay(true).add_service(KvServer::new(echo)).serve(address).await?;
     Ok(())
 }
 
-struct Echo {
+/// The gRPC service of the baseline server. It stores nothing and answers every get with `value`.
+struct EchoService {
     value: Bytes,
 }
 
 #[tonic::async_trait]
-impl Kv for Echo {
+impl Kv for EchoService {
     async fn get(
         &self,
         request: Request<v1::GetRequest>,

@@ -1,13 +1,12 @@
-//! How near a cluster comes to what its transport allows, in one run: a bare tonic server that
-//! does nothing, and three real nodes, with the same payload, callers and connections.
+//! Measures how close a cluster comes to the limit of its transport. Compares a bare tonic server
+//! with three real nodes, using the same payload, callers and connections.
 //!
 //! ```text
 //! cargo bench --bench ceiling -- --seconds 5 --rounds 3 --json
 //! ```
 //!
-//! Rounds are interleaved, and a load's ratio is taken against the bare server of the same round,
-//! so that what else the machine does falls on both. Everything runs on this machine: servers and
-//! load generator share its cores.
+//! Workloads are interleaved, and each is compared with the bare server in the same round, so that
+//! background noise affects both. The servers and the load generator share this machine's cores.
 
 mod cluster;
 mod echo;
@@ -20,58 +19,61 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Parser;
-use coterie::cli::bench::grpc::{CallOptions, Cluster};
-use coterie::cli::bench::report::Report;
-use coterie::cli::bench::{Monitor, Plan, Stop, run};
+use coterie::cli::bench::grpc::{ClusterTarget, RequestOptions};
+use coterie::cli::bench::report::BenchReport;
+use coterie::cli::bench::{BenchMonitor, BenchPlan, StopCondition, run};
 use coterie::protocol::quorum::level::Level;
 
-use crate::cluster::Nodes;
+use crate::cluster::BenchCluster;
 use crate::process::CpuTime;
-use crate::report::{Idle, Measured, Summary};
+use crate::report::{IdleUsage, Measurement, Summary};
 
 type AnyError = Box<dyn Error>;
 
-/// The same load before each measurement, to open connections and warm caches.
+/// How long the workload runs before each measurement, to open connections and warm caches.
 const WARMUP: Duration = Duration::from_secs(1);
-/// How long the nodes rest before they are called idle, and how long they are then watched.
+/// How long to wait after the last workload, so that the nodes finish their background work before
+/// their idle CPU usage is measured.
 const SETTLE_TIME: Duration = Duration::from_secs(3);
+/// Length of the period over which the CPU usage of the idle nodes is measured.
 const IDLE_TIME: Duration = Duration::from_secs(10);
 
-/// A bare server against a cluster.
+/// Compare a cluster with a bare gRPC server.
 #[derive(Debug, Parser)]
 struct Args {
-    /// Seconds of each measurement.
+    /// Duration of each measurement, in seconds.
     #[arg(long, default_value_t = 5)]
     seconds: u64,
-    /// Rounds; medians are shown.
+    /// Number of times to measure each workload. The median result is reported.
     #[arg(long, default_value_t = 3)]
     rounds: usize,
-    /// Operations under way at once.
+    /// Number of concurrent operations.
     #[arg(long, default_value_t = 64)]
     callers: usize,
-    /// Bytes of a value.
+    /// Size of each value, in bytes.
     #[arg(long, default_value_t = 100)]
     value_size: usize,
-    /// Different keys.
+    /// Number of distinct keys.
     #[arg(long, default_value_t = 10_000)]
     keys: u64,
-    /// Nodes of the cluster; the bare server gets as many connections.
+    /// Number of nodes in the cluster. The load generator opens one connection to each node, and
+    /// equally many to the bare server.
     #[arg(long, default_value_t = 3)]
     nodes: usize,
     /// Print JSON.
     #[arg(long)]
     json: bool,
-    /// Be the bare server.
+    /// Instead of benchmarking, run the baseline gRPC server, which does no work, on this address.
     #[arg(long, hide = true)]
     echo_server: Option<std::net::SocketAddr>,
-    /// Passed by cargo.
+    /// Ignored. `cargo bench` passes this flag to every benchmark.
     #[arg(long, hide = true)]
     bench: bool,
 }
 
-/// What is measured in each round.
+/// A workload that is measured in each round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Load {
+enum Workload {
     EchoGet,
     GetOne,
     GetQuorum,
@@ -79,38 +81,44 @@ enum Load {
     PutQuorum,
 }
 
-impl Load {
-    const ALL: [Load; 5] =
-        [Load::EchoGet, Load::GetOne, Load::GetQuorum, Load::EchoPut, Load::PutQuorum];
+impl Workload {
+    const ALL: [Workload; 5] = [
+        Workload::EchoGet,
+        Workload::GetOne,
+        Workload::GetQuorum,
+        Workload::EchoPut,
+        Workload::PutQuorum,
+    ];
 
     fn name(self) -> &'static str {
         match self {
-            Load::EchoGet => "bare GET",
-            Load::GetOne => "GET at ONE",
-            Load::GetQuorum => "GET at QUORUM",
-            Load::EchoPut => "bare PUT",
-            Load::PutQuorum => "PUT at QUORUM",
+            Workload::EchoGet => "bare GET",
+            Workload::GetOne => "GET at ONE",
+            Workload::GetQuorum => "GET at QUORUM",
+            Workload::EchoPut => "bare PUT",
+            Workload::PutQuorum => "PUT at QUORUM",
         }
     }
 
-    /// The bare load that it is compared to.
-    fn ceiling(self) -> Load {
-        if self.writes() { Load::EchoPut } else { Load::EchoGet }
+    /// Returns the workload that this one is compared with: the same operation (get or put), sent
+    /// to the bare gRPC server.
+    fn baseline(self) -> Workload {
+        if self.is_write() { Workload::EchoPut } else { Workload::EchoGet }
     }
 
-    fn writes(self) -> bool {
-        matches!(self, Load::EchoPut | Load::PutQuorum)
+    fn is_write(self) -> bool {
+        matches!(self, Workload::EchoPut | Workload::PutQuorum)
     }
 
-    fn is_bare(self) -> bool {
-        self == self.ceiling()
+    fn targets_bare_server(self) -> bool {
+        self == self.baseline()
     }
 
-    fn level(self) -> Option<Level> {
+    fn consistency_level(self) -> Option<Level> {
         match self {
-            Load::GetOne => Some(Level::One),
-            Load::GetQuorum | Load::PutQuorum => Some(Level::Quorum),
-            Load::EchoGet | Load::EchoPut => None,
+            Workload::GetOne => Some(Level::One),
+            Workload::GetQuorum | Workload::PutQuorum => Some(Level::Quorum),
+            Workload::EchoGet | Workload::EchoPut => None,
         }
     }
 }
@@ -120,44 +128,45 @@ fn main() -> Result<(), AnyError> {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
     match args.echo_server {
         Some(address) => runtime.block_on(echo::serve(address, args.value_size)),
-        None => runtime.block_on(measure(&args)),
+        None => runtime.block_on(run_benchmark(&args)),
     }
 }
 
-async fn measure(args: &Args) -> Result<(), AnyError> {
+async fn run_benchmark(args: &Args) -> Result<(), AnyError> {
     let echo = echo::start(args.value_size).await?;
-    let nodes = Nodes::start(args.nodes).await?;
-    let fresh_bytes = nodes.resident_bytes()?;
-    let bench = Bench { args, echo: &echo, nodes: &nodes };
-    bench.preload().await?;
-    let mut measured: BTreeMap<Load, Vec<Measured>> = BTreeMap::new();
+    let nodes = BenchCluster::start(args.nodes).await?;
+    let fresh_bytes = nodes.resident_bytes_per_node()?;
+    let bench = BenchRunner { args, echo: &echo, nodes: &nodes };
+    bench.preload_keys().await?;
+    let mut measured: BTreeMap<Workload, Vec<Measurement>> = BTreeMap::new();
     for round in 1..=args.rounds {
-        for load in Load::ALL {
-            eprintln!("round {round} of {}: {}", args.rounds, load.name());
-            measured.entry(load).or_default().push(bench.measure(load).await?);
+        for workload in Workload::ALL {
+            eprintln!("round {round} of {}: {}", args.rounds, workload.name());
+            measured.entry(workload).or_default().push(bench.measure_workload(workload).await?);
         }
     }
     eprintln!("idle");
-    let idle = idle(&nodes, fresh_bytes).await?;
+    let idle = measure_idle_usage(&nodes, fresh_bytes).await?;
     let summary = Summary::new(&measured, idle);
-    println!("{}", if args.json { summary.json()? } else { summary.text() });
+    println!("{}", if args.json { summary.to_json()? } else { summary.to_text() });
     Ok(())
 }
 
-struct Bench<'a> {
+/// Runs workloads against the cluster and the baseline server.
+struct BenchRunner<'a> {
     args: &'a Args,
     echo: &'a echo::EchoServer,
-    nodes: &'a Nodes,
+    nodes: &'a BenchCluster,
 }
 
-impl Bench<'_> {
-    fn plan(&self, load: Load, stop: Stop) -> Plan {
-        Plan {
-            read_ratio: if load.writes() { 0.0 } else { 1.0 },
+impl BenchRunner<'_> {
+    fn plan_for_workload(&self, workload: Workload, stop: StopCondition) -> BenchPlan {
+        BenchPlan {
+            read_ratio: if workload.is_write() { 0.0 } else { 1.0 },
             keys: self.args.keys,
             skew: None,
             rate: None,
-            callers: self.args.callers,
+            concurrency: self.args.callers,
             stop,
             warmup: Duration::ZERO,
             preload: false,
@@ -165,83 +174,95 @@ impl Bench<'_> {
         }
     }
 
-    /// As many connections to the one bare server as to all nodes together.
-    async fn target(&self, load: Load) -> Result<Cluster, AnyError> {
-        let (addresses, connections) = match load.is_bare() {
+    /// Connects to the servers that `workload` measures: either the nodes or the bare gRPC server.
+    /// The total number of connections is the same in both cases.
+    async fn connect_target(&self, workload: Workload) -> Result<ClusterTarget, AnyError> {
+        let (addresses, connections) = match workload.targets_bare_server() {
             true => (vec![self.echo.address.to_string()], self.args.nodes),
             false => (self.nodes.client_addresses(), 1),
         };
-        let options = CallOptions {
+        let options = RequestOptions {
             connections,
             value_bytes: self.args.value_size,
-            level: load.level(),
+            level: workload.consistency_level(),
             r: 0,
             w: 0,
             timeout: None,
             retry_elsewhere: false,
             keyspace: String::new(),
         };
-        Ok(Cluster::connect(&addresses, options).await?)
+        Ok(ClusterTarget::connect(&addresses, options).await?)
     }
 
-    async fn preload(&self) -> Result<(), AnyError> {
-        let plan = self.plan(Load::PutQuorum, Stop::Operations(0));
-        let plan = Plan { preload: true, ..plan };
-        let target = self.target(Load::PutQuorum).await?;
-        run(&plan, &target, &Arc::new(Monitor::default())).await;
+    async fn preload_keys(&self) -> Result<(), AnyError> {
+        let plan = self.plan_for_workload(Workload::PutQuorum, StopCondition::Operations(0));
+        let plan = BenchPlan { preload: true, ..plan };
+        let target = self.connect_target(Workload::PutQuorum).await?;
+        run(&plan, &target, &Arc::new(BenchMonitor::default())).await;
         Ok(())
     }
 
-    async fn measure(&self, load: Load) -> Result<Measured, AnyError> {
-        let target = self.target(load).await?;
-        let monitor = Arc::new(Monitor::default());
-        run(&self.plan(load, Stop::After(WARMUP)), &target, &monitor).await;
-        let before = self.sample(load)?;
-        let stop = Stop::After(Duration::from_secs(self.args.seconds));
-        let report = run(&self.plan(load, stop), &target, &monitor).await;
-        let after = self.sample(load)?;
-        check(load, &report)?;
-        Ok(Measured::new(&report, &before, &after))
+    async fn measure_workload(&self, workload: Workload) -> Result<Measurement, AnyError> {
+        let target = self.connect_target(workload).await?;
+        let monitor = Arc::new(BenchMonitor::default());
+        run(&self.plan_for_workload(workload, StopCondition::After(WARMUP)), &target, &monitor)
+            .await;
+        let before = self.sample_resource_usage(workload)?;
+        let stop = StopCondition::After(Duration::from_secs(self.args.seconds));
+        let report = run(&self.plan_for_workload(workload, stop), &target, &monitor).await;
+        let after = self.sample_resource_usage(workload)?;
+        ensure_run_succeeded(workload, &report)?;
+        Ok(Measurement::new(&report, &before, &after))
     }
 
-    fn sample(&self, load: Load) -> Result<Sample, AnyError> {
-        let bare = load.is_bare();
-        Ok(Sample {
-            server: if bare { self.echo.cpu_time()? } else { self.nodes.cpu_time()? },
-            client: CpuTime::of(std::process::id())?,
-            wal_syncs: if bare { Vec::new() } else { self.nodes.wal_syncs()? },
+    fn sample_resource_usage(&self, workload: Workload) -> Result<ResourceSample, AnyError> {
+        let bare = workload.targets_bare_server();
+        Ok(ResourceSample {
+            server: if bare { self.echo.cpu_time()? } else { self.nodes.total_cpu_time()? },
+            client: CpuTime::of_process(std::process::id())?,
+            wal_syncs: if bare { Vec::new() } else { self.nodes.wal_syncs_per_node()? },
         })
     }
 }
 
-/// What has been used up so far.
-struct Sample {
+/// The CPU time and WAL syncs accumulated up to one instant. One sample is taken before a run and
+/// one after it.
+struct ResourceSample {
     server: CpuTime,
     client: CpuTime,
-    /// By node; `None` where the node does not tell.
+    /// WAL syncs per node, or `None` if a node does not report the metric.
     wal_syncs: Vec<Option<f64>>,
 }
 
-/// A figure that hides errors is worth nothing.
-fn check(load: Load, report: &Report) -> Result<(), AnyError> {
-    if report.failed() > 0 || report.operations == 0 || report.missing > 0 {
+/// Fails if the run had errors, which would make its results meaningless.
+fn ensure_run_succeeded(workload: Workload, report: &BenchReport) -> Result<(), AnyError> {
+    if report.failed_count() > 0 || report.operations == 0 || report.missing > 0 {
         let errors = &report.errors;
         let missing = report.missing;
-        let message = format!("{}: errors {errors:?}, {missing} not found", load.name());
+        let message = format!(
+            "workload {} did not run cleanly: errors {errors:?}, {missing} keys not found",
+            workload.name()
+        );
         return Err(message.into());
     }
     Ok(())
 }
 
-async fn idle(nodes: &Nodes, fresh_bytes: Vec<u64>) -> Result<Idle, AnyError> {
+async fn measure_idle_usage(
+    nodes: &BenchCluster,
+    fresh_bytes: Vec<u64>,
+) -> Result<IdleUsage, AnyError> {
     tokio::time::sleep(SETTLE_TIME).await;
-    let before = nodes.cpu_times()?;
+    let before = nodes.cpu_time_per_node()?;
     tokio::time::sleep(IDLE_TIME).await;
-    let spent = before.iter().zip(nodes.cpu_times()?).map(|(before, after)| after.since(*before));
+    let spent = before
+        .iter()
+        .zip(nodes.cpu_time_per_node()?)
+        .map(|(before, after)| after.duration_since(*before));
     let percent = spent.map(|spent| 100.0 * spent.as_secs_f64() / IDLE_TIME.as_secs_f64());
-    Ok(Idle {
+    Ok(IdleUsage {
         core_percent: percent.collect(),
         fresh_bytes,
-        resident_bytes: nodes.resident_bytes()?,
+        resident_bytes: nodes.resident_bytes_per_node()?,
     })
 }

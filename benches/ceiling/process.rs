@@ -1,4 +1,4 @@
-//! What Linux tells of a process, and children that end with this one.
+//! Process statistics from `/proc`, and helpers for child processes.
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::process::Child;
@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use crate::AnyError;
 
-/// Ticks per second in /proc: `USER_HZ`, which is 100 on every architecture that Linux runs
-/// tonic on.
+/// The unit of CPU times in `/proc`: `USER_HZ`, which is 100 on every Linux architecture that tonic
+/// supports.
 const TICKS_PER_SECOND: u64 = 100;
 
 /// CPU time that a process has used, in user and kernel mode.
@@ -17,16 +17,21 @@ pub(crate) struct CpuTime {
 }
 
 impl CpuTime {
-    /// Of a process that runs.
-    pub(crate) fn of(pid: u32) -> Result<Self, AnyError> {
+    /// Reads the CPU time of a running process.
+    pub(crate) fn of_process(pid: u32) -> Result<Self, AnyError> {
         let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
-        // The second field is the program's name in parentheses, which may hold anything.
-        let rest = stat.rsplit_once(')').map(|(_, rest)| rest).ok_or("an unknown /proc format")?;
+        // The second field is the command name in parentheses, and may contain any character.
+        let rest = stat.rsplit_once(')').map(|(_, rest)| rest).ok_or(
+            "/proc/PID/stat has an unexpected format: the command name has no closing parenthesis",
+        )?;
         let fields: Vec<&str> = rest.split_whitespace().collect();
         let ticks = |index: usize| -> Result<u64, AnyError> {
-            Ok(fields.get(index).ok_or("an unknown /proc format")?.parse()?)
+            Ok(fields
+                .get(index)
+                .ok_or("/proc/PID/stat has an unexpected format: the CPU time fields are missing")?
+                .parse()?)
         };
-        // Fields 14 and 15 of proc(5), counted from the third.
+        // `utime` and `stime` are fields 14 and 15 in proc(5), and `rest` starts at field 3.
         Ok(CpuTime { ticks: ticks(11)? + ticks(12)? })
     }
 
@@ -34,47 +39,52 @@ impl CpuTime {
         CpuTime { ticks: self.ticks + other.ticks }
     }
 
-    pub(crate) fn since(self, earlier: CpuTime) -> Duration {
+    pub(crate) fn duration_since(self, earlier: CpuTime) -> Duration {
         let ticks = self.ticks.saturating_sub(earlier.ticks);
         Duration::from_millis(ticks * 1000 / TICKS_PER_SECOND)
     }
 }
 
-/// Bytes of memory that a process has resident.
+/// Returns the resident memory of a process.
 pub(crate) fn resident_bytes(pid: u32) -> Result<u64, AnyError> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
-    let kib = line.and_then(|line| line.split_whitespace().next()).ok_or("no VmRSS")?;
+    let kib = line
+        .and_then(|line| line.split_whitespace().next())
+        .ok_or("/proc/PID/status has no VmRSS line, so the resident memory is unknown")?;
     Ok(kib.parse::<u64>()? * 1024)
 }
 
-/// How often and how long a process that starts is asked whether it is ready.
-const TRY_INTERVAL: Duration = Duration::from_millis(50);
-const TRIES_MAX: u32 = 600;
+/// How often a starting process is polled for readiness.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const MAX_POLLS: u32 = 600;
 
-/// Resolves once the condition holds.
-pub(crate) async fn until(what: &str, condition: impl AsyncFn() -> bool) -> Result<(), AnyError> {
-    for _ in 0..TRIES_MAX {
+/// Polls `condition` until it holds. Fails with the `failure` message after 30 seconds.
+pub(crate) async fn wait_until(
+    failure: &str,
+    condition: impl AsyncFn() -> bool,
+) -> Result<(), AnyError> {
+    for _ in 0..MAX_POLLS {
         if condition().await {
             return Ok(());
         }
-        tokio::time::sleep(TRY_INTERVAL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
-    Err(format!("{what} within {:?}", TRY_INTERVAL * TRIES_MAX).into())
+    Err(format!("{failure} within {:?}", POLL_INTERVAL * MAX_POLLS).into())
 }
 
-/// A child that is killed when dropped.
-pub(crate) struct Owned(pub(crate) Child);
+/// A child process that is killed on drop.
+pub(crate) struct ChildGuard(pub(crate) Child);
 
-impl Drop for Owned {
+impl Drop for ChildGuard {
     fn drop(&mut self) {
-        // It may have ended by itself; then there is nothing to do.
+        // Ignore errors: the process may already have exited.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
-/// An address of this machine on which nobody listens at the moment.
+/// Returns a loopback address with a port that is currently free.
 pub(crate) fn free_address() -> Result<SocketAddr, AnyError> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
     Ok(listener.local_addr()?)

@@ -1,46 +1,50 @@
-//! A strong keyspace as programs use it: by one `coterie::Client` for all callers.
+//! Drives a strong keyspace the way an application would: through one `coterie::Client` that all
+//! callers share.
 
 use bytes::Bytes;
 use coterie::Client;
-use coterie::cli::bench::{Action, Caller, Done, Failed, Step, Target};
+use coterie::cli::bench::{BenchClient, BenchOp, BenchTarget, OpError, OpKind, OpSuccess};
 use coterie::client::{ClientError, Keyspace};
 
-use crate::{key, strong, value};
+use crate::{format_key, strong, value_for_caller};
 
-/// The keyspace, which all callers share.
-pub(crate) struct Shared {
+/// A benchmark target whose callers share one client.
+pub(crate) struct SharedClient {
     keyspace: Keyspace,
     value_bytes: usize,
 }
 
-impl Shared {
+impl SharedClient {
     pub(crate) fn connect(nodes: Vec<String>, value_bytes: usize) -> Result<Self, ClientError> {
         let client = Client::builder().nodes(nodes).connect()?;
-        Ok(Shared { keyspace: client.keyspace(strong::KEYSPACE), value_bytes })
+        Ok(SharedClient { keyspace: client.keyspace(strong::KEYSPACE), value_bytes })
     }
 }
 
-impl Target for Shared {
-    type Caller = ClientCaller;
+impl BenchTarget for SharedClient {
+    type Client = ClientCaller;
 
-    fn caller(&self, index: usize) -> ClientCaller {
-        ClientCaller { keyspace: self.keyspace.clone(), value: value(index, self.value_bytes) }
+    fn new_client(&self, index: usize) -> ClientCaller {
+        ClientCaller {
+            keyspace: self.keyspace.clone(),
+            value: value_for_caller(index, self.value_bytes),
+        }
     }
 }
 
-/// One task of a program.
+/// One task of the simulated application.
 pub(crate) struct ClientCaller {
     keyspace: Keyspace,
     value: Bytes,
 }
 
-impl Caller for ClientCaller {
-    async fn call(&mut self, step: Step) -> Result<Done, Failed> {
-        let done = match step.action {
-            Action::Put => self.put(step.key).await,
-            Action::Get => self.get(step.key).await,
+impl BenchClient for ClientCaller {
+    async fn execute(&mut self, step: BenchOp) -> Result<OpSuccess, OpError> {
+        let result = match step.kind {
+            OpKind::Put => self.put(step.key).await,
+            OpKind::Get => self.get(step.key).await,
         };
-        done.map_err(|error| Failed {
+        result.map_err(|error| OpError {
             kind: format!("{:?}", error.outcome()),
             message: error.to_string(),
         })
@@ -48,14 +52,14 @@ impl Caller for ClientCaller {
 }
 
 impl ClientCaller {
-    async fn put(&self, number: u64) -> Result<Done, ClientError> {
-        self.keyspace.put(key(number), self.value.clone()).await?;
-        Ok(Done { value_bytes: self.value.len() as u64, ..Done::default() })
+    async fn put(&self, number: u64) -> Result<OpSuccess, ClientError> {
+        self.keyspace.put(format_key(number), self.value.clone()).await?;
+        Ok(OpSuccess { value_bytes: self.value.len() as u64, ..OpSuccess::default() })
     }
 
-    async fn get(&self, number: u64) -> Result<Done, ClientError> {
-        let found = self.keyspace.get(key(number)).await?;
+    async fn get(&self, number: u64) -> Result<OpSuccess, ClientError> {
+        let found = self.keyspace.get(format_key(number)).await?;
         let value_bytes = found.as_ref().map_or(0, |value| value.bytes.len() as u64);
-        Ok(Done { value_bytes, missing: found.is_none(), ..Done::default() })
+        Ok(OpSuccess { value_bytes, missing: found.is_none(), ..OpSuccess::default() })
     }
 }

@@ -1,17 +1,19 @@
-//! etcd's key-value service as a target: the few messages that a load needs, by their published
-//! field numbers (etcd v3 API, `rpc.proto` and `kv.proto`); what is not named here is skipped.
+//! A benchmark target for etcd's key-value service.
+//!
+//! Defines only the messages and fields that the benchmark needs, with their published field
+//! numbers (etcd v3 API, `rpc.proto` and `kv.proto`).
 
 use std::net::SocketAddr;
 
 use bytes::Bytes;
-use coterie::cli::bench::{Action, Caller, Done, Failed, Step, Target};
+use coterie::cli::bench::{BenchClient, BenchOp, BenchTarget, OpError, OpKind, OpSuccess};
 use http::uri::PathAndQuery;
 use tonic::client::Grpc;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Status};
 use tonic_prost::ProstCodec;
 
-use crate::{AnyError, key, value};
+use crate::{AnyError, format_key, value_for_caller};
 
 #[derive(Clone, PartialEq, prost::Message)]
 struct RangeRequest {
@@ -44,15 +46,16 @@ struct PutRequest {
 #[derive(Clone, PartialEq, prost::Message)]
 struct PutResponse {}
 
-/// Members to put load on.
-pub(crate) struct Etcd {
-    /// By connection, then by member.
+/// The connections to an etcd cluster.
+pub(crate) struct EtcdTarget {
+    /// The connections, ordered so that adjacent entries go to different etcd members. Callers take
+    /// them in turn, which spreads the callers over the members.
     channels: Vec<Channel>,
     value_bytes: usize,
 }
 
-impl Etcd {
-    /// Opens so many connections to each member.
+impl EtcdTarget {
+    /// Opens `connections` connections to each member.
     pub(crate) async fn connect(
         members: &[SocketAddr],
         connections: usize,
@@ -61,48 +64,48 @@ impl Etcd {
         let mut channels = Vec::new();
         for _ in 0..connections {
             for member in members {
-                channels.push(channel(*member).await?);
+                channels.push(connect_channel(*member).await?);
             }
         }
-        Ok(Etcd { channels, value_bytes })
+        Ok(EtcdTarget { channels, value_bytes })
     }
 }
 
-async fn channel(member: SocketAddr) -> Result<Channel, AnyError> {
+async fn connect_channel(member: SocketAddr) -> Result<Channel, AnyError> {
     let endpoint = Endpoint::from_shared(format!("http://{member}"))?;
     Ok(endpoint.tcp_nodelay(true).connect().await?)
 }
 
-/// Whether a member answers a linearizable read, for which it needs a leader.
-pub(crate) async fn answers(member: SocketAddr) -> bool {
-    let Ok(channel) = channel(member).await else { return false };
+/// Returns whether a member serves a linearizable read, which requires a leader.
+pub(crate) async fn is_serving(member: SocketAddr) -> bool {
+    let Ok(channel) = connect_channel(member).await else { return false };
     let request = RangeRequest { key: Bytes::from_static(b"ready") };
-    range(&mut Grpc::new(channel), request).await.is_ok()
+    send_range_request(&mut Grpc::new(channel), request).await.is_ok()
 }
 
-impl Target for Etcd {
-    type Caller = EtcdCaller;
+impl BenchTarget for EtcdTarget {
+    type Client = EtcdCaller;
 
-    fn caller(&self, index: usize) -> EtcdCaller {
+    fn new_client(&self, index: usize) -> EtcdCaller {
         let channel = self.channels[index % self.channels.len()].clone();
-        EtcdCaller { client: Grpc::new(channel), value: value(index, self.value_bytes) }
+        EtcdCaller { client: Grpc::new(channel), value: value_for_caller(index, self.value_bytes) }
     }
 }
 
-/// One user of etcd, who stays with one member.
+/// One etcd client, pinned to one member.
 pub(crate) struct EtcdCaller {
     client: Grpc<Channel>,
     value: Bytes,
 }
 
-impl Caller for EtcdCaller {
-    async fn call(&mut self, step: Step) -> Result<Done, Failed> {
-        let key = Bytes::from(key(step.key));
-        let done = match step.action {
-            Action::Put => self.put(key).await,
-            Action::Get => self.get(key).await,
+impl BenchClient for EtcdCaller {
+    async fn execute(&mut self, step: BenchOp) -> Result<OpSuccess, OpError> {
+        let key = Bytes::from(format_key(step.key));
+        let result = match step.kind {
+            OpKind::Put => self.put(key).await,
+            OpKind::Get => self.get(key).await,
         };
-        done.map_err(|status| Failed {
+        result.map_err(|status| OpError {
             kind: format!("{:?}", status.code()),
             message: status.message().to_owned(),
         })
@@ -110,31 +113,34 @@ impl Caller for EtcdCaller {
 }
 
 impl EtcdCaller {
-    async fn put(&mut self, key: Bytes) -> Result<Done, Status> {
+    async fn put(&mut self, key: Bytes) -> Result<OpSuccess, Status> {
         let request = PutRequest { key, value: self.value.clone() };
         let value_bytes = request.value.len() as u64;
-        ready(&mut self.client).await?;
+        wait_until_ready(&mut self.client).await?;
         let path = PathAndQuery::from_static("/etcdserverpb.KV/Put");
         let codec = ProstCodec::<PutRequest, PutResponse>::default();
         self.client.unary(Request::new(request), path, codec).await?;
-        Ok(Done { value_bytes, ..Done::default() })
+        Ok(OpSuccess { value_bytes, ..OpSuccess::default() })
     }
 
-    async fn get(&mut self, key: Bytes) -> Result<Done, Status> {
-        let answer = range(&mut self.client, RangeRequest { key }).await?;
-        let found = answer.kvs.first();
+    async fn get(&mut self, key: Bytes) -> Result<OpSuccess, Status> {
+        let response = send_range_request(&mut self.client, RangeRequest { key }).await?;
+        let found = response.kvs.first();
         let value_bytes = found.map_or(0, |found| found.value.len() as u64);
-        Ok(Done { value_bytes, missing: found.is_none(), ..Done::default() })
+        Ok(OpSuccess { value_bytes, missing: found.is_none(), ..OpSuccess::default() })
     }
 }
 
-async fn range(client: &mut Grpc<Channel>, request: RangeRequest) -> Result<RangeResponse, Status> {
-    ready(client).await?;
+async fn send_range_request(
+    client: &mut Grpc<Channel>,
+    request: RangeRequest,
+) -> Result<RangeResponse, Status> {
+    wait_until_ready(client).await?;
     let path = PathAndQuery::from_static("/etcdserverpb.KV/Range");
     let codec = ProstCodec::<RangeRequest, RangeResponse>::default();
     Ok(client.unary(Request::new(request), path, codec).await?.into_inner())
 }
 
-async fn ready(client: &mut Grpc<Channel>) -> Result<(), Status> {
+async fn wait_until_ready(client: &mut Grpc<Channel>) -> Result<(), Status> {
     client.ready().await.map_err(|error| Status::unavailable(error.to_string()))
 }

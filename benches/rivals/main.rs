@@ -1,28 +1,27 @@
-//! Coterie beside etcd and Redis, in one run on this machine, all with every write synced to disk.
+//! Compares Coterie with etcd and Redis on this machine. All three sync every write to disk.
 //!
 //! ```text
 //! cargo bench --bench rivals -- --seconds 5 --rounds 3
 //! ```
 //!
-//! It prints two tables. The first has the CPU time that servers take for an operation: by gRPC,
-//! one at a time, and by Redis's protocol, several in a pipeline. Its unit is an empty call of a
-//! bare gRPC server in the same round, so that figures of different machines can be compared. The
-//! second table has throughput and latency of `coterie::Client` against etcd's own API.
+//! The output has two tables. The first shows throughput, latency and server CPU time for unary
+//! gRPC calls and for pipelined RESP commands. The second compares `coterie::Client` with etcd's
+//! API. `--json` also reports a bare gRPC server as a baseline.
 //!
-//! Programs are looked for in `PATH` (Debian's packages: `etcd-server`, `redis-server`). The tables
-//! leave out those that are missing, and say so. Rounds are interleaved, and ratios are taken
-//! within a round, so that what else the machine does falls on both sides. All servers and the load
-//! generator share this machine's cores, and the servers that are not under load idle meanwhile.
+//! The binaries are looked up in `PATH` (Debian packages `etcd-server` and `redis-server`). Missing
+//! ones are skipped with a note. Workloads are interleaved and ratios are computed within a round,
+//! so that background noise affects both sides. All servers and the load generator share this
+//! machine's cores, and the servers that are not being measured are idle.
 
 mod client;
-#[allow(dead_code, reason = "the ceiling asks a cluster for more figures than this comparison")]
+#[allow(dead_code, reason = "shared with the ceiling benchmark, which uses more of it")]
 #[path = "../ceiling/cluster.rs"]
 mod cluster;
 #[path = "../ceiling/echo.rs"]
 mod echo;
 mod etcd;
 mod members;
-#[allow(dead_code, reason = "the ceiling asks a process for more figures than this comparison")]
+#[allow(dead_code, reason = "shared with the ceiling benchmark, which uses more of it")]
 #[path = "../ceiling/process.rs"]
 mod process;
 mod redis;
@@ -41,69 +40,70 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::Parser;
-use coterie::cli::bench::grpc::{CallOptions, Cluster};
-use coterie::cli::bench::report::Report;
-use coterie::cli::bench::{Monitor, Plan, Stop, Target, run};
+use coterie::cli::bench::grpc::{ClusterTarget, RequestOptions};
+use coterie::cli::bench::report::BenchReport;
+use coterie::cli::bench::{BenchMonitor, BenchPlan, BenchTarget, StopCondition, run};
 use coterie::protocol::quorum::level::Level;
 
-use crate::client::Shared;
-use crate::cluster::Nodes;
+use crate::client::SharedClient;
+use crate::cluster::BenchCluster;
 use crate::echo::EchoServer;
-use crate::etcd::Etcd;
-use crate::members::Members;
+use crate::etcd::EtcdTarget;
+use crate::members::EtcdCluster;
 use crate::process::CpuTime;
-use crate::redis::{DEPTH, Pipelines, Redis};
-use crate::summary::{Measured, Summary};
+use crate::redis::{PIPELINE_DEPTH, RedisServer, RespTarget};
+use crate::summary::{Measurement, Summary};
 
 type AnyError = Box<dyn Error>;
 
-/// The same load before each measurement, to open connections and warm caches.
+/// How long the workload runs before each measurement, to open connections and warm caches.
 const WARMUP: Duration = Duration::from_secs(1);
-/// Nodes of either cluster.
+/// Number of nodes in the Coterie and etcd clusters.
 const NODES: usize = 3;
-/// Connections of the first table, each with one caller.
+/// Number of connections in the unary gRPC and pipelined RESP workloads. Each connection has one
+/// caller.
 const CONNECTIONS: usize = 64;
-/// Callers of the second table, who share a client.
+/// Numbers of concurrent callers to measure in the workloads where all callers share one client.
 const CALLERS: [usize; 2] = [64, 1024];
-/// Different keys.
+/// Number of distinct keys.
 const KEYS: u64 = 10_000;
 
-/// Coterie beside etcd and Redis.
+/// Compare Coterie with etcd and Redis.
 #[derive(Debug, Parser)]
 struct Args {
-    /// The etcd program; looked for in PATH when absent.
+    /// Path of the etcd binary. Defaults to the one in PATH.
     #[arg(long)]
     etcd: Option<PathBuf>,
-    /// The redis-server program; looked for in PATH when absent.
+    /// Path of the redis-server binary. Defaults to the one in PATH.
     #[arg(long)]
     redis: Option<PathBuf>,
-    /// Only loads whose names contain this, such as "strong PUT".
+    /// Run only the workloads whose names contain this text, such as "strong PUT".
     #[arg(long, default_value = "")]
     only: String,
-    /// Seconds of each measurement.
+    /// Duration of each measurement, in seconds.
     #[arg(long, default_value_t = 5)]
     seconds: u64,
-    /// Rounds; medians are shown.
+    /// Number of times to measure each workload. The median result is reported.
     #[arg(long, default_value_t = 3)]
     rounds: usize,
-    /// Bytes of a value.
+    /// Size of each value, in bytes.
     #[arg(long, default_value_t = 100)]
     value_size: usize,
-    /// Print all figures of all loads as JSON.
+    /// Print all results as JSON.
     #[arg(long)]
     json: bool,
-    /// Be the bare server.
+    /// Instead of benchmarking, run the baseline gRPC server, which does no work, on this address.
     #[arg(long, hide = true)]
     echo_server: Option<SocketAddr>,
-    /// Passed by cargo.
+    /// Ignored. `cargo bench` passes this flag to every benchmark.
     #[arg(long, hide = true)]
     bench: bool,
 }
 
-/// Who serves a load.
+/// The system under test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum System {
-    /// A gRPC server that does nothing for its answers.
+enum BenchmarkedSystem {
+    /// A gRPC server that does no work.
     Bare,
     /// A quorum keyspace.
     Quorum,
@@ -113,70 +113,86 @@ enum System {
     Redis,
 }
 
-/// How a load is sent.
+/// How requests are sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Way {
-    /// By gRPC, one call at a time over each connection.
+enum RequestStyle {
+    /// gRPC, with one call in flight per connection.
     Unary,
-    /// By Redis's protocol, several commands at a time over each connection.
+    /// RESP, with several commands in flight per connection.
     Pipelined,
-    /// As programs do: all callers share one connection to each node.
+    /// The client library: all callers share one connection to each node.
     Client,
 }
 
-/// One measurement of each round.
+/// A workload that is measured in each round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Load {
-    system: System,
-    way: Way,
-    writes: bool,
+struct Workload {
+    system: BenchmarkedSystem,
+    style: RequestStyle,
+    is_write: bool,
     callers: usize,
 }
 
-/// Empty calls, by which servers' CPU time is told.
-const ECHO: Load =
-    Load { system: System::Bare, way: Way::Unary, writes: false, callers: CONNECTIONS };
+/// The baseline workload: gRPC calls to a server that does no work. The server CPU time of other
+/// workloads is also reported as a multiple of this workload's.
+const ECHO_WORKLOAD: Workload = Workload {
+    system: BenchmarkedSystem::Bare,
+    style: RequestStyle::Unary,
+    is_write: false,
+    callers: CONNECTIONS,
+};
 
-impl fmt::Display for Load {
+impl fmt::Display for Workload {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let system = match self.system {
-            System::Bare => "bare",
-            System::Quorum => "quorum",
-            System::Strong => "strong",
-            System::Etcd => "etcd",
-            System::Redis => "Redis",
+            BenchmarkedSystem::Bare => "bare",
+            BenchmarkedSystem::Quorum => "quorum",
+            BenchmarkedSystem::Strong => "strong",
+            BenchmarkedSystem::Etcd => "etcd",
+            BenchmarkedSystem::Redis => "Redis",
         };
-        let way = match self.way {
-            Way::Unary => "by gRPC",
-            Way::Pipelined => "in pipelines",
-            Way::Client => "by one client",
+        let style = match self.style {
+            RequestStyle::Unary => "over unary gRPC",
+            RequestStyle::Pipelined => "over pipelined RESP",
+            RequestStyle::Client => "through a shared client",
         };
-        let operation = if self.writes { "PUT" } else { "GET" };
-        write!(f, "{system} {operation} {way}, {} callers", self.callers)
+        let operation = if self.is_write { "PUT" } else { "GET" };
+        write!(f, "{system} {operation} {style}, {} callers", self.callers)
     }
 }
 
-/// All loads. Those that are compared stand side by side.
-fn loads() -> Vec<Load> {
-    let mut loads = vec![ECHO];
-    for writes in [true, false] {
-        let ways = [
-            (System::Quorum, Way::Unary),
-            (System::Quorum, Way::Pipelined),
-            (System::Strong, Way::Unary),
-            (System::Strong, Way::Pipelined),
-            (System::Etcd, Way::Unary),
-            (System::Redis, Way::Pipelined),
+/// Returns all workloads in the order in which they run. Workloads that are compared with each
+/// other run close together, so that they see similar machine noise.
+fn workloads() -> Vec<Workload> {
+    let mut workloads = vec![ECHO_WORKLOAD];
+    for is_write in [true, false] {
+        let combinations = [
+            (BenchmarkedSystem::Quorum, RequestStyle::Unary),
+            (BenchmarkedSystem::Quorum, RequestStyle::Pipelined),
+            (BenchmarkedSystem::Strong, RequestStyle::Unary),
+            (BenchmarkedSystem::Strong, RequestStyle::Pipelined),
+            (BenchmarkedSystem::Etcd, RequestStyle::Unary),
+            (BenchmarkedSystem::Redis, RequestStyle::Pipelined),
         ];
-        loads.extend(ways.map(|(system, way)| Load { system, way, writes, callers: CONNECTIONS }));
+        workloads.extend(combinations.map(|(system, style)| Workload {
+            system,
+            style,
+            is_write,
+            callers: CONNECTIONS,
+        }));
     }
     for callers in CALLERS {
-        for writes in [true, false] {
-            let systems = [System::Strong, System::Etcd];
-            loads.extend(systems.map(|system| Load { system, way: Way::Client, writes, callers }));
+        for is_write in [true, false] {
+            let systems = [BenchmarkedSystem::Strong, BenchmarkedSystem::Etcd];
+            workloads.extend(systems.map(|system| Workload {
+                system,
+                style: RequestStyle::Client,
+                is_write,
+                callers,
+            }));
         }
     }
-    loads
+    workloads
 }
 
 fn main() -> Result<(), AnyError> {
@@ -184,108 +200,126 @@ fn main() -> Result<(), AnyError> {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
     match args.echo_server {
         Some(address) => runtime.block_on(echo::serve(address, args.value_size)),
-        None => runtime.block_on(measure(&args)),
+        None => runtime.block_on(run_benchmark(&args)),
     }
 }
 
-async fn measure(args: &Args) -> Result<(), AnyError> {
-    let etcd = program("etcd", &args.etcd);
-    let redis = program("redis-server", &args.redis);
-    let mut bench = Bench {
+async fn run_benchmark(args: &Args) -> Result<(), AnyError> {
+    let etcd = find_binary("etcd", &args.etcd);
+    let redis = find_binary("redis-server", &args.redis);
+    let mut bench = BenchRunner {
         args,
         echo: echo::start(0).await?,
-        nodes: Nodes::start(NODES).await?,
+        nodes: BenchCluster::start(NODES).await?,
         etcd: None,
         redis: None,
     };
-    strong::create(&bench.nodes.client_addresses()).await?;
-    if let Some(program) = &etcd {
-        bench.etcd = Some(Members::start(program, NODES).await?);
+    strong::create_keyspace(&bench.nodes.client_addresses()).await?;
+    if let Some(binary) = &etcd {
+        bench.etcd = Some(EtcdCluster::start(binary, NODES).await?);
     }
-    if let Some(program) = &redis {
-        bench.redis = Some(Redis::start(program).await?);
+    if let Some(binary) = &redis {
+        bench.redis = Some(RedisServer::start(binary).await?);
     }
-    let is_there = |load: &Load| match load.system {
-        System::Etcd => etcd.is_some(),
-        System::Redis => redis.is_some(),
-        System::Bare | System::Quorum | System::Strong => true,
+    let is_installed = |workload: &Workload| match workload.system {
+        BenchmarkedSystem::Etcd => etcd.is_some(),
+        BenchmarkedSystem::Redis => redis.is_some(),
+        BenchmarkedSystem::Bare | BenchmarkedSystem::Quorum | BenchmarkedSystem::Strong => true,
     };
-    let is_wanted = |load: &Load| *load == ECHO || load.to_string().contains(&args.only);
-    let loads: Vec<Load> =
-        loads().into_iter().filter(|load| is_there(load) && is_wanted(load)).collect();
-    let mut measured: BTreeMap<Load, Vec<Measured>> = BTreeMap::new();
+    let is_selected = |workload: &Workload| {
+        *workload == ECHO_WORKLOAD || workload.to_string().contains(&args.only)
+    };
+    let workloads: Vec<Workload> = workloads()
+        .into_iter()
+        .filter(|workload| is_installed(workload) && is_selected(workload))
+        .collect();
+    let mut measured: BTreeMap<Workload, Vec<Measurement>> = BTreeMap::new();
     for round in 1..=args.rounds {
-        for load in &loads {
-            eprintln!("round {round} of {}: {load}", args.rounds);
-            measured.entry(*load).or_default().push(bench.measure(*load, round == 1).await?);
+        for workload in &workloads {
+            eprintln!("round {round} of {}: {workload}", args.rounds);
+            measured
+                .entry(*workload)
+                .or_default()
+                .push(bench.measure_workload(*workload, round == 1).await?);
         }
     }
-    let programs = [version("etcd", etcd.as_deref())?, version("redis-server", redis.as_deref())?];
+    let programs =
+        [version_line("etcd", etcd.as_deref())?, version_line("redis-server", redis.as_deref())?];
     let summary = Summary { measured, programs };
-    println!("{}", if args.json { summary.json()? } else { summary.text() });
+    println!("{}", if args.json { summary.to_json()? } else { summary.to_markdown() });
     Ok(())
 }
 
-/// The given program, or the one of this name in `PATH`.
-fn program(name: &str, given: &Option<PathBuf>) -> Option<PathBuf> {
+/// Returns the given path, or looks up the binary in `PATH`.
+fn find_binary(name: &str, explicit: &Option<PathBuf>) -> Option<PathBuf> {
     let paths = env::var_os("PATH").unwrap_or_default();
-    let found = || env::split_paths(&paths).map(|path| path.join(name)).find(|it| it.is_file());
-    given.clone().or_else(found)
+    let found = || env::split_paths(&paths).map(|path| path.join(name)).find(|path| path.is_file());
+    explicit.clone().or_else(found)
 }
 
-/// The first line of what a program says of its version, or that it is left out.
-fn version(name: &str, program: Option<&Path>) -> Result<String, AnyError> {
-    let Some(program) = program else {
-        return Ok(format!("{name} is left out: it is not in PATH"));
+/// Returns the first line that `binary --version` prints. If `binary` is `None`, returns a note
+/// that the program `name` was not found and was skipped.
+fn version_line(name: &str, binary: Option<&Path>) -> Result<String, AnyError> {
+    let Some(binary) = binary else {
+        return Ok(format!("{name} was skipped: not found in PATH"));
     };
-    let output = Command::new(program).arg("--version").output()?;
+    let output = Command::new(binary).arg("--version").output()?;
     let text = String::from_utf8(output.stdout)?;
     Ok(text.lines().next().unwrap_or_default().to_owned())
 }
 
-/// The key of a number: 16 bytes.
-fn key(number: u64) -> String {
+/// Formats a key number as a 16-byte key, such as `key-000000000042`.
+fn format_key(number: u64) -> String {
     format!("key-{number:012}")
 }
 
-/// The value that a caller writes.
-fn value(caller: usize, bytes: usize) -> Bytes {
-    (0..bytes).map(|at| (caller + 7 * at) as u8).collect()
+/// Returns a value of length `bytes` for the caller with index `caller` to write. Its contents
+/// depend on the index.
+fn value_for_caller(caller: usize, bytes: usize) -> Bytes {
+    (0..bytes).map(|index| (caller + 7 * index) as u8).collect()
 }
 
-struct Bench<'a> {
+/// Runs workloads against the servers that are being compared.
+struct BenchRunner<'a> {
     args: &'a Args,
     echo: EchoServer,
-    nodes: Nodes,
-    etcd: Option<Members>,
-    redis: Option<Redis>,
+    nodes: BenchCluster,
+    etcd: Option<EtcdCluster>,
+    redis: Option<RedisServer>,
 }
 
-impl Bench<'_> {
-    /// Measures a load; `preload` has every key written before.
-    async fn measure(&self, load: Load, preload: bool) -> Result<Measured, AnyError> {
+impl BenchRunner<'_> {
+    /// Measures a workload. If `preload` is set, every key is written first.
+    async fn measure_workload(
+        &self,
+        workload: Workload,
+        preload: bool,
+    ) -> Result<Measurement, AnyError> {
         let value_bytes = self.args.value_size;
-        match (load.system, load.way) {
-            (System::Etcd, way) => {
-                let members = self.etcd.as_ref().ok_or("etcd does not run")?.addresses();
-                let connections = if way == Way::Client { 1 } else { CONNECTIONS.div_ceil(NODES) };
-                let target = Etcd::connect(&members, connections, value_bytes).await?;
-                self.load(load, &target, preload).await
+        match (workload.system, workload.style) {
+            (BenchmarkedSystem::Etcd, style) => {
+                let members = self.etcd.as_ref().ok_or("etcd is not running")?.addresses();
+                let connections =
+                    if style == RequestStyle::Client { 1 } else { CONNECTIONS.div_ceil(NODES) };
+                let target = EtcdTarget::connect(&members, connections, value_bytes).await?;
+                self.run_workload(workload, &target, preload).await
             }
-            (_, Way::Client) => {
-                let target = Shared::connect(self.nodes.client_addresses(), value_bytes)?;
-                self.load(load, &target, preload).await
+            (_, RequestStyle::Client) => {
+                let target = SharedClient::connect(self.nodes.client_addresses(), value_bytes)?;
+                self.run_workload(workload, &target, preload).await
             }
-            (system, Way::Pipelined) => {
+            (system, RequestStyle::Pipelined) => {
                 let servers = match &self.redis {
-                    Some(redis) if system == System::Redis => vec![redis.address],
+                    Some(redis) if system == BenchmarkedSystem::Redis => vec![redis.address],
                     _ => self.node_addresses()?,
                 };
-                let keyspace = (system == System::Strong).then_some(strong::KEYSPACE);
-                let target = Pipelines { servers, keyspace, value_bytes };
-                self.load(load, &target, preload).await
+                let keyspace = (system == BenchmarkedSystem::Strong).then_some(strong::KEYSPACE);
+                let target = RespTarget { servers, keyspace, value_bytes };
+                self.run_workload(workload, &target, preload).await
             }
-            (system, Way::Unary) => self.load(load, &self.calls(system).await?, preload).await,
+            (system, RequestStyle::Unary) => {
+                self.run_workload(workload, &self.connect_grpc_target(system).await?, preload).await
+            }
         }
     }
 
@@ -294,18 +328,21 @@ impl Bench<'_> {
             .nodes
             .client_addresses()
             .iter()
-            .map(|it| it.parse::<SocketAddr>())
+            .map(|address| address.parse::<SocketAddr>())
             .collect::<Result<_, _>>()?)
     }
 
-    /// The generated client, with a connection for each caller.
-    async fn calls(&self, system: System) -> Result<Cluster, AnyError> {
+    /// Connects the generated gRPC client, with one connection per caller.
+    async fn connect_grpc_target(
+        &self,
+        system: BenchmarkedSystem,
+    ) -> Result<ClusterTarget, AnyError> {
         let (addresses, level, keyspace) = match system {
-            System::Bare => (vec![self.echo.address.to_string()], None, ""),
-            System::Strong => (self.nodes.client_addresses(), None, strong::KEYSPACE),
+            BenchmarkedSystem::Bare => (vec![self.echo.address.to_string()], None, ""),
+            BenchmarkedSystem::Strong => (self.nodes.client_addresses(), None, strong::KEYSPACE),
             _ => (self.nodes.client_addresses(), Some(Level::Quorum), ""),
         };
-        let options = CallOptions {
+        let options = RequestOptions {
             connections: CONNECTIONS.div_ceil(addresses.len()),
             value_bytes: self.args.value_size,
             level,
@@ -315,62 +352,70 @@ impl Bench<'_> {
             retry_elsewhere: false,
             keyspace: keyspace.to_owned(),
         };
-        Ok(Cluster::connect(&addresses, options).await?)
+        Ok(ClusterTarget::connect(&addresses, options).await?)
     }
 
-    async fn load<T: Target>(
+    async fn run_workload<T: BenchTarget>(
         &self,
-        load: Load,
+        workload: Workload,
         target: &T,
         preload: bool,
-    ) -> Result<Measured, AnyError> {
-        // Each turn of a pipeline is for as many keys.
-        let turn = if load.way == Way::Pipelined { DEPTH } else { 1 };
-        let plan = Plan {
-            read_ratio: if load.writes { 0.0 } else { 1.0 },
-            keys: KEYS / turn,
+    ) -> Result<Measurement, AnyError> {
+        // One pipelined call covers `PIPELINE_DEPTH` keys.
+        let keys_per_call =
+            if workload.style == RequestStyle::Pipelined { PIPELINE_DEPTH } else { 1 };
+        let plan = BenchPlan {
+            read_ratio: if workload.is_write { 0.0 } else { 1.0 },
+            keys: KEYS / keys_per_call,
             skew: None,
             rate: None,
-            callers: load.callers,
-            stop: Stop::After(WARMUP),
+            concurrency: workload.callers,
+            stop: StopCondition::After(WARMUP),
             warmup: Duration::ZERO,
             preload,
             seed: 1,
         };
-        let monitor = Arc::new(Monitor::default());
+        let monitor = Arc::new(BenchMonitor::default());
         run(&plan, target, &monitor).await;
-        let before = self.sample(load.system)?;
-        let stop = Stop::After(Duration::from_secs(self.args.seconds));
-        let report = run(&Plan { stop, preload: false, ..plan }, target, &monitor).await;
-        let after = self.sample(load.system)?;
-        check(load, &report)?;
-        Ok(Measured::new(&report, turn as f64, before, after))
+        let before = self.sample_cpu_time(workload.system)?;
+        let stop = StopCondition::After(Duration::from_secs(self.args.seconds));
+        let report = run(&BenchPlan { stop, preload: false, ..plan }, target, &monitor).await;
+        let after = self.sample_cpu_time(workload.system)?;
+        ensure_run_succeeded(workload, &report)?;
+        Ok(Measurement::new(&report, keys_per_call as f64, before, after))
     }
 
-    fn sample(&self, system: System) -> Result<Sample, AnyError> {
+    fn sample_cpu_time(&self, system: BenchmarkedSystem) -> Result<CpuSample, AnyError> {
         let server = match system {
-            System::Bare => self.echo.cpu_time()?,
-            System::Quorum | System::Strong => self.nodes.cpu_time()?,
-            System::Etcd => self.etcd.as_ref().ok_or("etcd does not run")?.cpu_time()?,
-            System::Redis => self.redis.as_ref().ok_or("Redis does not run")?.cpu_time()?,
+            BenchmarkedSystem::Bare => self.echo.cpu_time()?,
+            BenchmarkedSystem::Quorum | BenchmarkedSystem::Strong => self.nodes.total_cpu_time()?,
+            BenchmarkedSystem::Etcd => {
+                self.etcd.as_ref().ok_or("etcd is not running")?.total_cpu_time()?
+            }
+            BenchmarkedSystem::Redis => {
+                self.redis.as_ref().ok_or("Redis is not running")?.cpu_time()?
+            }
         };
-        Ok(Sample { server, client: CpuTime::of(std::process::id())? })
+        Ok(CpuSample { server, client: CpuTime::of_process(std::process::id())? })
     }
 }
 
-/// CPU time used so far.
+/// The CPU time that the servers and the load generator have used up to one instant.
 #[derive(Clone, Copy)]
-struct Sample {
+struct CpuSample {
     server: CpuTime,
     client: CpuTime,
 }
 
-/// A figure that hides errors is worth nothing.
-fn check(load: Load, report: &Report) -> Result<(), AnyError> {
-    if report.failed() > 0 || report.operations == 0 || report.missing > 0 {
+/// Fails if the run had errors, which would make its results meaningless.
+fn ensure_run_succeeded(workload: Workload, report: &BenchReport) -> Result<(), AnyError> {
+    if report.failed_count() > 0 || report.operations == 0 || report.missing > 0 {
         let errors = &report.errors;
         let missing = report.missing;
-        return Err(format!("{load}: errors {errors:?}, {missing} not found").into());
+        return Err(format!(
+            "workload {workload} did not run cleanly: errors {errors:?}, {missing} keys not found"
+        )
+        .into());
     }
     Ok(())
 }

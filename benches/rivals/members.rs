@@ -6,23 +6,23 @@ use std::process::{Command, Stdio};
 
 use tempfile::TempDir;
 
-use crate::process::{CpuTime, Owned, free_address, until};
+use crate::process::{ChildGuard, CpuTime, free_address, wait_until};
 use crate::{AnyError, etcd};
 
-/// The members; they are killed, and their data deleted, when dropped.
-pub(crate) struct Members {
-    members: Vec<Member>,
+/// A local etcd cluster. Dropping it kills the members and deletes their data.
+pub(crate) struct EtcdCluster {
+    members: Vec<EtcdMember>,
     _directory: TempDir,
 }
 
-struct Member {
+struct EtcdMember {
     client: SocketAddr,
-    process: Owned,
+    process: ChildGuard,
 }
 
-impl Members {
-    /// Starts a cluster and waits until every member serves.
-    pub(crate) async fn start(program: &Path, count: usize) -> Result<Self, AnyError> {
+impl EtcdCluster {
+    /// Starts a cluster and waits until every member is serving.
+    pub(crate) async fn start(binary: &Path, count: usize) -> Result<Self, AnyError> {
         let directory = tempfile::tempdir()?;
         let peers: Vec<SocketAddr> =
             (0..count).map(|_| free_address()).collect::<Result<_, _>>()?;
@@ -30,16 +30,17 @@ impl Members {
             peers.iter().enumerate().map(|(i, peer)| format!("member-{i}=http://{peer}")).collect();
         let mut members = Vec::new();
         for (index, peer) in peers.iter().enumerate() {
-            members.push(start(program, directory.path(), index, *peer, &cluster.join(","))?);
+            members.push(start_member(binary, directory.path(), index, *peer, &cluster.join(","))?);
         }
-        let members = Members { members, _directory: directory };
-        until("etcd does not serve", async || members.all_serve().await).await?;
+        let members = EtcdCluster { members, _directory: directory };
+        wait_until("etcd did not become ready", async || members.all_members_serving().await)
+            .await?;
         Ok(members)
     }
 
-    async fn all_serve(&self) -> bool {
+    async fn all_members_serving(&self) -> bool {
         for member in &self.members {
-            if !etcd::answers(member.client).await {
+            if !etcd::is_serving(member.client).await {
                 return false;
             }
         }
@@ -50,8 +51,8 @@ impl Members {
         self.members.iter().map(|member| member.client).collect()
     }
 
-    pub(crate) fn cpu_time(&self) -> Result<CpuTime, AnyError> {
-        let times = self.members.iter().map(|member| CpuTime::of(member.process.0.id()));
+    pub(crate) fn total_cpu_time(&self) -> Result<CpuTime, AnyError> {
+        let times = self.members.iter().map(|member| CpuTime::of_process(member.process.0.id()));
         Ok(times
             .collect::<Result<Vec<_>, _>>()?
             .into_iter()
@@ -59,15 +60,15 @@ impl Members {
     }
 }
 
-fn start(
-    program: &Path,
+fn start_member(
+    binary: &Path,
     directory: &Path,
     index: usize,
     peer: SocketAddr,
     cluster: &str,
-) -> Result<Member, AnyError> {
+) -> Result<EtcdMember, AnyError> {
     let client = free_address()?;
-    let mut command = Command::new(program);
+    let mut command = Command::new(binary);
     command
         .arg(format!("--name=member-{index}"))
         .arg(format!("--data-dir={}", directory.join(index.to_string()).display()))
@@ -79,6 +80,6 @@ fn start(
         .args(["--logger=zap", "--log-level=error"])
         .stdin(Stdio::null())
         .stdout(Stdio::null());
-    let started = command.spawn().map_err(|error| format!("{}: {error}", program.display()))?;
-    Ok(Member { client, process: Owned(started) })
+    let child = command.spawn().map_err(|error| format!("{}: {error}", binary.display()))?;
+    Ok(EtcdMember { client, process: ChildGuard(child) })
 }

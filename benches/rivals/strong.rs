@@ -1,32 +1,33 @@
-//! The strong keyspace that the comparison is about.
+//! Creates the strong keyspace that the benchmark compares with etcd.
 
 use coterie::proto::v1;
 use coterie::proto::v1::admin_client::AdminClient;
 use tonic::transport::Endpoint;
 
 use crate::AnyError;
-use crate::process::until;
+use crate::process::wait_until;
 
-/// Its name.
+/// The name of the strong keyspace that the benchmark uses.
 pub(crate) const KEYSPACE: &str = "strong";
 
-/// Keys that are written through every node before the keyspace counts as serving: enough to meet
-/// nearly every partition.
+/// Number of keys written through each node to check readiness. This many keys reach almost every
+/// partition.
 const PROBES: usize = 1024;
 
-/// Creates the keyspace, and waits until writes to it are taken through every node.
-pub(crate) async fn create(nodes: &[String]) -> Result<(), AnyError> {
-    let asked = v1::CreateKeyspaceRequest {
+/// Creates the keyspace and waits until every node accepts writes to it.
+pub(crate) async fn create_keyspace(nodes: &[String]) -> Result<(), AnyError> {
+    let request = v1::CreateKeyspaceRequest {
         name: KEYSPACE.to_owned(),
         mode: "strong".to_owned(),
         ..Default::default()
     };
     let first = Endpoint::from_shared(format!("http://{}", nodes[0]))?;
-    AdminClient::new(first.connect().await?).create_keyspace(asked).await?;
-    until("the strong keyspace does not serve", async || all_serve(nodes)).await
+    AdminClient::new(first.connect().await?).create_keyspace(request).await?;
+    wait_until("the strong keyspace did not become ready", async || all_nodes_accept_writes(nodes))
+        .await
 }
 
-fn all_serve(nodes: &[String]) -> bool {
+fn all_nodes_accept_writes(nodes: &[String]) -> bool {
     nodes.iter().all(|node| {
         (0..PROBES).all(|probe| {
             let url = format!("http://{node}/v1/{KEYSPACE}/probe-{probe}");

@@ -1,11 +1,11 @@
-//! The operations of a load, by `coterie::Client` or by plain gRPC calls.
+//! The operations of a workload, sent through `coterie::Client` or as unary gRPC calls.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie::cli::bench::{Caller, Done, Failed, Monitor, Step, Target};
+use coterie::cli::bench::{BenchClient, BenchMonitor, BenchOp, BenchTarget, OpError, OpSuccess};
 use coterie::client::Keyspace;
 use coterie::proto::v1::kv_client::KvClient;
 use coterie::proto::v1::put_request::Data;
@@ -15,99 +15,114 @@ use rand::{Rng, SeedableRng};
 use tonic::Code;
 use tonic::transport::Channel;
 
-/// Values are cut from random bytes at so many places.
-const VALUE_VARIETY: u64 = 1 << 20;
+/// Number of distinct values. Each is a slice of one random buffer at a different offset.
+const DISTINCT_VALUES: u64 = 1 << 20;
 
 const OVERLOADED: &str = "overloaded";
 const RETRY_AFTER: Duration = Duration::from_millis(20);
 
-/// The one kind of operation that a load does.
+/// The operation that a workload performs.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Work {
-    /// Puts each row once.
+pub(crate) enum OperationKind {
+    /// Writes each row once.
     PutEach,
     Put,
     Get,
-    /// Deletes every second row.
+    /// Deletes every other row.
     DeleteEach,
 }
 
-/// A load, and each of its callers.
+/// The state needed to issue one kind of operation against a node. Each concurrent caller holds a
+/// clone.
 #[derive(Clone)]
-pub(crate) struct Load {
+pub(crate) struct Workload {
     keyspace: Keyspace,
-    /// Has each put and get be a call of its own. Without it, many share a message.
+    /// If set, each put and get is a separate gRPC call. Otherwise the client batches them.
     pub(crate) unary: Option<KvClient<Channel>>,
-    work: Work,
-    begun: Arc<AtomicU64>,
-    /// Stopped at the first failure, as the node may have ended.
-    pub(crate) monitor: Arc<Monitor>,
+    operation: OperationKind,
+    next_sequence: Arc<AtomicU64>,
+    /// Handle for stopping the benchmark run early. The run is stopped at the first failed
+    /// operation, because the failure may mean that the node has exited.
+    pub(crate) monitor: Arc<BenchMonitor>,
     values: Bytes,
 }
 
-impl Load {
-    pub(crate) fn new(keyspace: Keyspace, work: Work, value_bytes: usize) -> Self {
-        let mut values = vec![0; value_bytes + VALUE_VARIETY as usize];
+impl Workload {
+    pub(crate) fn new(keyspace: Keyspace, operation: OperationKind, value_bytes: usize) -> Self {
+        let mut values = vec![0; value_bytes + DISTINCT_VALUES as usize];
         StdRng::seed_from_u64(1).fill_bytes(&mut values);
-        let (begun, monitor) = Default::default();
-        Load { keyspace, unary: None, work, begun, monitor, values: values.into() }
+        let (next_sequence, monitor) = Default::default();
+        Workload { keyspace, unary: None, operation, next_sequence, monitor, values: values.into() }
     }
 
-    /// Does an operation, and tells whether it has found no value.
-    async fn operate(&self, turn: u64, chosen: u64) -> Result<bool, Failed> {
-        let from = (turn * 7919 % VALUE_VARIETY) as usize;
-        let value = self.values.slice(from..self.values.len() - VALUE_VARIETY as usize + from);
+    /// Performs one operation. Returns `true` if it was a read that found no value.
+    async fn send_once(&self, sequence: u64, random_key: u64) -> Result<bool, OpError> {
+        let offset = (sequence * 7919 % DISTINCT_VALUES) as usize;
+        let value =
+            self.values.slice(offset..self.values.len() - DISTINCT_VALUES as usize + offset);
         if let Some(client) = self.unary.clone() {
-            return unary(client, self.work, key(chosen), value).await;
+            return call_unary(client, self.operation, key_for_row(random_key), value).await;
         }
-        let done = match self.work {
-            Work::PutEach => self.keyspace.put(key(turn), value).await.map(|_| false),
-            Work::Put => self.keyspace.put(key(chosen), value).await.map(|_| false),
-            Work::Get => self.keyspace.get(key(chosen)).await.map(|found| found.is_none()),
-            Work::DeleteEach => self.keyspace.delete(key(2 * turn)).await.map(|_| false),
+        let result = match self.operation {
+            OperationKind::PutEach => {
+                self.keyspace.put(key_for_row(sequence), value).await.map(|_| false)
+            }
+            OperationKind::Put => {
+                self.keyspace.put(key_for_row(random_key), value).await.map(|_| false)
+            }
+            OperationKind::Get => {
+                self.keyspace.get(key_for_row(random_key)).await.map(|found| found.is_none())
+            }
+            OperationKind::DeleteEach => {
+                self.keyspace.delete(key_for_row(2 * sequence)).await.map(|_| false)
+            }
         };
-        done.map_err(|error| Failed { kind: error.code().into(), message: error.to_string() })
+        result.map_err(|error| OpError { kind: error.code().into(), message: error.to_string() })
     }
 }
 
-/// Gets or puts by a call of its own.
-async fn unary(
+/// Performs a get or a put as a unary gRPC call.
+async fn call_unary(
     mut client: KvClient<Channel>,
-    work: Work,
+    operation: OperationKind,
     key: String,
     value: Bytes,
-) -> Result<bool, Failed> {
+) -> Result<bool, OpError> {
     let data = Some(Data::ValueBytes(value));
-    let done = match work {
-        Work::Get => client.get(GetRequest { key, ..GetRequest::default() }).await.map(drop),
+    let result = match operation {
+        OperationKind::Get => {
+            client.get(GetRequest { key, ..GetRequest::default() }).await.map(drop)
+        }
         _ => client.put(PutRequest { key, data, ..PutRequest::default() }).await.map(drop),
     };
-    done.map(|()| false).map_err(|status| {
+    result.map(|()| false).map_err(|status| {
         let kind = if status.code() == Code::ResourceExhausted { OVERLOADED } else { "unary" };
-        Failed { kind: kind.to_owned(), message: status.to_string() }
+        OpError { kind: kind.to_owned(), message: status.to_string() }
     })
 }
 
-/// Keys do not come in their order, which would spare an engine most of its work.
-fn key(number: u64) -> String {
+/// Returns the key for a row number. The number is hashed so that keys are written in random order,
+/// because sequential keys are an unrealistically easy case for a storage engine.
+fn key_for_row(number: u64) -> String {
     format!("{:016x}", number.wrapping_mul(0x9e37_79b9_7f4a_7c15))
 }
 
-impl Target for Load {
-    type Caller = Load;
+impl BenchTarget for Workload {
+    type Client = Workload;
 
-    fn caller(&self, _: usize) -> Load {
+    fn new_client(&self, _: usize) -> Workload {
         self.clone()
     }
 }
 
-impl Caller for Load {
-    async fn call(&mut self, step: Step) -> Result<Done, Failed> {
-        let turn = self.begun.fetch_add(1, Ordering::Relaxed);
+impl BenchClient for Workload {
+    async fn execute(&mut self, step: BenchOp) -> Result<OpSuccess, OpError> {
+        let sequence = self.next_sequence.fetch_add(1, Ordering::Relaxed);
         loop {
-            match self.operate(turn, step.key).await {
-                Ok(missing) => return Ok(Done { missing, ..Done::default() }),
-                // An engine that falls behind is to show as latency.
+            match self.send_once(sequence, step.key).await {
+                Ok(missing) => return Ok(OpSuccess { missing, ..OpSuccess::default() }),
+                // Retry when the node is overloaded. If the storage engine cannot keep up, the
+                // benchmark then reports higher latency instead of failing.
                 Err(error) if error.kind == OVERLOADED => tokio::time::sleep(RETRY_AFTER).await,
                 Err(error) => {
                     self.monitor.stop();

@@ -1,8 +1,8 @@
-# A secure cluster of three nodes. docs/deployment.md explains it.
+# A secure three-node cluster. See docs/how-to/deploy-kubernetes.md.
 #   docker/kubernetes/secret.sh NAMESPACE | kubectl create -f -
 #   kubectl -n NAMESPACE apply -f docker/kubernetes/coterie.yaml
 ---
-# Clients connect here, and reach a node that is ready.
+# The client Service. It routes only to ready nodes.
 apiVersion: v1
 kind: Service
 metadata:
@@ -12,7 +12,7 @@ spec:
   ports:
     - { name: clients, port: 7400, targetPort: clients }
 ---
-# Gives each pod a name in DNS. Nodes must find each other before any of them is ready.
+# Gives each pod a DNS name. Includes unready pods, because nodes must find each other to become ready.
 apiVersion: v1
 kind: Service
 metadata:
@@ -41,9 +41,9 @@ metadata:
 spec:
   replicas: 3
   serviceName: coterie-peers
-  # No node gets ready alone, so none may wait for the one before it.
+  # A single node cannot become ready, so ordered startup would deadlock.
   podManagementPolicy: Parallel
-  # In a rolling update, a node gets its hints and its leaders back before the next one stops.
+  # In a rolling update, let a node receive its hints and regain leadership before the next one stops.
   minReadySeconds: 10
   selector:
     matchLabels: { app.kubernetes.io/name: coterie }
@@ -53,7 +53,7 @@ spec:
     spec:
       terminationGracePeriodSeconds: 35
       automountServiceAccountToken: false
-      # Else Kubernetes sets variables that begin with COTERIE_, as settings do.
+      # Service links would inject COTERIE_* variables, which could collide with settings.
       enableServiceLinks: false
       securityContext:
         runAsNonRoot: true
@@ -62,7 +62,7 @@ spec:
         fsGroup: 65532
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: { type: RuntimeDefault }
-      # Preferences, so that a cluster of one machine can try this. For production: DoNotSchedule.
+      # Soft constraints, so that this works on a single machine. Use DoNotSchedule in production.
       topologySpreadConstraints:
         - topologyKey: topology.kubernetes.io/zone
           maxSkew: 1
@@ -76,7 +76,7 @@ spec:
             matchLabels: { app.kubernetes.io/name: coterie }
       containers:
         - name: coterie
-          # Built from docker/Dockerfile. Put the name in your registry here.
+          # Built from docker/Dockerfile. Replace this with the image name in your registry.
           image: coterie
           imagePullPolicy: IfNotPresent
           args:
@@ -89,8 +89,8 @@ spec:
             - --seeds=coterie-0.coterie-peers:7401
             - --seeds=coterie-1.coterie-peers:7401
             - --seeds=coterie-2.coterie-peers:7401
-            # Only if all three seeds answer that they are new.
-            - --founder=coterie-0
+            # Bootstraps only if all three seeds report that they are new.
+            - --bootstrap-node=coterie-0
           env:
             - name: POD_IP
               valueFrom:
@@ -98,12 +98,12 @@ spec:
             - name: COTERIE_NAME
               valueFrom:
                 fieldRef: { fieldPath: metadata.name }
-            # Empty where Kubernetes does not copy this label from the machine to the pod.
+            # Empty unless Kubernetes copies this label from the Kubernetes node to the pod.
             - name: COTERIE_ZONE
               valueFrom:
                 fieldRef: { fieldPath: "metadata.labels['topology.kubernetes.io/zone']" }
-            # By these four, `kubectl exec coterie-0 -- coterie ...` acts as the node, too.
-            # The volume's top belongs to root, so the node makes a directory of its own there.
+            # These four also let `kubectl exec coterie-0 -- coterie ...` authenticate as the node.
+            # The volume root is owned by root, so the node uses a subdirectory.
             - { name: COTERIE_DATA_DIR, value: /data/node }
             - { name: COTERIE_TLS_CA, value: /tls/ca.crt }
             - { name: COTERIE_TLS_CERT, value: /tls/tls.crt }
@@ -112,7 +112,7 @@ spec:
             - { name: clients, containerPort: 7400 }
             - { name: peers, containerPort: 7401 }
             - { name: gossip, containerPort: 7401, protocol: UDP }
-          # A node answers once it has read its log. It has ten minutes for that.
+          # A node responds only after WAL recovery. Allow ten minutes for that.
           startupProbe:
             httpGet: { scheme: HTTPS, port: clients, path: /healthz }
             periodSeconds: 2

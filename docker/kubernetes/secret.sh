@@ -1,11 +1,11 @@
 #!/bin/sh
-# Prints the Secret that coterie.yaml needs: a new certificate for the nodes, good for a year.
+# Prints the Secret that coterie.yaml needs: a new node certificate, valid for one year.
 #   docker/kubernetes/secret.sh NAMESPACE [DIRECTORY] | kubectl create -f -
-# The authority is kept in DIRECTORY (docker/secrets), and is made if it is not there. Its key never
-# goes to Kubernetes. To renew the certificate, run this again, with `kubectl replace -f -`.
-# Needs OpenSSL 3.
+# The CA is stored in DIRECTORY (default: docker/secrets) and is created on first use. Its key is never
+# sent to Kubernetes. To renew the certificate, run this again and pipe it to `kubectl replace -f -`.
+# Requires OpenSSL 3.
 set -eu
-namespace=${1:?give the namespace}
+namespace=${1:?usage: secret.sh NAMESPACE [DIRECTORY]}
 directory=${2:-$(dirname "$0")/../secrets}
 umask 077
 mkdir -p "$directory"
@@ -16,9 +16,9 @@ certify() {
     openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes "$@"
 }
 
-[ -e ca.crt ] || certify -days 3650 -subj "/CN=coterie authority" -keyout ca.key -out ca.crt \
+[ -e ca.crt ] || certify -days 3650 -subj "/CN=coterie CA" -keyout ca.key -out ca.crt \
     -addext "keyUsage=critical,keyCertSign"
-# Nodes and Coterie's clients know a node by the first name. The others are for curl and the like.
+# Nodes and Coterie clients verify the first name. The others are for generic clients such as curl.
 names="DNS:coterie-node,DNS:localhost,IP:127.0.0.1,DNS:coterie"
 for name in "coterie.$namespace" "*.coterie-peers.$namespace"; do
     names="$names,DNS:$name,DNS:$name.svc,DNS:$name.svc.cluster.local"

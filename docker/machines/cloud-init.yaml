@@ -1,24 +1,24 @@
 #cloud-config
-# Makes a virtual machine a node of a secure cluster. Fill in the values below, and give this file
-# to each machine as its user data. docs/deployment.md has the steps.
+# Provisions a virtual machine as a node of a secure cluster. Fill in the values below, and pass this
+# file to each machine as its user data. See docs/how-to/deploy-systemd.md.
 write_files:
   - path: /root/install-coterie
     permissions: "0700"
     content: |
       #!/bin/sh
       set -eu
-      # An archive with the files `coterie` and `coterie.service`, and its SHA-256.
+      # The URL and SHA-256 of an archive that contains `coterie` and `coterie.service`.
       URL=''
       SHA256=''
-      # `found` on the first machine. On the others, a join token that the first one has made.
+      # `bootstrap` on the first machine, to bootstrap the cluster. On the others, a join token.
       JOIN=''
-      # The machine's zone; the cloud is asked if this is empty.
+      # The machine's zone. If empty, it is read from the instance metadata.
       ZONE=''
 
-      : "${URL:?fill it in}" "${SHA256:?fill it in}" "${JOIN:?give found, or a join token}"
+      : "${URL:?must be set}" "${SHA256:?must be set}" "${JOIN:?must be bootstrap or a join token}"
       [ -n "$ZONE" ] || ZONE=$(cloud-init query v1.availability_zone)
-      case $ZONE in '' | None | null) echo "the cloud names no zone: fill in ZONE" >&2; exit 1 ;; esac
-      # The address from which the default route leaves. Nothing is sent.
+      case $ZONE in '' | None | null) echo "no zone in the instance metadata: set ZONE" >&2; exit 1 ;; esac
+      # Look up the source address of the default route. This sends no packets.
       address=$(ip -4 route get 192.0.2.1 | sed -n 's/.* src \([0-9.]*\).*/\1/p')
 
       cd "$(mktemp -d)"
@@ -39,7 +39,7 @@ write_files:
       COTERIE_ADVERTISE=${address:?the machine has no default route}:7400
       COTERIE_PEER_LISTEN=$address:7401
       SETTINGS
-      [ "$JOIN" = found ] || echo "COTERIE_JOIN_TOKEN=$JOIN" >>/etc/coterie.env
+      [ "$JOIN" = bootstrap ] || echo "COTERIE_JOIN_TOKEN=$JOIN" >>/etc/coterie.env
       systemctl daemon-reload
       systemctl enable --now coterie
 runcmd:

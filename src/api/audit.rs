@@ -1,5 +1,4 @@
-//! Calls that change the cluster, and requests that are turned away, as the audit log tells of
-//! them.
+//! Audit logging of admin calls that change the cluster, and of denied requests.
 
 use std::sync::Arc;
 
@@ -13,137 +12,160 @@ use serde::Serialize;
 use serde_json::Value;
 use tonic::Status;
 
-use crate::api::rights;
+use crate::api::auth;
 use crate::codec::CODE_TRAILER;
-use crate::config::running::can_change;
-use crate::node::context::audit::{DONE, Deed, REFUSED};
+use crate::config::running::is_changeable_at_runtime;
+use crate::node::context::audit::{AuditEvent, OUTCOME_DONE, OUTCOME_REJECTED};
 use crate::node::service::Node;
 use crate::proto::v1;
 use crate::protocol::access::Caller;
 use crate::protocol::kv::{ErrorKind, RequestError};
 use crate::types::Sha256;
 
-/// Bytes of a message, which are as many as tonic takes.
-const MESSAGE_BYTES_MAX: usize = 4 << 20;
-/// Bytes before a message: whether it is compressed, and its length.
+/// Maximum size of an admin request message that is buffered for audit logging. It equals tonic's
+/// default decoding limit.
+const MAX_MESSAGE_BYTES: usize = 4 << 20;
+/// Size of the gRPC message prefix: a compression flag and a 32-bit length.
 const MESSAGE_PREFIX_BYTES: usize = 5;
 
 const LOG_IN: &str = "LogIn";
 
-/// Reads a message, of whose fields the log shows those that are no secret.
-type Reader = fn(&[u8]) -> Option<Value>;
+/// Decodes a request message to JSON for the audit log, leaving out secrets.
+type RequestDecoder = fn(&[u8]) -> Option<Value>;
 
-/// Calls that the log tells of, and how it reads their messages. One with a secret is not read.
-const CALLS: [(&str, Reader); 24] = [
+/// The admin calls that are written to the audit log, each with the function that converts its
+/// request to JSON. `LogIn` calls are logged without their request, which contains a secret.
+const AUDITED_CALLS: [(&str, RequestDecoder); 24] = [
     (LOG_IN, |_| None),
-    ("ChangeRing", read::<v1::RingChange>),
-    ("CreateJoinToken", read::<v1::CreateJoinTokenRequest>),
-    ("RenewAuthority", read::<v1::RenewAuthorityRequest>),
-    ("FinalizeUpgrade", read::<v1::FinalizeUpgradeRequest>),
-    ("Repair", read::<v1::RepairRequest>),
-    ("TransferLeader", read::<v1::TransferLeaderRequest>),
-    ("DrainNode", read::<v1::DrainNodeRequest>),
-    ("ChangeSetting", read_change_of_setting),
-    ("RecoverGroups", read::<v1::RecoverGroupsRequest>),
-    ("RunBackup", read::<v1::BackupRequest>),
-    ("DeleteBackup", read::<v1::DeleteBackupRequest>),
-    ("ScheduleBackups", read::<v1::ScheduleBackupsRequest>),
-    ("CreateKeyspace", read::<v1::CreateKeyspaceRequest>),
-    ("AlterKeyspace", read::<v1::AlterKeyspaceRequest>),
-    ("DropKeyspace", read::<v1::DropKeyspaceRequest>),
-    ("ChangeUser", read::<v1::ChangeUserRequest>),
-    ("DropUser", read::<v1::DropUserRequest>),
-    ("ChangeRole", read::<v1::ChangeRoleRequest>),
-    ("DropRole", read::<v1::DropRoleRequest>),
-    ("CreateToken", read::<v1::CreateTokenRequest>),
-    ("DropToken", read::<v1::DropTokenRequest>),
-    ("Deny", read::<v1::DenyRequest>),
-    ("EnforceRights", read::<v1::EnforceRightsRequest>),
+    ("ChangeRing", decode_to_json::<v1::RingChange>),
+    ("CreateJoinToken", decode_to_json::<v1::CreateJoinTokenRequest>),
+    ("RotateCa", decode_to_json::<v1::RotateCaRequest>),
+    ("FinalizeUpgrade", decode_to_json::<v1::FinalizeUpgradeRequest>),
+    ("Repair", decode_to_json::<v1::RepairRequest>),
+    ("TransferLeader", decode_to_json::<v1::TransferLeaderRequest>),
+    ("DrainNode", decode_to_json::<v1::DrainNodeRequest>),
+    ("ChangeSetting", decode_change_setting),
+    ("RecoverGroups", decode_to_json::<v1::RecoverGroupsRequest>),
+    ("RunBackup", decode_to_json::<v1::BackupRequest>),
+    ("DeleteBackup", decode_to_json::<v1::DeleteBackupRequest>),
+    ("ScheduleBackups", decode_to_json::<v1::ScheduleBackupsRequest>),
+    ("CreateKeyspace", decode_to_json::<v1::CreateKeyspaceRequest>),
+    ("AlterKeyspace", decode_to_json::<v1::AlterKeyspaceRequest>),
+    ("DropKeyspace", decode_to_json::<v1::DropKeyspaceRequest>),
+    ("ChangeUser", decode_to_json::<v1::ChangeUserRequest>),
+    ("DropUser", decode_to_json::<v1::DropUserRequest>),
+    ("ChangeRole", decode_to_json::<v1::ChangeRoleRequest>),
+    ("DropRole", decode_to_json::<v1::DropRoleRequest>),
+    ("CreateToken", decode_to_json::<v1::CreateTokenRequest>),
+    ("DropToken", decode_to_json::<v1::DropTokenRequest>),
+    ("Deny", decode_to_json::<v1::DenyRequest>),
+    ("EnableAuth", decode_to_json::<v1::EnableAuthRequest>),
 ];
 
-fn read<M: Message + Default + Serialize>(message: &[u8]) -> Option<Value> {
+fn decode_to_json<M: Message + Default + Serialize>(message: &[u8]) -> Option<Value> {
     serde_json::to_value(M::decode(message).ok()?).ok()
 }
 
-/// Hides the value unless the setting can change: others, such as `join-token`, may be secrets.
-fn read_change_of_setting(message: &[u8]) -> Option<Value> {
+/// Decodes a `ChangeSetting` request and redacts the value unless the setting can be changed at
+/// runtime. Other settings, such as `join-token`, may be secrets.
+fn decode_change_setting(message: &[u8]) -> Option<Value> {
     let mut change = v1::ChangeSettingRequest::decode(message).ok()?;
-    if !can_change(&change.name) {
+    if !is_changeable_at_runtime(&change.name) {
         change.value = change.value.map(|_| "(hidden)".to_owned());
     }
     serde_json::to_value(change).ok()
 }
 
-/// The message of a call. What its sender has put behind it is served by nobody, and must not keep
-/// the message from being read.
-fn first_message(sent: &[u8]) -> Option<&[u8]> {
-    let ([_compressed, length @ ..], rest) = sent.split_first_chunk::<MESSAGE_PREFIX_BYTES>()?;
+/// Returns the first gRPC message in a request body.
+///
+/// Trailing bytes are ignored, as they are when the call is served. Otherwise a caller could append
+/// garbage to keep its request out of the audit log.
+fn first_grpc_message(bytes: &[u8]) -> Option<&[u8]> {
+    let ([_compressed, length @ ..], rest) = bytes.split_first_chunk::<MESSAGE_PREFIX_BYTES>()?;
     rest.get(..u32::from_be_bytes(*length) as usize)
 }
 
-/// The name of a path in the log: its last word, if it is a known one. Others may hold anything.
-pub(crate) fn event(path: &str) -> &'static str {
-    let words =
-        rights::known(path).and_then(|(known, _)| known.rsplit('/').find(|it| !it.is_empty()));
-    words.unwrap_or("unknown_path")
+/// Returns the audit event name for a request path: the last segment of the matching path in
+/// `ACCESS_RULES`.
+///
+/// If no rule matches, returns `"unknown_path"`. The request's own path is never logged, because it
+/// could contain anything, including a secret.
+pub(crate) fn audit_event_name(path: &str) -> &'static str {
+    let segment_name = auth::find_access_rule(path)
+        .and_then(|(known, _)| known.rsplit('/').find(|segment| !segment.is_empty()));
+    segment_name.unwrap_or("unknown_path")
 }
 
-/// Tells of a request that is turned away before anything reads it.
-pub(crate) fn tell_denied(
+/// Logs a request that was denied access before its body was read. Does nothing if `denial` is not
+/// a `RequestError::Denied`, or if the audit log is disabled.
+pub(crate) fn log_denied_request(
     node: &Node,
     event: &'static str,
     caller: &Caller,
     denial: &RequestError,
 ) {
     if let (Some(log), RequestError::Denied(_)) = (&node.audit, denial) {
-        Deed::new(log, event, caller.address).end(Some(denial));
+        AuditEvent::new(log, event, caller.address).set_outcome(Some(denial));
     }
 }
 
-/// Has an operator's call answered, and tells of it if it may change something.
-pub(crate) async fn follow(
+/// Middleware that runs an admin call and logs it if it may change the cluster.
+pub(crate) async fn audit_middleware(
     State(node): State<Arc<Node>>,
     request: Request,
     next: Next,
 ) -> Response {
-    let event = event(request.uri().path());
-    let call = CALLS.iter().find(|(name, _)| *name == event);
-    let (Some(log), Some((_, read))) = (&node.audit, call) else { return next.run(request).await };
+    let event = audit_event_name(request.uri().path());
+    let call = AUDITED_CALLS.iter().find(|(name, _)| *name == event);
+    let (Some(log), Some((_, decode))) = (&node.audit, call) else {
+        return next.run(request).await;
+    };
+    // Buffer the body, because both the audit log and the handler need it.
     let (parts, body) = request.into_parts();
-    let sent = match to_bytes(body, MESSAGE_PREFIX_BYTES + MESSAGE_BYTES_MAX).await {
-        Ok(sent) => sent,
+    let bytes = match to_bytes(body, MESSAGE_PREFIX_BYTES + MAX_MESSAGE_BYTES).await {
+        Ok(bytes) => bytes,
         Err(error) => return Status::from_error(error.into()).into_http(),
     };
-    let message = first_message(&sent).unwrap_or_default();
-    let caller = rights::caller(&parts.extensions);
-    let mut deed = Deed::new(log, event, caller.as_ref().and_then(|caller| caller.address));
-    deed.user = if event == LOG_IN { owner(&node, message) } else { node.user(caller.as_deref()) };
-    deed.request = read(message);
-    if let Some(request) = &deed.request {
+    let message = first_grpc_message(&bytes).unwrap_or_default();
+    let caller = auth::caller_from_extensions(&parts.extensions);
+    // An audit event is written to the log when it is dropped, so the call is logged even if the
+    // client cancels it.
+    let mut audit_event =
+        AuditEvent::new(log, event, caller.as_ref().and_then(|caller| caller.address));
+    audit_event.user = if event == LOG_IN {
+        user_for_login_code(&node, message)
+    } else {
+        node.caller_name(caller.as_deref())
+    };
+    audit_event.request = decode(message);
+    if let Some(request) = &audit_event.request {
         let keyspace = &request[if event.ends_with("Keyspace") { "name" } else { "keyspace" }];
-        deed.keyspace = keyspace.as_str().map(Arc::from);
-        // A repair that has begun is asked again and again how far it is.
-        deed.outcome = deed.outcome.filter(|_| request["run"].is_null());
+        audit_event.keyspace = keyspace.as_str().map(Arc::from);
+        // If the `run` field of a `Repair` request holds a run ID, the request only polls the
+        // progress of an existing repair. Clear the outcome to keep these polls out of the log: an
+        // audit event without an outcome is not logged.
+        audit_event.outcome = audit_event.outcome.filter(|_| request["run"].is_null());
     }
-    let response = next.run(Request::from_parts(parts, Body::from(sent))).await;
-    let outcome = outcome(response.headers());
-    let is_stranger = event == LOG_IN && deed.user.is_none();
-    deed.outcome = deed.outcome.map(|_| if is_stranger { REFUSED } else { outcome });
+    let response = next.run(Request::from_parts(parts, Body::from(bytes))).await;
+    let outcome = outcome_from_headers(response.headers());
+    let is_unknown_code = event == LOG_IN && audit_event.user.is_none();
+    audit_event.outcome =
+        audit_event.outcome.map(|_| if is_unknown_code { OUTCOME_REJECTED } else { outcome });
     response
 }
 
-/// The user whom a login code is for.
-fn owner(node: &Node, message: &[u8]) -> Option<String> {
-    let code = Sha256::of(v1::LogInRequest::decode(message).ok()?.code.trim().as_bytes());
-    Some(node.system()?.access().tokens().get(&code)?.user.clone())
+/// Returns the user that the login code in `message` belongs to.
+fn user_for_login_code(node: &Node, message: &[u8]) -> Option<String> {
+    let code = Sha256::digest(v1::LogInRequest::decode(message).ok()?.code.trim().as_bytes());
+    Some(node.system_state()?.access().tokens().get(&code)?.user.clone())
 }
 
-/// The outcome of a call by the headers of its answer, where errors have their codes.
-fn outcome(headers: &HeaderMap) -> &'static str {
+/// Returns the outcome of a call from its response headers, which carry the error code on failure.
+fn outcome_from_headers(headers: &HeaderMap) -> &'static str {
     let code = headers.get(CODE_TRAILER).and_then(|code| code.to_str().ok());
     let known = code.and_then(|code| ErrorKind::ALL.iter().find(|kind| kind.code == code));
-    let is_refused = headers.get(Status::GRPC_STATUS).is_some_and(|status| status != "0");
-    known.map_or(if is_refused { REFUSED } else { DONE }, |kind| kind.code)
+    let is_rejected = headers.get(Status::GRPC_STATUS).is_some_and(|status| status != "0");
+    known.map_or(if is_rejected { OUTCOME_REJECTED } else { OUTCOME_DONE }, |kind| kind.code)
 }
 
 #[cfg(test)]
@@ -152,67 +174,85 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::api::rights::{Need, RIGHTS};
-    use crate::protocol::access::Right;
-    use crate::types::tampering::tampered;
+    use crate::api::auth::{ACCESS_RULES, AccessRequirement};
+    use crate::protocol::access::Permission;
+    use crate::types::tampering::any_tampered_copy;
 
-    /// A call that drops a keyspace, as it is sent.
-    fn sent(name: &str) -> Vec<u8> {
+    /// Returns the framed body of a `DropKeyspace` call.
+    fn framed_drop_keyspace_request(name: &str) -> Vec<u8> {
         let message = v1::DropKeyspaceRequest { name: name.to_owned() }.encode_to_vec();
-        let length = u32::try_from(message.len()).expect("a short one").to_be_bytes();
+        let length =
+            u32::try_from(message.len()).expect("message length fits in u32").to_be_bytes();
         [&[0][..], &length, &message].concat()
     }
 
     #[test]
-    fn every_call_that_may_change_the_cluster_is_told_of() {
-        let changes = |(path, need): &&(&str, Need)| {
-            let may_change = [Need::Keys, Need::Right(Right::Operate), Need::Right(Right::Admin)];
+    fn every_mutating_admin_call_is_audited() {
+        let is_mutating = |(path, need): &&(&str, AccessRequirement)| {
+            let may_change = [
+                AccessRequirement::Keys,
+                AccessRequirement::Permission(Permission::Operate),
+                AccessRequirement::Permission(Permission::Admin),
+            ];
             path.contains(".Admin/") && may_change.contains(need) && !path.contains("/List")
         };
-        for (path, _) in RIGHTS.iter().filter(changes) {
-            assert!(CALLS.iter().any(|(name, _)| *name == event(path)), "{path}");
+        for (path, _) in ACCESS_RULES.iter().filter(is_mutating) {
+            assert!(
+                AUDITED_CALLS.iter().any(|(name, _)| *name == audit_event_name(path)),
+                "{path}"
+            );
         }
-        assert!(CALLS.iter().any(|(name, _)| *name == event("/coterie.v1.Admin/LogIn")));
+        assert!(
+            AUDITED_CALLS
+                .iter()
+                .any(|(name, _)| *name == audit_event_name("/coterie.v1.Admin/LogIn"))
+        );
     }
 
     #[test]
-    fn an_answer_tells_its_outcome() {
-        let invalid = Status::from(RequestError::invalid("name", "is taken"));
+    fn outcome_is_read_from_response_headers() {
+        let invalid = Status::from(RequestError::invalid_field("name", "is taken"));
         let cases = [
-            (HeaderMap::new(), DONE),
+            (HeaderMap::new(), OUTCOME_DONE),
             (invalid.into_http::<Body>().headers().clone(), "invalid_argument"),
-            (Status::internal("").into_http::<Body>().headers().clone(), REFUSED),
+            (Status::internal("").into_http::<Body>().headers().clone(), OUTCOME_REJECTED),
         ];
         for (headers, expected) in cases {
-            assert_eq!(outcome(&headers), expected, "{headers:?}");
+            assert_eq!(outcome_from_headers(&headers), expected, "{headers:?}");
         }
     }
 
     #[test]
-    fn nothing_behind_a_message_hides_it() {
-        let both = [sent("orders"), sent("audits")].concat();
-        for sent in [&both[..], &sent("orders"), &[&sent("orders")[..], &[9]].concat()] {
-            let told = first_message(sent).and_then(read::<v1::DropKeyspaceRequest>);
-            assert_eq!(told.expect("a message")["name"], "orders");
+    fn trailing_bytes_do_not_hide_message() {
+        let both = [framed_drop_keyspace_request("orders"), framed_drop_keyspace_request("audits")]
+            .concat();
+        for bytes in [
+            &both[..],
+            &framed_drop_keyspace_request("orders"),
+            &[&framed_drop_keyspace_request("orders")[..], &[9]].concat(),
+        ] {
+            let logged =
+                first_grpc_message(bytes).and_then(decode_to_json::<v1::DropKeyspaceRequest>);
+            assert_eq!(logged.expect("a message")["name"], "orders");
         }
-        assert_eq!(first_message(&both[..8]), None);
+        assert_eq!(first_grpc_message(&both[..8]), None);
     }
 
     proptest! {
         #[test]
-        fn no_call_panics(sent in tampered(sent("orders")), at in 0..CALLS.len()) {
-            let _told = first_message(&sent).and_then(CALLS[at].1);
+        fn decoders_never_panic(bytes in any_tampered_copy(framed_drop_keyspace_request("orders")), index in 0..AUDITED_CALLS.len()) {
+            let _logged = first_grpc_message(&bytes).and_then(AUDITED_CALLS[index].1);
         }
 
         #[test]
-        fn no_secret_gets_into_a_line(secret in "coterie_[0-9a-f]{64}", at in 0..RIGHTS.len()) {
-            let path = format!("{}{secret}", RIGHTS[at].0);
+        fn secrets_are_never_logged(secret in "coterie_[0-9a-f]{64}", index in 0..ACCESS_RULES.len()) {
+            let path = format!("{}{secret}", ACCESS_RULES[index].0);
             let message = v1::LogInRequest { code: secret.clone() }.encode_to_vec();
-            let (_, read) = CALLS.iter().find(|(name, _)| *name == LOG_IN).expect("a call");
+            let (_, decode) = AUDITED_CALLS.iter().find(|(name, _)| *name == LOG_IN).expect("a call");
             let value = HeaderValue::try_from(&secret).expect("a header");
             let headers = HeaderMap::from_iter([(CODE_TRAILER.parse().expect("a name"), value)]);
-            let told = (event(&path), read(&message), outcome(&headers));
-            prop_assert!(!format!("{told:?}").contains(&secret), "{told:?}");
+            let logged = (audit_event_name(&path), decode(&message), outcome_from_headers(&headers));
+            prop_assert!(!format!("{logged:?}").contains(&secret), "{logged:?}");
         }
     }
 }

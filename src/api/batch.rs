@@ -1,7 +1,7 @@
-//! Runs the items of a batch, a bounded number at once, until all are done or the time is up.
+//! Runs the items of a batch with bounded concurrency until all finish or the deadline passes.
 //!
-//! A batch is not atomic: each item has its own outcome, also when the time cuts the batch short.
-//! Items of one key follow one another, so that the last write of a key in a batch is what stays.
+//! A batch is not atomic: each item has its own outcome, even if the batch times out. Items with
+//! the same key run in order, so the last write to a key wins.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::future::Future;
@@ -19,67 +19,80 @@ use tokio::task::coop::consume_budget;
 use crate::api::error;
 use crate::codec::{self, Result, invalid};
 use crate::config::Limits;
-use crate::net::budget::{ByteBudget, ByteShare};
+use crate::net::budget::{ByteBudget, ByteReservation};
 use crate::proto::v1;
 use crate::protocol::kv::{Operation, Reply, RequestError};
 use crate::protocol::quorum::Outcome;
 
-/// Items of one batch that run at once: enough to keep every replica's group commit busy, few
-/// enough that one batch cannot take all of `requests_in_flight_max`.
-const CONCURRENCY_MAX: usize = 64;
+/// Maximum number of items of one batch that run concurrently.
+///
+/// This is high enough to keep every replica's group commit busy, and low enough that one batch
+/// cannot use all of `max_requests_in_flight`.
+const MAX_CONCURRENCY: usize = 64;
 
-/// Bytes of one batch message. gRPC's libraries refuse larger ones unless told otherwise.
-const BATCH_BYTES_MAX: usize = 4 << 20;
+/// Maximum size of a batch message. This is the default limit of most gRPC libraries.
+const MAX_BATCH_BYTES: usize = 4 << 20;
 
-/// Bytes that the fields of a Put other than its key and value take at most.
+/// Upper bound on the size of a `Put` message, excluding its key and value.
 const MESSAGE_OVERHEAD_BYTES: usize = 1024;
 
-/// Bytes of a request message that the service decodes: a batch, or one value where that is more.
-pub(crate) fn request_bytes_max(limits: &Limits) -> usize {
-    let one = limits.key_bytes_max + limits.value_bytes_max + MESSAGE_OVERHEAD_BYTES;
-    // A value somewhat above its limit must still be decoded, for the node to name that limit.
-    BATCH_BYTES_MAX.max(one * 2)
+/// Returns the maximum size of a request message: a full batch, or a single value if that is
+/// larger.
+pub(crate) fn max_request_bytes(limits: &Limits) -> usize {
+    let single_value_bytes = limits.max_key_bytes + limits.max_value_bytes + MESSAGE_OVERHEAD_BYTES;
+    // Leave headroom so that a slightly oversized value is still decoded, and the error can name
+    // the value limit.
+    MAX_BATCH_BYTES.max(single_value_bytes * 2)
 }
 
-fn late(when: &str, outcome: Outcome) -> v1::Error {
+/// Returns the error for an item that was unfinished at the batch deadline. `when` is "before" or
+/// "during".
+fn item_timeout_error(when: &str, outcome: Outcome) -> v1::Error {
     v1::Error {
         code: "timeout".to_owned(),
-        message: format!("the batch's time ran out {when} this item"),
+        message: format!("the batch timed out {when} execution of this item"),
         outcome: outcome.name().to_owned(),
         retry_after_ms: None,
     }
 }
 
-/// Runs one future per item, of which each has its key; the outputs are in the order of the items.
-/// An item that the time has cut off has an error instead. `when_cut_off` says by its place what is
-/// known of the effect of one that ran.
-pub(crate) async fn run<I, F: Future>(
+/// Runs one future per item and returns the outputs in item order. `keys[i]` is the key of
+/// `items[i]`.
+///
+/// An item that is unfinished after `timeout` yields a timeout error. The error includes an
+/// [`Outcome`], which states whether the item may have taken effect. For an item that had already
+/// started, that outcome is `timeout_outcome(index)`.
+pub(crate) async fn run_batch<I, F: Future>(
     keys: &[String],
     items: Vec<I>,
-    time: Duration,
-    when_cut_off: impl Fn(usize) -> Outcome,
+    timeout: Duration,
+    timeout_outcome: impl Fn(usize) -> Outcome,
     start: impl Fn(I) -> F,
 ) -> Vec<Result<F::Output, v1::Error>> {
-    let (mut ready, followers) = order(keys);
+    let (mut ready, successors) = link_items_with_same_key(keys);
     let mut outputs: Vec<_> = items.iter().map(|_| None).collect();
     let mut waiting: Vec<Option<I>> = items.into_iter().map(Some).collect();
     let mut running = FuturesUnordered::new();
-    let deadline = tokio::time::sleep(time);
+    let deadline = tokio::time::sleep(timeout);
     tokio::pin!(deadline);
     loop {
-        while running.len() < CONCURRENCY_MAX
+        // Start ready items up to the concurrency limit.
+        while running.len() < MAX_CONCURRENCY
             && let Some(index) = ready.pop_front()
             && let Some(item) = waiting[index].take()
         {
-            let work = start(item);
-            running.push(async move { (index, work.await) });
+            let future = start(item);
+            running.push(async move { (index, future.await) });
         }
         tokio::select! { biased;
             finished = running.next() => match finished {
                 Some((index, output)) => {
                     outputs[index] = Some(output);
-                    ready.extend(followers[index]);
-                    // Refused items wait for nothing, and would hold up all other requests.
+                    // The next item with the same key may start now.
+                    ready.extend(successors[index]);
+                    // An item that is rejected immediately finishes without yielding to the
+                    // scheduler. Yield periodically, so that a batch of such items does not starve
+                    // other tasks.
                     consume_budget().await;
                 }
                 None => break,
@@ -87,131 +100,159 @@ pub(crate) async fn run<I, F: Future>(
             () = &mut deadline => break,
         }
     }
-    let cut_off = |index: usize| match &waiting[index] {
-        None => late("during", when_cut_off(index)),
-        Some(_) => late("before", Outcome::NotAttempted),
+    // An item that is still in `waiting` never started, so it certainly had no effect.
+    let timed_out = |index: usize| match &waiting[index] {
+        None => item_timeout_error("during", timeout_outcome(index)),
+        Some(_) => item_timeout_error("before", Outcome::NotAttempted),
     };
     let outputs = outputs.into_iter().enumerate();
-    outputs.map(|(index, output)| output.ok_or_else(|| cut_off(index))).collect()
+    outputs.map(|(index, output)| output.ok_or_else(|| timed_out(index))).collect()
 }
 
-/// The places of the items that wait for no other, and for each item that of the next one with its
-/// key.
-fn order(keys: &[String]) -> (VecDeque<usize>, Vec<Option<usize>>) {
+/// Chains the items by key.
+///
+/// Returns the indexes of the items that can start immediately and, for each item, the index of the
+/// next item with the same key.
+fn link_items_with_same_key(keys: &[String]) -> (VecDeque<usize>, Vec<Option<usize>>) {
     let mut ready = VecDeque::new();
-    let mut followers = vec![None; keys.len()];
+    let mut successors = vec![None; keys.len()];
     let mut last = BTreeMap::new();
     for (index, key) in keys.iter().enumerate() {
         match last.insert(key, index) {
-            Some(before) => followers[before] = Some(index),
+            Some(previous) => successors[previous] = Some(index),
             None => ready.push_back(index),
         }
     }
-    (ready, followers)
+    (ready, successors)
 }
 
-/// Refuses a batch of too many items.
-pub(crate) fn admit(field: &'static str, count: usize, limits: &Limits) -> Result<()> {
-    let max = limits.batch_keys_max;
+/// Rejects a batch of more than `max_batch_keys` items.
+pub(crate) fn check_item_count(field: &'static str, count: usize, limits: &Limits) -> Result<()> {
+    let max = limits.max_batch_keys;
     if count <= max {
         return Ok(());
     }
-    Err(invalid(field, format!("batch_keys_max is {max}; got {count}; send fewer at once")))
+    Err(invalid(
+        field,
+        format!("too many items: --max-batch-keys is {max}, got {count}; split the request"),
+    ))
 }
 
-/// A change of a set by so many elements as a request may have.
-pub(crate) fn elements(
+/// Builds a set update after checking the number of elements.
+pub(crate) fn build_set_update(
     add: Vec<String>,
     remove: Vec<String>,
     limits: &Limits,
 ) -> Result<Operation> {
-    admit("add", add.len(), limits)?;
-    admit("remove", remove.len(), limits)?;
+    check_item_count("add", add.len(), limits)?;
+    check_item_count("remove", remove.len(), limits)?;
     if add.is_empty() && remove.is_empty() {
-        return Err(invalid("add", "is empty, and so is remove; name an element at least"));
+        return Err(invalid("add", "add and remove are both empty; specify at least one element"));
     }
-    Ok(Operation::UpdateSet(codec::set_update(add, remove)))
+    Ok(Operation::UpdateSet(codec::build_set_update(add, remove)))
 }
 
-/// The bytes that a batch's reply may still take; shared by its running reads.
+/// Limits the size of a batch response. Shared by the concurrent reads of the batch.
 #[derive(Debug)]
 pub(crate) struct ReplyBudget {
     spent_bytes: AtomicUsize,
     max_bytes: usize,
-    turns: Semaphore,
-    /// The reply's part of the node's budget for answers that nobody has read.
-    unsent: Mutex<ByteShare>,
-    unsent_bytes_max: usize,
+    /// Limits the number of concurrent writes that return a value. Once such a write has been
+    /// applied, its result must be included in the response even if the response has reached its
+    /// size limit, so this semaphore bounds the excess. See [`Self::acquire_write_permit`].
+    permits: Semaphore,
+    /// This response's share of the node-wide budget for unsent responses.
+    unsent: Mutex<ByteReservation>,
+    max_unsent_bytes: usize,
 }
 
 impl ReplyBudget {
-    /// The budget of one reply, which always has room for one value.
+    /// Creates the size budget for one batch response. The budget is always large enough for at
+    /// least one value of the maximum size.
     pub(crate) fn new(limits: &Limits, pending: &Arc<ByteBudget>) -> Self {
-        let one = limits.key_bytes_max + limits.value_bytes_max + MESSAGE_OVERHEAD_BYTES;
-        let max_bytes = BATCH_BYTES_MAX.max(one);
-        let turns = (max_bytes / one).min(CONCURRENCY_MAX);
+        let single_value_bytes =
+            limits.max_key_bytes + limits.max_value_bytes + MESSAGE_OVERHEAD_BYTES;
+        let max_bytes = MAX_BATCH_BYTES.max(single_value_bytes);
+        let permits = (max_bytes / single_value_bytes).min(MAX_CONCURRENCY);
         let spent_bytes = AtomicUsize::new(0);
-        let turns = Semaphore::new(turns);
-        let unsent = Mutex::new(pending.share());
-        let unsent_bytes_max = pending.bytes_max;
-        ReplyBudget { spent_bytes, max_bytes, turns, unsent, unsent_bytes_max }
+        let permits = Semaphore::new(permits);
+        let unsent = Mutex::new(pending.new_reservation());
+        let max_unsent_bytes = pending.max_bytes;
+        ReplyBudget { spent_bytes, max_bytes, permits, unsent, max_unsent_bytes }
     }
 
-    /// Waits for a turn to do what must be told, however full the reply is by then. No more have a
-    /// turn at once than fill a reply, so that it never has more than twice its bytes.
-    pub(crate) async fn turn(&self) -> SemaphorePermit<'_> {
-        self.turns.acquire().await.expect("invariant: it is never closed")
+    /// Waits for a permit to run a write that returns a value.
+    ///
+    /// The result of such a write must be returned even if the batch response has reached its size
+    /// limit in the meantime. The number of permits is the number of maximum-size values that fit
+    /// in one response, so these results can at most double the size of the response.
+    pub(crate) async fn acquire_write_permit(&self) -> SemaphorePermit<'_> {
+        self.permits.acquire().await.expect("invariant: the semaphore is never closed")
     }
 
-    /// Fails once the reply is full, or the node has no room for more of it.
-    pub(crate) fn check(&self) -> Result<()> {
-        self.spend(0).and_then(|()| self.hold(0))
+    /// Fails if the batch response has exceeded its size limit, or if the node-wide memory budget
+    /// for unsent responses is exhausted.
+    pub(crate) fn check_not_exhausted(&self) -> Result<()> {
+        self.add_response_bytes(0).and_then(|()| self.reserve_node_memory(0))
     }
 
-    /// Counts memory that the reply takes, unless all unsent answers together take too much.
-    pub(crate) fn hold(&self, bytes: usize) -> Result<()> {
-        let fits = self.unsent.lock().grow(bytes);
-        if fits { Ok(()) } else { Err(error::no_room(self.unsent_bytes_max)) }
+    /// Reserves memory from the node-wide budget for unsent responses, or fails if it is exhausted.
+    pub(crate) fn reserve_node_memory(&self, bytes: usize) -> Result<()> {
+        let fits = self.unsent.lock().try_grow(bytes);
+        if fits { Ok(()) } else { Err(error::memory_budget_exhausted_error(self.max_unsent_bytes)) }
     }
 
-    /// Counts memory that the reply takes in any case.
-    pub(crate) fn hold_anyway(&self, bytes: usize) {
-        self.unsent.lock().take(bytes);
+    /// Reserves `bytes` from the node-wide memory budget for unsent responses, even if that exceeds
+    /// the budget.
+    pub(crate) fn force_reserve_node_memory(&self, bytes: usize) {
+        self.unsent.lock().force_grow(bytes);
     }
 
-    /// Takes bytes of the reply, or fails because it is full.
-    pub(crate) fn spend(&self, bytes: usize) -> Result<()> {
+    /// Counts `bytes` toward the response size limit, and fails if the limit is exceeded.
+    pub(crate) fn add_response_bytes(&self, bytes: usize) -> Result<()> {
         let got = self.spent_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
-        let limit = "batch_bytes_max";
+        let limit = "the batch size limit";
         let max = self.max_bytes;
         if got > max { Err(RequestError::TooLarge { limit, max, got }) } else { Ok(()) }
     }
 
-    /// Admits a result to the reply, or replaces it by an error that names the limit.
-    pub(crate) fn admit(&self, result: v1::BatchGetResult) -> v1::BatchGetResult {
+    /// Returns `result` if it fits in the response, and otherwise an error result that names the
+    /// limit.
+    pub(crate) fn replace_with_error_if_over_budget(
+        &self,
+        result: v1::BatchGetResult,
+    ) -> v1::BatchGetResult {
         let bytes = result.encoded_len();
-        match self.spend(bytes).and_then(|()| self.hold(bytes)) {
+        match self.add_response_bytes(bytes).and_then(|()| self.reserve_node_memory(bytes)) {
             Ok(()) => result,
-            Err(error) => get_result(result.key, Err(error::batch_error(&error))),
+            Err(error) => to_batch_get_result(result.key, Err(error::to_batch_item_error(&error))),
         }
     }
 }
 
-pub(crate) fn get_result(key: String, outcome: Result<Reply, v1::Error>) -> v1::BatchGetResult {
+/// Converts the outcome of one read to its entry in a `BatchGet` response.
+pub(crate) fn to_batch_get_result(
+    key: String,
+    outcome: Result<Reply, v1::Error>,
+) -> v1::BatchGetResult {
     let mut result = v1::BatchGetResult { key, ..v1::BatchGetResult::default() };
     match outcome {
-        Ok(answer) => {
-            result.found = answer.value.is_some();
-            result.data = answer.value.map(Into::into);
-            result.siblings = answer.siblings.into_iter().map(Into::into).collect();
-            result.receipt = Some(answer.receipt.into());
+        Ok(reply) => {
+            result.found = reply.value.is_some();
+            result.data = reply.value.map(Into::into);
+            result.siblings = reply.siblings.into_iter().map(Into::into).collect();
+            result.receipt = Some(reply.receipt.into());
         }
         Err(error) => result.error = Some(error),
     }
     result
 }
 
-pub(crate) fn put_result(key: String, outcome: Result<Reply, v1::Error>) -> v1::BatchPutResult {
+/// Converts the outcome of one write to its entry in a batch response.
+pub(crate) fn to_batch_put_result(
+    key: String,
+    outcome: Result<Reply, v1::Error>,
+) -> v1::BatchPutResult {
     match outcome {
         Ok(reply) => v1::BatchPutResult { key, receipt: Some(reply.receipt.into()), error: None },
         Err(error) => v1::BatchPutResult { key, receipt: None, error: Some(error) },

@@ -1,62 +1,70 @@
-//! The origin of a request: who sends it, and how long the node may take to answer.
+//! Extracts the caller and the timeout from a gRPC request.
 
 use std::time::Duration;
 
 use tonic::Request;
 use tonic::metadata::MetadataMap;
 
-use crate::api::rights;
-use crate::codec::{Origin, Result, invalid};
+use crate::api::auth;
+use crate::codec::{RequestOrigin, Result, invalid};
 use crate::config::Limits;
 
-/// The request header in which gRPC clients tell their deadline.
+/// Request header that carries the client's timeout.
 const TIMEOUT_HEADER: &str = "grpc-timeout";
-/// Digits of a `grpc-timeout` at most (gRPC over HTTP/2, "Timeout").
-const TIMEOUT_DIGITS_MAX: usize = 8;
-/// The most of a client's time that is left for the answer's way back.
-const RETURN_TIME_MAX: Duration = Duration::from_millis(100);
+/// Maximum number of digits in a `grpc-timeout` (gRPC over HTTP/2, "Timeout").
+const MAX_TIMEOUT_DIGITS: usize = 8;
+/// Maximum part of the client's timeout that is reserved for delivering the response.
+const MAX_RESPONSE_MARGIN: Duration = Duration::from_millis(100);
 
-/// The part of a client's time in which the node answers. An answer that came as the time ends
-/// would lose to the client's own clock, and what it says of the outcome with it.
-pub(crate) fn time_to_answer(asked: Duration) -> Duration {
-    asked - (asked / 5).min(RETURN_TIME_MAX)
+/// Returns the part of the client's timeout that the node may use.
+///
+/// The node times out slightly before the client does. Otherwise the client would give up first and
+/// never receive the error that reports the request's outcome.
+pub(crate) fn server_timeout(requested: Duration) -> Duration {
+    requested - (requested / 5).min(MAX_RESPONSE_MARGIN)
 }
 
-/// The time that a client's timeout gives the node, but no longer than the node allows: a client
-/// that would wait longer is simply answered sooner.
-pub(crate) fn granted(asked: Duration, limits: &Limits) -> Duration {
-    time_to_answer(asked).min(limits.request_timeout_max)
+/// Returns the server-side timeout for a client's timeout, capped at `max_request_timeout`.
+pub(crate) fn capped_timeout(requested: Duration, limits: &Limits) -> Duration {
+    server_timeout(requested).min(limits.max_request_timeout)
 }
 
-/// A call's message, and its origin.
-pub(crate) fn open<T>(mut request: Request<T>, limits: &Limits) -> Result<(T, Origin)> {
-    // Calls that share a stream bring it along.
+/// Splits a gRPC request into its message and a `RequestOrigin`, which holds the caller and the
+/// timeout.
+pub(crate) fn split_into_message_and_origin<T>(
+    mut request: Request<T>,
+    limits: &Limits,
+) -> Result<(T, RequestOrigin)> {
+    // A call that was multiplexed over the streaming `Pipeline` RPC already has its `RequestOrigin`
+    // attached as a request extension.
     if let Some(origin) = request.extensions_mut().remove() {
         return Ok((request.into_inner(), origin));
     }
-    let timeout = of_grpc(request.metadata(), limits)?;
-    let caller = rights::caller(request.extensions());
-    Ok((request.into_inner(), Origin { caller, timeout }))
+    let timeout = timeout_from_metadata(request.metadata(), limits)?;
+    let caller = auth::caller_from_extensions(request.extensions());
+    Ok((request.into_inner(), RequestOrigin { caller, timeout }))
 }
 
-/// Implements a service of gRPC by what its calls do with the node, their message and its origin.
-/// They end with their answer: a message, or a response that has metadata as well. Methods that
-/// need the request itself stand behind `with`, as they are.
-macro_rules! serve {
+/// Generates the implementation of a tonic service trait from a list of simplified handlers.
+///
+/// Each handler body can use the node, the decoded request message, and the `RequestOrigin` (caller
+/// and timeout). It evaluates to a response message, or to a `Response` if it sets metadata.
+/// Methods that need the raw request follow the keyword `with` and are copied unchanged.
+macro_rules! grpc_service {
     ($service:ident for $server:ident as ($node:ident, $origin:ident):
-    $(async fn $call:ident($asked:tt: $request:ty) -> $answer:ty { $($work:tt)* })*
+    $(async fn $call:ident($message:tt: $request:ty) -> $response:ty { $($body:tt)* })*
     $(with $($method:tt)*)?) => {
         #[tonic::async_trait]
         impl $service for $server {$(
             async fn $call(
                 &self,
                 request: tonic::Request<$request>,
-            ) -> $crate::api::error::Served<$answer> {
+            ) -> $crate::api::error::GrpcResult<$response> {
                 let $node = &self.node;
-                #[allow(unused_variables, reason = "most calls of operators need no origin")]
-                let ($asked, $origin) = $crate::api::deadline::open(request, $node.limits())?;
-                let answer = { $($work)* };
-                Ok(answer.into())
+                #[allow(unused_variables, reason = "only some handlers use the request origin")]
+                let ($message, $origin) = $crate::api::deadline::split_into_message_and_origin(request, $node.limits())?;
+                let response = { $($body)* };
+                Ok(response.into())
             }
         )*
 
@@ -64,22 +72,24 @@ macro_rules! serve {
         }
     };
 }
-pub(crate) use serve;
+pub(crate) use grpc_service;
 
-/// How long the node may take, by the client's `grpc-timeout` header.
-fn of_grpc(metadata: &MetadataMap, limits: &Limits) -> Result<Option<Duration>> {
+/// Returns the server-side timeout for the `grpc-timeout` header, if the header is present.
+fn timeout_from_metadata(metadata: &MetadataMap, limits: &Limits) -> Result<Option<Duration>> {
     let Some(header) = metadata.get(TIMEOUT_HEADER) else { return Ok(None) };
-    let asked = header.to_str().ok().and_then(parse_timeout).filter(|asked| !asked.is_zero());
-    let asked = asked.ok_or_else(|| {
-        let right = "use 1 to 8 digits, not all zero, and one of H, M, S, m, u, n, such as 500m";
-        invalid(TIMEOUT_HEADER, format!("{header:?} is not a timeout; {right}"))
+    let requested =
+        header.to_str().ok().and_then(parse_grpc_timeout).filter(|requested| !requested.is_zero());
+    let requested = requested.ok_or_else(|| {
+        let hint = "use a positive number of up to 8 digits and a unit (H, M, S, m, u or n), such as \
+             500m";
+        invalid(TIMEOUT_HEADER, format!("invalid timeout {header:?}; {hint}"))
     })?;
-    Ok(Some(granted(asked, limits)))
+    Ok(Some(capped_timeout(requested, limits)))
 }
 
-fn parse_timeout(text: &str) -> Option<Duration> {
+fn parse_grpc_timeout(text: &str) -> Option<Duration> {
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
-    if digits.len() > TIMEOUT_DIGITS_MAX || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
+    if digits.len() > MAX_TIMEOUT_DIGITS || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
         return None;
     }
     let number: u64 = digits.parse().ok()?;

@@ -1,9 +1,12 @@
-//! The standard gRPC health service (`grpc.health.v1`), answered by the node itself.
+//! The standard gRPC health service (`grpc.health.v1`).
 //!
-//! The server as a whole (the empty name), `coterie.v1.Kv` and `coterie.v1.Admin` are known. The
-//! data service serves while the node does; the operators' one always, since it is how one learns
-//! why the node does not serve. The library's own reporter would have to be told of every change;
-//! asking the node leaves no moment at which the answer is old.
+//! It reports on three services: the whole server (the empty service name), `coterie.v1.Kv` and
+//! `coterie.v1.Admin`. The first two are `SERVING` while the node is ready. `Admin` is always
+//! `SERVING`, because operators use it to find out why the node is not ready.
+//!
+//! The ready-made service in `tonic_health` is not used, because it would have to be notified of
+//! every change in readiness. This implementation queries the node on each check instead, so the
+//! result is never stale.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +20,7 @@ use tonic_health::pb::health_server::Health;
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 
 use crate::api::admin::AdminService;
-use crate::api::error::Served;
+use crate::api::error::GrpcResult;
 use crate::api::kv::KvService;
 use crate::node::service::Node;
 use crate::proto::v1::admin_server::AdminServer;
@@ -25,6 +28,7 @@ use crate::proto::v1::kv_server::KvServer;
 
 const WATCH_INTERVAL: Duration = Duration::from_millis(250);
 
+/// The implementation of the standard gRPC health checking service.
 pub(crate) struct HealthService {
     pub(crate) node: Arc<Node>,
 }
@@ -33,35 +37,36 @@ pub(crate) struct HealthService {
 impl Health for HealthService {
     type WatchStream = BoxStream<HealthCheckResponse>;
 
-    async fn check(&self, request: Request<HealthCheckRequest>) -> Served<HealthCheckResponse> {
+    async fn check(&self, request: Request<HealthCheckRequest>) -> GrpcResult<HealthCheckResponse> {
         let service = request.into_inner().service;
-        match status_of(&service, self.node.serving().ready) {
-            ServingStatus::ServiceUnknown => {
-                Err(Status::not_found(format!("no service is named {service:?}")))
-            }
-            status => Ok(Response::new(response(status))),
+        match service_status(&service, self.node.readiness().ready) {
+            ServingStatus::ServiceUnknown => Err(Status::not_found(format!(
+                "unknown health check service {service:?}; use \"coterie.v1.Kv\", \
+                     \"coterie.v1.Admin\" or the empty string"
+            ))),
+            status => Ok(Response::new(health_response(status))),
         }
     }
 
-    async fn watch(&self, request: Request<HealthCheckRequest>) -> Served<Self::WatchStream> {
+    async fn watch(&self, request: Request<HealthCheckRequest>) -> GrpcResult<Self::WatchStream> {
         let node = Arc::clone(&self.node);
         let service = request.into_inner().service;
-        let look = move || status_of(&service, node.serving().ready);
-        let changes = stream::unfold((None, look), |(last, look)| async move {
-            let status = next_change(last, &look).await;
-            Some((Ok(response(status)), (Some(status), look)))
+        let poll = move || service_status(&service, node.readiness().ready);
+        let changes = stream::unfold((None, poll), |(last, poll)| async move {
+            let status = wait_for_status_change(last, &poll).await;
+            Some((Ok(health_response(status)), (Some(status), poll)))
         });
         Ok(Response::new(Box::pin(changes)))
     }
 }
 
-/// Resolves to the first status that differs from the last one told; at once if none was.
-async fn next_change(
+/// Polls until the status differs from `last`. Returns immediately if `last` is `None`.
+async fn wait_for_status_change(
     last: Option<ServingStatus>,
-    look: impl Fn() -> ServingStatus,
+    poll: impl Fn() -> ServingStatus,
 ) -> ServingStatus {
     loop {
-        let status = look();
+        let status = poll();
         if Some(status) != last {
             return status;
         }
@@ -69,7 +74,7 @@ async fn next_change(
     }
 }
 
-fn status_of(service: &str, ready: bool) -> ServingStatus {
+fn service_status(service: &str, ready: bool) -> ServingStatus {
     match service {
         "" | <KvServer<KvService> as NamedService>::NAME if ready => ServingStatus::Serving,
         "" | <KvServer<KvService> as NamedService>::NAME => ServingStatus::NotServing,
@@ -78,7 +83,7 @@ fn status_of(service: &str, ready: bool) -> ServingStatus {
     }
 }
 
-fn response(status: ServingStatus) -> HealthCheckResponse {
+fn health_response(status: ServingStatus) -> HealthCheckResponse {
     HealthCheckResponse { status: status.into() }
 }
 
@@ -89,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_data_service_follows_the_node_and_the_operators_one_does_not() {
+    fn kv_service_health_follows_readiness_and_admin_service_is_always_serving() {
         use ServingStatus::{NotServing, ServiceUnknown, Serving};
         let cases = [
             ("", Serving, NotServing),
@@ -98,23 +103,23 @@ mod tests {
             ("coterie.v1.Nope", ServiceUnknown, ServiceUnknown),
         ];
         for (service, ready, not_ready) in cases {
-            assert_eq!(status_of(service, true), ready, "{service}");
-            assert_eq!(status_of(service, false), not_ready, "{service}");
+            assert_eq!(service_status(service, true), ready, "{service}");
+            assert_eq!(service_status(service, false), not_ready, "{service}");
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_watch_tells_the_first_status_and_then_only_changes() {
-        let looks = Cell::new(0);
-        let look = || {
-            looks.set(looks.get() + 1);
-            status_of("", looks.get() > 5)
+    async fn watch_sends_initial_status_then_changes() {
+        let polls = Cell::new(0);
+        let poll = || {
+            polls.set(polls.get() + 1);
+            service_status("", polls.get() > 5)
         };
-        assert_eq!(next_change(None, look).await, ServingStatus::NotServing);
+        assert_eq!(wait_for_status_change(None, poll).await, ServingStatus::NotServing);
         assert_eq!(
-            next_change(Some(ServingStatus::NotServing), look).await,
+            wait_for_status_change(Some(ServingStatus::NotServing), poll).await,
             ServingStatus::Serving
         );
-        assert_eq!(looks.get(), 6);
+        assert_eq!(polls.get(), 6);
     }
 }

@@ -1,37 +1,43 @@
-//! The copies of a key, in the one form that `Admin/Inspect` and `GET /inspect` share.
+//! Reports each replica's copy of a key. Shared by `Admin/Inspect` and `GET /inspect`.
 
-use crate::codec::{self, Origin, Result, Told, same_fields};
-use crate::node::context::status::OwnerView;
+use crate::codec::{self, RequestOrigin, Result, ToProto, same_fields};
+use crate::node::context::status::PreferenceListEntryView;
 use crate::node::service::Node;
 use crate::proto::v1;
-use crate::protocol::inspection::CopyView;
+use crate::protocol::inspection::KeyCopyView;
 use crate::protocol::kv::Guarantee;
 
+/// Fetches each replica's copy of the requested key and reports whether the copies agree.
 pub(crate) async fn inspect(
     node: &Node,
-    asked: v1::InspectRequest,
-    origin: Origin,
+    request: v1::InspectRequest,
+    origin: RequestOrigin,
 ) -> Result<v1::InspectResponse> {
-    let options = codec::options(asked.keyspace, Guarantee::Default, "", origin)?;
+    let options = codec::request_options(request.keyspace, Guarantee::Default, "", origin)?;
     let keyspace = options.keyspace_name().to_owned();
-    let key = codec::key(asked.key)?;
-    let found = node.inspect(&key, options).await?;
-    let replicas: Vec<_> = found.replicas.into_iter().map(replica).collect();
+    let key = codec::parse_key(request.key)?;
+    let inspection = node.inspect_key(&key, options).await?;
+    let replicas: Vec<_> = inspection
+        .replicas
+        .into_iter()
+        .map(|(owner, copy)| replica_to_proto(owner, copy))
+        .collect();
     Ok(v1::InspectResponse {
         keyspace,
-        key: key.told(),
-        mode: found.mode.name().to_owned(),
-        partition: found.partition.told(),
+        key: key.to_proto(),
+        mode: inspection.mode.name().to_owned(),
+        partition: inspection.partition.to_proto(),
         agree: !replicas.is_empty() && replicas.iter().all(|replica| replica.newest),
-        summary: found.summary,
+        summary: inspection.summary,
         replicas,
     })
 }
 
-fn replica((owner, copy): (OwnerView, CopyView)) -> v1::InspectedReplica {
+/// Converts a replica and its copy of the key to their protobuf form.
+fn replica_to_proto(owner: PreferenceListEntryView, copy: KeyCopyView) -> v1::InspectedReplica {
     same_fields!(v1::InspectedReplica, copy => version size_bytes age_ms expires_in_ms newest note,
         name: owner.name,
-        node_id: owner.node_id.told(),
-        role: owner.role.told(),
-        state: copy.state.name().told())
+        node_id: owner.node_id.to_proto(),
+        role: owner.role.to_proto(),
+        state: copy.state.name().to_proto())
 }

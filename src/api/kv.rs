@@ -1,5 +1,5 @@
-//! The gRPC data service: each call becomes a request, is served by the node, and its reply is
-//! translated back.
+//! The `coterie.v1.Kv` gRPC service. It converts each gRPC call into a request for the node, and
+//! converts the node's reply into the gRPC response.
 
 use std::mem::take;
 use std::net::SocketAddr;
@@ -13,307 +13,319 @@ use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::api::batch::{self, ReplyBudget};
-use crate::api::deadline::serve;
-use crate::api::error::{self, Served};
+use crate::api::deadline::grpc_service;
+use crate::api::error::{self, GrpcResult};
 use crate::api::pipeline;
-use crate::codec::{self, Origin, Result, Told, invalid, same_fields};
+use crate::codec::{self, RequestOrigin, Result, ToProto, invalid, same_fields};
 use crate::node::service::Node;
-use crate::node::service::listing::{ListRequest, ListedRow, Listing};
-use crate::node::service::watch::{Changes, LostPosition, News, Watch, WatchMessage, WatchRequest};
+use crate::node::service::listing::{KeyPage, ListRequest, ListedRow};
+use crate::node::service::watch::{
+    LogEntryChanges, LostWatchPosition, Watch, WatchMessage, WatchRequest, WatchUpdate,
+};
 use crate::proto::v1;
 use crate::proto::v1::kv_server::Kv;
-use crate::proto::v1::watch_response::News as WireNews;
+use crate::proto::v1::watch_response::Kind as WatchResponseKind;
 use crate::protocol::group::command::Action;
-use crate::protocol::group::reply::StepResult;
+use crate::protocol::group::reply::TxnOpResult;
 use crate::protocol::kv::{self, Guarantee, Operation, Reply, RequestError, RequestOptions};
-use crate::protocol::listing::LIST_ROWS_MAX;
+use crate::protocol::listing::MAX_LIST_ROWS;
 use crate::protocol::quorum::Outcome;
-use crate::protocol::watch::{Selection, WatchEvent};
+use crate::protocol::watch::{KeySelection, WatchEvent};
 use crate::types::{Key, NodeId, Version};
 
+/// The implementation of the `Kv` gRPC service.
 #[derive(Clone)]
 pub(crate) struct KvService {
     pub(crate) node: Arc<Node>,
 }
 
-/// Where clients reach the node that leads the partition that they asked for, if it is a member: so
-/// that they need not be forwarded next time.
+/// Returns the client address of `leader` if it is a cluster member. Clients use it to send the
+/// next request directly to the leader.
 pub(crate) fn leader_address(node: &Node, leader: Option<NodeId>) -> Option<SocketAddr> {
-    // Most requests are of leaderless keyspaces.
+    // Fast path: most requests go to quorum keyspaces, which have no leader.
     let leader = leader?;
-    Some(node.system()?.members().get(&leader)?.member.client_address)
+    Some(node.system_state()?.members().get(&leader)?.member.client_address)
 }
 
-/// The leader's address after an error, which bears no receipt.
-pub(crate) fn leader_after(node: &Node, key: &Key, error: &RequestError) -> Option<SocketAddr> {
+/// Returns the client address of the leader of `key`'s partition, to attach to an error response.
+///
+/// A successful reply names the leader, but an error does not, so the leader is looked up here.
+/// Returns `None` unless `error` is one that only strong keyspaces produce.
+pub(crate) fn leader_for_error(node: &Node, key: &Key, error: &RequestError) -> Option<SocketAddr> {
     match error {
         RequestError::ConditionFailed { .. }
         | RequestError::WrongValue { .. }
         | RequestError::Session(_)
         | RequestError::NoLeader { .. }
-        | RequestError::OutcomeUnknown { .. } => leader_address(node, node.leader_of(key)),
-        // Requests of leaderless keyspaces end so, too.
+        | RequestError::OutcomeUnknown { .. } => leader_address(node, node.leader_for_key(key)),
+        // All other errors can also occur in quorum keyspaces, which have no leader to report.
         _ => None,
     }
 }
 
-fn name_leader(metadata: &mut MetadataMap, address: Option<SocketAddr>) {
-    let value = address.and_then(|at| AsciiMetadataValue::try_from(at.to_string()).ok());
+/// Adds the leader's address to the response metadata, if it is known.
+fn insert_leader_address(metadata: &mut MetadataMap, address: Option<SocketAddr>) {
+    let value = address.and_then(|addr| AsciiMetadataValue::try_from(addr.to_string()).ok());
     if let Some(value) = value {
-        metadata.insert(codec::LEADER, value);
+        metadata.insert(codec::LEADER_HEADER, value);
     }
 }
 
-serve! { Kv for KvService as (node, origin):
+grpc_service! { Kv for KvService as (node, origin):
 
-    async fn put(asked: v1::PutRequest) -> v1::PutResponse {
-        let guarantee = codec::quorum(asked.level, asked.w, asked.sloppy)?
-            .and(codec::guarded(asked.session, asked.condition)?)?;
-        let options = codec::options(asked.keyspace, guarantee, &asked.context, origin)?;
-        let operation = put(asked.data, asked.ttl_ms)?;
-        let answer = |key, _, receipt| v1::PutResponse { key, receipt };
-        call(node, asked.key, operation, options, answer).await?
+    async fn put(request: v1::PutRequest) -> v1::PutResponse {
+        let guarantee = codec::quorum_guarantee(request.level, request.w, request.sloppy)?
+            .combine(codec::write_guarantee(request.session, request.condition)?)?;
+        let options = codec::request_options(request.keyspace, guarantee, &request.context, origin)?;
+        let operation = put_operation(request.data, request.ttl_ms)?;
+        let respond = |key, _, receipt| v1::PutResponse { key, receipt };
+        execute_single(node, request.key, operation, options, respond).await?
     }
 
-    async fn get(asked: v1::GetRequest) -> v1::GetResponse {
-        let guarantee = codec::quorum(asked.level, asked.r, None)?
-            .and(codec::fresh(asked.consistency, asked.max_staleness_ms)?)?;
-        let options = codec::options(asked.keyspace, guarantee, &asked.context, origin)?;
-        let key = codec::key(asked.key.clone())?;
-        let operation = Operation::Get { one: asked.one };
-        let reply = ask(node, kv::Request { key, operation, options }).await?;
+    async fn get(request: v1::GetRequest) -> v1::GetResponse {
+        let guarantee = codec::quorum_guarantee(request.level, request.r, None)?
+            .combine(codec::read_guarantee(request.consistency, request.max_staleness_ms)?)?;
+        let options = codec::request_options(request.keyspace, guarantee, &request.context, origin)?;
+        let key = codec::parse_key(request.key.clone())?;
+        let operation = Operation::Get { one: request.one };
+        let reply = execute(node, kv::Request { key, operation, options }).await?;
         let elements = reply.elements();
         let Reply { value, siblings, receipt, .. } = reply;
         let Some(value) = value else {
-            let mut status = error::key_not_found(&asked.key, &receipt);
-            name_leader(status.metadata_mut(), leader_address(node, receipt.leader));
+            let mut status = error::key_not_found_status(&request.key, &receipt);
+            insert_leader_address(status.metadata_mut(), leader_address(node, receipt.leader));
             return Err(status);
         };
         let leader = receipt.leader;
         let data = Some(value.into());
-        let told = Some(receipt.into());
+        let proto_receipt = Some(receipt.into());
         let siblings = siblings.into_iter().map(Into::into).collect();
-        let answer = v1::GetResponse { key: asked.key, data, receipt: told, siblings, elements };
-        led(node, leader, answer)
+        let response = v1::GetResponse { key: request.key, data, receipt: proto_receipt, siblings, elements };
+        response_with_leader(node, leader, response)
     }
 
-    async fn exists(asked: v1::ExistsRequest) -> v1::ExistsResponse {
-        let guarantee = codec::quorum(asked.level, asked.r, None)?
-            .and(codec::fresh(asked.consistency, asked.max_staleness_ms)?)?;
-        let options = codec::options(asked.keyspace, guarantee, &asked.context, origin)?;
-        let answer = |key, reply: Reply, receipt| {
+    async fn exists(request: v1::ExistsRequest) -> v1::ExistsResponse {
+        let guarantee = codec::quorum_guarantee(request.level, request.r, None)?
+            .combine(codec::read_guarantee(request.consistency, request.max_staleness_ms)?)?;
+        let options = codec::request_options(request.keyspace, guarantee, &request.context, origin)?;
+        let respond = |key, reply: Reply, receipt| {
             let exists = reply.value.is_some();
             v1::ExistsResponse { key, exists, receipt }
         };
-        call(node, asked.key, Operation::Exists, options, answer).await?
+        execute_single(node, request.key, Operation::Exists, options, respond).await?
     }
 
-    async fn delete(asked: v1::DeleteRequest) -> v1::DeleteResponse {
-        let guarantee = codec::quorum(asked.level, asked.w, asked.sloppy)?
-            .and(codec::guarded(asked.session, asked.condition)?)?;
-        let options = codec::options(asked.keyspace, guarantee, &asked.context, origin)?;
-        let answer = |key, _, receipt| v1::DeleteResponse { key, receipt };
-        call(node, asked.key, Operation::Delete, options, answer).await?
+    async fn delete(request: v1::DeleteRequest) -> v1::DeleteResponse {
+        let guarantee = codec::quorum_guarantee(request.level, request.w, request.sloppy)?
+            .combine(codec::write_guarantee(request.session, request.condition)?)?;
+        let options = codec::request_options(request.keyspace, guarantee, &request.context, origin)?;
+        let respond = |key, _, receipt| v1::DeleteResponse { key, receipt };
+        execute_single(node, request.key, Operation::Delete, options, respond).await?
     }
 
-    async fn increment(asked: v1::IncrementRequest) -> v1::IncrementResponse {
-        let guarantee = codec::quorum(asked.level, asked.w, asked.sloppy)?
-            .and(codec::guarded(asked.session, asked.condition)?)?;
-        let options = codec::options(asked.keyspace, guarantee, &asked.context, origin)?;
-        let operation = Operation::Increment { by: asked.by.unwrap_or(1) };
-        let answer =
+    async fn increment(request: v1::IncrementRequest) -> v1::IncrementResponse {
+        let guarantee = codec::quorum_guarantee(request.level, request.w, request.sloppy)?
+            .combine(codec::write_guarantee(request.session, request.condition)?)?;
+        let options = codec::request_options(request.keyspace, guarantee, &request.context, origin)?;
+        let operation = Operation::Increment { by: request.by.unwrap_or(1) };
+        let respond =
             |key, reply: Reply, receipt| v1::IncrementResponse { key, total: reply.count, receipt };
-        call(node, asked.key, operation, options, answer).await?
+        execute_single(node, request.key, operation, options, respond).await?
     }
 
-    async fn update_set(asked: v1::UpdateSetRequest) -> v1::UpdateSetResponse {
-        let guarantee = codec::quorum(asked.level, asked.w, asked.sloppy)?
-            .and(codec::guarded(asked.session, asked.condition)?)?;
-        let options = codec::options(asked.keyspace, guarantee, &asked.context, origin)?;
-        let operation = batch::elements(asked.add, asked.remove, node.limits())?;
-        let answer = |key, reply: Reply, receipt| {
+    async fn update_set(request: v1::UpdateSetRequest) -> v1::UpdateSetResponse {
+        let guarantee = codec::quorum_guarantee(request.level, request.w, request.sloppy)?
+            .combine(codec::write_guarantee(request.session, request.condition)?)?;
+        let options = codec::request_options(request.keyspace, guarantee, &request.context, origin)?;
+        let operation = batch::build_set_update(request.add, request.remove, node.limits())?;
+        let respond = |key, reply: Reply, receipt| {
             let size = reply.count.unsigned_abs();
             v1::UpdateSetResponse { key, size, receipt }
         };
-        call(node, asked.key, operation, options, answer).await?
+        execute_single(node, request.key, operation, options, respond).await?
     }
 
-    async fn append(asked: v1::AppendRequest) -> v1::AppendResponse {
-        let guarantee = codec::guarded(asked.session, asked.condition)?;
-        let options = codec::options(asked.keyspace, guarantee, "", origin)?;
-        let operation = alone(&asked.key, Action::Append(codec::value(asked.data)?))?;
-        let answer = |key, reply: Reply, receipt| {
-            let value_bytes = reply.value_bytes_after();
+    async fn append(request: v1::AppendRequest) -> v1::AppendResponse {
+        let guarantee = codec::write_guarantee(request.session, request.condition)?;
+        let options = codec::request_options(request.keyspace, guarantee, "", origin)?;
+        let operation = single_operation(&request.key, Action::Append(codec::parse_value(request.data)?))?;
+        let respond = |key, reply: Reply, receipt| {
+            let value_bytes = reply.final_value_bytes();
             v1::AppendResponse { key, value_bytes, receipt }
         };
-        call(node, asked.key, operation, options, answer).await?
+        execute_single(node, request.key, operation, options, respond).await?
     }
 
-    async fn compare_and_set(asked: v1::CompareAndSetRequest) -> v1::CompareAndSetResponse {
-        let guarantee = codec::guarded(asked.session, None)?;
-        let options = codec::options(asked.keyspace, guarantee, "", origin)?;
-        let missing = || invalid("expect", "is absent; without a condition, use Put or Delete");
-        let expect = codec::expect(asked.expect.ok_or_else(missing)?)?;
-        let then = asked.data.map(Into::into);
-        let operation = alone(&asked.key, Action::CompareAndSet { expect, then })?;
-        let answer = |key, _, receipt| v1::CompareAndSetResponse { key, receipt };
-        call(node, asked.key, operation, options, answer).await?
+    async fn compare_and_set(request: v1::CompareAndSetRequest) -> v1::CompareAndSetResponse {
+        let guarantee = codec::write_guarantee(request.session, None)?;
+        let options = codec::request_options(request.keyspace, guarantee, "", origin)?;
+        let missing =
+            || invalid("expect", "a condition is required; use Put or Delete if you have none");
+        let expect = codec::parse_condition(request.expect.ok_or_else(missing)?)?;
+        let new_value = request.data.map(Into::into);
+        let operation = single_operation(&request.key, Action::CompareAndSet { expect, new_value })?;
+        let respond = |key, _, receipt| v1::CompareAndSetResponse { key, receipt };
+        execute_single(node, request.key, operation, options, respond).await?
     }
 
-    async fn get_and_set(asked: v1::GetAndSetRequest) -> v1::GetAndSetResponse {
-        let guarantee = codec::guarded(asked.session, asked.condition)?;
-        let options = codec::options(asked.keyspace, guarantee, "", origin)?;
-        let operation = alone(&asked.key, Action::GetAndSet(codec::value(asked.data)?))?;
-        let answer = |key, mut reply: Reply, receipt| {
-            let StepResult { existed, former, .. } = reply.steps.pop().unwrap_or_default();
-            v1::GetAndSetResponse { key, existed, data: former.map(Into::into), receipt }
+    async fn get_and_set(request: v1::GetAndSetRequest) -> v1::GetAndSetResponse {
+        let guarantee = codec::write_guarantee(request.session, request.condition)?;
+        let options = codec::request_options(request.keyspace, guarantee, "", origin)?;
+        let operation = single_operation(&request.key, Action::GetAndSet(codec::parse_value(request.data)?))?;
+        let respond = |key, mut reply: Reply, receipt| {
+            let TxnOpResult { existed, previous, .. } = reply.results.pop().unwrap_or_default();
+            v1::GetAndSetResponse { key, existed, data: previous.map(Into::into), receipt }
         };
-        call(node, asked.key, operation, options, answer).await?
+        execute_single(node, request.key, operation, options, respond).await?
     }
 
-    async fn transact(asked: v1::TransactRequest) -> v1::TransactResponse {
-        let v1::TransactRequest { keyspace, steps, session } = asked;
-        batch::admit("steps", steps.len(), node.limits())?;
-        let options = codec::options(keyspace, codec::guarded(session, None)?, "", origin)?;
-        let Reply { steps, receipt, .. } = ask(node, codec::transaction(steps, options)?).await?;
+    async fn transact(request: v1::TransactRequest) -> v1::TransactResponse {
+        let v1::TransactRequest { keyspace, operations, session } = request;
+        batch::check_item_count("operations", operations.len(), node.limits())?;
+        let options = codec::request_options(keyspace, codec::write_guarantee(session, None)?, "", origin)?;
+        let Reply { results, receipt, .. } = execute(node, codec::parse_transaction(operations, options)?).await?;
         let leader = receipt.leader;
-        let results = steps.into_iter().map(Into::into).collect();
-        led(node, leader, v1::TransactResponse { results, receipt: Some(receipt.into()) })
+        let results = results.into_iter().map(Into::into).collect();
+        response_with_leader(node, leader, v1::TransactResponse { results, receipt: Some(receipt.into()) })
     }
 
-    async fn batch_get(asked: v1::BatchGetRequest) -> v1::BatchGetResponse {
-        let v1::BatchGetRequest { keys, level, r, keyspace } = asked;
-        batch::admit("keys", keys.len(), node.limits())?;
-        let options = codec::options(keyspace, codec::quorum(level, r, None)?, "", origin)?;
-        permit(node, &keys, &Operation::Get { one: false }, &options)?;
+    async fn batch_get(request: v1::BatchGetRequest) -> v1::BatchGetResponse {
+        let v1::BatchGetRequest { keys, level, r, keyspace } = request;
+        batch::check_item_count("keys", keys.len(), node.limits())?;
+        let options = codec::request_options(keyspace, codec::quorum_guarantee(level, r, None)?, "", origin)?;
+        authorize_batch(node, &keys, &Operation::Get { one: false }, &options)?;
         let budget = ReplyBudget::new(node.limits(), &node.clients.pending);
         let start = async |key: String| {
-            let operation = budget.check().map(|()| Operation::Get { one: false });
-            let outcome = item(node, &key, operation, &options).await;
-            budget.admit(batch::get_result(key, outcome))
+            let operation = budget.check_not_exhausted().map(|()| Operation::Get { one: false });
+            let outcome = execute_item(node, &key, operation, &options).await;
+            budget.replace_with_error_if_over_budget(batch::to_batch_get_result(key, outcome))
         };
-        // A read changes nothing, so one that was cut off has failed for certain.
-        let time = batch_time(node, &options);
-        let when_cut_off = |_| Outcome::Failed;
-        let outputs = batch::run(&keys, keys.clone(), time, when_cut_off, start).await;
+        // A read changes nothing, so a read that times out is reported with the outcome `Failed`
+        // instead of `Unknown`.
+        let timeout = batch_timeout(node, &options);
+        let timeout_outcome = |_| Outcome::Failed;
+        let outputs = batch::run_batch(&keys, keys.clone(), timeout, timeout_outcome, start).await;
         let results = keys
             .into_iter()
             .zip(outputs)
-            .map(|(key, output)| output.unwrap_or_else(|late| batch::get_result(key, Err(late))));
+            .map(|(key, output)| output.unwrap_or_else(|timeout_error| batch::to_batch_get_result(key, Err(timeout_error))));
         v1::BatchGetResponse { results: results.collect() }
     }
 
-    async fn batch_put(asked: v1::BatchPutRequest) -> v1::BatchPutResponse {
-        let v1::BatchPutRequest { items, level, w, sloppy, keyspace } = asked;
-        batch::admit("items", items.len(), node.limits())?;
-        let options = codec::options(keyspace, codec::quorum(level, w, sloppy)?, "", origin)?;
+    async fn batch_put(request: v1::BatchPutRequest) -> v1::BatchPutResponse {
+        let v1::BatchPutRequest { items, level, w, sloppy, keyspace } = request;
+        batch::check_item_count("items", items.len(), node.limits())?;
+        let options = codec::request_options(keyspace, codec::quorum_guarantee(level, w, sloppy)?, "", origin)?;
         let keys: Vec<String> = items.iter().map(|item| item.key.clone()).collect();
-        permit(node, &keys, &Operation::Put { value: Bytes::new(), ttl: None }, &options)?;
+        authorize_batch(node, &keys, &Operation::Put { value: Bytes::new(), ttl: None }, &options)?;
         let start = async |v1::BatchPutItem { key, data, ttl_ms }| {
-            let outcome = item(node, &key, put(data, ttl_ms), &options).await;
-            batch::put_result(key, outcome)
+            let outcome = execute_item(node, &key, put_operation(data, ttl_ms), &options).await;
+            batch::to_batch_put_result(key, outcome)
         };
-        let time = batch_time(node, &options);
-        let outputs = batch::run(&keys, items, time, |_| Outcome::Unknown, start).await;
+        let timeout = batch_timeout(node, &options);
+        let outputs = batch::run_batch(&keys, items, timeout, |_| Outcome::Unknown, start).await;
         let results = keys
             .into_iter()
             .zip(outputs)
-            .map(|(key, output)| output.unwrap_or_else(|late| batch::put_result(key, Err(late))));
+            .map(|(key, output)| output.unwrap_or_else(|timeout_error| batch::to_batch_put_result(key, Err(timeout_error))));
         v1::BatchPutResponse { results: results.collect() }
     }
 
-    async fn list(asked: v1::ListRequest) -> v1::ListResponse {
-        let (request, options) = listed(asked, origin)?;
-        page(node.list(request, options).await?)
+    async fn list(message: v1::ListRequest) -> v1::ListResponse {
+        let (request, options) = parse_list_request(message, origin)?;
+        page_to_proto(node.list_keys(request, options).await?)
     }
 
-    async fn scan(asked: v1::ListRequest) -> BoxStream<v1::ListResponse> {
-        let (request, options) = listed(asked, origin)?;
-        // The client's deadline is that of all pages, and is kept by what carries the stream.
+    async fn scan(message: v1::ListRequest) -> BoxStream<v1::ListResponse> {
+        let (request, options) = parse_list_request(message, origin)?;
+        // Do not apply the client's deadline to the individual pages. The deadline covers the whole
+        // stream, and the gRPC transport enforces it.
         let options = RequestOptions { timeout: None, ..options };
-        // Each page is made when it is taken, so that a slow client holds up nobody and nothing is
-        // kept for it.
+        // Fetch each page only when the client is ready for it, so that a slow client blocks
+        // nothing and needs no buffering.
         let node = Arc::clone(node);
-        let next = move |rest: Option<ListRequest>| {
+        let next = move |remaining: Option<ListRequest>| {
             let node = Arc::clone(&node);
             let options = options.clone();
             async move {
-                let Some(request) = rest else { return Ok::<_, Status>(None) };
+                let Some(request) = remaining else { return Ok::<_, Status>(None) };
                 Ok(Some(next_page(&node, request, options).await?))
             }
         };
         Box::pin(try_unfold(Some(request), next)) as BoxStream<v1::ListResponse>
     }
 
-    async fn watch(asked: v1::WatchRequest) -> BoxStream<v1::WatchResponse> {
-        let v1::WatchRequest { keyspace, selection, from } = asked;
-        // The client's deadline is for the beginning; the stream goes on.
-        let options = codec::options(keyspace, Guarantee::Default, "", origin)?;
+    async fn watch(request: v1::WatchRequest) -> BoxStream<v1::WatchResponse> {
+        let v1::WatchRequest { keyspace, selection, from } = request;
+        // The client's deadline applies only to setting up the watch.
+        let options = codec::request_options(keyspace, Guarantee::Default, "", origin)?;
         let selection = match selection {
-            Some(v1::watch_request::Selection::Key(key)) => Selection::Key(codec::key(key)?),
-            Some(v1::watch_request::Selection::Prefix(prefix)) => Selection::Prefix(prefix.into()),
-            None => Selection::Prefix(Bytes::new()),
+            Some(v1::watch_request::Selection::Key(key)) => KeySelection::Key(codec::parse_key(key)?),
+            Some(v1::watch_request::Selection::Prefix(prefix)) => KeySelection::Prefix(prefix.into()),
+            None => KeySelection::Prefix(Bytes::new()),
         };
         let from = (!from.is_empty()).then_some(from);
         let watch = node.watch(WatchRequest { selection, from }, options).await?;
-        let news = Some(WireNews::Created(v1::WatchCreated {}));
-        let created = v1::WatchResponse { news, token: watch.token() };
-        Box::pin(messages(watch, created)) as BoxStream<v1::WatchResponse>
+        let kind = Some(WatchResponseKind::Created(v1::WatchCreated {}));
+        let created = v1::WatchResponse { kind, token: watch.resume_token() };
+        Box::pin(watch_stream(watch, created)) as BoxStream<v1::WatchResponse>
     }
 
     with async fn pipeline(
         &self,
         calls: Request<Streaming<v1::PipelineRequest>>,
-    ) -> Served<BoxStream<v1::PipelineResponse>> {
+    ) -> GrpcResult<BoxStream<v1::PipelineResponse>> {
         Ok(Response::new(pipeline::serve(self.clone(), &self.node, calls)))
     }
 }
 
-/// Has the node do something with a key, and answers with the key, the reply and its receipt.
-async fn call<T>(
+/// Executes a single-key operation and builds the gRPC response by calling `respond` with the key,
+/// the node's reply and the receipt (the metadata about how the request was served).
+async fn execute_single<T>(
     node: &Node,
     key: String,
     operation: Operation,
     options: RequestOptions,
-    answer: impl FnOnce(String, Reply, Option<v1::Receipt>) -> T,
+    respond: impl FnOnce(String, Reply, Option<v1::Receipt>) -> T,
 ) -> Result<Response<T>, Status> {
-    let request = kv::Request { key: codec::key(key.clone())?, operation, options };
-    let mut reply = ask(node, request).await?;
+    let request = kv::Request { key: codec::parse_key(key.clone())?, operation, options };
+    let mut reply = execute(node, request).await?;
     let leader = reply.receipt.leader;
     let receipt = Some(take(&mut reply.receipt).into());
-    Ok(led(node, leader, answer(key, reply, receipt)))
+    Ok(response_with_leader(node, leader, respond(key, reply, receipt)))
 }
 
-/// The node's reply. An error names the leader that the request should have gone to.
-async fn ask(node: &Node, request: kv::Request) -> Result<Reply, Status> {
+/// Executes a request. On error, adds the address of the partition's leader to the status.
+async fn execute(node: &Node, request: kv::Request) -> Result<Reply, Status> {
     let key = request.key.clone();
     node.call(request).await.map_err(|error| {
-        let address = leader_after(node, &key, &error);
+        let address = leader_for_error(node, &key, &error);
         let mut status = Status::from(error);
-        name_leader(status.metadata_mut(), address);
+        insert_leader_address(status.metadata_mut(), address);
         status
     })
 }
 
-/// An answer that names the leader of what was asked, if it has one.
-fn led<T>(node: &Node, leader: Option<NodeId>, answer: T) -> Response<T> {
-    let mut response = Response::new(answer);
-    name_leader(response.metadata_mut(), leader_address(node, leader));
+/// Wraps a message in a response whose metadata names the leader, if there is one.
+fn response_with_leader<T>(node: &Node, leader: Option<NodeId>, message: T) -> Response<T> {
+    let mut response = Response::new(message);
+    insert_leader_address(response.metadata_mut(), leader_address(node, leader));
     response
 }
 
-/// A put whose value lives for so long; the node judges how long it may.
-fn put(data: Option<impl Into<Bytes>>, ttl_ms: Option<u64>) -> Result<Operation> {
-    Ok(Operation::Put { value: codec::value(data)?, ttl: ttl_ms.map(Duration::from_millis) })
+/// Builds a put operation. The node validates the TTL.
+fn put_operation(data: Option<impl Into<Bytes>>, ttl_ms: Option<u64>) -> Result<Operation> {
+    Ok(Operation::Put { value: codec::parse_value(data)?, ttl: ttl_ms.map(Duration::from_millis) })
 }
 
-/// A transaction of one step.
-fn alone(key: &str, action: Action) -> Result<Operation> {
-    Ok(Operation::Transact(vec![(codec::key(key.to_owned())?, action)]))
+/// Builds a transaction with a single operation.
+fn single_operation(key: &str, action: Action) -> Result<Operation> {
+    Ok(Operation::Transact(vec![(codec::parse_key(key.to_owned())?, action)]))
 }
 
-/// Does one item of a batch, if it can be done.
-async fn item(
+/// Executes one item of a batch. If the item could not be parsed, `operation` holds the parse
+/// error, which is returned as the item's result.
+async fn execute_item(
     node: &Node,
     key: &str,
     operation: Result<Operation>,
@@ -321,15 +333,15 @@ async fn item(
 ) -> Result<Reply, v1::Error> {
     let reply = async {
         let operation = operation?;
-        let key = codec::key(key.to_owned())?;
+        let key = codec::parse_key(key.to_owned())?;
         let options = options.clone();
         node.call(kv::Request { key, operation, options }).await
     };
-    reply.await.map_err(|error| error::batch_error(&error))
+    reply.await.map_err(|error| error::to_batch_item_error(&error))
 }
 
-/// Checks that an operation may be done with all keys of a batch.
-fn permit(
+/// Checks that the caller may perform `operation` on every key of a batch.
+fn authorize_batch(
     node: &Node,
     keys: &[String],
     operation: &Operation,
@@ -340,92 +352,104 @@ fn permit(
         let operation = operation.clone();
         kv::Request { key, operation, options: options.clone() }
     };
-    node.permit_batch(options, keys.iter().map(item))
+    node.authorize_batch(options, keys.iter().map(item))
 }
 
-/// How long a batch may take.
-pub(crate) fn batch_time(node: &Node, options: &RequestOptions) -> Duration {
+/// Returns the timeout of a whole batch.
+pub(crate) fn batch_timeout(node: &Node, options: &RequestOptions) -> Duration {
     options.timeout.unwrap_or_else(|| node.request_timeout())
 }
 
-fn listed(asked: v1::ListRequest, origin: Origin) -> Result<(ListRequest, RequestOptions)> {
-    let guarantee = codec::quorum(asked.level, asked.r, None)?
-        .and(codec::fresh(asked.consistency, asked.max_staleness_ms)?)?;
-    let options = codec::options(asked.keyspace, guarantee, "", origin)?;
+fn parse_list_request(
+    message: v1::ListRequest,
+    origin: RequestOrigin,
+) -> Result<(ListRequest, RequestOptions)> {
+    let guarantee = codec::quorum_guarantee(message.level, message.r, None)?
+        .combine(codec::read_guarantee(message.consistency, message.max_staleness_ms)?)?;
+    let options = codec::request_options(message.keyspace, guarantee, "", origin)?;
     let request = ListRequest {
-        prefix: Bytes::from(asked.prefix),
-        limit: (asked.limit > 0).then_some(asked.limit),
-        cursor: (!asked.cursor.is_empty()).then_some(asked.cursor),
-        keys_only: asked.keys_only,
+        prefix: Bytes::from(message.prefix),
+        limit: (message.limit > 0).then_some(message.limit),
+        cursor: (!message.cursor.is_empty()).then_some(message.cursor),
+        keys_only: message.keys_only,
     };
     Ok((request, options))
 }
 
-/// A page of a listing that has no other limit than the request's, and the request for the rest.
+/// Fetches the next page of a scan. Also returns the request for the following page. That request
+/// is `None` if there are no more keys or the scan has reached its row limit.
 async fn next_page(
     node: &Node,
     request: ListRequest,
     options: RequestOptions,
 ) -> Result<(v1::ListResponse, Option<ListRequest>)> {
-    node.check_drained()?;
-    let limit = Some(request.limit.unwrap_or(LIST_ROWS_MAX).min(LIST_ROWS_MAX));
-    let listing = node.list(ListRequest { limit, ..request.clone() }, options).await?;
+    node.check_not_drained()?;
+    let limit = Some(request.limit.unwrap_or(MAX_LIST_ROWS).min(MAX_LIST_ROWS));
+    let listing = node.list_keys(ListRequest { limit, ..request.clone() }, options).await?;
     let rows = u32::try_from(listing.rows.len()).unwrap_or(u32::MAX);
     let limit = request.limit.map(|limit| limit.saturating_sub(rows));
     let cursor = listing.cursor.clone().filter(|_| limit != Some(0));
-    let rest = cursor.map(|cursor| ListRequest { limit, cursor: Some(cursor), ..request });
-    Ok((page(listing), rest))
+    let remaining = cursor.map(|cursor| ListRequest { limit, cursor: Some(cursor), ..request });
+    Ok((page_to_proto(listing), remaining))
 }
 
-fn page(listing: Listing) -> v1::ListResponse {
+/// Converts one page of a key listing to its protobuf response.
+fn page_to_proto(listing: KeyPage) -> v1::ListResponse {
     let row = |row: ListedRow| {
         same_fields!(v1::ListedRow, row => key version siblings is_set,
-            data: row.value.map(Into::into), expires_at_ms: row.expires_at.told())
+            data: row.value.map(Into::into), expires_at_ms: row.expires_at.to_proto())
     };
     let rows = listing.rows.into_iter().map(row).collect();
     v1::ListResponse { rows, cursor: listing.cursor.unwrap_or_default() }
 }
 
-/// The messages of a watch; the first says where it begins.
-fn messages(
+/// Returns the response stream of a watch. The first message is `created`, which carries the token
+/// for the position at which the watch starts.
+fn watch_stream(
     watch: Watch,
     created: v1::WatchResponse,
 ) -> impl Stream<Item = Result<v1::WatchResponse, Status>> + Send {
-    let following = stream::unfold(watch, move |mut watch| async move {
+    let updates = stream::unfold(watch, move |mut watch| async move {
         let message = watch.next().await?;
-        Some((response(message), watch))
+        Some((watch_response(message), watch))
     });
-    stream::once(async { Ok(created) }).chain(following)
+    stream::once(async { Ok(created) }).chain(updates)
 }
 
-fn response(message: WatchMessage) -> Result<v1::WatchResponse, Status> {
-    let WatchMessage { news, token } = message;
-    let news = match news {
-        News::Changes(changes) => {
-            let events = events(changes).map(|(key, value, version)| v1::WatchEvent {
+/// Converts a watch message to its protobuf response.
+fn watch_response(message: WatchMessage) -> Result<v1::WatchResponse, Status> {
+    let WatchMessage { update: kind, token } = message;
+    let kind = match kind {
+        WatchUpdate::Changes(changes) => {
+            let events = flatten_changes(changes).map(|(key, value, version)| v1::WatchEvent {
                 key,
                 data: value.map(Into::into),
                 version,
             });
-            WireNews::Changes(v1::WatchChanges { events: events.collect() })
+            WatchResponseKind::Changes(v1::WatchChanges { events: events.collect() })
         }
-        News::Progress => WireNews::Progress(v1::WatchProgress {}),
-        News::Lost(LostPosition { partition, position, oldest }) => {
+        WatchUpdate::Progress => WatchResponseKind::Progress(v1::WatchProgress {}),
+        WatchUpdate::Lost(LostWatchPosition { partition, position, oldest }) => {
             let partition = u32::from(partition.0);
-            WireNews::Lost(v1::WatchLost { partition, position: position.0, oldest: oldest.0 })
+            WatchResponseKind::Lost(v1::WatchLost {
+                partition,
+                position: position.0,
+                oldest: oldest.0,
+            })
         }
-        News::Ended(error) => return Err(error.into()),
+        WatchUpdate::Ended(error) => return Err(error.into()),
     };
-    Ok(v1::WatchResponse { news: Some(news), token })
+    Ok(v1::WatchResponse { kind: Some(kind), token })
 }
 
-/// The changes: each key with its value now, and the version that the change made.
-pub(crate) fn events(
-    changes: Vec<Changes>,
+/// Flattens changes into `(key, new value, version)` tuples. The value is `None` for a deletion.
+pub(crate) fn flatten_changes(
+    changes: Vec<LogEntryChanges>,
 ) -> impl Iterator<Item = (String, Option<Bytes>, String)> {
-    changes.into_iter().flat_map(|Changes { entry, .. }| {
+    changes.into_iter().flat_map(|LogEntryChanges { entry, .. }| {
         let version = Version::from(entry.revision).to_string();
-        let event = move |it: WatchEvent| (it.key.to_string(), it.value, version.clone());
+        let event =
+            move |change: WatchEvent| (change.key.to_string(), change.value, version.clone());
         entry.events.into_iter().map(event)
     })
 }

@@ -1,13 +1,14 @@
-//! The interfaces of a running node: gRPC, HTTP and Redis's protocol on one port.
+//! The client-facing server: gRPC, HTTP and the Redis protocol on one port.
 //!
-//! This layer translates and nothing more: calls become requests ([`Request`]), and
-//! `api::error` alone decides which status an error has. The decisions are taken
-//! below, in `node` and `protocol`.
+//! This layer only translates between these protocols and the node. It turns each call into a
+//! [`Request`] and each result into a response, and `api::error` maps errors to status codes. The
+//! requests are executed by the `node` and `protocol` modules.
 //!
 //! [`Request`]: crate::protocol::kv::Request
 
 mod admin;
 mod audit;
+mod auth;
 mod batch;
 mod deadline;
 mod error;
@@ -17,5 +18,4 @@ mod inspect;
 mod kv;
 mod pipeline;
 mod redis;
-mod rights;
 pub mod server;

@@ -1,14 +1,17 @@
-//! Serves many calls that share a stream (`Kv/Pipeline`), each by the method that serves it alone.
+//! The `Kv/Pipeline` RPC, which multiplexes many calls over one gRPC stream.
 //!
-//! One task carries out the calls of a stream, so that they go on while nobody reads the answers.
-//! Answers that are ready together go into one message. While much is under way or unread, nothing
-//! more is read.
+//! Each call is dispatched to the method that also serves it as a unary RPC. One task runs all
+//! calls of a stream, so they make progress even if the client is not reading results. Results that
+//! are ready at the same time are sent in one message. The task stops reading calls while too many
+//! are in flight or too many results are unsent.
 //!
-//! Rights are not looked at here: `Node::call` checks each call by those that hold at its time.
+//! Per-key permissions are not checked here. `Node::call` checks each call against the permissions
+//! in effect when it runs.
 //!
-//! A stream that is to end is not cut off, for its client could not know which calls were begun.
-//! The client is told, and ends the stream once it has sent what it began. If the node has to end
-//! it all the same, it answers the calls that it has begun, and says that it began no others.
+//! A stream is closed gracefully, because after a reset the client could not know which calls had
+//! started. The node sets the `closing` flag in a response, and the client ends the stream once it
+//! has sent its pending calls. If the node has to end the stream itself, it first returns the
+//! results of all started calls and then reports that no other call was attempted.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::mem;
@@ -28,318 +31,373 @@ use tonic::codegen::BoxStream;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::api::{audit, deadline, error, rights};
-use crate::codec::{OUTCOME_TRAILER, Origin, PIPELINED_CALLS_MAX};
-use crate::net::bodies::Taken;
-use crate::net::budget::ByteShare;
+use crate::api::{audit, auth, deadline, error};
+use crate::codec::{MAX_PIPELINED_CALLS, OUTCOME_TRAILER, RequestOrigin};
+use crate::net::bodies::MessageConsumedSignal;
+use crate::net::budget::ByteReservation;
 use crate::net::connections::ConnectionState;
 use crate::node::service::Node;
 use crate::proto::v1;
-use crate::proto::v1::any_request::Request as Asked;
-use crate::proto::v1::any_response::Response as Told;
+use crate::proto::v1::any_request::Request as CallRequest;
+use crate::proto::v1::any_response::Response as CallResponse;
 use crate::proto::v1::kv_server::Kv;
-use crate::protocol::access::{Caller, Demand};
+use crate::protocol::access::{Caller, RequiredAccess};
 use crate::protocol::kv::RequestError;
 use crate::protocol::quorum::Outcome;
-use crate::protocol::system::keyspace::DEFAULT_NAME;
+use crate::protocol::system::keyspace::DEFAULT_KEYSPACE_NAME;
 use crate::types::Moment;
 
 pub(crate) const PATH: &str = "/coterie.v1.Kv/Pipeline";
 
-/// Calls of one stream that are under way or whose answers wait: as many as one connection may have
-/// by themselves.
-const CALLS_MAX: usize = PIPELINED_CALLS_MAX;
-/// Bytes of these calls and answers with which no further call is begun.
-const HELD_BYTES_MAX: usize = 16 << 20;
-/// Bytes of answers in one message. A larger answer goes alone.
-const MESSAGE_BYTES: usize = 16 << 10;
-/// Memory that a call takes besides its message while it waits for another.
-const CALL_BYTES: usize = 1 << 10;
-/// A stream without calls for this long is to end, so that its connection counts as idle.
+/// Maximum number of calls per stream that are in flight or have an unsent result. Equal to the
+/// limit on unary calls per connection.
+const MAX_CALLS_PER_STREAM: usize = MAX_PIPELINED_CALLS;
+/// Memory limit per stream. No further call is started while the stream's in-flight calls and
+/// unsent results use at least this many bytes.
+const MAX_BUFFERED_BYTES: usize = 16 << 20;
+/// Target size of a response message that carries several results. A single result that exceeds
+/// this size is sent in a message of its own.
+const TARGET_MESSAGE_BYTES: usize = 16 << 10;
+/// Estimated memory overhead of a call that is waiting for an earlier call on the same key.
+/// Excludes the encoded request.
+const CALL_OVERHEAD_BYTES: usize = 1 << 10;
+/// A stream that is unused for this long is closed, so that its connection can be treated as idle.
 const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 
-type Calls = Streaming<v1::PipelineRequest>;
-type Messages = mpsc::Sender<Result<v1::PipelineResponse, Status>>;
-/// An answer and its bytes.
-type Counted = (v1::PipelinedAnswer, usize);
+/// The incoming messages of a pipeline stream, which carry the client's calls.
+type CallStream = Streaming<v1::PipelineRequest>;
+/// The sending side of a pipeline's response stream.
+type ResponseSender = mpsc::Sender<Result<v1::PipelineResponse, Status>>;
+/// The result of a pipelined call, paired with its encoded size in bytes.
+type ResultWithSize = (v1::PipelinedResult, usize);
 
-/// The answers to the calls of a stream. Calls that are under way are given up when it is dropped.
+/// Serves one `Kv/Pipeline` RPC and returns its response stream. Dropping the stream cancels the
+/// calls in flight.
 pub(crate) fn serve<K: Kv + Clone>(
     kv: K,
     node: &Arc<Node>,
-    request: Request<Calls>,
+    request: Request<CallStream>,
 ) -> BoxStream<v1::PipelineResponse> {
     let pipeline = Pipeline {
         kv,
         node: Arc::clone(node),
-        caller: rights::caller(request.extensions()),
+        caller: auth::caller_from_extensions(request.extensions()),
         connection: request.extensions().get().cloned(),
-        taken: request.extensions().get().cloned().unwrap_or_default(),
-        sent: Vec::new().into_iter(),
-        came: Moment::default(),
-        at_once: false,
-        turns: Turns::default(),
+        message_consumed: request.extensions().get().cloned().unwrap_or_default(),
+        queued: Vec::new().into_iter(),
+        received_at: Moment::default(),
+        unordered: false,
+        key_queues: KeyQueues::default(),
         running: FuturesUnordered::new(),
         ready: VecDeque::new(),
-        unsent: node.clients.pending.share(),
-        held_bytes: 0,
+        unsent: node.clients.pending.new_reservation(),
+        buffered_bytes: 0,
         end: None,
         was_used: true,
         is_closing: false,
-        has_said_so: false,
+        closing_sent: false,
     };
-    let (messages, told) = mpsc::channel(1);
+    let (messages, responses) = mpsc::channel(1);
+    // The response stream owns the `JoinSet`, which aborts the task when it is dropped.
     let mut task = JoinSet::new();
     task.spawn(pipeline.run(request.into_inner(), messages));
-    Box::pin(stream::unfold((told, task), |(mut told, task)| async move {
-        let message = told.recv().await?;
-        Some((message, (told, task)))
+    Box::pin(stream::unfold((responses, task), |(mut responses, task)| async move {
+        let message = responses.recv().await?;
+        Some((message, (responses, task)))
     }))
 }
 
+/// Server-side state of one pipeline stream.
 struct Pipeline<K> {
     kv: K,
     node: Arc<Node>,
     caller: Option<Arc<Caller>>,
     connection: Option<Arc<ConnectionState>>,
-    taken: Taken,
-    /// Calls of the last message that are not begun.
-    sent: vec::IntoIter<v1::PipelinedCall>,
-    /// When that message came.
-    came: Moment,
-    at_once: bool,
-    turns: Turns,
-    /// Calls under way. They end with their answers, and the bytes that their requests had.
-    running: FuturesUnordered<BoxFuture<'static, (Counted, usize)>>,
-    /// Answers that are not sent.
-    ready: VecDeque<Counted>,
-    /// Their part of the budget for what nobody has read.
-    unsent: ByteShare,
-    /// Bytes of calls under way and of answers.
-    held_bytes: usize,
-    /// Set once no more is read. An error says why the node does not.
+    message_consumed: MessageConsumedSignal,
+    /// Calls from the client's most recent message that have not been started yet.
+    queued: vec::IntoIter<v1::PipelinedCall>,
+    /// When the client's most recent message arrived. The timeouts of its calls start at this
+    /// moment.
+    received_at: Moment,
+    /// Whether the calls of the last message may run in any order, even for the same key.
+    unordered: bool,
+    key_queues: KeyQueues,
+    /// Calls in flight. Each resolves to its result and the size of its request.
+    running: FuturesUnordered<BoxFuture<'static, (ResultWithSize, usize)>>,
+    /// Results that are waiting to be sent.
+    ready: VecDeque<ResultWithSize>,
+    /// The reservation that charges the results in `ready` to the node's memory budget for client
+    /// data.
+    unsent: ByteReservation,
+    /// Total size of in-flight requests and unsent results.
+    buffered_bytes: usize,
+    /// Set once the node reads no more calls from the stream: `Ok` if the client ended the stream,
+    /// or `Err` with the status that explains why the node stopped reading.
     end: Option<Result<(), Status>>,
-    /// Whether the stream was of use in this interval.
+    /// Whether the stream was used in the current idle interval.
     was_used: bool,
-    /// Whether the client is to end the stream, and was told.
+    /// Whether the node wants the client to close the stream, because the stream is idle, the
+    /// connection is about to be closed, or the node is shutting down.
     is_closing: bool,
-    has_said_so: bool,
+    /// Whether the node has sent a response that asks the client to close the stream.
+    closing_sent: bool,
 }
 
 impl<K: Kv + Clone> Pipeline<K> {
-    async fn run(mut self, mut calls: Calls, messages: Messages) {
-        let mut ending = self.node.watches.ending();
+    async fn run(mut self, mut calls: CallStream, messages: ResponseSender) {
+        let mut ending = self.node.watches.subscribe_closing();
         let mut interval = tokio::time::interval(IDLE_INTERVAL);
-        // After a pause of the node, the client has a whole interval all the same.
+        // Do not fire missed ticks in a burst after the process was paused. The client must still
+        // get a full interval before the node closes the stream as idle.
         interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            while self.has_room()
-                && let Some(call) = self.sent.next()
+            // Start as many received calls as the limits allow.
+            while self.has_capacity()
+                && let Some(call) = self.queued.next()
             {
-                self.begin(call);
+                self.start_call(call);
             }
-            if self.has_answered_all()
+            // End the stream only after the result of every started call has been sent.
+            if self.is_drained()
                 && let Some(end) = self.end.take()
             {
                 if let Err(status) = end {
-                    let _unless_it_is_gone = messages.send(Err(nothing_else_begun(status))).await;
+                    let _ignore_closed = messages.send(Err(mark_not_attempted(status))).await;
                 }
                 return;
             }
-            let may_read = self.end.is_none() && self.has_room();
-            let has_news = !self.ready.is_empty() || self.is_closing != self.has_said_so;
+            let may_read = self.end.is_none() && self.has_capacity();
+            let has_output = !self.ready.is_empty() || self.is_closing != self.closing_sent;
             tokio::select! { biased;
-                Some((answer, request_bytes)) = self.running.next() => {
+                Some((result, request_bytes)) = self.running.next() => {
                     if self.ready.is_empty() && !self.running.is_empty() {
-                        // Those that are about to finish go into the same message.
+                        // Yield first, in case other calls are about to finish. Their results can
+                        // then be sent in the same response message as this result.
                         yield_now().await;
                     } else {
-                        // Calls that wait for nothing would hold up all other clients.
+                        // Yield to the scheduler from time to time. Otherwise a stream whose calls
+                        // all finish without waiting would starve other clients.
                         consume_budget().await;
                     }
-                    self.unsent.take(answer.1);
-                    self.held_bytes = self.held_bytes + answer.1 - request_bytes;
-                    self.ready.push_back(answer);
+                    self.unsent.force_grow(result.1);
+                    self.buffered_bytes = self.buffered_bytes + result.1 - request_bytes;
+                    self.ready.push_back(result);
                 }
-                room = messages.reserve(), if has_news => match room {
-                    Ok(room) => room.send(Ok(self.message())),
-                    Err(_gone) => return,
+                permit = messages.reserve(), if has_output => match permit {
+                    Ok(permit) => permit.send(Ok(self.build_next_response())),
+                    Err(_closed) => return,
                 },
                 message = calls.message(), if may_read => match message {
-                    Ok(Some(message)) => self.take(message),
+                    Ok(Some(message)) => self.on_message(message),
                     Ok(None) => self.end = Some(Ok(())),
                     Err(status) => self.end = Some(Err(status)),
                 },
-                () = is_told(&mut ending), if !self.is_closing => self.is_closing = true,
-                _ = interval.tick() => self.end_if_idle(),
+                () = wait_for_shutdown(&mut ending), if !self.is_closing => self.is_closing = true,
+                _ = interval.tick() => self.end_stream_if_idle(),
             }
         }
     }
 
-    fn end_if_idle(&mut self) {
+    /// Runs once per idle interval. If the stream was unused for one interval, asks the client to
+    /// close it. If it is still unused after a second interval, ends the stream.
+    fn end_stream_if_idle(&mut self) {
         let was_used = mem::take(&mut self.was_used);
-        let is_idle = !was_used && self.has_answered_all();
-        if is_idle && self.has_said_so {
-            self.end = Some(Err(Status::unavailable("nobody used this stream")));
+        let is_idle = !was_used && self.is_drained();
+        if is_idle && self.closing_sent {
+            self.end = Some(Err(Status::unavailable(
+                "the pipeline stream was closed because it was idle; open a new stream",
+            )));
         }
         self.is_closing |= is_idle;
     }
 
-    fn has_answered_all(&self) -> bool {
+    /// Returns whether no call is running and no result is waiting to be sent.
+    fn is_drained(&self) -> bool {
         self.running.is_empty() && self.ready.is_empty()
     }
 
-    fn has_room(&self) -> bool {
+    /// Returns whether the stream may start another call.
+    fn has_capacity(&self) -> bool {
         let calls = self.running.len() + self.ready.len();
-        calls < CALLS_MAX && self.held_bytes < HELD_BYTES_MAX
+        calls < MAX_CALLS_PER_STREAM && self.buffered_bytes < MAX_BUFFERED_BYTES
     }
 
-    /// Refuses a sender who is nobody any more. Each call would be refused as well; but strangers
-    /// are not to have memory for requests.
-    fn check_sender(&self) -> Result<(), RequestError> {
-        if !self.node.is_guarded() {
+    /// Rejects a caller that is no longer authenticated.
+    ///
+    /// Each of its calls would be rejected anyway. Ending the whole stream also prevents an
+    /// unauthenticated client from filling the node's memory with requests.
+    fn check_caller_is_authenticated(&self) -> Result<(), RequestError> {
+        if !self.node.requires_auth() {
             return Ok(());
         }
-        let permitted = self.node.permit(self.caller.as_deref(), Demand::Known);
+        let permitted = self.node.authorize(self.caller.as_deref(), RequiredAccess::Authenticated);
         if let (Some(caller), Err(denial)) = (&self.caller, &permitted) {
-            audit::tell_denied(&self.node, audit::event(PATH), caller, denial);
+            audit::log_denied_request(&self.node, audit::audit_event_name(PATH), caller, denial);
         }
         permitted.map(|_user| ())
     }
 
-    fn take(&mut self, message: v1::PipelineRequest) {
-        self.taken.note();
+    /// Queues the calls in a message from the client. Ends the stream instead if the client is no
+    /// longer authenticated or the message contains too many calls.
+    fn on_message(&mut self, message: v1::PipelineRequest) {
+        self.message_consumed.mark_consumed();
         self.was_used = true;
-        if let Err(refusal) = self.check_sender() {
-            self.end = Some(Err(refusal.into()));
+        if let Err(rejection) = self.check_caller_is_authenticated() {
+            self.end = Some(Err(rejection.into()));
             return;
         }
-        // Small calls take many times their bytes in memory.
+        // Limit the number of calls per message, because a decoded call takes far more memory than
+        // its encoding, which can be as small as two bytes.
         let got = message.calls.len();
-        if got > CALLS_MAX {
-            let refusal = format!("calls: a message has {CALLS_MAX} at most; got {got}");
-            self.end = Some(Err(Status::invalid_argument(refusal)));
+        if got > MAX_CALLS_PER_STREAM {
+            let rejection = format!(
+                "calls: too many calls in one message: the limit is {MAX_CALLS_PER_STREAM}, \
+                 got {got}; split them across several messages"
+            );
+            self.end = Some(Err(Status::invalid_argument(rejection)));
             return;
         }
-        // A connection that is to go is closed soon, whoever still uses it.
-        self.is_closing |= self.connection.as_ref().is_some_and(|it| it.is_leaving());
-        self.came = self.node.local.env.now();
-        (self.sent, self.at_once) = (message.calls.into_iter(), message.at_once);
+        // The node may be about to close this connection even though it is in use. In that case,
+        // ask the client to close the stream first, so that no call is interrupted.
+        self.is_closing |=
+            self.connection.as_ref().is_some_and(|connection| connection.is_closing());
+        self.received_at = self.node.local.env.now();
+        self.queued = message.calls.into_iter();
+        self.unordered = message.unordered;
     }
 
-    fn begin(&mut self, call: v1::PipelinedCall) {
+    /// Starts a call. The call first waits for earlier calls on the same keys, unless the client
+    /// marked the message that carried it as unordered.
+    fn start_call(&mut self, call: v1::PipelinedCall) {
         let request_bytes = call.encoded_len();
-        self.held_bytes += request_bytes;
+        self.buffered_bytes += request_bytes;
         let v1::PipelinedCall { number, timeout_ms, request } = call;
-        let asked = request.and_then(|it| it.request);
-        let turn = asked.as_ref().filter(|_| !self.at_once).map(|asked| {
-            // The node's limit of requests under way bounds only those that are begun.
-            let mut room = self.node.clients.pending.share();
-            room.take(CALL_BYTES + request_bytes);
-            (self.turns.take(asked), room)
+        let inner = request.and_then(|any| any.request);
+        let ticket = inner.as_ref().filter(|_| !self.unordered).map(|inner| {
+            // A call that is queued behind another call on the same key is not yet covered by the
+            // node's limit on in-flight requests. Bound the memory of such calls by charging each
+            // one to the node's memory budget for client data while it waits.
+            let mut share = self.node.clients.pending.new_reservation();
+            share.force_grow(CALL_OVERHEAD_BYTES + request_bytes);
+            (self.key_queues.enqueue(inner), share)
         });
         let limits = self.node.limits();
-        let came = self.came;
-        let time = match timeout_ms {
+        let received_at = self.received_at;
+        let timeout = match timeout_ms {
             0 => self.node.request_timeout(),
-            _ => deadline::granted(Duration::from_millis(timeout_ms), limits),
+            _ => deadline::capped_timeout(Duration::from_millis(timeout_ms), limits),
         };
         let kv = self.kv.clone();
         let node = Arc::clone(&self.node);
         let caller = self.caller.clone();
         self.running.push(Box::pin(async move {
-            let _until_it_is_done = match turn {
-                Some((turn, _room)) => Some(turn.come().await),
+            let _guard = match ticket {
+                Some((ticket, _share)) => Some(ticket.wait_for_earlier_calls().await),
                 None => None,
             };
-            let only_reads = matches!(asked, Some(Asked::Get(_) | Asked::Exists(_)));
-            let waited = node.local.env.now().since(came);
-            let outcome = match time.checked_sub(waited).filter(|left| !left.is_zero()) {
-                Some(left) => {
-                    let origin = Origin { caller, timeout: Some(left) };
-                    serve_one(&kv, &node, asked, origin).await
+            let is_read_only = matches!(inner, Some(CallRequest::Get(_) | CallRequest::Exists(_)));
+            // Time spent in the queue counts against the call's timeout.
+            let waited = node.local.env.now().since(received_at);
+            let outcome = match timeout.checked_sub(waited).filter(|remaining| !remaining.is_zero())
+            {
+                Some(remaining) => {
+                    let origin = RequestOrigin { caller, timeout: Some(remaining) };
+                    dispatch_call(&kv, &node, inner, origin).await
                 }
-                None => Err(late(waited).into()),
+                None => Err(queue_timeout_error(waited).into()),
             };
-            let answer = v1::PipelinedAnswer::new(number, outcome);
-            (counted(&node, answer, only_reads), request_bytes)
+            let result = v1::PipelinedResult::new(number, outcome);
+            (limit_result_to_budget(&node, result, is_read_only), request_bytes)
         }));
     }
 
-    /// The next message to the client.
-    fn message(&mut self) -> v1::PipelineResponse {
-        let mut answers = Vec::new();
+    /// Builds the next response message from the ready results.
+    fn build_next_response(&mut self) -> v1::PipelineResponse {
+        let mut results = Vec::new();
         let mut message_bytes = 0;
-        while let Some((answer, bytes)) = self.ready.pop_front() {
-            if !answers.is_empty() && message_bytes + bytes > MESSAGE_BYTES {
-                self.ready.push_front((answer, bytes));
+        while let Some((result, bytes)) = self.ready.pop_front() {
+            if !results.is_empty() && message_bytes + bytes > TARGET_MESSAGE_BYTES {
+                self.ready.push_front((result, bytes));
                 break;
             }
             message_bytes += bytes;
-            answers.push(answer);
+            results.push(result);
         }
-        self.held_bytes -= message_bytes;
-        self.unsent.give_back(message_bytes);
-        if self.is_closing != self.has_said_so {
-            // The client has a whole interval from now on.
-            (self.has_said_so, self.was_used) = (self.is_closing, true);
+        self.buffered_bytes -= message_bytes;
+        self.unsent.release(message_bytes);
+        if self.is_closing != self.closing_sent {
+            // This message asks the client to close the stream. Mark the stream as used, so that
+            // the client has a full idle interval to react.
+            self.closing_sent = self.is_closing;
+            self.was_used = true;
         }
-        v1::PipelineResponse { answers, closing: self.is_closing }
+        v1::PipelineResponse { results, closing: self.is_closing }
     }
 }
 
-/// Waits until clients are to go on at other nodes.
-async fn is_told(ending: &mut watch::Receiver<bool>) {
-    let _or_the_node_is_gone = ending.wait_for(|ending| *ending).await;
+/// Waits until the node signals that its clients should reconnect to other nodes, as it does when
+/// it shuts down.
+async fn wait_for_shutdown(ending: &mut watch::Receiver<bool>) {
+    let _ignore_closed = ending.wait_for(|ending| *ending).await;
 }
 
-/// The status of a stream all of whose calls that were begun are answered.
-fn nothing_else_begun(mut status: Status) -> Status {
+/// Adds the "not attempted" outcome trailer to the status that ends a stream. From it, the client
+/// knows that the calls without a result were never started, and can safely be retried.
+fn mark_not_attempted(mut status: Status) -> Status {
     let outcome = AsciiMetadataValue::from_static(Outcome::NotAttempted.name());
     status.metadata_mut().insert(OUTCOME_TRAILER, outcome);
     status
 }
 
-/// The error of a call whose time was over before it could begin.
-fn late(waited: Duration) -> RequestError {
+/// Returns the error for a call that timed out before it started.
+fn queue_timeout_error(waited: Duration) -> RequestError {
     let waited_ms = u64::try_from(waited.as_millis()).unwrap_or(u64::MAX);
     RequestError::Timeout { required: 0, received: 0, waited_ms, outcome: Outcome::NotAttempted }
 }
 
-/// An answer that may be sent, or an error where there is no room for it.
-fn counted(node: &Node, answer: v1::PipelinedAnswer, only_reads: bool) -> Counted {
-    let bytes = answer.encoded_len();
+/// Returns `result` with its encoded size. If the result does not fit in the node's memory budget
+/// for client data, returns an error result for the same call instead.
+fn limit_result_to_budget(
+    node: &Node,
+    result: v1::PipelinedResult,
+    is_read_only: bool,
+) -> ResultWithSize {
+    let bytes = result.encoded_len();
     let budget = &node.clients.pending;
-    if budget.admits(bytes) {
-        return (answer, bytes);
+    if budget.admit_message(bytes) {
+        return (result, bytes);
     }
-    let refusal = error::unsent(only_reads, budget.bytes_max);
-    let refused = v1::PipelinedAnswer::new(answer.number, Err(refusal.into()));
-    let bytes = refused.encoded_len();
-    (refused, bytes)
+    let rejection = error::response_dropped_error(is_read_only, budget.max_bytes);
+    let rejected = v1::PipelinedResult::new(result.number, Err(rejection.into()));
+    let bytes = rejected.encoded_len();
+    (rejected, bytes)
 }
 
-/// Has a call served by its method.
-async fn serve_one<K: Kv>(
+/// Executes a pipelined call by passing it to the `Kv` method that serves the same request as a
+/// unary RPC.
+async fn dispatch_call<K: Kv>(
     kv: &K,
     node: &Node,
-    asked: Option<Asked>,
-    origin: Origin,
-) -> Result<Response<Told>, Status> {
-    node.check_drained()?;
-    let Some(asked) = asked else {
-        return Err(Status::unimplemented("this node does not know this request"));
+    request: Option<CallRequest>,
+    origin: RequestOrigin,
+) -> Result<Response<CallResponse>, Status> {
+    node.check_not_drained()?;
+    let Some(request) = request else {
+        return Err(Status::unimplemented(
+            "this node does not support the pipelined request type; if the client is newer than \
+             the node, upgrade the node",
+        ));
     };
-    fn from<T>(message: T, origin: Origin) -> Request<T> {
+    fn request_with_origin<T>(message: T, origin: RequestOrigin) -> Request<T> {
         let mut request = Request::new(message);
         request.extensions_mut().insert(origin);
         request
     }
     macro_rules! by_method {
         ($($kind:ident $method:ident)*) => {
-            match asked {
-                $(Asked::$kind(message) => {
-                    kv.$method(from(message, origin)).await.map(|it| it.map(Told::$kind))
+            match request {
+                $(CallRequest::$kind(message) => {
+                    kv.$method(request_with_origin(message, origin)).await.map(|reply| reply.map(CallResponse::$kind))
                 })*
             }
         };
@@ -350,60 +408,64 @@ async fn serve_one<K: Kv>(
     }
 }
 
-/// Has calls for one key follow one another.
+/// Per-key queues that make pipelined calls on the same key run one after another.
 #[derive(Default)]
-struct Turns {
-    /// By keyspace and key, the end of the last call: its sender is dropped then.
+struct KeyQueues {
+    /// For each keyspace and key, a channel that closes when the most recent call on it finishes.
     last: BTreeMap<(String, String), watch::Receiver<()>>,
-    /// With so many entries, those of calls that have ended are removed.
-    entries_max: usize,
+    /// When `last` reaches this size, the entries of finished calls are removed.
+    max_entries: usize,
 }
 
-/// The place of a call behind others.
-struct Turn {
-    before: Vec<watch::Receiver<()>>,
-    end: watch::Sender<()>,
+/// A call's position in the per-key queues. The call uses it to wait for earlier calls on the same
+/// keys.
+struct QueueTicket {
+    predecessors: Vec<watch::Receiver<()>>,
+    done: watch::Sender<()>,
 }
 
-impl Turns {
-    fn take(&mut self, asked: &Asked) -> Turn {
-        let (end, ended) = watch::channel(());
-        let (keyspace, keys) = subject(asked);
-        let keyspace = if keyspace.is_empty() { DEFAULT_NAME } else { keyspace };
-        if self.last.len() >= self.entries_max {
-            self.last.retain(|_, ended| ended.has_changed().is_ok());
-            // Each entry is looked at a few times at most, however many stay.
-            self.entries_max = CALLS_MAX.max(2 * self.last.len());
+impl KeyQueues {
+    /// Queues a call behind the most recent call on each of its keys.
+    fn enqueue(&mut self, request: &CallRequest) -> QueueTicket {
+        let (done, finished) = watch::channel(());
+        let (keyspace, keys) = keyspace_and_keys_of(request);
+        let keyspace = if keyspace.is_empty() { DEFAULT_KEYSPACE_NAME } else { keyspace };
+        if self.last.len() >= self.max_entries {
+            self.last.retain(|_, finished| finished.has_changed().is_ok());
+            // Clean up again only when the map has doubled in size, which keeps the amortized cost
+            // of removing finished calls constant.
+            self.max_entries = MAX_CALLS_PER_STREAM.max(2 * self.last.len());
         }
-        let follow =
-            |key: &str| self.last.insert((keyspace.to_owned(), key.to_owned()), ended.clone());
-        Turn { before: keys.into_iter().filter_map(follow).collect(), end }
+        let enqueue_key =
+            |key: &str| self.last.insert((keyspace.to_owned(), key.to_owned()), finished.clone());
+        QueueTicket { predecessors: keys.into_iter().filter_map(enqueue_key).collect(), done }
     }
 }
 
-impl Turn {
-    /// Waits until it has come. It is over when the sender is dropped.
-    async fn come(self) -> watch::Sender<()> {
-        for mut ended in self.before {
-            let _is_gone = ended.changed().await;
+impl QueueTicket {
+    /// Waits for the earlier calls to finish. Dropping the returned sender releases the calls
+    /// queued behind this one.
+    async fn wait_for_earlier_calls(self) -> watch::Sender<()> {
+        for mut finished in self.predecessors {
+            let _closed = finished.changed().await;
         }
-        self.end
+        self.done
     }
 }
 
-/// The keyspace and the keys of a request, each once.
-fn subject(asked: &Asked) -> (&str, BTreeSet<&str>) {
-    macro_rules! of_one_key {
+/// Returns the keyspace and the distinct keys of a request.
+fn keyspace_and_keys_of(request: &CallRequest) -> (&str, BTreeSet<&str>) {
+    macro_rules! single_key_calls {
         ($($kind:ident)*) => {
-            match asked {
-                Asked::Transact(it) => {
-                    (&*it.keyspace, it.steps.iter().map(|step| &*step.key).collect())
+            match request {
+                CallRequest::Transact(txn) => {
+                    (&*txn.keyspace, txn.operations.iter().map(|operation| &*operation.key).collect())
                 }
-                $(Asked::$kind(it) => (&*it.keyspace, BTreeSet::from([&*it.key])),)*
+                $(CallRequest::$kind(call) => (&*call.keyspace, BTreeSet::from([&*call.key])),)*
             }
         };
     }
-    of_one_key! { Put Get Exists Delete Increment UpdateSet Append CompareAndSet GetAndSet }
+    single_key_calls! { Put Get Exists Delete Increment UpdateSet Append CompareAndSet GetAndSet }
 }
 
 #[cfg(test)]
@@ -411,8 +473,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_call_takes_little_more_memory_than_its_message() {
-        // Two bytes make an empty one, and a message may consist of them.
+    fn pipelined_call_struct_is_small() {
+        // An empty call is encoded in two bytes, so one message can contain a very large number of
+        // calls. The decoded struct must stay small, or such a message would use too much memory.
         let bytes = size_of::<v1::PipelinedCall>();
         assert!(bytes <= 32, "{bytes}");
     }

@@ -1,11 +1,11 @@
-//! Serves gRPC, HTTP and Redis's protocol on one port.
+//! Serves gRPC, HTTP and the Redis protocol on one port.
 //!
-//! The data service is the hot path: its requests go from hyper to the service by one comparison
-//! of the path, past every router and layer. All else takes axum's router.
+//! The `Kv` service is the hot path. Its requests go from hyper to the service after a single path
+//! comparison, bypassing all routers and layers. Everything else goes through the axum router.
 //!
-//! Clients share a budget of bytes and a number of connections. What operators ask for, and health
-//! checks, have a little of both of their own. What strangers may send has a third budget, so that
-//! they take nothing from users.
+//! Data requests share a byte budget and a connection limit. Admin requests and health checks have
+//! a small separate allowance of both. Requests that need no authentication use a third budget, so
+//! that they cannot starve authenticated users.
 
 use std::future::Future;
 use std::io;
@@ -28,97 +28,121 @@ use tonic::server::NamedService;
 use tonic_health::pb::health_server::HealthServer;
 
 use crate::api::admin::AdminService;
-use crate::api::error::{self, Served, no_room};
+use crate::api::auth::AccessRequirement;
+use crate::api::error::{self, GrpcResult, memory_budget_exhausted_error};
 use crate::api::health::HealthService;
 use crate::api::http::HttpError;
 use crate::api::kv::KvService;
 use crate::api::redis::connection;
-use crate::api::redis::scan::Cursors;
-use crate::api::rights::Need;
-use crate::api::{audit, batch, http, pipeline, rights};
+use crate::api::redis::scan::ScanCursors;
+use crate::api::{audit, auth, batch, http, pipeline};
 use crate::codec::invalid;
 use crate::config::Limits;
-use crate::net::bodies::{Answering, BodyLimits, Excess, Reply, Taken, Upload, is_grpc};
+use crate::net::bodies::{
+    BodyLimits, LimitExceeded, LimitedBody, MessageConsumedSignal, ResponseFuture, ServiceFuture,
+    is_grpc,
+};
 use crate::net::budget::ByteBudget;
 use crate::net::connections::ConnectionState;
-use crate::net::connections::port::{self, Conversation, Handler, Protocol, RedisClient};
-use crate::net::peer::enrolment::{answer, decode};
+use crate::net::connections::port::{
+    self, ConnectionHandler, HttpServerBuilder, RedisClient, RedisFuture,
+};
+use crate::net::peer::enrollment::{decode_certificate_request, enrollment_result_to_response};
 use crate::node::service::Node;
 use crate::proto::cluster::peer_server::{Peer, PeerServer};
-use crate::proto::cluster::{EnrolReply, EnrolRequest};
+use crate::proto::cluster::{EnrollReply, EnrollRequest};
 use crate::proto::v1;
 use crate::proto::v1::admin_server::AdminServer;
 use crate::proto::v1::kv_server::KvServer;
 use crate::protocol::kv::RequestError;
 use crate::protocol::trace::TraceParent;
-use crate::tls::Side;
-use crate::tls::shown::Shown;
+use crate::tls::PortKind;
+use crate::tls::peer_certificate::PeerCertificate;
 
-/// How long connections may take to finish at shutdown: longer than a request's default timeout,
-/// shorter than the ten seconds after which container runtimes kill.
-const DRAIN_TIME_MAX: Duration = Duration::from_secs(5);
-/// Requests at once on one HTTP/2 connection; hyper's default of 200 would hold up a busy client.
-const STREAMS_PER_CONNECTION_MAX: u32 = 1024;
-/// Requests of one connection that were cancelled before the node came to them; with more, the
-/// connection is closed, and all other requests on it are lost. A node that stood still for a
-/// moment finds every request that a client had open, cancelled and made anew a few times. Only a
-/// flood comes to more, and each takes about 2 KiB until then.
-const CANCELLED_MAX: usize = 4 * STREAMS_PER_CONNECTION_MAX as usize;
-/// Bytes that a request may send before the server answers for more: a value of the default limit
-/// goes without a pause.
+/// Grace period for open connections at shutdown. It is longer than the default request timeout and
+/// shorter than the ten seconds after which container runtimes kill the process.
+const MAX_DRAIN_TIME: Duration = Duration::from_secs(5);
+/// Maximum concurrent requests per HTTP/2 connection. Hyper's default of 200 would throttle a busy
+/// client.
+const MAX_STREAMS_PER_CONNECTION: u32 = 1024;
+/// Maximum number of HTTP/2 streams per connection that the client may reset before the node has
+/// accepted them.
+///
+/// Beyond this limit the connection is closed and all its other requests are lost. The limit is
+/// high because, while a node stalls briefly, a normal client may cancel and retry each of its open
+/// requests a few times. Only a deliberate flood should exceed it. Each reset stream uses about 2
+/// KiB.
+const MAX_PENDING_RESETS: usize = 4 * MAX_STREAMS_PER_CONNECTION as usize;
+/// HTTP/2 flow-control window of a stream. It is large enough for a client to send a value of the
+/// default maximum size without waiting for a window update.
 const STREAM_WINDOW_BYTES: u32 = 2 << 20;
-/// Bytes that all requests of a connection may send together before the server answers for more.
+/// HTTP/2 flow-control window of a connection.
 const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
-/// Silence after which an HTTP/2 client is asked whether it lives.
+/// Idle time after which the server sends an HTTP/2 keep-alive ping.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(30);
-/// How long it may take to say so.
+/// Time to wait for the response to a keep-alive ping.
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long an HTTP/1 client may take to send a request's head, or be idle between two requests.
-const HEAD_TIME_MAX: Duration = Duration::from_secs(75);
-/// Bytes of an HTTP/1 request's head besides its key; hyper allows as many in HTTP/2.
-const HEAD_BYTES_MAX: usize = 16 << 10;
-/// Bytes in a path that one byte of a key takes at most: `%00`.
-const PATH_BYTES_PER_BYTE_MAX: usize = 3;
-/// The pending bytes of what operators ask for.
-const OPERATOR_BYTES_MAX: usize = 16 << 20;
-/// The pending bytes of requests that anybody may send.
-const OPEN_BYTES_MAX: usize = 16 << 20;
-/// Bytes of one of them: a login code, or a new node's request for a certificate.
-const OPEN_REQUEST_BYTES_MAX: usize = 16 << 10;
+/// Time that an HTTP/1 client may take to send the request headers. Also limits the idle time
+/// between requests.
+const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(75);
+/// Maximum size of an HTTP/1 request line and headers, not counting the key in the URL path. Equal
+/// to hyper's header limit for HTTP/2.
+const MAX_HEAD_BYTES: usize = 16 << 10;
+/// Maximum number of bytes that one byte of a key occupies in a URL path. Percent-encoding expands
+/// a byte to three, as in `%00`.
+const MAX_PATH_BYTES_PER_BYTE: usize = 3;
+/// Maximum memory that in-flight admin requests and their responses may use in total.
+const MAX_ADMIN_BYTES: usize = 16 << 20;
+/// Maximum memory that in-flight requests to endpoints without authentication may use in total.
+const MAX_PUBLIC_BYTES: usize = 16 << 20;
+/// Maximum size of one request to an endpoint that needs no authentication. Such a request holds
+/// only a login code or a new node's certificate request.
+const MAX_PUBLIC_REQUEST_BYTES: usize = 16 << 10;
 
-/// Serves a node's interfaces until the shutdown resolves and the connections have drained.
+/// Serves all client protocols until `shutdown` resolves and the connections have drained.
 ///
 /// # Errors
-/// When the descriptors for reflection, which are part of the program, cannot be read.
+/// Fails if the embedded descriptors for gRPC reflection cannot be decoded.
 pub async fn serve(
     listener: TcpListener,
     node: Arc<Node>,
     shutdown: impl Future<Output = ()> + Send + 'static,
 ) -> io::Result<()> {
-    let dispatch = Arc::new(Dispatch::new(Arc::clone(&node))?);
-    let ending = async {
+    let dispatch = Arc::new(RequestRouter::new(Arc::clone(&node))?);
+    let on_shutdown = async {
         shutdown.await;
-        // Unless the node was drained, nothing else ends their streams.
-        node.watches.end(true);
+        // Close the watch streams, which would otherwise keep their connections open during
+        // shutdown. They are already closed if the node was drained first.
+        node.watches.set_closed(true);
     };
-    let protocol = protocol(node.limits());
-    let served: (Arc<dyn Handler>, _) = (dispatch, (Arc::clone(&node.tls), Side::Clients));
-    port::serve(listener, &node.clients, protocol, served, ending, DRAIN_TIME_MAX).await;
+    let protocol = configure_http(node.limits());
+    let listener_tls = (Arc::clone(&node.tls), PortKind::Clients);
+    port::serve(
+        listener,
+        &node.clients,
+        protocol,
+        dispatch,
+        listener_tls,
+        on_shutdown,
+        MAX_DRAIN_TIME,
+    )
+    .await;
     Ok(())
 }
 
-fn protocol(limits: &Limits) -> Protocol {
-    let mut protocol = Protocol::new(TokioExecutor::new());
+/// Configures the HTTP/1 and HTTP/2 limits and timeouts.
+fn configure_http(limits: &Limits) -> HttpServerBuilder {
+    let mut protocol = HttpServerBuilder::new(TokioExecutor::new());
     protocol
         .http1()
         .timer(TokioTimer::new())
-        .header_read_timeout(HEAD_TIME_MAX)
-        .max_buf_size(HEAD_BYTES_MAX + PATH_BYTES_PER_BYTE_MAX * limits.key_bytes_max);
+        .header_read_timeout(HEADER_READ_TIMEOUT)
+        .max_buf_size(MAX_HEAD_BYTES + MAX_PATH_BYTES_PER_BYTE * limits.max_key_bytes);
     protocol
         .http2()
         .timer(TokioTimer::new())
-        .max_concurrent_streams(STREAMS_PER_CONNECTION_MAX)
-        .max_pending_accept_reset_streams(CANCELLED_MAX)
+        .max_concurrent_streams(MAX_STREAMS_PER_CONNECTION)
+        .max_pending_accept_reset_streams(MAX_PENDING_RESETS)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .keep_alive_interval(KEEP_ALIVE_INTERVAL)
@@ -126,134 +150,165 @@ fn protocol(limits: &Limits) -> Protocol {
     protocol
 }
 
-/// Sends each request to the service that its path names.
-struct Dispatch {
+/// Routes each request to a service by its path.
+struct RequestRouter {
     node: Arc<Node>,
     kv: KvServer<KvService>,
-    others: Router,
-    connections_max: usize,
-    /// The budget of clients.
+    fallback: Router,
+    max_connections: usize,
+    /// Memory, size and time limits on the bodies of requests that read or write keys.
     data: Arc<BodyLimits>,
-    /// The budget of operators.
-    operation: Arc<BodyLimits>,
-    /// The budget for the bodies of strangers.
-    open: Arc<BodyLimits>,
-    /// Listings that clients of Redis have begun.
-    cursors: Arc<Cursors>,
+    /// Memory, size and time limits on the bodies of admin requests.
+    admin: Arc<BodyLimits>,
+    /// Memory, size and time limits on the bodies of requests that need no authentication.
+    public: Arc<BodyLimits>,
+    /// Cursors of the Redis `SCAN` commands in progress.
+    cursors: Arc<ScanCursors>,
 }
 
-impl Dispatch {
+impl RequestRouter {
     fn new(node: Arc<Node>) -> io::Result<Self> {
-        let bytes_max = batch::request_bytes_max(node.limits());
+        let max_bytes = batch::max_request_bytes(node.limits());
         let kv = KvServer::new(KvService { node: Arc::clone(&node) });
-        let kv = kv.max_decoding_message_size(bytes_max);
-        let limits = |budget, request_bytes_max| {
+        let kv = kv.max_decoding_message_size(max_bytes);
+        let limits = |budget, max_request_bytes| {
             Arc::new(BodyLimits {
                 budget,
-                request_bytes_max,
-                request_time_max: node.limits().request_timeout_max,
-                refuse,
+                max_request_bytes,
+                max_request_time: node.limits().max_request_timeout,
+                reject: status_for_exceeded_body_limit,
             })
         };
-        Ok(Dispatch {
+        Ok(RequestRouter {
             kv,
-            connections_max: node.clients.max,
-            // Each interface names its own limit for a request.
+            max_connections: node.clients.max,
+            // Set no size limit here. Each protocol enforces its own request size limit, so that
+            // its error message can name the limit that was exceeded.
             data: limits(Arc::clone(&node.clients.pending), usize::MAX),
-            operation: limits(ByteBudget::new(OPERATOR_BYTES_MAX), usize::MAX),
-            open: limits(ByteBudget::new(OPEN_BYTES_MAX), OPEN_REQUEST_BYTES_MAX),
-            others: others(Arc::clone(&node))?,
+            admin: limits(ByteBudget::new(MAX_ADMIN_BYTES), usize::MAX),
+            public: limits(ByteBudget::new(MAX_PUBLIC_BYTES), MAX_PUBLIC_REQUEST_BYTES),
+            fallback: fallback_router(Arc::clone(&node))?,
             cursors: Arc::default(),
             node,
         })
     }
 
-    fn route(&self, request: Request<Upload>, budget: &Arc<ByteBudget>) -> Reply {
-        let only_reads = matches!(*request.method(), Method::GET | Method::HEAD);
-        let answer = self.others.clone().call(request);
+    /// Sends a request through the axum router, and replaces the response with an error if it does
+    /// not fit in `budget`.
+    fn route_to_http_router(
+        &self,
+        request: Request<LimitedBody>,
+        budget: &Arc<ByteBudget>,
+    ) -> ServiceFuture {
+        let is_read_only = matches!(*request.method(), Method::GET | Method::HEAD);
+        let pending = self.fallback.clone().call(request);
         let budget = Arc::clone(budget);
         Box::pin(async move {
-            let response = answer.await?;
+            let response = pending.await?;
             let bytes = response.body().size_hint().exact().unwrap_or(0);
-            if budget.admits(usize::try_from(bytes).unwrap_or(usize::MAX)) {
+            if budget.admit_message(usize::try_from(bytes).unwrap_or(usize::MAX)) {
                 return Ok(response.map(Body::new));
             }
-            let refusal = error::unsent(only_reads, budget.bytes_max);
-            Ok(HttpError::from(refusal).into_response().map(Body::new))
+            let rejection = error::response_dropped_error(is_read_only, budget.max_bytes);
+            Ok(HttpError::from(rejection).into_response().map(Body::new))
         })
     }
 }
 
-impl Handler for Dispatch {
-    fn answer(&self, mut request: Request<Incoming>, from: &Arc<ConnectionState>) -> Answering {
+impl ConnectionHandler for RequestRouter {
+    fn handle(
+        &self,
+        mut request: Request<Incoming>,
+        connection: &Arc<ConnectionState>,
+    ) -> ResponseFuture {
+        // Choose the memory budget by the kind of request.
         let path = request.uri().path();
-        let is_kv = is_of(KvServer::<KvService>::NAME, path);
-        let is_data = is_kv || http::is_data(path);
-        let limits = if is_data { &self.data } else { &self.operation };
-        let is_open = !is_data && rights::need(path) == Need::Nothing;
-        let body_limits = if is_open { &self.open } else { limits };
+        let is_kv = is_service_path(KvServer::<KvService>::NAME, path);
+        let is_data = is_kv || http::is_data_path(path);
+        let limits = if is_data { &self.data } else { &self.admin };
+        let is_public = !is_data && auth::requirement_for_path(path) == AccessRequirement::Public;
+        let body_limits = if is_public { &self.public } else { limits };
         let is_pipeline = path == pipeline::PATH;
-        let refuse_answer = refusal_of_answer(path);
+        let overflow_error = oversized_response_error_builder(path);
         if is_pipeline {
-            request.extensions_mut().insert(Taken::default());
-            request.extensions_mut().insert(Arc::clone(from));
+            request.extensions_mut().insert(MessageConsumedSignal::default());
+            request.extensions_mut().insert(Arc::clone(connection));
         }
-        // Those who change users are told who they are, rights or not. Calls may go on by a stream
-        // when rights begin to be checked.
-        let asks_who =
-            !is_data || is_pipeline || self.node.is_guarded() || self.node.audit.is_some();
-        let trace = self.node.local.tracer.as_ref().and_then(|_| trace_parent(&request));
-        let denied = (asks_who || trace.is_some()).then(|| {
-            let mut caller = rights::sender(&self.node, rights::token(request.headers()), from);
+        // Skip identifying the caller for plain key-value requests while authentication and
+        // auditing are disabled. Admin requests always need the caller's identity, because they
+        // manage users. So does a pipeline (a long-lived gRPC stream of many requests), because
+        // authentication may be enabled while the stream is open.
+        let needs_caller =
+            !is_data || is_pipeline || self.node.requires_auth() || self.node.audit.is_some();
+        let trace = self.node.local.tracer.as_ref().and_then(|_| parse_trace_parent(&request));
+        let denied = (needs_caller || trace.is_some()).then(|| {
+            let mut caller = auth::identify_caller(
+                &self.node,
+                auth::bearer_token(request.headers()),
+                connection,
+            );
             if trace.is_some() {
                 Arc::make_mut(&mut caller).trace = trace;
             }
             let path = request.uri().path();
-            let denied = rights::check(&self.node, path, &caller).err();
+            let denied = auth::check_path_access(&self.node, path, &caller).err();
             if let Some(denial) = &denied {
-                audit::tell_denied(&self.node, audit::event(path), &caller, denial);
+                audit::log_denied_request(
+                    &self.node,
+                    audit::audit_event_name(path),
+                    &caller,
+                    denial,
+                );
             }
             request.extensions_mut().insert(caller);
             denied
         });
-        let reply: Reply = if let Some(refusal) = refuse_page(&request) {
-            Box::pin(std::future::ready(Ok(refusal.map(Body::new))))
+        // Reject cross-site requests, unauthorized callers, and data requests to a drained or
+        // overloaded node before reading the request body.
+        let reply: ServiceFuture = if let Some(rejection) = reject_browser_request(&request) {
+            Box::pin(std::future::ready(Ok(rejection.map(Body::new))))
         } else if let Some(denial) = denied.flatten() {
-            answer_with(denial, &request)
-        } else if is_data && let Err(refusal) = self.node.check_drained() {
-            answer_with(refusal, &request)
-        } else if is_data && !from.is_admitted() {
-            let max = self.connections_max;
-            answer_with(RequestError::Overloaded { limit: "connections_max", max }, &request)
+            error_reply(denial, &request)
+        } else if is_data && let Err(rejection) = self.node.check_not_drained() {
+            error_reply(rejection, &request)
+        } else if is_data && !connection.is_within_connection_limit() {
+            let max = self.max_connections;
+            error_reply(RequestError::Overloaded { limit: "--max-connections", max }, &request)
         } else {
-            let request = Upload::of(request, body_limits, None);
+            let request = LimitedBody::wrap(request, body_limits, None);
             match is_kv {
                 true => self.kv.clone().call(request),
-                false => self.route(request, &limits.budget),
+                false => self.route_to_http_router(request, &limits.budget),
             }
         };
-        Answering::new(reply, from, Some((Arc::clone(&limits.budget), refuse_answer)))
+        ResponseFuture::new(reply, connection, Some((Arc::clone(&limits.budget), overflow_error)))
     }
 
-    fn on_refused(&self, from: Option<SocketAddr>) {
-        self.node.tell_refused("connect", from);
+    fn on_connection_rejected(&self, address: Option<SocketAddr>) {
+        self.node.audit_rejected_connection("connect", address);
     }
 
-    fn converse(&self, client: RedisClient) -> Conversation {
+    fn serve_redis(&self, client: RedisClient) -> RedisFuture {
         let node = Arc::clone(&self.node);
         let cursors = Arc::clone(&self.cursors);
-        Box::pin(connection::serve(node, cursors, Arc::clone(&self.open.budget), client))
+        Box::pin(connection::serve_redis_client(
+            node,
+            cursors,
+            Arc::clone(&self.public.budget),
+            client,
+        ))
     }
 }
 
-/// The sender's span. The metadata of gRPC are headers, too.
-fn trace_parent<B>(request: &Request<B>) -> Option<TraceParent> {
+/// Parses the `traceparent` header. This also covers gRPC, whose metadata is sent as headers.
+fn parse_trace_parent<B>(request: &Request<B>) -> Option<TraceParent> {
     TraceParent::parse(request.headers().get("traceparent")?.to_str().ok()?)
 }
 
-/// Answers a request with an error, in the form of its interface.
-fn answer_with<B>(error: RequestError, request: &Request<B>) -> Reply {
-    // Its sender is to ask another node. HTTP/2 has no such header; its connections end when idle.
+/// Returns an error response in the protocol of the request.
+fn error_reply<B>(error: RequestError, request: &Request<B>) -> ServiceFuture {
+    // If this node is not serving, close the HTTP/1 connection so that the client moves to another
+    // node. HTTP/2 has no `Connection` header, so its connections are closed once they are idle.
     let closes = matches!(error, RequestError::NotServing { .. });
     let mut response = match is_grpc(request.headers()) {
         true => Status::from(error).into_http(),
@@ -265,25 +320,31 @@ fn answer_with<B>(error: RequestError, request: &Request<B>) -> Reply {
     Box::pin(std::future::ready(Ok(response)))
 }
 
-/// Refuses a request that a web page may have sent, or that is no call although gRPC serves its
-/// path: pages must not act on a node that their reader can reach.
+/// Returns an error response for a mutating request from a web page, or for a non-gRPC request to a
+/// gRPC path. Returns `None` if the request is allowed.
 ///
-/// A browser sends what a page asks for to any address, and asks the server first only where a form
-/// could not have sent the same (the Fetch standard, "CORS-preflight request"). A node never agrees
-/// to such a question, and its own page only reads. So whatever would change something and bears
-/// the `Origin` by which browsers mark a page's requests is refused, and so is a call of gRPC in
-/// the clothes of a form. An origin that equals the host is no better: a page's own name may be
-/// made to lead to the node.
-fn refuse_page<B>(request: &Request<B>) -> Option<Response> {
+/// This prevents cross-site request forgery (CSRF), in which a malicious page makes a browser send
+/// requests to a node. Most cross-site requests need a CORS preflight, which a node never approves.
+/// However, a browser skips the preflight for any request that an HTML form could send (Fetch
+/// standard, "CORS-preflight request"). The node therefore rejects every mutating request that has
+/// an `Origin` header, and every gRPC call without a gRPC content type. The web console is not
+/// affected, because it only reads.
+///
+/// A mutating request is rejected even if its `Origin` matches its `Host`, because DNS rebinding
+/// can point a malicious page's host name at the node.
+fn reject_browser_request<B>(request: &Request<B>) -> Option<Response> {
     let path = request.uri().path();
     let headers = request.headers();
-    // `/{package}.{Service}/{Method}`.
+    // gRPC paths have the form `/{package}.{Service}/{Method}`.
     let service = path.strip_prefix('/').and_then(|path| path.split_once('/'));
-    let is_call = service.is_some_and(|(service, _)| service.contains('.'));
-    if is_call && !is_grpc(headers) {
-        let content_type = headers.get(header::CONTENT_TYPE).map_or(&b""[..], |it| it.as_bytes());
-        let sent = String::from_utf8_lossy(content_type);
-        let message = format!("{path} takes calls of gRPC, as application/grpc; got {sent:?}");
+    let is_grpc_path = service.is_some_and(|(service, _)| service.contains('.'));
+    if is_grpc_path && !is_grpc(headers) {
+        let content_type =
+            headers.get(header::CONTENT_TYPE).map_or(&b""[..], |value| value.as_bytes());
+        let received = String::from_utf8_lossy(content_type);
+        let message = format!(
+            "{path} is a gRPC method and requires Content-Type application/grpc; got {received:?}"
+        );
         let status = StatusCode::UNSUPPORTED_MEDIA_TYPE;
         return Some(HttpError::new(status, "unsupported_media_type", message).into_response());
     }
@@ -291,18 +352,22 @@ fn refuse_page<B>(request: &Request<B>) -> Option<Response> {
     if matches!(*request.method(), Method::GET | Method::HEAD | Method::OPTIONS) {
         return None;
     }
-    let message = format!("web pages may change nothing here; got the origin {origin:?}");
+    let message = format!(
+        "write requests from web pages are not allowed, and this request has the header \
+         Origin: {origin:?}; send it from a client other than a browser, without that header"
+    );
     Some(HttpError::new(StatusCode::FORBIDDEN, "web_page", message).into_response())
 }
 
-/// Refuses a body by a status; the error that it was made of is its source.
-fn refuse(excess: Excess) -> Status {
+/// Converts an exceeded request body limit (memory, size or time) to a gRPC status. The status
+/// carries the equivalent `RequestError` as its error source.
+fn status_for_exceeded_body_limit(excess: LimitExceeded) -> Status {
     let error = match excess {
-        Excess::Budget { max } => no_room(max),
-        Excess::Size { .. } => invalid("body", excess.to_string()),
-        Excess::Time { max } => {
-            let limit = format!("request_timeout_max is {} ms", max.as_millis());
-            invalid("body", format!("did not arrive in time; {limit}"))
+        LimitExceeded::Budget { max } => memory_budget_exhausted_error(max),
+        LimitExceeded::Size { .. } => invalid("body", excess.to_string()),
+        LimitExceeded::Time { max } => {
+            let limit = format!("--max-request-timeout ({} ms)", max.as_millis());
+            invalid("body", format!("the request was not fully received within {limit}"))
         }
     };
     let mut status = Status::from(error.clone());
@@ -310,66 +375,80 @@ fn refuse(excess: Excess) -> Status {
     status
 }
 
-/// Calls of the data service that change nothing.
-const READS: [&str; 6] = ["BatchGet", "Exists", "Get", "List", "Scan", "Watch"];
+/// The read-only methods of the `Kv` service.
+const READ_METHODS: [&str; 6] = ["BatchGet", "Exists", "Get", "List", "Scan", "Watch"];
 
-/// The refusal of a call's answer for which there is no room. A stream of calls has none: its
-/// answers were judged one by one, and the others are not to be lost for one.
-fn refusal_of_answer(path: &str) -> Option<fn(usize) -> Status> {
+/// Returns an error builder for the gRPC method `path`. The error is sent when the method's
+/// response does not fit in the memory budget.
+///
+/// Returns `None` for the pipeline method, which carries many requests on one stream. Each result
+/// on that stream is checked against the budget separately, so that one oversized result does not
+/// cause the others to be lost.
+fn oversized_response_error_builder(path: &str) -> Option<fn(usize) -> Status> {
     let method = path.rsplit('/').next().unwrap_or_default();
     if path == pipeline::PATH {
         None
-    } else if is_of(KvServer::<KvService>::NAME, path) && !READS.contains(&method) {
-        Some(|max| error::unsent(false, max).into())
+    } else if is_service_path(KvServer::<KvService>::NAME, path) && !READ_METHODS.contains(&method)
+    {
+        Some(|max| error::response_dropped_error(false, max).into())
     } else {
-        Some(|max| error::unsent(true, max).into())
+        Some(|max| error::response_dropped_error(true, max).into())
     }
 }
 
-/// Whether a path is `/{service}/{method}`.
-fn is_of(service: &str, path: &str) -> bool {
+/// Returns whether `path` has the form `/{service}/{method}`.
+fn is_service_path(service: &str, path: &str) -> bool {
     let rest = path.strip_prefix('/').and_then(|path| path.strip_prefix(service));
     rest.is_some_and(|rest| rest.starts_with('/'))
 }
 
-fn others(node: Arc<Node>) -> io::Result<Router> {
+/// Builds the router for everything except the `Kv` service.
+fn fallback_router(node: Arc<Node>) -> io::Result<Router> {
     let admin = AdminServer::new(AdminService { node: Arc::clone(&node) });
-    let enrolment = PeerServer::new(Enrolment { node: Arc::clone(&node) });
-    let audited = from_fn_with_state(Arc::clone(&node), audit::follow);
-    let admin = Router::new().route_service(&route_of(&admin), admin).layer(audited);
+    let enrollment = PeerServer::new(EnrollmentService { node: Arc::clone(&node) });
+    let audited = from_fn_with_state(Arc::clone(&node), audit::audit_middleware);
+    let admin =
+        Router::new().route_service(&route_pattern_for_service(&admin), admin).layer(audited);
     let health = HealthServer::new(HealthService { node: Arc::clone(&node) });
-    let v1 = reflection().build_v1().map_err(io::Error::other)?;
-    let v1alpha = reflection().build_v1alpha().map_err(io::Error::other)?;
+    let v1 = grpc_reflection_builder().build_v1().map_err(io::Error::other)?;
+    let v1alpha = grpc_reflection_builder().build_v1alpha().map_err(io::Error::other)?;
     Ok(http::router(node)
         .merge(admin)
-        .route_service(&route_of(&health), health)
-        .route_service(ENROLMENT_PATH, enrolment)
-        .route_service(&route_of(&v1), v1)
-        .route_service(&route_of(&v1alpha), v1alpha))
+        .route_service(&route_pattern_for_service(&health), health)
+        .route_service(ENROLLMENT_PATH, enrollment)
+        .route_service(&route_pattern_for_service(&v1), v1)
+        .route_service(&route_pattern_for_service(&v1alpha), v1alpha))
 }
 
-/// The one call between nodes that is served on the clients' port: new nodes make it.
-struct Enrolment {
+/// Serves enrollment of new nodes, the only node-to-node call on the client port.
+struct EnrollmentService {
     node: Arc<Node>,
 }
 
-const ENROLMENT_PATH: &str = "/coterie.cluster.v1.Peer/Enrol";
+const ENROLLMENT_PATH: &str = "/coterie.cluster.v1.Peer/Enroll";
 
 #[tonic::async_trait]
-impl Peer for Enrolment {
-    async fn enrol(&self, request: tonic::Request<EnrolRequest>) -> Served<EnrolReply> {
-        let address = rights::caller(request.extensions()).and_then(|caller| caller.address);
-        // Members ask on the peers' port.
-        let from = (address, Shown::default());
-        answer(self.node.enrol_audited(decode(request.into_inner()), &from).await)
+impl Peer for EnrollmentService {
+    async fn enroll(&self, request: tonic::Request<EnrollRequest>) -> GrpcResult<EnrollReply> {
+        let address =
+            auth::caller_from_extensions(request.extensions()).and_then(|caller| caller.address);
+        // The caller is a new node that has no certificate yet, so pass an empty one. Nodes that
+        // are already members connect to the peer port instead.
+        let peer = (address, PeerCertificate::default());
+        enrollment_result_to_response(
+            self.node
+                .enroll_node_and_audit(decode_certificate_request(request.into_inner()), &peer)
+                .await,
+        )
     }
 }
 
-fn route_of<S: NamedService>(_service: &S) -> String {
+/// Returns the axum route pattern that matches every method of a gRPC service.
+fn route_pattern_for_service<S: NamedService>(_service: &S) -> String {
     format!("/{}/{{*method}}", S::NAME)
 }
 
-fn reflection() -> tonic_reflection::server::Builder<'static> {
+fn grpc_reflection_builder() -> tonic_reflection::server::Builder<'static> {
     tonic_reflection::server::Builder::configure()
         .register_encoded_file_descriptor_set(v1::DESCRIPTORS)
         .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
@@ -383,88 +462,94 @@ mod tests {
     use crate::codec::OUTCOME_TRAILER;
 
     #[test]
-    fn only_the_services_own_paths_are_its() {
+    fn service_path_matches_exactly() {
         let name = KvServer::<KvService>::NAME;
         assert_eq!(name, "coterie.v1.Kv");
-        assert!(is_of(name, "/coterie.v1.Kv/Get"));
+        assert!(is_service_path(name, "/coterie.v1.Kv/Get"));
         for path in ["/coterie.v1.Kv", "/coterie.v1.KvX/Get", "/coterie.v1.Admin/Status", "/", ""] {
-            assert!(!is_of(name, path), "{path}");
+            assert!(!is_service_path(name, path), "{path}");
         }
     }
 
-    /// Writes were once said not to have been attempted.
+    /// Regression test. A write may have been applied even if its response is dropped for exceeding
+    /// the memory budget. The outcome must therefore be `unknown`. Such a write used to be reported
+    /// as not attempted.
     #[test]
-    fn a_write_whose_answer_is_refused_is_not_said_to_be_undone() {
+    fn write_with_dropped_response_has_unknown_outcome() {
         let outcome = |method: &str| {
-            let refuse = refusal_of_answer(&format!("/coterie.v1.Kv/{method}"))?;
-            let outcome = refuse(7).metadata().get(OUTCOME_TRAILER)?.to_str().ok()?.to_owned();
+            let to_status = oversized_response_error_builder(&format!("/coterie.v1.Kv/{method}"))?;
+            let outcome = to_status(7).metadata().get(OUTCOME_TRAILER)?.to_str().ok()?.to_owned();
             Some(outcome)
         };
         for method in ["Put", "BatchPut", "GetAndSet", "Transact"] {
             assert_eq!(outcome(method).as_deref(), Some("unknown"), "{method}");
         }
-        for method in READS {
+        for method in READ_METHODS {
             assert_eq!(outcome(method).as_deref(), Some("not-attempted"), "{method}");
         }
         assert_eq!(outcome("Pipeline"), None);
     }
 
-    const DROP: &str = "/coterie.v1.Admin/DropKeyspace";
-    const ADD: &str = "/v1/visits/k?op=increment";
+    const DROP_KEYSPACE_PATH: &str = "/coterie.v1.Admin/DropKeyspace";
+    const INCREMENT_PATH: &str = "/v1/visits/k?op=increment";
 
-    /// Method, path, content type, origin, and the status of the refusal.
-    type Case = (&'static str, &'static str, &'static str, &'static str, Option<u16>);
+    /// One test case. The fields are the HTTP method, the path, the `Content-Type` header, the
+    /// `Origin` header, and the expected error status (`None` if the request is allowed).
+    type CrossSiteCase = (&'static str, &'static str, &'static str, &'static str, Option<u16>);
 
     #[test]
-    fn what_a_page_can_send_unasked_changes_nothing() {
+    fn cross_site_writes_are_rejected() {
         let grpc = "application/grpc";
         let page = "http://evil.example";
-        let cases: [Case; 14] = [
-            ("POST", DROP, grpc, "", None),
-            ("POST", DROP, "application/grpc+proto", "", None),
-            ("POST", DROP, "text/plain", "", Some(415)),
-            ("POST", DROP, "text/plain; application/grpc", "", Some(415)),
-            ("POST", DROP, "", "", Some(415)),
+        let cases: [CrossSiteCase; 14] = [
+            ("POST", DROP_KEYSPACE_PATH, grpc, "", None),
+            ("POST", DROP_KEYSPACE_PATH, "application/grpc+proto", "", None),
+            ("POST", DROP_KEYSPACE_PATH, "text/plain", "", Some(415)),
+            ("POST", DROP_KEYSPACE_PATH, "text/plain; application/grpc", "", Some(415)),
+            ("POST", DROP_KEYSPACE_PATH, "", "", Some(415)),
             ("POST", "/coterie.v1.Kv/Put", "text/plain", page, Some(415)),
             ("POST", "/coterie.v1.Kv/Put", grpc, page, Some(403)),
-            ("POST", ADD, "", "", None),
-            ("POST", ADD, "text/plain", page, Some(403)),
-            ("POST", ADD, "", "null", Some(403)),
+            ("POST", INCREMENT_PATH, "", "", None),
+            ("POST", INCREMENT_PATH, "text/plain", page, Some(403)),
+            ("POST", INCREMENT_PATH, "", "null", Some(403)),
             ("PUT", "/kv/a.b/c", "", "http://127.0.0.1:7400", Some(403)),
             ("PUT", "/kv/a.b/c", "application/x-www-form-urlencoded", "", None),
             ("GET", "/kv/a.b/c", "", page, None),
             ("GET", "/favicon.ico", "", "", None),
         ];
         for (method, path, content_type, origin, status) in cases {
-            let named = [(header::CONTENT_TYPE, content_type), (header::ORIGIN, origin)];
+            let headers = [(header::CONTENT_TYPE, content_type), (header::ORIGIN, origin)];
             let mut request = Request::builder().method(method).uri(path);
-            for (name, value) in named.into_iter().filter(|(_, value)| !value.is_empty()) {
+            for (name, value) in headers.into_iter().filter(|(_, value)| !value.is_empty()) {
                 request = request.header(name, value);
             }
-            let refusal = refuse_page(&request.body(()).expect("a request"));
-            let refused = refusal.map(|it| it.status().as_u16());
-            assert_eq!(refused, status, "{method} {path} {content_type} {origin}");
+            let rejection = reject_browser_request(&request.body(()).expect("a request"));
+            let rejected = rejection.map(|response| response.status().as_u16());
+            assert_eq!(rejected, status, "{method} {path} {content_type} {origin}");
         }
     }
 
     proptest! {
         #[test]
-        fn nothing_that_a_page_sends_changes_anything(
+        fn any_post_with_origin_header_is_rejected(
             path in "/([!-~]{0,20}|coterie.v1.(Kv|Admin)/[A-Z][a-z]{0,9})",
             content_type in "[ -~]{0,20}|application/grpc[ -~]{0,9}",
             origin in "[ -~]{0,20}",
         ) {
             let request = Request::builder().method(Method::POST).uri(path);
             let request = request.header(header::CONTENT_TYPE, content_type);
-            // Some paths are none.
+            // Skip the case if the randomly generated path is not a valid URI.
             if let Ok(request) = request.header(header::ORIGIN, origin).body(()) {
-                prop_assert!(refuse_page(&request).is_some());
+                prop_assert!(reject_browser_request(&request).is_some());
             }
         }
     }
 
     #[test]
-    fn the_descriptors_are_readable() {
-        assert!(reflection().build_v1().is_ok() && reflection().build_v1alpha().is_ok());
+    fn grpc_reflection_descriptors_can_be_decoded() {
+        assert!(
+            grpc_reflection_builder().build_v1().is_ok()
+                && grpc_reflection_builder().build_v1alpha().is_ok()
+        );
     }
 }

@@ -1,4 +1,4 @@
-//! The places that hold backups: a directory, or a bucket that speaks S3.
+//! Backup destinations: a directory or an S3-compatible bucket.
 
 mod directory;
 mod s3;
@@ -7,60 +7,74 @@ use std::fmt::Display;
 use std::path::Path;
 use std::sync::Arc;
 
-use self::directory::Directory;
-use self::s3::S3;
+use self::directory::DirectoryStore;
+use self::s3::S3Store;
 
-/// A place that holds named objects. Its calls wait for the disk or the network. Errors name the
-/// place, and say what was tried.
+/// A store of named objects. All methods block on the disk or the network, and errors name the
+/// destination and the failed operation.
 ///
-/// Names have parts of `a-z`, `0-9`, `_`, `-` and `.`, with `/` between them.
-pub(crate) trait Archive: Send + Sync {
-    /// Stores an object, whole or not at all, over one that has the name.
+/// An object name consists of `/`-separated segments of `a-z`, `0-9`, `_`, `-` and `.`.
+pub(crate) trait ObjectStore: Send + Sync {
+    /// Stores an object atomically, replacing any object with the same name.
     fn put(&self, name: &str, bytes: &[u8]) -> Result<(), String>;
 
-    /// The bytes of an object, which must be there.
+    /// Reads an object. Fails if it does not exist.
     fn get(&self, name: &str) -> Result<Vec<u8>, String>;
 
-    /// The names of all objects that begin so, in order.
+    /// Returns the sorted names of all objects with the given prefix.
     fn list(&self, prefix: &str) -> Result<Vec<String>, String>;
 
-    /// Removes an object, if there is one.
+    /// Deletes an object. Succeeds if it does not exist.
     fn delete(&self, name: &str) -> Result<(), String>;
 }
 
-/// The place that a destination names: an absolute directory, or `s3://BUCKET/PREFIX`.
-pub(crate) fn open(destination: &str) -> Result<Arc<dyn Archive>, String> {
-    let unusable = |problem: String| format!("the destination {destination:?} {problem}");
+/// Opens a destination, which is an absolute directory path or `s3://BUCKET/PREFIX`.
+pub(crate) fn open(destination: &str) -> Result<Arc<dyn ObjectStore>, String> {
+    let invalid = |problem: String| format!("cannot use destination {destination:?}: {problem}");
     if let Some(path) = destination.strip_prefix("s3://") {
-        let place = S3::open(path, |variable| std::env::var(variable).ok());
-        return Ok(Arc::new(place.map_err(unusable)?));
+        let bucket = S3Store::open(path, |variable| std::env::var(variable).ok());
+        return Ok(Arc::new(bucket.map_err(invalid)?));
     }
     let path = Path::new(destination.strip_prefix("file://").unwrap_or(destination));
     if !path.is_absolute() {
-        let problem = "is neither an absolute directory nor s3://BUCKET/PREFIX";
-        return Err(unusable(problem.to_owned()));
+        let problem = "expected an absolute directory path or s3://BUCKET/PREFIX";
+        return Err(invalid(problem.to_owned()));
     }
-    Ok(Arc::new(Directory(path.to_owned())))
+    Ok(Arc::new(DirectoryStore(path.to_owned())))
 }
 
-/// Whether an object may have this name. None leads out of its place. Those that begin with a dot
-/// are left to files that are not whole yet.
-fn is_name(name: &str) -> bool {
-    let plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || "_-.".contains(c);
-    name.split('/').all(|part| part.starts_with(|c: char| c != '.') && part.chars().all(plain))
+/// Returns whether `name` is a valid object name.
+///
+/// No segment may start with a dot. That prevents path traversal, and reserves such names for
+/// temporary files.
+fn is_valid_object_name(name: &str) -> bool {
+    let is_allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || "_-.".contains(c);
+    name.split('/')
+        .all(|segment| segment.starts_with(|c: char| c != '.') && segment.chars().all(is_allowed))
 }
 
-fn check_name(place: &dyn Display, name: &str) -> Result<(), String> {
-    let right = "its parts have a-z, 0-9, '_', '-' and '.', and begin with no '.'";
-    if is_name(name) { Ok(()) } else { Err(failed(place, "use the name", name, &right)) }
+fn validate_object_name(destination: &dyn Display, name: &str) -> Result<(), String> {
+    let rule = "each path segment must consist of a-z, 0-9, '_', '-' and '.', and must not start with \
+         '.'";
+    if is_valid_object_name(name) {
+        Ok(())
+    } else {
+        Err(operation_error(destination, "use object name", name, &rule))
+    }
 }
 
-fn failed(place: &dyn Display, tried: &str, name: &str, why: &dyn Display) -> String {
-    format!("{place}: cannot {tried} {name:?}: {why}")
+/// Formats the error message for a failed operation on the object `name`.
+fn operation_error(
+    destination: &dyn Display,
+    operation: &str,
+    name: &str,
+    cause: &dyn Display,
+) -> String {
+    format!("{destination}: cannot {operation} {name:?}: {cause}")
 }
 
-fn missing(place: &dyn Display, name: &str) -> String {
-    format!("{place} has no {name}")
+fn not_found_error(destination: &dyn Display, name: &str) -> String {
+    format!("{name} not found in {destination}")
 }
 
 #[cfg(test)]

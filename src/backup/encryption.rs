@@ -1,8 +1,8 @@
-//! Encryption of the files of a backup, and why a file cannot be read.
+//! Encryption of backup files, and the errors from reading them.
 //!
-//! With a backup key, each file is encrypted as a whole (`crate::sealing`), and bound to its name.
-//! So whoever can write to the place of a backup can remove files, and put back what had their
-//! names before. Nothing else passes for a file of the backup.
+//! With a backup key, each file is encrypted as a whole (`crate::sealing`) and authenticated
+//! together with its name. An attacker with write access to the destination can delete files or
+//! restore an earlier file of the same name, but cannot forge or rename one.
 //!
 //! ```text
 //! magic [8] | format u32 | nonce [24] | encrypted bytes | tag [16]
@@ -10,106 +10,122 @@
 
 use std::path::Path;
 
-use crate::sealing::{KEY_BYTES, NONCE_BYTES, Seal, read_key_file};
+use crate::sealing::{KEY_BYTES, MessageKey, NONCE_BYTES, read_key_file};
 use crate::types::{Sha256, random_bytes};
 
 const MAGIC: [u8; 8] = *b"CoterBAK";
-/// In the first, the cluster stood before the nonce.
-const FORMAT: u32 = 2;
-const HEAD_BYTES: usize = 8 + 4;
+/// Version of the encrypted file format. Version 1 stored the cluster ID before the nonce.
+const ENCRYPTED_FORMAT_VERSION: u32 = 2;
+const HEADER_BYTES: usize = 8 + 4;
 
-/// The keys of a cluster's backups. The first encrypts what is written, and any decrypts what is
-/// read. Without keys, files lie in clear.
+/// The encryption keys for a cluster's backups. The first key encrypts, and any key can decrypt.
+/// Without keys, files are stored as plaintext.
 #[derive(Clone, Default)]
 pub(crate) struct BackupKeys(pub(crate) Vec<[u8; KEY_BYTES]>);
 
-/// The fault of a file that cannot be used.
+/// Why a backup file cannot be used. Each message omits its subject, because `message_for_file`
+/// puts the file name in front of it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Fault {
-    #[error("has {found} bytes, and the backup says {told}: it was cut short, or replaced")]
-    Length { found: u64, told: u64 },
-    #[error("was changed or replaced: its SHA-256 is not the one that the backup says")]
-    Changed,
-    #[error("is encrypted: give the key by --backup-key-file")]
+pub(crate) enum BackupFileError {
+    #[error("has {found} bytes, but the manifest expects {expected}; it was truncated or replaced")]
+    LengthMismatch { found: u64, expected: u64 },
+    #[error("does not match the SHA-256 checksum in the manifest; it was modified or replaced")]
+    ChecksumMismatch,
+    #[error("is encrypted; provide the key with --backup-key-file")]
     Encrypted,
     #[error(
-        "is in clear although there is a backup key, so anybody may have put it there; backups \
-         from before there was a key are read without --backup-key-file"
+        "is not encrypted, so it cannot be authenticated with the backup key; to read a backup \
+         made without a key, omit --backup-key-file"
     )]
-    InClear,
-    #[error("was encrypted with another key, or under another name, or was changed since")]
-    Key,
-    #[error("is another kind of file")]
-    Foreign,
-    #[error("has format {found}, and this program knows format {known}")]
-    Format { found: u32, known: u32 },
-    #[error("is damaged")]
-    Damaged,
+    NotEncrypted,
+    #[error("cannot be decrypted: the key is wrong, or the file was renamed or modified")]
+    DecryptionFailed,
+    #[error("is not a Coterie backup file")]
+    NotABackupFile,
+    #[error("has format version {found}, but this binary supports only version {supported}")]
+    UnsupportedFormat { found: u32, supported: u32 },
+    #[error("is corrupt and cannot be decoded; use another backup")]
+    Corrupt,
 }
 
-impl Fault {
-    /// The sentence about the file that has it.
-    pub(crate) fn of(self, file: &str) -> String {
+impl BackupFileError {
+    /// Formats the error as a message about `file`.
+    pub(crate) fn message_for_file(self, file: &str) -> String {
         format!("{file} {self}")
     }
 }
 
 impl BackupKeys {
-    /// The keys of a key file; none without a file.
-    pub(crate) fn read(key_file: Option<&Path>) -> Result<BackupKeys, String> {
+    /// Reads the keys from a key file. Without a file, there are no keys.
+    pub(crate) fn from_key_file(key_file: Option<&Path>) -> Result<BackupKeys, String> {
         let Some(path) = key_file else { return Ok(BackupKeys::default()) };
         let keys = read_key_file(path).map(BackupKeys);
-        keys.map_err(|why| format!("--backup-key-file {}: {why}", path.display()))
+        keys.map_err(|error| format!("--backup-key-file {}: {error}", path.display()))
     }
 
-    /// Digits that tell these keys from others, and do not give them away.
-    pub(crate) fn mark(&self) -> String {
+    /// Returns a fingerprint that identifies these keys without revealing them.
+    pub(crate) fn fingerprint(&self) -> String {
         let bytes = [&b"coterie backup keys"[..], self.0.as_flattened()].concat();
-        if self.0.is_empty() { "none".to_owned() } else { Sha256::of(&bytes).name() }
+        if self.0.is_empty() { "none".to_owned() } else { Sha256::digest(&bytes).short_id() }
     }
 
-    /// Refuses to work with a node that has keys of another mark: one could not read what the
-    /// other writes.
-    pub(crate) fn check_mark(&self, asked: &str) -> Result<(), String> {
-        let own = self.mark();
-        if own == asked {
+    /// Checks that the fingerprint of these keys equals `expected`, which is the key fingerprint of
+    /// the backup's coordinator node. Nodes with different keys could not read each other's files.
+    pub(crate) fn check_fingerprint(&self, expected: &str) -> Result<(), String> {
+        let local = self.fingerprint();
+        if local == expected {
             return Ok(());
         }
         Err(format!(
-            "its backup keys ({own}) are not those of the node that conducts this ({asked}): give \
-             all nodes the same --backup-key-file"
+            "this node's backup keys ({local}) differ from the coordinator's ({expected}); give all \
+             nodes the same --backup-key-file"
         ))
     }
 
-    /// The file that is to have this name and stands for these bytes.
+    /// Encrypts the contents of the file `name`. Returns them unchanged if there are no keys.
     pub(crate) fn encrypt(&self, name: &str, bytes: Vec<u8>, random: impl Fn() -> u64) -> Vec<u8> {
         let Some(key) = self.0.first() else { return bytes };
         let nonce: [u8; NONCE_BYTES] = random_bytes(random);
-        let mut file = [&MAGIC[..], &FORMAT.to_le_bytes(), &nonce, &bytes].concat();
-        let context = [&file[..HEAD_BYTES], name.as_bytes()].concat();
-        Seal::of(key, &nonce).close(&context, &mut file, HEAD_BYTES + NONCE_BYTES);
+        let mut file =
+            [&MAGIC[..], &ENCRYPTED_FORMAT_VERSION.to_le_bytes(), &nonce, &bytes].concat();
+        let associated_data = [&file[..HEADER_BYTES], name.as_bytes()].concat();
+        MessageKey::derive(key, &nonce).seal(
+            &associated_data,
+            &mut file,
+            HEADER_BYTES + NONCE_BYTES,
+        );
         file
     }
 
-    /// The bytes that a file of this name stands for.
-    pub(crate) fn decrypt(&self, name: &str, file: Vec<u8>) -> Result<Vec<u8>, Fault> {
+    /// Decrypts the contents of the file `name`. If no keys are configured, a plaintext file is
+    /// returned unchanged.
+    ///
+    /// An encrypted file is rejected if there are no keys. A plaintext file is rejected if there
+    /// are keys, because it cannot be authenticated.
+    pub(crate) fn decrypt(&self, name: &str, file: Vec<u8>) -> Result<Vec<u8>, BackupFileError> {
         match (self.0.is_empty(), file.starts_with(&MAGIC)) {
             (true, false) => return Ok(file),
-            (true, true) => return Err(Fault::Encrypted),
-            (false, false) => return Err(Fault::InClear),
+            (true, true) => return Err(BackupFileError::Encrypted),
+            (false, false) => return Err(BackupFileError::NotEncrypted),
             (false, true) => {}
         }
         let rest = &file[MAGIC.len()..];
-        let (format, rest) = rest.split_first_chunk().ok_or(Fault::Damaged)?;
+        let (format, rest) = rest.split_first_chunk().ok_or(BackupFileError::Corrupt)?;
         let found = u32::from_le_bytes(*format);
-        if found != FORMAT {
-            return Err(Fault::Format { found, known: FORMAT });
+        if found != ENCRYPTED_FORMAT_VERSION {
+            return Err(BackupFileError::UnsupportedFormat {
+                found,
+                supported: ENCRYPTED_FORMAT_VERSION,
+            });
         }
-        let (nonce, sealed) = rest.split_first_chunk::<NONCE_BYTES>().ok_or(Fault::Damaged)?;
-        let context = [&file[..HEAD_BYTES], name.as_bytes()].concat();
-        let mut opened =
-            self.0.iter().filter_map(|key| Seal::of(key, nonce).open(&context, sealed));
-        opened.next().ok_or(Fault::Key)
+        let (nonce, sealed) =
+            rest.split_first_chunk::<NONCE_BYTES>().ok_or(BackupFileError::Corrupt)?;
+        let associated_data = [&file[..HEADER_BYTES], name.as_bytes()].concat();
+        let mut opened = self
+            .0
+            .iter()
+            .filter_map(|key| MessageKey::derive(key, nonce).open(&associated_data, sealed));
+        opened.next().ok_or(BackupFileError::DecryptionFailed)
     }
 }
 
@@ -117,47 +133,62 @@ impl BackupKeys {
 mod tests {
     use super::*;
 
-    const OWN: [u8; KEY_BYTES] = [1; KEY_BYTES];
-    const OTHER: [u8; KEY_BYTES] = [2; KEY_BYTES];
+    const KEY: [u8; KEY_BYTES] = [1; KEY_BYTES];
+    const OTHER_KEY: [u8; KEY_BYTES] = [2; KEY_BYTES];
 
     #[test]
-    fn nodes_with_other_keys_are_told_apart_without_the_keys() {
-        let all = [vec![], vec![OWN], vec![OTHER], vec![OTHER, OWN]].map(BackupKeys);
-        for (at, keys) in all.iter().enumerate() {
+    fn fingerprints_distinguish_key_sets() {
+        let all = [vec![], vec![KEY], vec![OTHER_KEY], vec![OTHER_KEY, KEY]].map(BackupKeys);
+        for (index, keys) in all.iter().enumerate() {
             for (other, others) in all.iter().enumerate() {
-                assert_eq!(keys.check_mark(&others.mark()).is_ok(), at == other, "{at} {other}");
+                assert_eq!(
+                    keys.check_fingerprint(&others.fingerprint()).is_ok(),
+                    index == other,
+                    "{index} {other}"
+                );
             }
         }
     }
 
     #[test]
-    fn a_file_is_read_with_its_key_and_under_its_name_alone() {
+    fn decryption_requires_matching_key_and_name() {
         let keys = |keys: &[[u8; KEY_BYTES]]| BackupKeys(keys.to_vec());
-        let made = |keys: &BackupKeys| keys.encrypt("a", b"text".to_vec(), || 3);
-        let encrypted = made(&keys(&[OWN]));
-        let clear = made(&keys(&[]));
+        let encrypt = |keys: &BackupKeys| keys.encrypt("a", b"text".to_vec(), || 3);
+        let encrypted = encrypt(&keys(&[KEY]));
+        let plaintext = encrypt(&keys(&[]));
         let [mut earlier, mut later] = [encrypted.clone(), encrypted.clone()];
-        (earlier[8], later[8]) = (1, 3);
+        earlier[8] = 1;
+        later[8] = 3;
         let mut changed = encrypted.clone();
         changed[12] ^= 1;
         let cases = [
-            (&encrypted, "a", keys(&[OWN]), Ok(())),
-            (&encrypted, "a", keys(&[OTHER, OWN]), Ok(())),
-            (&encrypted, "a", keys(&[OTHER]), Err(Fault::Key)),
-            (&encrypted, "b", keys(&[OWN]), Err(Fault::Key)),
-            (&changed, "a", keys(&[OWN]), Err(Fault::Key)),
-            (&encrypted, "a", keys(&[]), Err(Fault::Encrypted)),
-            (&clear, "a", keys(&[OWN]), Err(Fault::InClear)),
-            (&clear, "a", keys(&[]), Ok(())),
-            (&earlier, "a", keys(&[OWN]), Err(Fault::Format { found: 1, known: 2 })),
-            (&later, "a", keys(&[OWN]), Err(Fault::Format { found: 3, known: 2 })),
+            (&encrypted, "a", keys(&[KEY]), Ok(())),
+            (&encrypted, "a", keys(&[OTHER_KEY, KEY]), Ok(())),
+            (&encrypted, "a", keys(&[OTHER_KEY]), Err(BackupFileError::DecryptionFailed)),
+            (&encrypted, "b", keys(&[KEY]), Err(BackupFileError::DecryptionFailed)),
+            (&changed, "a", keys(&[KEY]), Err(BackupFileError::DecryptionFailed)),
+            (&encrypted, "a", keys(&[]), Err(BackupFileError::Encrypted)),
+            (&plaintext, "a", keys(&[KEY]), Err(BackupFileError::NotEncrypted)),
+            (&plaintext, "a", keys(&[]), Ok(())),
+            (
+                &earlier,
+                "a",
+                keys(&[KEY]),
+                Err(BackupFileError::UnsupportedFormat { found: 1, supported: 2 }),
+            ),
+            (
+                &later,
+                "a",
+                keys(&[KEY]),
+                Err(BackupFileError::UnsupportedFormat { found: 3, supported: 2 }),
+            ),
         ];
         for (number, (file, name, keys, expected)) in cases.into_iter().enumerate() {
             let read = keys.decrypt(name, file.clone());
             assert_eq!(read, expected.map(|()| b"text".to_vec()), "case {number}");
         }
         for length in 0..encrypted.len() {
-            assert!(keys(&[OWN]).decrypt("a", encrypted[..length].to_vec()).is_err(), "{length}");
+            assert!(keys(&[KEY]).decrypt("a", encrypted[..length].to_vec()).is_err(), "{length}");
         }
     }
 }

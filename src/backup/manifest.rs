@@ -1,16 +1,16 @@
-//! The facts of a backup that its files state of themselves.
+//! The layout and metadata of a backup.
 //!
 //! ```text
 //! NAME/begun.json                               a Manifest without parts, written first
 //! NAME/users.json                               users and their roles, without tokens
-//! NAME/manifest.json                            written last: a backup without it is not complete
-//! NAME/parts/KEYSPACE.PARTITION.json            a Part, written once all its pieces are there
-//! NAME/rows/KEYSPACE.PARTITION.ATTEMPT.NUMBER   a Piece: rows
+//! NAME/manifest.json                            written last; marks the backup as complete
+//! NAME/parts/KEYSPACE.PARTITION.json            a BackupPart, written after all its chunks
+//! NAME/rows/KEYSPACE.PARTITION.ATTEMPT.NUMBER   a chunk of rows
 //! ```
 //!
-//! `NAME` is the moment at which the backup began and some random digits, as in
-//! `20261223t005403z-4f09c1`, unless somebody chose another. A backup that was broken off goes on
-//! under its name: parts that are there stay.
+//! By default, `NAME` is the start time followed by random digits, as in `20261223t005403z-4f09c1`.
+//! An interrupted backup can be resumed under the same name, and keeps the parts that were already
+//! written.
 
 use std::collections::BTreeSet;
 
@@ -19,74 +19,96 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::backup::Backup;
-use crate::backup::encryption::{BackupKeys, Fault};
+use crate::backup::encryption::{BackupFileError, BackupKeys};
 use crate::protocol::system::keyspace::Keyspace;
 use crate::types::{LogIndex, ReplicaId, Sha256};
 
-/// The version of all files of a backup that this program writes. The first was that of builds from
-/// before the first release.
+/// The format version of the backup files that this binary writes. Version 1 was used only before
+/// the first release.
 pub(crate) const BACKUP_FORMAT: u32 = 2;
 
-/// One whole backup.
+/// Describes one backup and all its parts. A part is the copy of one partition of one keyspace.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Manifest {
-    /// The backup as it is listed.
-    pub(crate) head: Backup,
-    /// A random number. Two nodes that begin a backup under one name at once differ in it.
-    pub(crate) mark: u64,
-    /// The keyspaces that were asked for; all of them when empty.
-    pub(crate) asked: BTreeSet<String>,
-    pub(crate) keyspaces: Vec<KeyspaceCopy>,
-    pub(crate) parts: Vec<Part>,
+    /// The summary that is shown when backups are listed.
+    #[serde(rename = "head")]
+    pub(crate) summary: Backup,
+    /// A random ID that distinguishes two backups started concurrently under the same name.
+    #[serde(rename = "mark")]
+    pub(crate) random_id: u64,
+    /// The keyspaces that the user requested to back up. An empty set means all keyspaces.
+    #[serde(rename = "asked")]
+    pub(crate) requested_keyspaces: BTreeSet<String>,
+    pub(crate) keyspaces: Vec<BackupKeyspace>,
+    pub(crate) parts: Vec<BackupPart>,
 }
 
-/// A keyspace as it was, so that it can be created again.
+/// The definition of a backed-up keyspace, from which a restore recreates it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct KeyspaceCopy {
+pub(crate) struct BackupKeyspace {
     pub(crate) keyspace: Keyspace,
-    /// Its last restoration. A backup from before that one lacks rows with old stamps.
-    pub(crate) restored: Option<LogIndex>,
-    /// The backup from which not all of its rows were restored yet.
-    pub(crate) lacks: Option<String>,
+    /// Identifies the most recent restore into this keyspace by its Raft log index, or `None` if
+    /// there has been no restore.
+    ///
+    /// Restored rows keep their original timestamps, so an incremental backup would not see them as
+    /// changes. A backup taken before the restore therefore cannot be the base of an incremental
+    /// backup taken after it.
+    #[serde(rename = "restored")]
+    pub(crate) last_restore: Option<LogIndex>,
+    /// If a restore into this keyspace was still unfinished when this backup was taken, the name of
+    /// the backup that was being restored.
+    #[serde(rename = "lacks")]
+    pub(crate) restoring_from: Option<String>,
 }
 
-/// One partition of one keyspace, written by one node.
+/// The backup of one partition of one keyspace, written by one node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Part {
+pub(crate) struct BackupPart {
     pub(crate) keyspace: String,
     pub(crate) partition: u16,
-    /// The rows that were changed after this stamp (a revision, in a strong keyspace) are in it;
-    /// `None` for all rows.
+    /// For an incremental part, the point in time after which it contains the changed rows. This is
+    /// a timestamp in a quorum keyspace, and a revision (the position in the partition's Raft
+    /// history) in a strong keyspace. `None` if the part is a full copy of the partition.
     pub(crate) since: Option<u64>,
-    /// Quorum keyspaces: a stamp such that every write which was acknowledged before it is in the
-    /// part or those that it adds to. Strong ones: the revision at which the part is exact.
+    /// The point in time up to which this part contains the partition's writes.
+    ///
+    /// In a quorum keyspace, this is a timestamp: every write acknowledged before that timestamp is
+    /// in this part or in its base backups. In a strong keyspace, this is the revision (the
+    /// position in the partition's Raft history) at which the part is consistent.
     pub(crate) through: u64,
-    /// Strong keyspaces: the replica that began the life in which the group was copied. `None` in
-    /// the first life, and in parts of earlier programs.
-    pub(crate) life: Option<ReplicaId>,
+    /// The replica that started the most recent forced recovery of the partition's Raft group, as
+    /// of the time this part was copied. Each forced recovery starts a new history (a generation)
+    /// of the group, and this ID distinguishes those histories.
+    ///
+    /// `None` if the group has never had a forced recovery, in quorum keyspaces, and in parts
+    /// written by older versions.
+    #[serde(rename = "life")]
+    pub(crate) generation: Option<ReplicaId>,
     pub(crate) rows: u64,
-    pub(crate) pieces: Vec<Piece>,
+    #[serde(rename = "pieces")]
+    pub(crate) chunks: Vec<BackupChunk>,
 }
 
-/// One file of rows.
+/// Describes one chunk file of rows.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Piece {
-    /// Its name below that of the backup.
+pub(crate) struct BackupChunk {
+    /// The file name, relative to the backup's directory.
     pub(crate) file: String,
     pub(crate) bytes: u64,
-    /// Of the file as it lies there.
+    /// The hash of the file as stored, after compression and encryption.
     pub(crate) sha256: Sha256,
     pub(crate) rows: u64,
 }
 
-/// The name of the file that describes a part, below that of the backup.
-pub(crate) fn part_file(keyspace: &str, partition: u16) -> String {
+/// Returns the name of a part's metadata file, relative to the backup's directory.
+pub(crate) fn part_metadata_file_name(keyspace: &str, partition: u16) -> String {
     format!("parts/{keyspace}.{partition}.json")
 }
 
-/// The file of a document, such as a [`Manifest`] or a [`Part`]: JSON that names its format. With a
-/// key it is encrypted. `name` is its whole name, that of the backup included.
-pub(crate) fn encode(
+/// Encodes a document, such as a [`Manifest`] or a [`BackupPart`], as JSON with a format version,
+/// and encrypts it if there is a key. `name` is the full object name, including the backup's
+/// directory.
+pub(crate) fn encode_document(
     document: &Value,
     name: &str,
     keys: &BackupKeys,
@@ -96,21 +118,21 @@ pub(crate) fn encode(
     keys.encrypt(name, file.to_string().into_bytes(), random)
 }
 
-/// Reads what [`encode`] has written under this name.
-pub(crate) fn decode<T: DeserializeOwned>(
+/// Decodes a document that [`encode_document`] encoded for the object `name`.
+pub(crate) fn decode_document<T: DeserializeOwned>(
     name: &str,
     file: Vec<u8>,
     keys: &BackupKeys,
-) -> Result<T, Fault> {
+) -> Result<T, BackupFileError> {
     let file = serde_json::from_slice(&keys.decrypt(name, file)?);
-    let mut file: Value = file.map_err(|_| Fault::Damaged)?;
+    let mut file: Value = file.map_err(|_| BackupFileError::Corrupt)?;
     let found = file["format"].as_u64().and_then(|format| u32::try_from(format).ok());
     match found {
-        None => Err(Fault::Foreign),
+        None => Err(BackupFileError::NotABackupFile),
         Some(BACKUP_FORMAT) => {
-            serde_json::from_value(file["document"].take()).map_err(|_| Fault::Damaged)
+            serde_json::from_value(file["document"].take()).map_err(|_| BackupFileError::Corrupt)
         }
-        Some(found) => Err(Fault::Format { found, known: BACKUP_FORMAT }),
+        Some(found) => Err(BackupFileError::UnsupportedFormat { found, supported: BACKUP_FORMAT }),
     }
 }
 
@@ -118,38 +140,48 @@ pub(crate) fn decode<T: DeserializeOwned>(
 mod tests {
     use super::*;
 
-    fn part() -> Part {
+    fn sample_part() -> BackupPart {
         let file = "rows/orders.3.1.0".to_owned();
-        let piece = Piece { file, bytes: 5, sha256: Sha256::of(b"rows"), rows: 2 };
+        let chunk = BackupChunk { file, bytes: 5, sha256: Sha256::digest(b"rows"), rows: 2 };
         let keyspace = "orders".to_owned();
         let since = Some(u64::MAX - 1);
         let through = u64::MAX;
-        let life = Some(ReplicaId(7));
-        Part { keyspace, partition: 3, since, through, life, rows: 2, pieces: vec![piece] }
-    }
-
-    #[test]
-    fn a_document_survives_its_file() {
-        let document = json!(part());
-        let name = "b/parts/orders.3.json";
-        for keys in [BackupKeys::default(), BackupKeys(vec![[1; 32]])] {
-            let file = encode(&document, name, &keys, || 9);
-            assert_eq!(decode(name, file, &keys), Ok(part()));
+        let generation = Some(ReplicaId(7));
+        BackupPart {
+            keyspace,
+            partition: 3,
+            since,
+            through,
+            generation,
+            rows: 2,
+            chunks: vec![chunk],
         }
     }
 
     #[test]
-    fn what_is_no_document_is_refused_by_name() {
+    fn backup_document_round_trips_through_encoding() {
+        let document = json!(sample_part());
+        let name = "b/parts/orders.3.json";
+        for keys in [BackupKeys::default(), BackupKeys(vec![[1; 32]])] {
+            let file = encode_document(&document, name, &keys, || 9);
+            assert_eq!(decode_document(name, file, &keys), Ok(sample_part()));
+        }
+    }
+
+    #[test]
+    fn invalid_document_error_names_the_file() {
         let read = |text: &str| {
-            let read = decode::<Part>("b/x", text.into(), &BackupKeys::default());
-            read.unwrap_err().of("b/x")
+            let read = decode_document::<BackupPart>("b/x", text.into(), &BackupKeys::default());
+            read.unwrap_err().message_for_file("b/x")
         };
-        assert_eq!(read("{"), "b/x is damaged");
-        assert_eq!(read("[]"), "b/x is another kind of file");
-        assert_eq!(read(r#"{"format":2}"#), "b/x is damaged");
+        let corrupt = "b/x is corrupt and cannot be decoded; use another backup";
+        assert_eq!(read("{"), corrupt);
+        assert_eq!(read("[]"), "b/x is not a Coterie backup file");
+        assert_eq!(read(r#"{"format":2}"#), corrupt);
         for other in [1, 3] {
-            let told = format!("b/x has format {other}, and this program knows format 2");
-            assert_eq!(read(&format!(r#"{{"format":{other},"name":"b"}}"#)), told);
+            let expected =
+                format!("b/x has format version {other}, but this binary supports only version 2");
+            assert_eq!(read(&format!(r#"{{"format":{other},"name":"b"}}"#)), expected);
         }
     }
 }

@@ -1,12 +1,14 @@
-//! Backups as they lie outside the cluster: their files, and the places that hold them.
+//! The backup file formats and the destinations that store them.
 //!
-//! Nothing here knows of nodes. So `coterie backup verify` reads a backup without a cluster.
+//! This module does not depend on a running node, so `coterie backup verify` can read a backup
+//! without a cluster.
 
 pub(crate) mod archive;
-pub(crate) mod catalogue;
+pub(crate) mod catalog;
+pub(crate) mod chunk;
 pub(crate) mod encryption;
 pub(crate) mod manifest;
-pub(crate) mod piece;
 
-// Orders, progress and listings are the messages that clients send and get. They are plain values.
+// Requests, progress and summaries reuse the protobuf messages of the client API, which are plain
+// data.
 pub(crate) use crate::proto::v1::{Backup, BackupProgress, BackupRequest};

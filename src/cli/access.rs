@@ -1,323 +1,379 @@
-//! `user`, `role`, `token`, `node`, `whoami` and `cluster secure`: who may do what.
+//! Access control commands: `user`, `role`, `token`, `whoami`, `node deny`, `node allow` and
+//! `cluster secure`.
 
 use std::time::Duration;
 
 use clap::builder::PossibleValuesParser;
 use serde_json::json;
 
-use crate::cli::connection::{Cluster, trust_in};
+use crate::cli::connection::{ClusterEndpoints, ca_verification_flag};
 use crate::cli::failure::{Failure, Result};
-use crate::cli::keyspace::{Named, confirm, one};
-use crate::cli::login::login_command;
-use crate::cli::output::{Output, columns};
+use crate::cli::keyspace::{NameArg, confirm_irreversible_action, find_unique};
+use crate::cli::login::format_login_command;
+use crate::cli::output::{OutputFormat, columns};
 use crate::cli::positive_duration;
-use crate::config::units::about_time;
-use crate::node::context::env::{Env, Machine};
+use crate::config::units::human_millis;
+use crate::node::context::env::{Env, SystemEnv};
 use crate::proto::v1;
-use crate::protocol::access::{ADMIN_ROLE, Right};
+use crate::protocol::access::{ADMIN_ROLE, Permission};
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum UserCommand {
     /// Create a user.
     Create {
-        /// Its name.
+        /// The user name.
         name: String,
-        /// A role that it has; may be repeated.
+        /// Assign this role to the user. Can be repeated.
         #[arg(long = "role", value_name = "ROLE")]
         roles: Vec<String>,
     },
-    /// Show all users with their roles.
+    /// List all users and their roles.
     List,
-    /// Show one user.
-    Show(Named),
-    /// Drop a user with all its tokens.
-    Drop(Named),
-    /// Give a user roles.
-    Grant(RolesArgs),
-    /// Take roles from a user.
-    Revoke(RolesArgs),
+    /// Show a user and their roles.
+    Show(NameArg),
+    /// Delete a user and all of their tokens.
+    Drop(NameArg),
+    /// Grant roles to a user.
+    Grant(UserRolesArgs),
+    /// Revoke roles from a user.
+    Revoke(UserRolesArgs),
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct RolesArgs {
-    /// The user's name.
+pub(crate) struct UserRolesArgs {
+    /// The user name.
     name: String,
-    /// The roles.
+    /// The role names.
     #[arg(value_name = "ROLE", required = true)]
     roles: Vec<String>,
 }
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum RoleCommand {
-    /// Create a role, which allows nothing yet.
-    Create(Named),
-    /// Show all roles with what they allow.
+    /// Create a role with no permissions.
+    Create(NameArg),
+    /// List all roles and their permissions.
     List,
-    /// Show one role.
-    Show(Named),
-    /// Drop a role; its users lose it.
-    Drop(Named),
-    /// Have a role allow more.
+    /// Show a role and its permissions.
+    Show(NameArg),
+    /// Delete a role and revoke it from all users.
+    Drop(NameArg),
+    /// Grant permissions to a role.
     Grant(GrantArgs),
-    /// Have a role allow less; names a grant as it was given.
+    /// Revoke permissions from a role. The keyspace and prefix must match the original grant.
     Revoke(GrantArgs),
 }
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct GrantArgs {
-    /// The role's name.
+    /// The role name.
     name: String,
-    /// The rights, separated by commas.
-    #[arg(value_name = "RIGHT", value_delimiter = ',', required = true)]
-    #[arg(value_parser = PossibleValuesParser::new(Right::ALL.map(Right::name)))]
-    rights: Vec<String>,
-    /// Only in this keyspace.
+    /// Comma-separated permissions.
+    #[arg(value_name = "PERMISSION", value_delimiter = ',', required = true)]
+    #[arg(value_parser = PossibleValuesParser::new(Permission::ALL.map(Permission::name)))]
+    permissions: Vec<String>,
+    /// Limit the permissions to this keyspace.
     #[arg(short, long, value_name = "NAME")]
     keyspace: Option<String>,
-    /// Only keys that begin with this.
+    /// Limit the permissions to keys with this prefix.
     #[arg(long, requires = "keyspace")]
     prefix: Option<String>,
 }
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum TokenCommand {
-    /// Make a token for a user and print its secret, which nobody can read again.
+    /// Create a token for a user and print its secret. The secret is shown only once.
     Create {
-        /// The user.
+        /// The user name.
         user: String,
-        /// How long it is good, such as 90d; without, until it is dropped, and a login code 30m.
+        /// Expire the token after this time, such as 90d [default: never, or 30m with --login].
         #[arg(long, value_name = "DURATION", value_parser = positive_duration)]
         expires: Option<Duration>,
-        /// Make a code instead, and print the command that logs in with it, once.
+        /// Create a single-use login code instead, and print the login command.
         #[arg(long)]
         login: bool,
     },
-    /// Show the tokens of all users, or of one; also those by which nodes join.
+    /// List user tokens and join tokens.
     List {
-        /// The user.
+        /// List only the tokens of this user.
         user: Option<String>,
     },
-    /// End a token, or a join token.
+    /// Revoke a user token or a join token.
     Drop {
-        /// Its id, or the beginning of it.
+        /// The token ID, or a unique prefix of it.
         id: String,
     },
-    /// Replace a token by a new one of the same user, and print the secret of that.
+    /// Replace a token with a new one for the same user, and print the new secret.
     Rotate {
-        /// Its id, or the beginning of it.
+        /// The token ID, or a unique prefix of it.
         id: String,
     },
 }
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct DenyArgs {
-    /// The kind of the one that is named.
+    /// The kind of identity.
     #[arg(value_parser = PossibleValuesParser::new(["user", "token", "node"]))]
     kind: String,
-    /// A user's name, the beginning of a token's id, or a node's name or id.
+    /// A user name, a token ID prefix, or a node name or ID.
     name: String,
 }
 
-pub(crate) async fn user(cluster: &Cluster, command: UserCommand, out: Output) -> Result<()> {
+pub(crate) async fn run_user_command(
+    cluster: &ClusterEndpoints,
+    command: UserCommand,
+    out: OutputFormat,
+) -> Result<()> {
     let change = async |name, create, grant, revoke| {
-        let user = cluster.ask(v1::ChangeUserRequest { name, create, grant, revoke }).await?;
-        out.print(|| json!(user), || user_text(&user))
+        let user = cluster.call(v1::ChangeUserRequest { name, create, grant, revoke }).await?;
+        out.print_result(|| json!(user), || format_user(&user))
     };
     match command {
         UserCommand::Create { name, roles } => change(name, true, roles, vec![]).await,
-        UserCommand::Grant(RolesArgs { name, roles }) => change(name, false, roles, vec![]).await,
-        UserCommand::Revoke(RolesArgs { name, roles }) => change(name, false, vec![], roles).await,
+        UserCommand::Grant(UserRolesArgs { name, roles }) => {
+            change(name, false, roles, vec![]).await
+        }
+        UserCommand::Revoke(UserRolesArgs { name, roles }) => {
+            change(name, false, vec![], roles).await
+        }
         UserCommand::List => {
-            let all = cluster.ask(v1::ListUsersRequest {}).await?;
-            let table = || columns!(&all.users, it => "NAME" name, "ROLES" (it.roles.join(", ")));
-            out.print(|| json!(all), table)
+            let all = cluster.call(v1::ListUsersRequest {}).await?;
+            let table =
+                || columns!(&all.users, user => "NAME" name, "ROLES" (user.roles.join(", ")));
+            out.print_result(|| json!(all), table)
         }
-        UserCommand::Show(Named { name }) => {
-            let users = cluster.ask(v1::ListUsersRequest {}).await?.users;
-            let user = one("user", &name, users, |user| user.name == name)?;
-            out.print(|| json!(user), || user_text(&user))
+        UserCommand::Show(NameArg { name }) => {
+            let users = cluster.call(v1::ListUsersRequest {}).await?.users;
+            let user = find_unique("user", &name, users, |user| user.name == name)?;
+            out.print_result(|| json!(user), || format_user(&user))
         }
-        UserCommand::Drop(Named { name }) => {
-            cluster.ask(v1::DropUserRequest { name: name.clone() }).await?;
-            out.print(|| json!({ "dropped": name }), || format!("dropped {name} and its tokens"))
+        UserCommand::Drop(NameArg { name }) => {
+            cluster.call(v1::DropUserRequest { name: name.clone() }).await?;
+            out.print_result(
+                || json!({ "dropped": name }),
+                || format!("dropped user {name} and their tokens"),
+            )
         }
     }
 }
 
-pub(crate) async fn role(cluster: &Cluster, command: RoleCommand, out: Output) -> Result<()> {
+pub(crate) async fn run_role_command(
+    cluster: &ClusterEndpoints,
+    command: RoleCommand,
+    out: OutputFormat,
+) -> Result<()> {
     let change = async |name, create, grant, revoke| {
-        let role = cluster.ask(v1::ChangeRoleRequest { name, create, grant, revoke }).await?;
-        out.print(|| json!(role), || role_text(&role))
+        let role = cluster.call(v1::ChangeRoleRequest { name, create, grant, revoke }).await?;
+        out.print_result(|| json!(role), || format_role(&role))
     };
     match command {
-        RoleCommand::Create(Named { name }) => change(name, true, vec![], vec![]).await,
-        RoleCommand::Grant(args) => change(args.name.clone(), false, args.grants(), vec![]).await,
-        RoleCommand::Revoke(args) => change(args.name.clone(), false, vec![], args.grants()).await,
+        RoleCommand::Create(NameArg { name }) => change(name, true, vec![], vec![]).await,
+        RoleCommand::Grant(args) => {
+            change(args.name.clone(), false, args.into_grants(), vec![]).await
+        }
+        RoleCommand::Revoke(args) => {
+            change(args.name.clone(), false, vec![], args.into_grants()).await
+        }
         RoleCommand::List => {
-            let all = cluster.ask(v1::ListRolesRequest {}).await?;
+            let all = cluster.call(v1::ListRolesRequest {}).await?;
             let table = || {
-                columns!(&all.roles, role => "NAME" name, "ALLOWS" (grants_text(role)),
-                    "NOTES" (if role.built_in { "built in" } else { "" }))
+                columns!(&all.roles, role => "NAME" name, "PERMISSIONS" (format_grants(role)),
+                    "NOTES" (if role.built_in { "built-in" } else { "" }))
             };
-            out.print(|| json!(all), table)
+            out.print_result(|| json!(all), table)
         }
-        RoleCommand::Show(Named { name }) => {
-            let roles = cluster.ask(v1::ListRolesRequest {}).await?.roles;
-            let role = one("role", &name, roles, |role| role.name == name)?;
-            out.print(|| json!(role), || role_text(&role))
+        RoleCommand::Show(NameArg { name }) => {
+            let roles = cluster.call(v1::ListRolesRequest {}).await?.roles;
+            let role = find_unique("role", &name, roles, |role| role.name == name)?;
+            out.print_result(|| json!(role), || format_role(&role))
         }
-        RoleCommand::Drop(Named { name }) => {
-            cluster.ask(v1::DropRoleRequest { name: name.clone() }).await?;
-            out.print(|| json!({ "dropped": name }), || format!("dropped {name}"))
+        RoleCommand::Drop(NameArg { name }) => {
+            cluster.call(v1::DropRoleRequest { name: name.clone() }).await?;
+            out.print_result(|| json!({ "dropped": name }), || format!("dropped {name}"))
         }
     }
 }
 
-pub(crate) async fn token(cluster: &Cluster, command: TokenCommand, out: Output) -> Result<()> {
-    let drop = async |id| cluster.ask(v1::DropTokenRequest { id }).await;
-    let create = async |user, lifetime_ms, login| {
-        let made = cluster.ask(v1::CreateTokenRequest { user, lifetime_ms, login }).await?;
-        let trust = if login { trust_in(cluster.first()).await? } else { None };
+pub(crate) async fn run_token_command(
+    cluster: &ClusterEndpoints,
+    command: TokenCommand,
+    out: OutputFormat,
+) -> Result<()> {
+    let drop = async |id| cluster.call(v1::DropTokenRequest { id }).await;
+    let create = async |user, ttl_ms, login| {
+        let created = cluster.call(v1::CreateTokenRequest { user, ttl_ms, login }).await?;
+        let trust_option =
+            if login { ca_verification_flag(cluster.first_node()).await? } else { None };
         let text = || match login {
-            true => login_command(cluster.first(), trust, &made.secret),
-            false => made.secret.clone(),
+            true => format_login_command(cluster.first_node(), trust_option, &created.secret),
+            false => created.secret.clone(),
         };
-        out.print(|| json!(made), text)
+        out.print_result(|| json!(created), text)
     };
     match command {
         TokenCommand::Create { user, expires, login } => {
-            let lifetime_ms = expires.and_then(|expires| u64::try_from(expires.as_millis()).ok());
-            create(user, lifetime_ms, login).await
+            let ttl_ms = expires.and_then(|expires| u64::try_from(expires.as_millis()).ok());
+            create(user, ttl_ms, login).await
         }
         TokenCommand::List { user } => {
-            let mut tokens = cluster.ask(v1::ListTokensRequest {}).await?.tokens;
+            let mut tokens = cluster.call(v1::ListTokensRequest {}).await?.tokens;
             tokens.retain(|token| user.as_ref().is_none_or(|user| *user == token.user));
-            let now_ms = Machine::new().wall_ms();
-            out.print(|| json!({ "tokens": tokens }), || tokens_table(&tokens, now_ms))
+            let now_ms = SystemEnv::new().wall_ms();
+            out.print_result(
+                || json!({ "tokens": tokens }),
+                || format_tokens_table(&tokens, now_ms),
+            )
         }
         TokenCommand::Drop { id } => {
             drop(id.clone()).await?;
-            out.print(|| json!({ "dropped": id }), || format!("dropped {id}"))
+            out.print_result(|| json!({ "dropped": id }), || format!("dropped {id}"))
         }
         TokenCommand::Rotate { id } => {
-            let tokens = cluster.ask(v1::ListTokensRequest {}).await?.tokens;
-            let is_it = |token: &v1::Token| token.joins.is_none() && token.id.starts_with(&id);
-            let old = one("token", &id, tokens, is_it)?;
-            let lifetime_ms = old.expires_ms.map(|end| end.saturating_sub(old.created_ms));
-            // Printed first: a secret that nobody has seen is lost.
-            create(old.user, lifetime_ms, old.login).await?;
+            let tokens = cluster.call(v1::ListTokensRequest {}).await?.tokens;
+            let matches_id =
+                |token: &v1::Token| token.joins_left.is_none() && token.id.starts_with(&id);
+            let old = find_unique("token", &id, tokens, matches_id)?;
+            // The new token gets the same TTL that the old one was created with.
+            let ttl_ms = old.expires_ms.map(|expires_ms| expires_ms.saturating_sub(old.created_ms));
+            // Print the new secret before revoking the old token, so that a failure cannot leave
+            // the user without a usable token.
+            create(old.user, ttl_ms, old.login).await?;
             drop(old.id).await.map(|_| ())
         }
     }
 }
 
-/// Has one node serve somebody again, or no more.
-pub(crate) async fn admit(cluster: &Cluster, of: DenyArgs, allow: bool, out: Output) -> Result<()> {
-    let DenyArgs { kind, name } = of;
+/// Adds a user, token or node to the deny list, or removes the entry if `allow` is set. Each node
+/// has its own deny list, and only the node that receives the request is updated.
+pub(crate) async fn update_deny_list(
+    cluster: &ClusterEndpoints,
+    args: DenyArgs,
+    allow: bool,
+    out: OutputFormat,
+) -> Result<()> {
+    let DenyArgs { kind, name } = args;
     let request = v1::DenyRequest { kind: kind.clone(), name: name.clone(), allow };
-    let node = cluster.ask(request).await?.node;
-    let from_now_on = if allow { "again" } else { "no more; ask each other node for the same" };
+    let node = cluster.call(request).await?.node;
+    let state = match allow {
+        true => "is allowed again",
+        false => "is denied; repeat this command on every other node",
+    };
     let json = || json!({ "node": node, "kind": kind, "name": name, "denied": !allow });
-    out.print(json, || format!("{node} serves {kind} {name} {from_now_on}"))
+    out.print_result(json, || format!("{node}: {kind} {name} {state}"))
 }
 
-pub(crate) async fn who_am_i(cluster: &Cluster, out: Output) -> Result<()> {
-    let user = cluster.ask(v1::WhoAmIRequest {}).await?;
-    let nobody = "no user: you act as a node, or the cluster does not check rights";
-    let text = || if user.name.is_empty() { nobody.to_owned() } else { user_text(&user) };
-    out.print(|| json!(user), text)
+pub(crate) async fn print_current_user(
+    cluster: &ClusterEndpoints,
+    out: OutputFormat,
+) -> Result<()> {
+    let user = cluster.call(v1::WhoAmIRequest {}).await?;
+    let no_user = "no user: you are authenticated as a node, or authentication is disabled";
+    let text = || if user.name.is_empty() { no_user.to_owned() } else { format_user(&user) };
+    out.print_result(|| json!(user), text)
 }
 
-/// Has all nodes check rights from now on.
-pub(crate) async fn secure(cluster: &Cluster, yes: bool, out: Output) -> Result<()> {
-    let refusal = "rights are not checked yet";
-    let v1::User { name, roles } = cluster.ask(v1::WhoAmIRequest {}).await?;
+/// Enables authentication and permission checks on all nodes. This cannot be undone.
+pub(crate) async fn enable_authentication(
+    cluster: &ClusterEndpoints,
+    yes: bool,
+    out: OutputFormat,
+) -> Result<()> {
+    let error_prefix = "authentication was not enabled";
+    let v1::User { name, roles } = cluster.call(v1::WhoAmIRequest {}).await?;
     if !roles.iter().any(|role| role == ADMIN_ROLE) {
-        let right = "log in first as a user with the role admin, or you are locked out";
-        return Err(Failure::failed(format!("{refusal}: {right}")));
+        let remedy =
+            "log in as a user with the admin role first, otherwise you would be locked out";
+        return Err(Failure::from_message(format!("{error_prefix}: {remedy}")));
     }
     if !yes {
-        let question = format!(
-            "From now on the cluster serves only users, each by its rights. You are {name}. Type \
-             your name to go on: "
+        let prompt = format!(
+            "This permanently enables authentication and permission checks. You are logged in as \
+             {name}. Type your user name to continue: "
         );
-        confirm(&question, &name, refusal)?;
+        confirm_irreversible_action(&prompt, &name, error_prefix)?;
     }
-    cluster.ask(v1::EnforceRightsRequest {}).await?;
-    out.print(|| json!({ "enforced": true }), || "all nodes check rights from now on".to_owned())
+    cluster.call(v1::EnableAuthRequest {}).await?;
+    out.print_result(
+        || json!({ "enforced": true }),
+        || "authentication is enabled on all nodes".to_owned(),
+    )
 }
 
 impl GrantArgs {
-    fn grants(self) -> Vec<v1::Grant> {
-        let GrantArgs { rights, keyspace, prefix, .. } = self;
+    fn into_grants(self) -> Vec<v1::Grant> {
+        let GrantArgs { permissions, keyspace, prefix, .. } = self;
         let keyspace = keyspace.unwrap_or_default();
         let prefix = prefix.unwrap_or_default();
-        let grant = |right| v1::Grant { right, keyspace: keyspace.clone(), prefix: prefix.clone() };
-        rights.into_iter().map(grant).collect()
+        let grant = |permission| v1::Grant {
+            permission,
+            keyspace: keyspace.clone(),
+            prefix: prefix.clone(),
+        };
+        permissions.into_iter().map(grant).collect()
     }
 }
 
-fn user_text(v1::User { name, roles }: &v1::User) -> String {
+fn format_user(v1::User { name, roles }: &v1::User) -> String {
     let roles = if roles.is_empty() { "no roles".to_owned() } else { roles.join(", ") };
     format!("{name}: {roles}")
 }
 
-fn role_text(role: &v1::Role) -> String {
-    format!("{}: {}", role.name, grants_text(role))
+fn format_role(role: &v1::Role) -> String {
+    format!("{}: {}", role.name, format_grants(role))
 }
 
-/// The grants of a role, such as `observe, read orders, write orders/user:*`.
-fn grants_text(role: &v1::Role) -> String {
-    let text = |v1::Grant { right, keyspace, prefix }: &v1::Grant| match prefix.is_empty() {
-        true => format!("{right} {keyspace}").trim_end().to_owned(),
-        // Escaped, as keys may hold anything.
-        false => format!("{right} {keyspace}/{}*", prefix.escape_debug()),
+/// Formats the grants of a role, such as `observe, read orders, write orders/user:*`.
+fn format_grants(role: &v1::Role) -> String {
+    let text = |v1::Grant { permission, keyspace, prefix }: &v1::Grant| match prefix.is_empty() {
+        true => format!("{permission} {keyspace}").trim_end().to_owned(),
+        // Escape the prefix, because keys can contain control characters.
+        false => format!("{permission} {keyspace}/{}*", prefix.escape_debug()),
     };
     let grants: Vec<String> = role.grants.iter().map(text).collect();
-    if grants.is_empty() { "nothing".to_owned() } else { grants.join(", ") }
+    if grants.is_empty() { "no permissions".to_owned() } else { grants.join(", ") }
 }
 
-fn tokens_table(tokens: &[v1::Token], now_ms: u64) -> String {
-    let ends = |token: &v1::Token| match token.expires_ms {
+fn format_tokens_table(tokens: &[v1::Token], now_ms: u64) -> String {
+    let expires = |token: &v1::Token| match token.expires_ms {
         None => "never".to_owned(),
-        Some(end) if end <= now_ms => "has ended".to_owned(),
-        Some(end) => format!("in {}", about_time(end - now_ms)),
+        Some(expires_ms) if expires_ms <= now_ms => "expired".to_owned(),
+        Some(expires_ms) => format!("in {}", human_millis(expires_ms - now_ms)),
     };
-    let notes = |token: &v1::Token| match token.joins {
+    let notes = |token: &v1::Token| match token.joins_left {
         Some(nodes) => format!("join token for {nodes} more nodes"),
         None if token.login => "login code".to_owned(),
         None => String::new(),
     };
     columns!(tokens, token => "ID" id, "USER" user,
-        "MADE" (about_time(now_ms.saturating_sub(token.created_ms)) + " ago"),
-        "ENDS" (ends(token)), "NOTES" (notes(token)))
+        "CREATED" (human_millis(now_ms.saturating_sub(token.created_ms)) + " ago"),
+        "EXPIRES" (expires(token)), "NOTES" (notes(token)))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::failure::Exit;
+    use crate::cli::failure::CliExitCode;
 
     #[test]
-    fn grants_say_what_they_are_for() {
-        let grant = |right: &str, keyspace: &str, prefix: &str| v1::Grant {
-            right: right.to_owned(),
+    fn formatted_role_shows_grant_scopes() {
+        let grant = |permission: &str, keyspace: &str, prefix: &str| v1::Grant {
+            permission: permission.to_owned(),
             keyspace: keyspace.to_owned(),
             prefix: prefix.to_owned(),
         };
         let role = v1::Role { name: "r".to_owned(), ..v1::Role::default() };
-        assert_eq!(role_text(&role), "r: nothing");
+        assert_eq!(format_role(&role), "r: no permissions");
         let grants = vec![
             grant("observe", "", ""),
             grant("read", "orders", ""),
             grant("write", "orders", "user:\n"),
         ];
-        let text = role_text(&v1::Role { grants, ..role });
+        let text = format_role(&v1::Role { grants, ..role });
         assert_eq!(text, r"r: observe, read orders, write orders/user:\n*");
     }
 
     #[test]
-    fn tokens_say_when_they_end() {
+    fn token_table_shows_expiry() {
         const DAY_MS: u64 = 86_400_000;
         let token = |expires_ms| v1::Token {
             id: "12ab".to_owned(),
@@ -325,28 +381,28 @@ mod tests {
             created_ms: DAY_MS,
             expires_ms,
             login: expires_ms.is_none(),
-            joins: expires_ms.filter(|end| *end == 2 * DAY_MS).map(|_| 3),
+            joins_left: expires_ms.filter(|expiry| *expiry == 2 * DAY_MS).map(|_| 3),
         };
         let tokens = [token(Some(90 * DAY_MS - 1)), token(Some(2 * DAY_MS)), token(None)];
-        let text = tokens_table(&tokens, 2 * DAY_MS + 90_000);
+        let text = format_tokens_table(&tokens, 2 * DAY_MS + 90_000);
         let lines: Vec<&str> = text.lines().map(str::trim_end).collect();
         let expected = [
-            "ID    USER   MADE     ENDS       NOTES",
+            "ID    USER   CREATED  EXPIRES  NOTES",
             "12ab  alice  1 d ago  in 87 d",
-            "12ab  alice  1 d ago  has ended  join token for 3 more nodes",
-            "12ab  alice  1 d ago  never      login code",
+            "12ab  alice  1 d ago  expired  join token for 3 more nodes",
+            "12ab  alice  1 d ago  never    login code",
         ];
         assert_eq!(lines, expected);
     }
 
     #[test]
-    fn only_one_thing_is_meant_by_a_name() {
-        let named = |name: &str| {
-            let found = one("token", name, vec!["ab", "ac"], |id| id.starts_with(name));
+    fn token_id_prefix_must_match_exactly_one_token() {
+        let lookup = |name: &str| {
+            let found = find_unique("token", name, vec!["ab", "ac"], |id| id.starts_with(name));
             found.map_err(|failure| failure.exit)
         };
-        assert_eq!(named("ab").ok(), Some("ab"));
-        assert_eq!(named("a").err(), Some(Exit::Usage));
-        assert_eq!(named("b").err(), Some(Exit::NotFound));
+        assert_eq!(lookup("ab").ok(), Some("ab"));
+        assert_eq!(lookup("a").err(), Some(CliExitCode::Usage));
+        assert_eq!(lookup("b").err(), Some(CliExitCode::NotFound));
     }
 }

@@ -5,263 +5,307 @@ use std::time::Duration;
 
 use serde_json::json;
 
-use crate::backup::catalogue::Repository;
+use crate::backup::catalog::BackupRepository;
 use crate::backup::encryption::BackupKeys;
-use crate::cli::connection::Cluster;
-use crate::cli::failure::{Effect, Failure, Result};
-use crate::cli::output::{self, Output, columns};
+use crate::cli::connection::ClusterEndpoints;
+use crate::cli::failure::{Failure, RequestKind, Result};
+use crate::cli::output::{self, OutputFormat, columns};
 use crate::cli::positive_duration;
 use crate::client::ClientError;
-use crate::config::units::{about_size, about_time, show_duration};
-use crate::node::context::env::{Env, Machine, run_blocking};
+use crate::config::units::{format_duration, human_millis, human_size};
+use crate::node::context::env::{Env, SystemEnv, run_blocking};
 use crate::proto::v1;
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum BackupCommand {
-    /// Write a backup. One that was broken off goes on if its name is given.
+    /// Create a backup. To resume an interrupted backup, pass its name with --name.
     Create {
-        /// An absolute directory, which all nodes see or each has, or s3://BUCKET/PREFIX.
+        /// An absolute directory path (shared by all nodes, or local to each), or
+        /// s3://BUCKET/PREFIX.
         destination: String,
         #[command(flatten)]
-        of: KeyspaceArgs,
-        /// Write only what was changed since the last backup there.
+        scope: KeyspaceFilterArgs,
+        /// Back up only the changes since the last backup at this destination.
         #[arg(long)]
         incremental: bool,
-        /// Its name; the present time unless it is said.
+        /// Name the backup [default: the current time].
         #[arg(id = "backup", long = "name", value_name = "NAME")]
         name: Option<String>,
     },
-    /// Show the backups at a place.
-    List(PlaceArgs),
-    /// Read all that a restoration would, and say what is missing or damaged.
+    /// List the backups in a directory or bucket.
+    List(BackupSourceArgs),
+    /// Read a backup as a restore would, and report missing or corrupt files.
     Verify {
         #[command(flatten)]
-        at: PlaceArgs,
-        /// The backup; the last complete one unless it is said.
+        location: BackupSourceArgs,
+        /// Verify this backup [default: the latest complete backup].
         #[arg(id = "backup", long = "name", value_name = "NAME")]
         name: Option<String>,
     },
-    /// Delete a backup that no other one builds on.
+    /// Delete a backup. Fails if an incremental backup depends on it.
     Delete {
-        /// The directory or bucket where it lies.
+        /// The directory or bucket that contains the backup.
         source: String,
-        /// Its name.
+        /// The backup name.
         name: String,
     },
-    /// Have the cluster make backups by itself; without a destination, show the schedules.
+    /// Schedule periodic backups. Without a destination, list the schedules.
     Schedule(ScheduleArgs),
 }
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct ScheduleArgs {
-    /// An absolute directory, which all nodes see or each has, or s3://BUCKET/PREFIX.
+    /// An absolute directory path (shared by all nodes, or local to each), or s3://BUCKET/PREFIX.
     #[arg(requires = "how")]
     destination: Option<String>,
-    /// How often, such as 1d.
+    /// Create a backup at this interval, such as 1d.
     #[arg(long, value_name = "DURATION", value_parser = positive_duration)]
     #[arg(group = "how", requires = "destination")]
     every: Option<Duration>,
-    /// How many backups are kept.
+    /// Retain this many backups.
     #[arg(long, value_name = "COUNT", default_value_t = 7)]
     keep: u32,
-    /// One of so many backups is a full one; the others add to it.
+    /// Make every Nth backup a full backup. The others are incremental.
     #[arg(long, value_name = "COUNT", default_value_t = 1)]
     full_every: u32,
     #[command(flatten)]
-    of: KeyspaceArgs,
-    /// Make no more backups there; those that exist stay.
+    scope: KeyspaceFilterArgs,
+    /// Remove the schedule for this destination. Existing backups are kept.
     #[arg(long, group = "how", requires = "destination")]
     drop: bool,
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct KeyspaceArgs {
-    /// A keyspace; may be repeated. All of them without.
+pub(crate) struct KeyspaceFilterArgs {
+    /// Include only this keyspace. Can be repeated [default: all keyspaces].
     #[arg(id = "keyspace", short = 'k', long = "keyspace", value_name = "NAME")]
     keyspaces: Vec<String>,
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct PlaceArgs {
-    /// The directory or bucket where backups lie.
+pub(crate) struct BackupSourceArgs {
+    /// The directory or bucket that contains the backups.
     source: String,
-    /// Look there from this machine, without a cluster.
+    /// Read the backups directly from this machine, without a cluster.
     #[arg(long)]
     offline: bool,
-    /// With --offline, the key file of encrypted backups.
+    /// With --offline, decrypt the backups with the keys in this file.
     #[arg(long, value_name = "FILE", requires = "offline")]
     backup_key_file: Option<PathBuf>,
 }
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct RestoreArgs {
-    /// The directory or bucket where the backup lies.
+    /// The directory or bucket that contains the backup.
     source: String,
-    /// The backup; the last complete one unless it is said.
+    /// Restore this backup [default: the latest complete backup].
     #[arg(id = "backup", long = "name", value_name = "NAME")]
     name: Option<String>,
     #[command(flatten)]
-    of: KeyspaceArgs,
-    /// Another name for the keyspace, if it is one.
+    scope: KeyspaceFilterArgs,
+    /// Restore a single keyspace under this name.
     #[arg(long, value_name = "NAME")]
     into: Option<String>,
-    /// Write into keyspaces that exist. In a quorum keyspace what was written or deleted after the
-    /// backup stays so: to have former values back, use --into.
+    /// Restore into existing keyspaces. In a quorum keyspace, writes and deletes that are newer
+    /// than the backup take precedence; use --into to recover the older values.
     #[arg(long)]
     overwrite: bool,
-    /// Restore users and roles instead, without tokens. Those that exist stay as they are.
+    /// Restore users and roles (without tokens) instead of keyspaces. Existing users and roles are
+    /// not changed.
     #[arg(long, conflicts_with_all = ["keyspace", "into", "overwrite"])]
     users: bool,
 }
 
-pub(crate) async fn run(cluster: &Cluster, command: BackupCommand, out: Output) -> Result<()> {
+pub(crate) async fn run(
+    cluster: &ClusterEndpoints,
+    command: BackupCommand,
+    out: OutputFormat,
+) -> Result<()> {
     match command {
-        BackupCommand::Create { destination: place, of, incremental, name } => {
+        BackupCommand::Create { destination, scope, incremental, name } => {
             let name = name.unwrap_or_default();
-            let keyspaces = of.keyspaces;
-            let order =
-                v1::BackupRequest { place, name, keyspaces, incremental, ..of_work("create") };
-            follow(cluster, order, "wrote", out).await
-        }
-        BackupCommand::List(at) => {
-            let request = v1::ListBackupsRequest { place: at.source.clone() };
-            let backups = match at.offline {
-                true => offline(at, Repository::survey).await?.into_values().collect(),
-                false => cluster.client()?.admin().ask(request).await.map_err(failed)?.backups,
+            let keyspaces = scope.keyspaces;
+            let request = v1::BackupRequest {
+                destination,
+                name,
+                keyspaces,
+                incremental,
+                ..backup_request_for_action("create")
             };
-            out.print(|| json!({ "backups": backups }), || backups_table(&backups))
+            run_job_to_completion(cluster, request, "wrote", out).await
         }
-        BackupCommand::Verify { at, name } => {
+        BackupCommand::List(location) => {
+            let request = v1::ListBackupsRequest { destination: location.source.clone() };
+            let backups = match location.offline {
+                true => with_offline_repository(location, BackupRepository::list_backups)
+                    .await?
+                    .into_values()
+                    .collect(),
+                false => {
+                    cluster
+                        .client()?
+                        .admin()
+                        .send(request)
+                        .await
+                        .map_err(admin_error_to_failure)?
+                        .backups
+                }
+            };
+            out.print_result(|| json!({ "backups": backups }), || format_backups_table(&backups))
+        }
+        BackupCommand::Verify { location, name } => {
             let name = name.unwrap_or_default();
-            if at.offline {
-                let told = offline(at, move |place| place.verify(&name)).await?;
-                return print(&told, "read", out);
+            if location.offline {
+                let progress =
+                    with_offline_repository(location, move |repository| repository.verify(&name))
+                        .await?;
+                return print_job_result(&progress, "read", out);
             }
-            let order = v1::BackupRequest { place: at.source, name, ..of_work("verify") };
-            follow(cluster, order, "read", out).await
+            let request = v1::BackupRequest {
+                destination: location.source,
+                name,
+                ..backup_request_for_action("verify")
+            };
+            run_job_to_completion(cluster, request, "read", out).await
         }
-        BackupCommand::Delete { source: place, name } => {
-            let request = v1::DeleteBackupRequest { place, name: name.clone() };
-            cluster.ask(request).await?;
-            out.print(|| json!({ "deleted": name }), || format!("deleted {name}"))
+        BackupCommand::Delete { source: destination, name } => {
+            let request = v1::DeleteBackupRequest { destination, name: name.clone() };
+            cluster.call(request).await?;
+            out.print_result(|| json!({ "deleted": name }), || format!("deleted {name}"))
         }
         BackupCommand::Schedule(args) => {
-            let every_ms = args.every.map_or(0, |every| every.as_millis());
+            let interval_ms = args.every.map_or(0, |every| every.as_millis());
             let schedule = args.destination.map(|destination| v1::BackupSchedule {
                 destination,
-                every_ms: u64::try_from(every_ms).unwrap_or(u64::MAX),
+                interval_ms: u64::try_from(interval_ms).unwrap_or(u64::MAX),
                 keep: args.keep,
                 full_every: args.full_every,
-                keyspaces: args.of.keyspaces,
+                keyspaces: args.scope.keyspaces,
                 ..v1::BackupSchedule::default()
             });
             let request = v1::ScheduleBackupsRequest { schedule, drop: args.drop };
-            let schedules = cluster.ask(request).await?.schedules;
-            out.print(|| json!({ "schedules": schedules }), || schedules_table(&schedules))
+            let schedules = cluster.call(request).await?.schedules;
+            out.print_result(
+                || json!({ "schedules": schedules }),
+                || format_schedules_table(&schedules),
+            )
         }
     }
 }
 
-fn of_work(work: &str) -> v1::BackupRequest {
-    v1::BackupRequest { work: work.to_owned(), ..v1::BackupRequest::default() }
+fn backup_request_for_action(action: &str) -> v1::BackupRequest {
+    v1::BackupRequest { action: action.to_owned(), ..v1::BackupRequest::default() }
 }
 
-pub(crate) async fn restore(cluster: &Cluster, args: RestoreArgs, out: Output) -> Result<()> {
-    let order = v1::BackupRequest {
-        place: args.source,
+pub(crate) async fn restore(
+    cluster: &ClusterEndpoints,
+    args: RestoreArgs,
+    out: OutputFormat,
+) -> Result<()> {
+    let request = v1::BackupRequest {
+        destination: args.source,
         name: args.name.unwrap_or_default(),
-        keyspaces: args.of.keyspaces,
+        keyspaces: args.scope.keyspaces,
         into: args.into.unwrap_or_default(),
         overwrite: args.overwrite,
         users: args.users,
-        ..of_work("restore")
+        ..backup_request_for_action("restore")
     };
-    let done = if args.users { "restored users and roles of" } else { "restored" };
-    follow(cluster, order, done, out).await
+    let verb = if args.users { "restored users and roles of" } else { "restored" };
+    run_job_to_completion(cluster, request, verb, out).await
 }
 
-/// Looks at a place from this machine.
-async fn offline<T: Send + 'static>(
-    at: PlaceArgs,
-    look: impl FnOnce(&Repository) -> Result<T, String> + Send + 'static,
+/// Opens the backup repository directly from this machine and runs `action` on it.
+async fn with_offline_repository<T: Send + 'static>(
+    location: BackupSourceArgs,
+    action: impl FnOnce(&BackupRepository) -> Result<T, String> + Send + 'static,
 ) -> Result<T> {
     let job = move || {
-        let keys = BackupKeys::read(at.backup_key_file.as_deref())?;
-        look(&Repository::open(&at.source, keys)?)
+        let keys = BackupKeys::from_key_file(location.backup_key_file.as_deref())?;
+        action(&BackupRepository::open(&location.source, keys)?)
     };
-    run_blocking(&Machine::new(), job).await.map_err(Failure::failed)
+    run_blocking(&SystemEnv::new(), job).await.map_err(Failure::from_message)
 }
 
-/// Has work done to its end, and shows on a terminal how far it is. Another member goes on when the
-/// node is lost that conducts it.
-async fn follow(
-    cluster: &Cluster,
-    order: v1::BackupRequest,
-    done: &str,
-    out: Output,
+/// Runs a backup, verify or restore job to completion, with a progress bar on a terminal.
+///
+/// If the node that coordinates the job fails, another member resumes the job. `verb` is the first
+/// word of the message printed on success, as in "restored NAME".
+async fn run_job_to_completion(
+    cluster: &ClusterEndpoints,
+    request: v1::BackupRequest,
+    verb: &str,
+    out: OutputFormat,
 ) -> Result<()> {
-    let members = cluster.status().await?.members.into_iter().filter(|it| it.state == "up");
-    let others = members.map(|it| it.client_address).filter(|it| !cluster.nodes.contains(it));
+    // Add all live members to the node list, so that the client can fail over to them.
+    let members =
+        cluster.fetch_status().await?.members.into_iter().filter(|member| member.state == "up");
+    let others = members.map(|member| member.client_address);
+    let others = others.filter(|address| !cluster.nodes.contains(address));
     let all: Vec<String> = cluster.nodes.iter().cloned().chain(others).collect();
-    let mut run = Cluster::new(&all, cluster.timeout)?.client()?.admin().run_backup(order);
-    let bar = output::progress("{wide_bar} {pos}/{len} partitions, {msg}, {eta} left");
-    let told = loop {
+    let mut run =
+        ClusterEndpoints::new(&all, cluster.timeout)?.client()?.admin().run_backup(request);
+    let bar = output::new_progress_bar("{wide_bar} {pos}/{len} partitions, {msg}, ETA {eta}");
+    let progress = loop {
         match run.next().await {
-            Ok(told) if !told.done => {
-                bar.set_length(told.parts);
-                bar.set_position(told.parts_done);
-                let rate = told.bytes / bar.elapsed().as_secs().max(1);
-                bar.set_message(format!("{}, {}/s", about_size(told.bytes), about_size(rate)));
+            Ok(progress) if !progress.done => {
+                bar.set_length(progress.parts);
+                bar.set_position(progress.parts_done);
+                let rate = progress.bytes / bar.elapsed().as_secs().max(1);
+                bar.set_message(format!("{}, {}/s", human_size(progress.bytes), human_size(rate)));
             }
-            ended => break ended,
+            result => break result,
         }
     };
     bar.finish_and_clear();
-    print(&told.map_err(failed)?, done, out)
+    print_job_result(&progress.map_err(admin_error_to_failure)?, verb, out)
 }
 
-fn failed(error: ClientError) -> Failure {
-    Failure::of_client(error, Effect::Operates)
+fn admin_error_to_failure(error: ClientError) -> Failure {
+    Failure::from_client_error(error, RequestKind::Admin)
 }
 
-fn print(told: &v1::BackupProgress, done: &str, out: Output) -> Result<()> {
-    if !told.note.is_empty() {
-        output::note(format_args!("note: {}", told.note));
+fn print_job_result(progress: &v1::BackupProgress, verb: &str, out: OutputFormat) -> Result<()> {
+    if !progress.note.is_empty() {
+        output::print_diagnostic(format_args!("note: {}", progress.note));
     }
-    let text = match told.bytes {
-        0 => format!("{done} {}", told.name),
-        bytes => format!("{done} {}: {} rows, {}", told.name, told.rows, about_size(bytes)),
+    let text = match progress.bytes {
+        0 => format!("{verb} {}", progress.name),
+        bytes => format!("{verb} {}: {} rows, {}", progress.name, progress.rows, human_size(bytes)),
     };
-    out.print(|| json!(told), || text)
+    out.print_result(|| json!(progress), || text)
 }
 
-fn backups_table(backups: &[v1::Backup]) -> String {
-    let now_ms = Machine::new().wall_ms();
-    let notes = |it: &v1::Backup| match (it.problem.as_str(), it.ended_ms) {
-        ("", None) => "not complete".to_owned(),
-        ("", Some(_)) if it.base.is_empty() => String::new(),
-        ("", Some(_)) => format!("adds to {}", it.base),
-        (problem, _) => problem.to_owned(),
+fn format_backups_table(backups: &[v1::Backup]) -> String {
+    let now_ms = SystemEnv::new().wall_ms();
+    let notes = |backup: &v1::Backup| match (backup.error.as_str(), backup.completed_ms) {
+        ("", None) => "incomplete".to_owned(),
+        ("", Some(_)) if backup.base.is_empty() => String::new(),
+        ("", Some(_)) => format!("incremental, based on {}", backup.base),
+        (error, _) => error.to_owned(),
     };
-    // Of one that cannot be read, no more than its name is known.
-    let known = |it: &v1::Backup, text: String| match it.problem.is_empty() {
+    // An unreadable backup has only a name and an error, so show "?" in its other columns.
+    let if_readable = |backup: &v1::Backup, text: String| match backup.error.is_empty() {
         true => text,
         false => "?".to_owned(),
     };
-    let begun = |it: &v1::Backup| about_time(now_ms.saturating_sub(it.begun_ms)) + " ago";
-    columns!(backups, it => "NAME" name,
-        "BEGUN" (known(it, begun(it))), "KEYSPACES" (known(it, it.keyspaces.join(" "))),
-        ">ROWS" (known(it, it.rows.to_string())), ">SIZE" (known(it, about_size(it.bytes))),
-        "NOTES" (notes(it)))
+    let started =
+        |backup: &v1::Backup| human_millis(now_ms.saturating_sub(backup.started_ms)) + " ago";
+    columns!(backups, backup => "NAME" name,
+        "STARTED" (if_readable(backup, started(backup))), "KEYSPACES" (if_readable(backup, backup.keyspaces.join(" "))),
+        ">ROWS" (if_readable(backup, backup.rows.to_string())), ">SIZE" (if_readable(backup, human_size(backup.bytes))),
+        "NOTES" (notes(backup)))
 }
 
-fn schedules_table(schedules: &[v1::BackupSchedule]) -> String {
-    let now_ms = Machine::new().wall_ms();
-    let last = |it: &v1::BackupSchedule| match it.made_ms {
-        Some(due_ms) => format!("due {} ago", about_time(now_ms.saturating_sub(due_ms))),
+fn format_schedules_table(schedules: &[v1::BackupSchedule]) -> String {
+    let now_ms = SystemEnv::new().wall_ms();
+    let last = |schedule: &v1::BackupSchedule| match schedule.last_success_ms {
+        Some(scheduled_ms) => {
+            format!("scheduled {} ago", human_millis(now_ms.saturating_sub(scheduled_ms)))
+        }
         None => "never".to_owned(),
     };
-    columns!(schedules, it => "DESTINATION" destination,
-        "EVERY" (show_duration(Duration::from_millis(it.every_ms))), ">KEEP" keep,
-        ">FULL" full_every, "KEYSPACES" (it.keyspaces.join(" ")), "LAST" (last(it)), "ERROR" error)
+    columns!(schedules, schedule => "DESTINATION" destination,
+        "EVERY" (format_duration(Duration::from_millis(schedule.interval_ms))), ">KEEP" keep,
+        ">FULL" full_every, "KEYSPACES" (schedule.keyspaces.join(" ")), "LAST" (last(schedule)), "ERROR" error)
 }

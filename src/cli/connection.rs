@@ -1,5 +1,8 @@
-//! The way to a cluster: the first of the given nodes that can be reached and takes the request.
-//! What is done with keys goes the library's way, by its strict client.
+//! Client-side connection setup for the CLI: TLS, authentication tokens and the list of nodes.
+//!
+//! A request goes to the first listed node that is reachable and accepts it. Key-value commands use
+//! the library [`Client`] in strict mode (`ClientBuilder::strict`), in which it contacts only the
+//! listed nodes and does not discover other members.
 
 use std::fs::{self, File};
 use std::io::ErrorKind;
@@ -12,84 +15,103 @@ use tokio::time::timeout;
 use tonic::Request;
 use tonic::transport::Endpoint;
 
-use crate::cli::credentials::{Credentials, Login};
-use crate::cli::failure::{Effect, Failure, Result};
-use crate::client::{self, Bearer, Builder, Call, Client, NODE_TIME_MAX, bearer, checked, sign};
+use crate::cli::credentials::{CredentialStore, SavedLogin};
+use crate::cli::failure::{Failure, RequestKind, Result};
+use crate::client::{
+    self, BearerToken, Call, Client, ClientBuilder, NODE_TIMEOUT_BACKSTOP, add_token, bearer_token,
+    validate_address,
+};
 use crate::config::TlsOptions;
 use crate::proto::v1;
-use crate::tls::key_folder::{KeyFolder, fingerprint_in, write_secret};
+use crate::tls::key_dir::{KeyDir, certificate_file_fingerprint, write_secret};
 use crate::tls::{self, Connector, pinned};
 use crate::types::Sha256;
 
-/// The files by which this command knows nodes, and nodes know this command.
+/// Options for verifying nodes and authenticating to them.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub(crate) struct SecurityArgs {
-    /// Speak TLS, with nodes whose certificates an authority in this PEM file has signed.
+    /// Connect with TLS, and verify nodes against the CA certificates in this PEM file.
     #[arg(long, global = true, env = "COTERIE_CA", value_name = "FILE")]
     pub(crate) ca: Option<PathBuf>,
-    /// The certificate to show to nodes, PEM.
+    /// Authenticate with the client certificate in this PEM file.
     #[arg(long, global = true, env = "COTERIE_CERT", value_name = "FILE")]
     pub(crate) cert: Option<PathBuf>,
-    /// The private key of --cert, PEM.
+    /// Read the private key for --cert from this PEM file.
     #[arg(long, global = true, env = "COTERIE_CERT_KEY", value_name = "FILE")]
     pub(crate) cert_key: Option<PathBuf>,
-    /// A file with the token of a user; without, COTERIE_TOKEN, else that of `coterie login`.
+    /// Read the user token from this file [default: COTERIE_TOKEN, then the token saved by `coterie
+    /// login`].
     #[arg(long, global = true, value_name = "FILE")]
     pub(crate) token_file: Option<PathBuf>,
-    /// Act as the node with this data directory, which may do everything.
+    /// Authenticate as the node that owns this data directory, with full access.
     #[arg(long, global = true, env = "COTERIE_DATA_DIR", value_name = "DIR")]
     pub(crate) as_node: Option<PathBuf>,
 }
 
 impl SecurityArgs {
-    /// Those of a node with a certificate by the cluster's own authority.
-    pub(crate) fn of_node(data_dir: &Path) -> SecurityArgs {
-        SecurityArgs { as_node: Some(absolute(data_dir)), ..SecurityArgs::default() }
+    /// Returns the security options that authenticate a command as the node that owns `data_dir`.
+    /// The node's certificate must have been issued by the cluster's built-in CA.
+    pub(crate) fn for_data_dir(data_dir: &Path) -> SecurityArgs {
+        SecurityArgs { as_node: Some(absolute_path(data_dir)), ..SecurityArgs::default() }
     }
 
-    /// Those of a node with its operator's certificates.
-    pub(crate) fn of_files(TlsOptions { ca, cert, key, .. }: &TlsOptions) -> SecurityArgs {
-        let [ca, cert, cert_key] = [ca, cert, key].map(|file| file.as_deref().map(absolute));
+    /// Returns the security options that let a command authenticate with a node's identity. Uses
+    /// the certificate files that the operator configured for that node.
+    pub(crate) fn from_tls_options(TlsOptions { ca, cert, key, .. }: &TlsOptions) -> SecurityArgs {
+        let [ca, cert, cert_key] = [ca, cert, key].map(|file| file.as_deref().map(absolute_path));
         SecurityArgs { ca, cert, cert_key, ..SecurityArgs::default() }
     }
 
-    /// The options that name files, as one types them.
-    pub(crate) fn typed(&self) -> String {
+    /// Formats the certificate options as command-line flags.
+    pub(crate) fn to_flags(&self) -> String {
         let SecurityArgs { ca, cert, cert_key, as_node, .. } = self;
-        typed(&[("--as-node", as_node), ("--ca", ca), ("--cert", cert), ("--cert-key", cert_key)])
+        format_file_flags(&[
+            ("--as-node", as_node),
+            ("--ca", ca),
+            ("--cert", cert),
+            ("--cert-key", cert_key),
+        ])
     }
 
-    /// Refuses a directory by which the command cannot act as a node. One that the environment
-    /// names may be that of an open cluster, as in containers.
-    pub(crate) fn check_as_node(&self) -> Result<()> {
-        let by_environment = std::env::var_os("COTERIE_DATA_DIR");
-        let is_given = |dir: &&PathBuf| by_environment.as_deref() != Some(dir.as_os_str());
-        let Some(dir) = self.as_node.as_ref().filter(|_| self.ca.is_none()).filter(is_given) else {
+    /// Checks that the `--as-node` directory contains a readable node certificate.
+    ///
+    /// The check is skipped if the directory came from the `COTERIE_DATA_DIR` environment variable.
+    /// Containers set that variable even in insecure clusters, whose nodes have no certificate.
+    pub(crate) fn check_node_certificate(&self) -> Result<()> {
+        let from_env = std::env::var_os("COTERIE_DATA_DIR");
+        let is_explicit = |dir: &&PathBuf| from_env.as_deref() != Some(dir.as_os_str());
+        let Some(dir) = self.as_node.as_ref().filter(|_| self.ca.is_none()).filter(is_explicit)
+        else {
             return Ok(());
         };
-        let file = KeyFolder::of(dir).node();
-        let why = match File::open(&file) {
+        let file = KeyDir::new(dir).node_certificate_path();
+        let reason = match File::open(&file) {
             Ok(_) => return Ok(()),
             Err(error) if error.kind() == ErrorKind::NotFound && dir.is_dir() => {
-                "it has no certificate; with certificates of your own, give those of a node by \
-                 --ca, --cert and --cert-key, and in an open cluster leave out --as-node"
+                "the directory has no node certificate; if you provide your own certificates, \
+                 use --ca, --cert and --cert-key; if the cluster is insecure, omit --as-node"
                     .to_owned()
             }
             Err(error) => format!("cannot read {}: {error}", file.display()),
         };
-        Err(Failure::usage(format!("--as-node {}: {why}", dir.display())))
+        Err(Failure::invalid_usage(format!("--as-node {}: {reason}", dir.display())))
     }
 
-    /// With the files of the node as which the command acts, unless others are given. A node of an
-    /// open cluster has none. In a node's container, the environment may name its operator's files.
-    pub(crate) fn completed(&self) -> SecurityArgs {
-        let of_operator = || {
+    /// Returns a copy of these options in which `--ca`, `--cert` and `--cert-key` point to the
+    /// certificate files of the node named by `--as-node`.
+    ///
+    /// If the `COTERIE_TLS_*` variables name certificate files, as they may in a node's container,
+    /// those files are used instead of the ones in the data directory. The options are returned
+    /// unchanged if `--ca` is already set, or if the node has no certificate because its cluster is
+    /// insecure.
+    pub(crate) fn with_node_cert_files(&self) -> SecurityArgs {
+        let operator_files = || {
             let variables = ["COTERIE_TLS_CA", "COTERIE_TLS_CERT", "COTERIE_TLS_KEY"];
             let [ca, cert, key] = variables.map(|name| std::env::var_os(name).map(PathBuf::from));
             cert.is_some().then(|| TlsOptions { ca, cert, key, ..TlsOptions::default() })
         };
-        let folder = self.as_node.as_deref().filter(|_| self.ca.is_none()).map(KeyFolder::of);
-        match folder.and_then(|folder| of_operator().or_else(|| folder.options())) {
+        let key_dir = self.as_node.as_deref().filter(|_| self.ca.is_none()).map(KeyDir::new);
+        match key_dir.and_then(|key_dir| operator_files().or_else(|| key_dir.tls_options())) {
             Some(TlsOptions { ca, cert, key, .. }) => {
                 SecurityArgs { ca, cert, cert_key: key, ..self.clone() }
             }
@@ -98,243 +120,286 @@ impl SecurityArgs {
     }
 }
 
-/// Options with their files, as one types them; without those that have no file.
-pub(crate) fn typed(options: &[(&str, &Option<PathBuf>)]) -> String {
+/// Formats `(flag, file)` pairs as command-line arguments, skipping flags without a file.
+pub(crate) fn format_file_flags(options: &[(&str, &Option<PathBuf>)]) -> String {
     let given = options.iter().filter_map(|&(name, file)| Some((name, file.as_ref()?.display())));
     given.map(|(name, file)| format!("{name} {file}")).collect::<Vec<String>>().join(" ")
 }
 
-/// A path that is good in any directory.
-fn absolute(path: &Path) -> PathBuf {
+/// Makes `path` absolute, or returns it unchanged if that fails.
+fn absolute_path(path: &Path) -> PathBuf {
     path::absolute(path).unwrap_or_else(|_| path.to_owned())
 }
 
-/// How this process connects to all nodes, and as whom.
+/// The TLS configuration and token that this process uses for all connections.
 #[derive(Clone, Debug, Default)]
-struct Security {
-    /// The file with the authority of nodes' certificates.
+struct ClientSecurity {
+    /// The CA file that verifies node certificates.
     ca: Option<PathBuf>,
     tls: Option<Arc<ClientConfig>>,
-    token: Option<Bearer>,
+    token: Option<BearerToken>,
 }
 
-/// A command line says so once.
-static SECURITY: OnceLock<Security> = OnceLock::new();
+/// The process-wide TLS configuration and authentication token. Set once at startup by
+/// [`init_security`].
+static SECURITY: OnceLock<ClientSecurity> = OnceLock::new();
 
-fn security() -> Security {
+/// Returns the TLS configuration and token of this process, or the defaults if none were loaded.
+fn client_security() -> ClientSecurity {
     SECURITY.get().cloned().unwrap_or_default()
 }
 
-/// Reads the files that the command line names. What it leaves out is as in a login.
-pub(crate) fn secure(args: &SecurityArgs, login: Login) -> Result<()> {
-    let SecurityArgs { ca, cert, cert_key, token_file, as_node } = args.completed();
-    // A node's certificate says who it is.
-    let login = if as_node.is_some() { Login::default() } else { login };
+/// Loads the TLS certificates and the authentication token into [`SECURITY`].
+///
+/// `login` holds the CA and token that `coterie login` saved. Each is used only if `args` and the
+/// environment do not provide one.
+pub(crate) fn init_security(args: &SecurityArgs, login: SavedLogin) -> Result<()> {
+    let SecurityArgs { ca, cert, cert_key, token_file, as_node } = args.with_node_cert_files();
+    // With `--as-node`, the command authenticates with that node's certificate, so the CA and token
+    // saved by `coterie login` are ignored.
+    let login = if as_node.is_some() { SavedLogin::default() } else { login };
     let ca = ca.or(login.ca);
-    let own = cert.as_deref().zip(cert_key.as_deref());
-    if cert.is_some() != cert_key.is_some() || (own.is_some() && ca.is_none()) {
-        return Err(Failure::usage("--cert, --cert-key and --ca: give all three, or --ca alone"));
+    let identity = cert.as_deref().zip(cert_key.as_deref());
+    if cert.is_some() != cert_key.is_some() || (identity.is_some() && ca.is_none()) {
+        return Err(Failure::invalid_usage(
+            "--cert and --cert-key must be used together, and require --ca",
+        ));
     }
-    let tls = ca.as_ref().map(|ca| tls::to_nodes(ca, own)).transpose();
-    let tls = tls.map_err(|problem| Failure::usage(format!("--ca, --cert: {problem}")))?;
+    let tls = ca.as_ref().map(|ca| tls::load_client_config(ca, identity)).transpose();
+    let tls = tls.map_err(|error| {
+        Failure::invalid_usage(format!(
+            "cannot load the TLS files given by --ca, --cert and --cert-key: {error}"
+        ))
+    })?;
+    // Precedence: --token-file, then COTERIE_TOKEN, then the saved login.
     let token = match (token_file, std::env::var("COTERIE_TOKEN")) {
         (Some(file), _) => {
             let read = fs::read_to_string(&file);
-            read.map_err(Failure::cannot(format!("read {}", file.display())))?
+            read.map_err(Failure::with_action_context(format!(
+                "read the token file {}",
+                file.display()
+            )))?
         }
         (None, Ok(token)) if !token.is_empty() => token,
         _ => login.token,
     };
-    let token = (!token.is_empty()).then(|| bearer(&token)).transpose();
-    let token = token.map_err(|error| Failure::of_client(error, Effect::Reads))?;
-    SECURITY.get_or_init(|| Security { ca, tls, token });
+    let token = (!token.is_empty()).then(|| bearer_token(&token)).transpose();
+    let token = token.map_err(|error| Failure::from_client_error(error, RequestKind::Read))?;
+    SECURITY.get_or_init(|| ClientSecurity { ca, tls, token });
     Ok(())
 }
 
-/// The option by which others come to trust this node as this command does; `None` without TLS. It
-/// is the authority's fingerprint, or its file where the node does not show the authority.
-pub(crate) async fn trust_in(node: &str) -> Result<Option<String>> {
-    let Some(ca) = security().ca else { return Ok(None) };
-    let fingerprint = fingerprint_in(&ca).map_err(Failure::cannot("read --ca"))?;
-    let by = pinned::to_nodes_of(fingerprint).map_err(Failure::cannot("speak TLS"))?;
-    Ok(Some(match shown_by(node, Some(by)).await {
+/// Returns the command-line flag that a client on another machine must pass to verify the
+/// certificate of `node`. Returns `None` if TLS is not in use.
+///
+/// The flag is `--ca-fingerprint` if the node presents its CA certificate, and `--ca` otherwise.
+pub(crate) async fn ca_verification_flag(node: &str) -> Result<Option<String>> {
+    let Some(ca) = client_security().ca else { return Ok(None) };
+    let fingerprint =
+        certificate_file_fingerprint(&ca).map_err(Failure::with_action_context("read --ca"))?;
+    let tls = pinned::pinned_client_config(fingerprint)
+        .map_err(Failure::with_action_context("configure TLS"))?;
+    Ok(Some(match fetch_ca_certs(node, Some(tls)).await {
         Some(_) => format!("--ca-fingerprint {fingerprint}"),
         None => format!("--ca {}", ca.display()),
     }))
 }
 
-/// The authorities that a node shows, in PEM, if it can be trusted and shows them soon.
-pub(crate) async fn shown_by(node: &str, by: Option<Arc<ClientConfig>>) -> Option<String> {
-    timeout(CONNECT_TIME_MAX, pinned::authorities_of(node, by)).await.ok()?.ok()
+/// Fetches the CA certificates of `node` in PEM format. Returns `None` if the node fails
+/// verification or does not respond in time.
+pub(crate) async fn fetch_ca_certs(node: &str, tls: Option<Arc<ClientConfig>>) -> Option<String> {
+    timeout(CONNECT_TIMEOUT, pinned::fetch_ca_certificates(node, tls)).await.ok()?.ok()
 }
 
-/// Makes connections as the command line says.
-pub(crate) fn connector() -> Connector {
-    Connector::new(security().tls, Arc::default())
+/// Returns a connector with this process's TLS configuration.
+pub(crate) fn configured_connector() -> Connector {
+    Connector::new(client_security().tls, Arc::default())
 }
 
-/// How long a connection may take before the next node is tried.
-const CONNECT_TIME_MAX: Duration = Duration::from_secs(2);
+/// How long to wait for a connection to a node before trying the next node in the list.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How often a login asks its nodes for their authorities. A new one is known for a week before the
-/// former one ends.
-const REFRESH_INTERVAL: Duration = Duration::from_secs(24 * 3600);
+/// How often the CLI downloads the cluster's CA certificates again for a saved login. Once a day is
+/// enough, because a CA rotation publishes the new CA a week before it retires the old one.
+const CA_REFRESH_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 
-/// The nodes to ask.
+/// The addresses of the nodes that a command sends its requests to, in order of preference, and the
+/// request timeout.
 #[derive(Clone, Debug)]
-pub(crate) struct Cluster {
+pub(crate) struct ClusterEndpoints {
     pub(crate) nodes: Vec<String>,
-    /// How long to wait for an answer, if the user has said so.
+    /// The request timeout from `--timeout`.
     pub(crate) timeout: Option<Duration>,
 }
 
-impl Cluster {
+impl ClusterEndpoints {
     pub(crate) fn new(nodes: &[String], timeout: Option<Duration>) -> Result<Self> {
-        let cluster = Cluster { nodes: nodes.to_vec(), timeout };
-        // Refuses at once what is no node.
+        let cluster = ClusterEndpoints { nodes: nodes.to_vec(), timeout };
+        // Build a client and discard it, so that a malformed node address is reported before the
+        // first request.
         cluster.client()?;
         Ok(cluster)
     }
 
-    /// The node that is asked first.
-    pub(crate) fn first(&self) -> &str {
+    /// Returns the address of the first node.
+    pub(crate) fn first_node(&self) -> &str {
         self.nodes.first().map_or("", String::as_str)
     }
 
-    /// The way to one node alone.
-    pub(crate) fn at(&self, node: &str) -> Self {
-        Cluster { nodes: vec![node.to_owned()], timeout: self.timeout }
+    /// Returns a copy of these endpoints that sends requests only to `node`.
+    pub(crate) fn with_only_node(&self, node: &str) -> Self {
+        ClusterEndpoints { nodes: vec![node.to_owned()], timeout: self.timeout }
     }
 
-    /// A way by other nodes, and by these where none of the others answers.
-    pub(crate) fn by_way_of(&self, others: Vec<String>) -> Result<Self> {
-        Cluster::new(&[others, self.nodes.clone()].concat(), self.timeout)
+    /// Returns a copy of these endpoints that tries the addresses in `others` before the existing
+    /// ones.
+    pub(crate) fn with_preferred_nodes(&self, others: Vec<String>) -> Result<Self> {
+        ClusterEndpoints::new(&[others, self.nodes.clone()].concat(), self.timeout)
     }
 
+    /// Returns a client in strict mode, which contacts only the listed nodes. It authenticates with
+    /// the token that was loaded at startup.
     pub(crate) fn client(&self) -> Result<Client> {
-        self.client_of(security().token)
+        self.client_with_token(client_security().token)
     }
 
-    /// A client of the user whose token this is.
-    pub(crate) fn client_of(&self, token: Option<Bearer>) -> Result<Client> {
-        self.connect(Client::builder().strict(), token)
+    /// Returns a client in strict mode, which contacts only the listed nodes. It authenticates with
+    /// `token`.
+    pub(crate) fn client_with_token(&self, token: Option<BearerToken>) -> Result<Client> {
+        self.build_client(Client::builder().strict(), token)
     }
 
-    /// A client that goes on by way of other members when these nodes are gone.
-    pub(crate) fn lasting_client(&self) -> Result<Client> {
-        self.connect(Client::builder(), security().token)
+    /// Returns a client that discovers other members and fails over to them.
+    pub(crate) fn failover_client(&self) -> Result<Client> {
+        self.build_client(Client::builder(), client_security().token)
     }
 
-    fn connect(&self, client: Builder, token: Option<Bearer>) -> Result<Client> {
-        let client = self.timeout.into_iter().fold(client.nodes(&self.nodes), Builder::timeout);
-        let client = client.connect_by(security().tls, token);
-        client.map_err(|error| Failure::of_client(error, Effect::Reads))
+    fn build_client(&self, client: ClientBuilder, token: Option<BearerToken>) -> Result<Client> {
+        let client =
+            self.timeout.into_iter().fold(client.nodes(&self.nodes), ClientBuilder::timeout);
+        let client = client.connect_with(client_security().tls, token);
+        client.map_err(|error| Failure::from_client_error(error, RequestKind::Read))
     }
 
-    /// Asks the nodes in turn, until one answers or an attempt may have had an effect.
-    pub(crate) async fn ask<C: Call>(&self, message: C) -> Result<C::Answer> {
-        let reads = C::EFFECT == client::Effect::Read;
-        let effect = if reads { Effect::Reads } else { Effect::Operates };
-        let answer = self.client()?.admin().ask(message).await;
-        answer.map_err(|error| Failure::of_client(error, effect))
+    /// Sends an admin request to each listed node in turn until one responds.
+    ///
+    /// The request is not sent to the next node if a failed attempt may already have changed the
+    /// cluster.
+    pub(crate) async fn call<C: Call>(&self, message: C) -> Result<C::Response> {
+        let is_read = C::IDEMPOTENCY == client::Idempotency::ReadOnly;
+        let effect = if is_read { RequestKind::Read } else { RequestKind::Admin };
+        let result = self.client()?.admin().send(message).await;
+        result.map_err(|error| Failure::from_client_error(error, effect))
     }
 
-    /// The status of the first node that answers. The login in use is then for all members that it
-    /// names, if it serves: one that does not may know former ones.
-    pub(crate) async fn status(&self) -> Result<v1::StatusResponse> {
-        let status = self.ask(v1::StatusRequest {}).await?;
+    /// Returns the status of the first node that responds.
+    ///
+    /// As a side effect, updates the login that `coterie login` saved. The member addresses in the
+    /// response are added to the login, so that it applies to those members too. The update is
+    /// skipped if the node is not ready, because the node's member list may then be stale.
+    pub(crate) async fn fetch_status(&self) -> Result<v1::StatusResponse> {
+        let status = self.call(v1::StatusRequest {}).await?;
         let is_serving = status.serving.as_ref().is_some_and(|serving| serving.ready);
-        let login = Credentials::of_user().zip(security().ca).filter(|_| is_serving);
+        let login =
+            CredentialStore::for_current_user().zip(client_security().ca).filter(|_| is_serving);
         if let Some((credentials, ca)) = login {
             let members = status.members.iter().map(|member| member.client_address.clone());
-            // The next command tries it again.
-            let _unless_it_fails = credentials.learn(&self.nodes, &ca, members.collect());
+            // Ignore a failure to update the credentials file, because the next status request
+            // updates it again.
+            let _best_effort =
+                credentials.add_member_addresses(&self.nodes, &ca, members.collect());
         }
         Ok(status)
     }
 
-    /// Once a day, has the login in use trust the authorities that nodes have now, if it knows them
-    /// from a node, and be for the present members. So people need not log in again when one is
-    /// replaced.
-    pub(crate) async fn refresh_authorities(&self) {
-        let Security { ca: Some(file), tls, .. } = security() else { return };
-        // Files that users name themselves are left alone.
-        let named_by = file.file_stem().and_then(|name| name.to_str()?.strip_prefix("ca-"));
-        let is_of_login = named_by.is_some_and(|name| name.parse::<Sha256>().is_ok());
-        let changed = fs::metadata(&file).and_then(|metadata| metadata.modified());
-        let is_new = |at: SystemTime| at.elapsed().is_ok_and(|age| age < REFRESH_INTERVAL);
-        if !is_of_login || changed.is_ok_and(is_new) {
+    /// Refreshes the CA certificates and member list of the saved login, at most once a day.
+    ///
+    /// This keeps logins working across a CA rotation.
+    pub(crate) async fn refresh_ca_certs(&self) {
+        let ClientSecurity { ca: Some(file), tls, .. } = client_security() else { return };
+        // Refresh the CA file only if `coterie login` created it, which its name
+        // (`ca-<fingerprint>.pem`) shows. Never overwrite a file that the user provided.
+        let fingerprint = file.file_stem().and_then(|name| name.to_str()?.strip_prefix("ca-"));
+        let is_managed = fingerprint.is_some_and(|name| name.parse::<Sha256>().is_ok());
+        let modified = fs::metadata(&file).and_then(|metadata| metadata.modified());
+        let is_fresh = |time: SystemTime| time.elapsed().is_ok_and(|age| age < CA_REFRESH_INTERVAL);
+        if !is_managed || modified.is_ok_and(is_fresh) {
             return;
         }
         for node in &self.nodes {
-            if let Some(authorities) = shown_by(node, tls.clone()).await {
-                // The next command tries it again.
-                let _unless_it_fails = write_secret(&file, &authorities);
-                let _unless_it_is_late = timeout(CONNECT_TIME_MAX, self.status()).await;
+            if let Some(ca_certs) = fetch_ca_certs(node, tls.clone()).await {
+                // Ignore a failure to write the CA file, because the next command then repeats the
+                // refresh.
+                let _best_effort = write_secret(&file, &ca_certs);
+                let _best_effort_status = timeout(CONNECT_TIMEOUT, self.fetch_status()).await;
                 return;
             }
         }
     }
 
-    /// Whether the cluster has an authority of its own, as the first node that answers shows.
-    pub(crate) async fn has_own_authority(&self) -> bool {
-        let Some(tls) = security().tls else { return false };
+    /// Returns whether the cluster uses its built-in CA, according to the first node that responds.
+    pub(crate) async fn uses_builtin_ca(&self) -> bool {
+        let Some(tls) = client_security().tls else { return false };
         for node in &self.nodes {
-            let asking = pinned::is_by_own_authority(node, Some(tls.clone()));
-            if let Ok(Ok(is_own)) = timeout(CONNECT_TIME_MAX, asking).await {
-                return is_own;
+            let check = pinned::uses_builtin_ca(node, Some(tls.clone()));
+            if let Ok(Ok(is_builtin)) = timeout(CONNECT_TIMEOUT, check).await {
+                return is_builtin;
             }
         }
         false
     }
 }
 
-/// A request that shows who sends it, and tells the node how long its client waits, if the user has
-/// said so.
-pub(crate) fn request<T>(message: T, timeout: Option<Duration>) -> Request<T> {
+/// Builds a gRPC request with this process's token and the optional timeout.
+pub(crate) fn authenticated_request<T>(message: T, timeout: Option<Duration>) -> Request<T> {
     let mut request = Request::new(message);
     if let Some(timeout) = timeout {
         request.set_timeout(timeout);
     }
-    sign(&mut request, SECURITY.get().and_then(|security| security.token.as_ref()));
+    add_token(&mut request, SECURITY.get().and_then(|security| security.token.as_ref()));
     request
 }
 
-/// How to connect to a node given as `host:port`.
-pub(crate) fn endpoint(node: &str) -> Result<Endpoint> {
-    let security = security();
-    let is_open = security.token.is_some() && security.tls.is_none();
-    let node = checked(node, is_open).map_err(|error| Failure::of_client(error, Effect::Reads))?;
+/// Returns the gRPC endpoint for a `host:port` address.
+pub(crate) fn grpc_endpoint(node: &str) -> Result<Endpoint> {
+    let security = client_security();
+    let sends_plaintext_token = security.token.is_some() && security.tls.is_none();
+    let node = validate_address(node, sends_plaintext_token)
+        .map_err(|error| Failure::from_client_error(error, RequestKind::Read))?;
     let endpoint = Endpoint::from_shared(format!("http://{node}"));
-    let endpoint = endpoint.expect("invariant: the checked host and port make an address");
-    Ok(endpoint.connect_timeout(CONNECT_TIME_MAX).timeout(NODE_TIME_MAX))
+    let endpoint = endpoint.expect("invariant: a validated host and port form a valid URI");
+    Ok(endpoint.connect_timeout(CONNECT_TIMEOUT).timeout(NODE_TIMEOUT_BACKSTOP))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::failure::Exit;
+    use crate::cli::failure::CliExitCode;
 
     #[test]
-    fn nodes_are_host_and_port() {
-        assert!(endpoint("n1:1").is_ok());
-        assert_eq!(endpoint("7400").err().map(|failure| failure.exit), Some(Exit::Usage));
-        let cluster = Cluster::new(&["n1:1".to_owned(), "7400".to_owned()], None);
-        assert_eq!(cluster.err().map(|failure| failure.exit), Some(Exit::Usage));
+    fn node_address_requires_host_and_port() {
+        assert!(grpc_endpoint("n1:1").is_ok());
+        assert_eq!(
+            grpc_endpoint("7400").err().map(|failure| failure.exit),
+            Some(CliExitCode::Usage)
+        );
+        let cluster = ClusterEndpoints::new(&["n1:1".to_owned(), "7400".to_owned()], None);
+        assert_eq!(cluster.err().map(|failure| failure.exit), Some(CliExitCode::Usage));
     }
 
     #[tokio::test]
-    async fn when_none_can_be_reached_each_is_named() {
-        // Held so that nobody else listens there either.
+    async fn error_lists_all_unreachable_nodes() {
+        // Bind two ports without listening on them. Connections to the ports are then refused, and
+        // no other process can take the ports during the test.
         let ports = [(); 2].map(|()| {
             let port = tokio::net::TcpSocket::new_v4().expect("a socket");
             port.bind("127.0.0.1:0".parse().expect("an address")).expect("a free port");
             port
         });
         let nodes = ports.each_ref().map(|port| port.local_addr().expect("bound").to_string());
-        let cluster = Cluster::new(&nodes, None).expect("nodes");
-        let failure = cluster.ask(v1::StatusRequest {}).await.expect_err("none");
-        assert_eq!(failure.exit, Exit::Unavailable);
+        let cluster = ClusterEndpoints::new(&nodes, None).expect("nodes");
+        let failure = cluster.call(v1::StatusRequest {}).await.expect_err("none");
+        assert_eq!(failure.exit, CliExitCode::Unavailable);
         for node in &nodes {
             assert!(failure.to_string().contains(node), "{failure}");
         }

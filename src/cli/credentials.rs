@@ -1,4 +1,4 @@
-//! The logins that `coterie login` keeps, in a file that only its owner reads.
+//! The logins saved by `coterie login`, stored in a file that only its owner can read.
 
 use std::fs::{self, DirBuilder};
 use std::io;
@@ -9,61 +9,73 @@ use serde::Deserialize;
 use serde_json::json;
 
 use crate::cli::failure::{Failure, Result};
-use crate::tls::key_folder::write_secret;
+use crate::tls::key_dir::write_secret;
 
-const FILE: &str = "credentials.toml";
+const CREDENTIALS_FILE: &str = "credentials.toml";
 
-/// A login at a cluster. It has no `Debug`, which would show the token.
+/// A saved login for one cluster. It does not implement `Debug`, to keep the token out of logs.
 #[derive(Clone, Default, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Login {
-    /// The nodes that it is for, as `host:port`.
+pub(crate) struct SavedLogin {
+    /// The nodes that this login applies to, as `host:port`.
     pub(crate) nodes: Vec<String>,
-    /// The file with the authority of their certificates; none where they speak in clear.
+    /// The CA file that verifies these nodes. `None` for plaintext connections.
     pub(crate) ca: Option<PathBuf>,
     pub(crate) token: String,
 }
 
-/// The contents of the file.
+/// The contents of the credentials file.
 #[derive(Default, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Logins {
+struct CredentialsFile {
     #[serde(default)]
-    login: Vec<Login>,
+    login: Vec<SavedLogin>,
 }
 
-/// The folder with the file.
-pub(crate) struct Credentials(PathBuf);
+/// The store of the logins saved by `coterie login`. Wraps the path of the directory that contains
+/// the credentials file and the saved CA certificates.
+pub(crate) struct CredentialStore(PathBuf);
 
-impl Credentials {
-    /// Those of the user who runs this process; none where it has no home.
-    pub(crate) fn of_user() -> Option<Credentials> {
-        let folder = |variable| std::env::var_os(variable).map(PathBuf::from);
-        let set = |variable| folder(variable).filter(|folder| folder.is_absolute());
-        let config = set("XDG_CONFIG_HOME").or_else(|| Some(set("HOME")?.join(".config")));
-        Some(Credentials(config?.join("coterie")))
+impl CredentialStore {
+    /// Returns the current user's credentials directory, or `None` if neither `XDG_CONFIG_HOME` nor
+    /// `HOME` is set to an absolute path.
+    pub(crate) fn for_current_user() -> Option<CredentialStore> {
+        let env_path = |variable| std::env::var_os(variable).map(PathBuf::from);
+        let absolute_dir = |variable| env_path(variable).filter(|dir| dir.is_absolute());
+        let config =
+            absolute_dir("XDG_CONFIG_HOME").or_else(|| Some(absolute_dir("HOME")?.join(".config")));
+        Some(CredentialStore(config?.join("coterie")))
     }
 
-    /// The login for any of these nodes.
-    pub(crate) fn find(&self, nodes: &[String]) -> Result<Option<Login>> {
-        Ok(self.load()?.into_iter().find(|login| login.is_for(nodes)))
+    /// Returns the most recent login that applies to any of `nodes`.
+    pub(crate) fn find_login(&self, nodes: &[String]) -> Result<Option<SavedLogin>> {
+        Ok(self.load()?.into_iter().find(|login| login.applies_to_any_node(nodes)))
     }
 
-    /// Keeps a login instead of others for the same nodes; the file that it is in.
-    pub(crate) fn keep(&self, login: Login) -> Result<PathBuf> {
+    /// Saves `login`, and removes any saved login that lists one of the same nodes. Returns the
+    /// path of the credentials file.
+    pub(crate) fn insert_login(&self, login: SavedLogin) -> Result<PathBuf> {
         let mut logins = self.load()?;
-        logins.retain(|other| !other.is_for(&login.nodes));
+        logins.retain(|other| !other.applies_to_any_node(&login.nodes));
         logins.insert(0, login);
         self.save(&logins)
     }
 
-    /// Has the login for any of these nodes be for other members, too, if it trusts this authority.
-    /// Nodes that another login is for stay with that.
-    pub(crate) fn learn(&self, nodes: &[String], ca: &Path, members: Vec<String>) -> Result<()> {
+    /// Adds the addresses in `members` to the saved login that applies to `nodes`, so that the
+    /// login is also used for those addresses.
+    ///
+    /// Does nothing unless that login uses the CA file `ca`. Addresses that any saved login already
+    /// lists are skipped.
+    pub(crate) fn add_member_addresses(
+        &self,
+        nodes: &[String],
+        ca: &Path,
+        members: Vec<String>,
+    ) -> Result<()> {
         let mut logins = self.load()?;
         let is_new = |member: &String| !logins.iter().any(|login| login.nodes.contains(member));
         let new: Vec<String> = members.into_iter().filter(is_new).collect();
-        let login = logins.iter_mut().find(|login| login.is_for(nodes));
+        let login = logins.iter_mut().find(|login| login.applies_to_any_node(nodes));
         match login.filter(|login| login.ca.as_deref() == Some(ca)) {
             Some(login) if !new.is_empty() => login.nodes.extend(new),
             _ => return Ok(()),
@@ -71,52 +83,61 @@ impl Credentials {
         self.save(&logins).map(drop)
     }
 
-    /// Forgets a login.
-    pub(crate) fn forget(&self, login: &Login) -> Result<PathBuf> {
+    /// Removes a saved login. Returns the path of the credentials file.
+    pub(crate) fn remove(&self, login: &SavedLogin) -> Result<PathBuf> {
         let mut logins = self.load()?;
         logins.retain(|other| other != login);
         self.save(&logins)
     }
 
-    /// All logins, the latest first.
-    pub(crate) fn load(&self) -> Result<Vec<Login>> {
-        let path = self.0.join(FILE);
+    /// Loads all logins, most recent first.
+    pub(crate) fn load(&self) -> Result<Vec<SavedLogin>> {
+        let path = self.0.join(CREDENTIALS_FILE);
         let text = match fs::read_to_string(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-            text => text.map_err(Failure::cannot(format!("read {}", path.display())))?,
+            text => {
+                text.map_err(Failure::with_action_context(format!("read {}", path.display())))?
+            }
         };
-        // The parser's own message would show the line at fault, and with it a token.
+        // Discard the parser's error, because it quotes the offending line, which may contain a
+        // token.
         let unreadable = |_| {
-            let right = "remove it, and log in again";
-            Failure::usage(format!("{} is damaged: {right}", path.display()))
+            let remedy = "delete it and log in again";
+            Failure::invalid_usage(format!(
+                "credentials file {} is corrupt; {remedy}",
+                path.display()
+            ))
         };
-        Ok(toml::from_str::<Logins>(&text).map_err(unreadable)?.login)
+        Ok(toml::from_str::<CredentialsFile>(&text).map_err(unreadable)?.login)
     }
 
-    fn save(&self, logins: &[Login]) -> Result<PathBuf> {
-        // Texts and lists in JSON are the same in TOML.
-        let entry = |Login { nodes, ca, token }: &Login| {
+    fn save(&self, logins: &[SavedLogin]) -> Result<PathBuf> {
+        // JSON strings and arrays are also valid TOML, so `json!` handles the escaping.
+        let entry = |SavedLogin { nodes, ca, token }: &SavedLogin| {
             let ca = ca.as_ref().map(|ca| format!("ca = {}\n", json!(ca.to_string_lossy())));
             let nodes = json!(nodes);
             let ca = ca.unwrap_or_default();
             let token = json!(token);
             format!("[[login]]\nnodes = {nodes}\n{ca}token = {token}\n")
         };
-        self.write(FILE, &logins.iter().map(entry).collect::<Vec<_>>().join("\n"))
+        self.write_private_file(
+            CREDENTIALS_FILE,
+            &logins.iter().map(entry).collect::<Vec<_>>().join("\n"),
+        )
     }
 
-    /// Writes a file beside the logins, whole or not at all; nobody but its owner reads it.
-    pub(crate) fn write(&self, name: &str, text: &str) -> Result<PathBuf> {
+    /// Atomically writes a file in the credentials directory, readable only by its owner.
+    pub(crate) fn write_private_file(&self, name: &str, text: &str) -> Result<PathBuf> {
         let path = self.0.join(name);
-        let folder = DirBuilder::new().recursive(true).mode(0o700).create(&self.0);
-        let written = folder.and_then(|()| write_secret(&path, text));
-        written.map_err(Failure::cannot(format!("write {}", path.display())))?;
+        let dir = DirBuilder::new().recursive(true).mode(0o700).create(&self.0);
+        let written = dir.and_then(|()| write_secret(&path, text));
+        written.map_err(Failure::with_action_context(format!("write {}", path.display())))?;
         Ok(path)
     }
 }
 
-impl Login {
-    fn is_for(&self, nodes: &[String]) -> bool {
+impl SavedLogin {
+    fn applies_to_any_node(&self, nodes: &[String]) -> bool {
         nodes.iter().any(|node| self.nodes.contains(node))
     }
 }
@@ -127,31 +148,31 @@ mod tests {
 
     use super::*;
 
-    fn login(nodes: &[&str], ca: Option<&str>, token: &str) -> Login {
+    fn sample_login(nodes: &[&str], ca: Option<&str>, token: &str) -> SavedLogin {
         let nodes = nodes.iter().map(|node| (*node).to_owned()).collect();
-        Login { nodes, ca: ca.map(PathBuf::from), token: token.to_owned() }
+        SavedLogin { nodes, ca: ca.map(PathBuf::from), token: token.to_owned() }
     }
 
     #[test]
-    fn logins_are_kept_by_node_where_only_their_owner_reads_them() {
+    fn logins_are_saved_per_node_in_a_file_only_the_owner_can_read() {
         let home = tempfile::tempdir().unwrap();
-        let credentials = Credentials(home.path().join("new/coterie"));
+        let credentials = CredentialStore(home.path().join("new/coterie"));
         let found = |node: &str| {
-            let login = credentials.find(&[node.to_owned()]).unwrap();
+            let login = credentials.find_login(&[node.to_owned()]).unwrap();
             login.map(|login| login.token)
         };
         assert_eq!(found("a:1"), None);
-        let second = login(&["c:1"], None, "second");
+        let second = sample_login(&["c:1"], None, "second");
         for login in [
-            login(&["a:1", "b:1"], Some("/a \"b\"\\ca.pem"), "first"),
+            sample_login(&["a:1", "b:1"], Some("/a \"b\"\\ca.pem"), "first"),
             second.clone(),
-            login(&["b:1"], None, "third"),
+            sample_login(&["b:1"], None, "third"),
         ] {
-            credentials.keep(login).unwrap();
+            credentials.insert_login(login).unwrap();
         }
         let tokens = ["a:1", "b:1", "c:1"].map(found);
         assert_eq!(tokens, [None, Some("third".to_owned()), Some("second".to_owned())]);
-        let path = credentials.forget(&second).unwrap();
+        let path = credentials.remove(&second).unwrap();
         assert_eq!(found("c:1"), None);
         let mode = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
         assert_eq!((mode(&path), mode(&credentials.0)), (0o600, 0o700));
@@ -159,30 +180,32 @@ mod tests {
     }
 
     #[test]
-    fn a_login_learns_members_of_its_own_cluster_alone() {
+    fn members_are_added_only_to_matching_login() {
         let home = tempfile::tempdir().unwrap();
-        let credentials = Credentials(home.path().to_owned());
-        credentials.keep(login(&["a:1"], Some("/a.pem"), "first")).unwrap();
-        credentials.keep(login(&["b:1"], Some("/b.pem"), "second")).unwrap();
+        let credentials = CredentialStore(home.path().to_owned());
+        credentials.insert_login(sample_login(&["a:1"], Some("/a.pem"), "first")).unwrap();
+        credentials.insert_login(sample_login(&["b:1"], Some("/b.pem"), "second")).unwrap();
         let members = ["a:1", "b:1", "c:1"].map(str::to_owned);
         for ca in ["/b.pem", "/a.pem"] {
-            credentials.learn(&members[..1], Path::new(ca), members.to_vec()).unwrap();
-            let found = credentials.find(&members[2..]).unwrap().map(|login| login.token);
+            credentials
+                .add_member_addresses(&members[..1], Path::new(ca), members.to_vec())
+                .unwrap();
+            let found = credentials.find_login(&members[2..]).unwrap().map(|login| login.token);
             assert_eq!(found.as_deref(), (ca == "/a.pem").then_some("first"));
         }
-        let other = credentials.find(&members[1..2]).unwrap().map(|login| login.token);
+        let other = credentials.find_login(&members[1..2]).unwrap().map(|login| login.token);
         assert_eq!(other.as_deref(), Some("second"));
     }
 
     #[test]
-    fn a_file_that_cannot_be_read_shows_no_token() {
+    fn parse_error_does_not_leak_token() {
         let home = tempfile::tempdir().unwrap();
-        let credentials = Credentials(home.path().to_owned());
-        let odd = login(&["a:1"], Some("/a \"b\"\\ca.pem"), "coterie_1");
-        credentials.keep(odd.clone()).unwrap();
-        assert!(credentials.find(&odd.nodes).unwrap() == Some(odd));
-        fs::write(home.path().join(FILE), "[[login]]\ntoken = coterie_1").unwrap();
-        let failure = credentials.find(&[]).err().expect("damaged").to_string();
-        assert!(failure.contains(FILE) && !failure.contains("coterie_1"), "{failure}");
+        let credentials = CredentialStore(home.path().to_owned());
+        let escaped = sample_login(&["a:1"], Some("/a \"b\"\\ca.pem"), "coterie_1");
+        credentials.insert_login(escaped.clone()).unwrap();
+        assert!(credentials.find_login(&escaped.nodes).unwrap() == Some(escaped));
+        fs::write(home.path().join(CREDENTIALS_FILE), "[[login]]\ntoken = coterie_1").unwrap();
+        let failure = credentials.find_login(&[]).err().expect("corrupt").to_string();
+        assert!(failure.contains(CREDENTIALS_FILE) && !failure.contains("coterie_1"), "{failure}");
     }
 }

@@ -1,4 +1,4 @@
-//! Commands about one key.
+//! Single-key commands: `put`, `get`, `delete`, `cas` and related operations.
 
 use std::io::{IsTerminal, Read};
 use std::path::PathBuf;
@@ -7,84 +7,99 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde_json::json;
 
-use crate::cli::connection::Cluster;
-use crate::cli::failure::{Effect, Exit, Failure, Result};
-use crate::cli::output::{self, Output, answer_json, print_receipt, receipt_text, value_json};
+use crate::cli::connection::ClusterEndpoints;
+use crate::cli::failure::{CliExitCode, Failure, RequestKind, Result};
+use crate::cli::output::{
+    self, OutputFormat, format_receipt, key_response_json, print_receipt, value_json_field,
+};
 use crate::cli::positive_duration;
-use crate::client::{ClientError, Condition, Consistency, Level, Replaced, Value as Found};
+use crate::client::{
+    ClientError, Condition, Consistency, GetAndSetResult, Level, Receipt, Value as Found,
+};
+use crate::proto::v1;
+
+/// Timeout for the status request that looks up node names for a [`Receipt`]. A receipt is response
+/// metadata that identifies the nodes involved in an operation. If the timeout expires, node IDs
+/// are printed instead of names.
+const NODE_NAMES_TIMEOUT: Duration = Duration::from_millis(500);
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum DataCommand {
-    /// Write a value; it is durable on the write quorum when this returns.
+    /// Write a value. Returns once the write is durable on a write quorum.
     Put(PutArgs),
-    /// Read a value and print it as it is.
+    /// Print the value of a key.
     Get(GetArgs),
-    /// Say whether a key has a value.
+    /// Check whether a key exists.
     Exists {
         #[command(flatten)]
-        at: KeyArgs,
+        target: KeyArgs,
         #[command(flatten)]
         read: ReadArgs,
     },
-    /// Delete a key; one that has no value counts as deleted.
+    /// Delete a key. Succeeds even if the key does not exist.
     #[command(visible_alias = "del")]
     Delete {
         #[command(flatten)]
-        at: KeyArgs,
+        target: KeyArgs,
         #[command(flatten)]
         write: WriteArgs,
     },
-    /// Add to a counter, in a keyspace that merges its keys as counter or in a strong one.
+    /// Increment a counter. Requires a counter or strong keyspace.
     #[command(visible_alias = "incr")]
     Increment(IncrementArgs),
-    /// Put elements into a set and take others out, in a keyspace that merges its keys as set or in
-    /// a strong one.
+    /// Add elements to a set or remove them. Requires a set or strong keyspace.
     UpdateSet(UpdateSetArgs),
-    /// Add to the end of a value of a strong keyspace; an absent one counts as empty.
-    Append(ValueArgs),
-    /// Write a value of a strong keyspace and print the one that the key had.
-    GetAndSet(ValueArgs),
-    /// Change a key of a strong keyspace if it is as expected (compare and set).
+    /// Append to a value, creating the key if needed. Requires a strong keyspace.
+    Append(KeyValueArgs),
+    /// Write a value and print the previous one. Requires a strong keyspace.
+    GetAndSet(KeyValueArgs),
+    /// Write or delete a key if a condition holds (compare-and-set). Requires a strong keyspace.
     Cas(CasArgs),
 }
 
-pub(crate) async fn run(cluster: &Cluster, command: DataCommand, out: Output) -> Result<()> {
+pub(crate) async fn run(
+    cluster: &ClusterEndpoints,
+    command: DataCommand,
+    out: OutputFormat,
+) -> Result<()> {
     match command {
         DataCommand::Put(args) => put(cluster, args, out).await,
         DataCommand::Get(args) => get(cluster, args, out).await,
-        DataCommand::Exists { at, read } => exists(cluster, at, read, out).await,
-        DataCommand::Delete { at, write } => delete(cluster, at, write, out).await,
+        DataCommand::Exists { target, read } => {
+            run_exists_command(cluster, target, read, out).await
+        }
+        DataCommand::Delete { target, write } => delete(cluster, target, write, out).await,
         DataCommand::Increment(args) => increment(cluster, args, out).await,
         DataCommand::UpdateSet(args) => update_set(cluster, args, out).await,
         DataCommand::Append(args) => append(cluster, args, out).await,
         DataCommand::GetAndSet(args) => get_and_set(cluster, args, out).await,
-        DataCommand::Cas(args) => cas(cluster, args, out).await,
+        DataCommand::Cas(args) => run_compare_and_set(cluster, args, out).await,
     }
 }
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct PutArgs {
     #[command(flatten)]
-    what: ValueArgs,
+    entry: KeyValueArgs,
     #[command(flatten)]
     write: WriteArgs,
-    /// How long the value lives, such as 30s or 2h, up to 3650d; without it the value stays.
+    /// Expire the key after this time, such as 30s or 2h (at most 3650d) [default: never].
     #[arg(long, value_name = "DURATION", value_parser = positive_duration)]
     ttl: Option<Duration>,
 }
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct KeyArgs {
-    /// The key, UTF-8.
+    /// The key (UTF-8).
     key: String,
     #[command(flatten)]
     keyspace: KeyspaceArg,
 }
 
-/// Where a key lies.
+/// The `--keyspace` option shared by the data commands.
 #[derive(Debug, clap::Args)]
 pub(crate) struct KeyspaceArg {
-    /// The key's keyspace; the default keyspace unless named.
+    /// Use this keyspace instead of the default keyspace.
     #[arg(id = "keyspace", short = 'k', long = "keyspace", value_name = "NAME")]
     #[arg(default_value = "", hide_default_value = true)]
     pub(crate) name: String,
@@ -92,18 +107,19 @@ pub(crate) struct KeyspaceArg {
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct WriteArgs {
-    /// Replicas that must have it durably: one, quorum or all.
+    /// Wait until the write is durable on this many replicas: one, quorum or all.
     #[arg(long, conflicts_with = "w")]
     pub(crate) level: Option<Level>,
-    /// Number of replicas that must have it durably (W).
+    /// Wait until the write is durable on this number of replicas (W).
     #[arg(short, long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) w: Option<u32>,
-    /// Whether fallback replicas may count; without it the node's setting decides.
+    /// Use a sloppy quorum: count nodes that store the write on behalf of an unreachable replica
+    /// toward the write quorum [default: the node's setting].
     #[arg(long, value_name = "true|false", num_args = 0..=1, require_equals = true)]
     #[arg(default_missing_value = "true")]
     pub(crate) sloppy: Option<bool>,
-    /// Version or context of an earlier receipt for this key: this write will be above it, and of
-    /// several siblings replaces those that were seen.
+    /// Order this write after an earlier operation. Pass the version or causal context that the
+    /// earlier read or write returned. The write replaces the siblings that the context covers.
     #[arg(long, value_name = "CONTEXT", default_value = "", hide_default_value = true)]
     pub(crate) context: String,
 }
@@ -111,35 +127,36 @@ pub(crate) struct WriteArgs {
 #[derive(Debug, clap::Args)]
 pub(crate) struct GetArgs {
     #[command(flatten)]
-    at: KeyArgs,
+    target: KeyArgs,
     #[command(flatten)]
     read: ReadArgs,
-    /// Of a keyspace that keeps siblings: fail where the key has several.
+    /// Fail if the key has more than one sibling.
     #[arg(long)]
     one: bool,
     /// Write the value to a file instead of stdout.
     #[arg(short, long = "out", value_name = "FILE")]
     out: Option<PathBuf>,
-    /// Never add a newline; without it, one is added when stdout is a terminal.
+    /// Do not add a trailing newline when stdout is a terminal.
     #[arg(long)]
     raw: bool,
 }
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct ReadArgs {
-    /// Replicas that must answer: one, quorum or all.
+    /// Wait for responses from this many replicas: one, quorum or all.
     #[arg(long, conflicts_with = "r")]
     level: Option<Level>,
-    /// Number of replicas that must answer (R).
+    /// Wait for responses from this number of replicas (R).
     #[arg(short, long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
     r: Option<u32>,
-    /// Version or context of an earlier receipt for this key: the answer knows of that, or fails.
+    /// Return a value at least as new as this version or causal context, which an earlier read or
+    /// write returned. Fail if that is not possible.
     #[arg(long, value_name = "CONTEXT", default_value = "", hide_default_value = true)]
     context: String,
-    /// Of a strong keyspace: how fresh the answer must be; linearizable unless said.
-    #[arg(long, value_enum, value_name = "PROMISE")]
-    consistency: Option<Promise>,
-    /// With --consistency stale: how old the answer may be, such as 500ms.
+    /// Read consistency, for strong keyspaces only [default: linearizable].
+    #[arg(long, value_enum, value_name = "CONSISTENCY")]
+    consistency: Option<ConsistencyArg>,
+    /// With --consistency stale, accept data up to this old, such as 500ms.
     #[arg(long, value_name = "DURATION", value_parser = positive_duration)]
     #[arg(requires = "consistency", required_if_eq("consistency", "stale"))]
     max_staleness: Option<Duration>,
@@ -148,50 +165,50 @@ pub(crate) struct ReadArgs {
 impl ReadArgs {
     fn consistency(&self) -> Option<Consistency> {
         Some(match self.consistency? {
-            Promise::Linearizable => Consistency::Linearizable,
-            Promise::Lease => Consistency::Lease,
-            Promise::Stale => {
+            ConsistencyArg::Linearizable => Consistency::Linearizable,
+            ConsistencyArg::Lease => Consistency::Lease,
+            ConsistencyArg::Stale => {
                 Consistency::Stale { max_staleness: self.max_staleness.unwrap_or_default() }
             }
         })
     }
 }
 
-/// Characters of a value that a failure shows.
-const SHOWN_MAX: usize = 64;
+/// Maximum number of characters of a value to include in an error message.
+const MAX_PREVIEW_CHARS: usize = 64;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-enum Promise {
-    /// It sees every write that was acknowledged before it began.
+enum ConsistencyArg {
+    /// See every write that was acknowledged before the read started.
     Linearizable,
-    /// As linearizable while clocks run at much the same rate; the leader relies on its lease,
-    /// if the nodes are set to `--lease-reads`.
+    /// Read from the leader under its lease, if the nodes run with `--lease-reads`. Linearizable as
+    /// long as clock drift is bounded.
     Lease,
-    /// It sees all that was committed --max-staleness ago; any replica may answer.
+    /// Read from any replica that is no more than --max-staleness behind.
     Stale,
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct ValueArgs {
+pub(crate) struct KeyValueArgs {
     #[command(flatten)]
-    at: KeyArgs,
-    /// The bytes to write; `-`, or nothing, reads them from stdin, as they are. A text that begins
-    /// with `-` and is no number goes behind `--`.
+    target: KeyArgs,
+    /// The value. If omitted or `-`, it is read from stdin. Put `--` before a value that starts
+    /// with `-` and is not a number.
     #[arg(allow_negative_numbers = true)]
     value: Option<String>,
 }
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct CasArgs {
-    /// The key, UTF-8.
+    /// The key (UTF-8).
     key: String,
     #[command(flatten)]
     condition: ConditionArgs,
-    /// The new value; `-` reads it from stdin. One that begins with `-` and is no number goes
-    /// behind `--`.
+    /// The new value, or `-` to read it from stdin. Put `--` before a value that starts with `-`
+    /// and is not a number.
     #[arg(allow_negative_numbers = true, required_unless_present = "delete")]
     new: Option<String>,
-    /// Delete the key instead.
+    /// Delete the key instead of writing a value.
     #[arg(long, conflicts_with = "new")]
     delete: bool,
     #[command(flatten)]
@@ -201,20 +218,22 @@ pub(crate) struct CasArgs {
 #[derive(Debug, clap::Args)]
 #[group(required = true, multiple = false)]
 struct ConditionArgs {
-    /// The key has no value.
+    /// Require that the key does not exist.
     #[arg(long)]
     expect_absent: bool,
-    /// The key has this value; one that begins with `-` is given as --expect-value=-VALUE.
+    /// Require that the key has this value. Write --expect-value=-VALUE if it starts with `-`.
     #[arg(long, value_name = "VALUE", allow_negative_numbers = true)]
     expect_value: Option<String>,
-    /// The key was last changed at this version (of a receipt).
+    /// Require that the key has this version, as returned by an earlier read or write.
     #[arg(long, value_name = "VERSION")]
     expect_version: Option<String>,
 }
 
 impl ConditionArgs {
-    /// Without a value or a version the group's third, absence, was given.
-    fn condition(self) -> Condition {
+    /// Converts the `--expect-*` flags to a compare-and-set condition. Clap requires exactly one of
+    /// the three flags, so if neither a value nor a version is given, the flag must be
+    /// `--expect-absent`.
+    fn into_condition(self) -> Condition {
         let value = self.expect_value.map(|value| Condition::Value(Bytes::from(value)));
         let version = self.expect_version.map(Condition::Version);
         value.or(version).unwrap_or(Condition::Absent)
@@ -224,8 +243,8 @@ impl ConditionArgs {
 #[derive(Debug, clap::Args)]
 pub(crate) struct IncrementArgs {
     #[command(flatten)]
-    at: KeyArgs,
-    /// So much is added; below 0, taken away.
+    target: KeyArgs,
+    /// The amount to add. Can be negative.
     #[arg(default_value_t = 1, allow_negative_numbers = true)]
     by: i64,
     #[command(flatten)]
@@ -234,214 +253,314 @@ pub(crate) struct IncrementArgs {
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct UpdateSetArgs {
-    /// An element that is in the set afterwards; may be repeated. One that begins with `-` is given
-    /// as --add=-ELEMENT.
+    /// Add this element. Can be repeated. Write --add=-ELEMENT if it starts with `-`.
     #[arg(short, long, value_name = "ELEMENT", required_unless_present = "remove")]
     #[arg(allow_negative_numbers = true)]
     add: Vec<String>,
-    /// An element that is taken out, of a quorum keyspace as far as it had been seen; may be
-    /// repeated.
+    /// Remove this element. Can be repeated. In a quorum keyspace, a concurrent add wins.
     #[arg(short, long, value_name = "ELEMENT", allow_negative_numbers = true)]
     remove: Vec<String>,
     #[command(flatten)]
-    at: KeyArgs,
+    target: KeyArgs,
     #[command(flatten)]
     write: WriteArgs,
 }
 
-async fn put(cluster: &Cluster, args: PutArgs, out: Output) -> Result<()> {
-    let ValueArgs { at, value } = args.what;
+async fn put(cluster: &ClusterEndpoints, args: PutArgs, out: OutputFormat) -> Result<()> {
+    let KeyValueArgs { target, value } = args.entry;
     let WriteArgs { level, w, sloppy, context } = args.write;
-    let value = value_or_stdin(value.as_deref())?;
-    let put = cluster.client()?.keyspace(at.keyspace.name).put(&at.key, value);
+    let value = read_value_from_arg_or_stdin(value.as_deref())?;
+    let put = cluster.client()?.keyspace(target.keyspace.name).put(&target.key, value);
     let receipt = put.level(level).w(w).sloppy(sloppy).context(context).ttl(args.ttl).await;
-    print_receipt(out, "written", &at.key, &receipt.map_err(written)?)
+    let receipt =
+        replace_node_ids_with_names(cluster, out, receipt.map_err(write_error_to_failure)?).await;
+    print_receipt(out, "written", &target.key, &receipt)
 }
 
-async fn delete(cluster: &Cluster, at: KeyArgs, write: WriteArgs, out: Output) -> Result<()> {
+async fn delete(
+    cluster: &ClusterEndpoints,
+    target: KeyArgs,
+    write: WriteArgs,
+    out: OutputFormat,
+) -> Result<()> {
     let WriteArgs { level, w, sloppy, context } = write;
-    let delete = cluster.client()?.keyspace(at.keyspace.name).delete(&at.key);
+    let delete = cluster.client()?.keyspace(target.keyspace.name).delete(&target.key);
     let receipt = delete.level(level).w(w).sloppy(sloppy).context(context).await;
-    print_receipt(out, "deleted", &at.key, &receipt.map_err(written)?)
+    let receipt =
+        replace_node_ids_with_names(cluster, out, receipt.map_err(write_error_to_failure)?).await;
+    print_receipt(out, "deleted", &target.key, &receipt)
 }
 
-async fn get(cluster: &Cluster, args: GetArgs, out: Output) -> Result<()> {
-    let get = cluster.client()?.keyspace(&args.at.keyspace.name).get(&args.at.key);
+async fn get(cluster: &ClusterEndpoints, args: GetArgs, out: OutputFormat) -> Result<()> {
+    let get = cluster.client()?.keyspace(&args.target.keyspace.name).get(&args.target.key);
     let read = &args.read;
     let get = get.level(read.level).r(read.r).context(&read.context);
-    let get = get.consistency(read.consistency()).one(args.one);
-    match get.await.map_err(|error| Failure::of_client(error, Effect::Reads))? {
+    let get = get.consistency(read.consistency()).fail_on_siblings(args.one);
+    match get.await.map_err(|error| Failure::from_client_error(error, RequestKind::Read))? {
         Some(found) if found.siblings.len() > 1 => print_siblings(&args, out, &found),
-        Some(found) => print_value(&args, out, &found),
-        None => Err(without_value(&args.at.key)),
+        Some(mut found) => {
+            if args.out.is_some() {
+                found.receipt = replace_node_ids_with_names(cluster, out, found.receipt).await;
+            }
+            print_value(&args, out, &found)
+        }
+        None => Err(key_not_found_failure(&args.target.key)),
     }
 }
 
-fn without_value(key: &str) -> Failure {
-    Failure::new(Exit::NotFound, format!("key {key:?} has no value"))
+fn key_not_found_failure(key: &str) -> Failure {
+    Failure::new(CliExitCode::NotFound, format!("key {key:?} not found"))
 }
 
-async fn exists(cluster: &Cluster, at: KeyArgs, read: ReadArgs, out: Output) -> Result<()> {
-    let KeyArgs { key, keyspace } = at;
-    let asking = cluster.client()?.keyspace(keyspace.name).exists(&key);
-    let asking = asking.level(read.level).r(read.r).context(&read.context);
-    let exists = asking.consistency(read.consistency()).await;
-    match exists.map_err(|error| Failure::of_client(error, Effect::Reads))? {
-        true => out.print(|| json!({ "key": key, "exists": true }), || format!("{key} exists")),
-        false => Err(without_value(&key)),
+async fn run_exists_command(
+    cluster: &ClusterEndpoints,
+    target: KeyArgs,
+    read: ReadArgs,
+    out: OutputFormat,
+) -> Result<()> {
+    let KeyArgs { key, keyspace } = target;
+    let request = cluster.client()?.keyspace(keyspace.name).exists(&key);
+    let request = request.level(read.level).r(read.r).context(&read.context);
+    let exists = request.consistency(read.consistency()).await;
+    match exists.map_err(|error| Failure::from_client_error(error, RequestKind::Read))? {
+        true => {
+            out.print_result(|| json!({ "key": key, "exists": true }), || format!("{key} exists"))
+        }
+        false => Err(key_not_found_failure(&key)),
     }
 }
 
-async fn append(cluster: &Cluster, args: ValueArgs, out: Output) -> Result<()> {
-    let value = value_or_stdin(args.value.as_deref())?;
-    let appending = cluster.client()?.keyspace(args.at.keyspace.name).append(&args.at.key, value);
-    let appended = appending.await.map_err(written)?;
-    let done = format!("appended, {} bytes now", appended.value_bytes);
-    print_receipt(out, &done, &args.at.key, &appended.receipt)
+async fn append(cluster: &ClusterEndpoints, args: KeyValueArgs, out: OutputFormat) -> Result<()> {
+    let value = read_value_from_arg_or_stdin(args.value.as_deref())?;
+    let request =
+        cluster.client()?.keyspace(args.target.keyspace.name).append(&args.target.key, value);
+    let appended = request.await.map_err(write_error_to_failure)?;
+    let summary =
+        format!("appended, new size {}", output::format_count(appended.value_bytes, "byte"));
+    let receipt = replace_node_ids_with_names(cluster, out, appended.receipt).await;
+    print_receipt(out, &summary, &args.target.key, &receipt)
 }
 
-async fn get_and_set(cluster: &Cluster, args: ValueArgs, out: Output) -> Result<()> {
-    let value = value_or_stdin(args.value.as_deref())?;
-    let setting =
-        cluster.client()?.keyspace(args.at.keyspace.name).get_and_set(&args.at.key, value);
-    let Replaced { existed, former, receipt } = setting.await.map_err(written)?;
-    if out == Output::Json {
-        let mut body = answer_json(&args.at.key, former.as_deref().map(value_json), &receipt);
+async fn get_and_set(
+    cluster: &ClusterEndpoints,
+    args: KeyValueArgs,
+    out: OutputFormat,
+) -> Result<()> {
+    let value = read_value_from_arg_or_stdin(args.value.as_deref())?;
+    let request =
+        cluster.client()?.keyspace(args.target.keyspace.name).get_and_set(&args.target.key, value);
+    let GetAndSetResult { existed, previous, receipt } =
+        request.await.map_err(write_error_to_failure)?;
+    if out == OutputFormat::Json {
+        let mut body = key_response_json(
+            &args.target.key,
+            previous.as_deref().map(value_json_field),
+            &receipt,
+        );
         body["existed"] = existed.into();
-        return output::json(&body);
+        return output::print_json(&body);
     }
-    if let Some(value) = former {
+    if let Some(value) = previous {
         return print_bytes(&value, false);
     }
-    output::note(match existed {
-        true => "note: it had a value that a repeated answer is too small for",
-        false => "note: it had no value",
+    output::print_diagnostic(match existed {
+        true => {
+            "note: the write succeeded, but the previous value is not available: the request was \
+             retried, and the value was too large to keep for the retry"
+        }
+        false => "note: the key had no previous value",
     });
     Ok(())
 }
 
-async fn cas(cluster: &Cluster, args: CasArgs, out: Output) -> Result<()> {
+async fn run_compare_and_set(
+    cluster: &ClusterEndpoints,
+    args: CasArgs,
+    out: OutputFormat,
+) -> Result<()> {
     let keyspace = cluster.client()?.keyspace(args.keyspace.name);
-    let expecting = keyspace.compare_and_set(&args.key, args.condition.condition());
-    let (change, done) = match (args.delete, &args.new) {
-        (false, Some(new)) => (expecting.put(value_or_stdin(Some(new))?), "written"),
-        _ => (expecting.delete(), "deleted"),
+    let request = keyspace.compare_and_set(&args.key, args.condition.into_condition());
+    let (change, summary) = match (args.delete, &args.new) {
+        (false, Some(new)) => (request.put(read_value_from_arg_or_stdin(Some(new))?), "written"),
+        _ => (request.delete(), "deleted"),
     };
-    let receipt = change.await.map_err(|error| written(with_current(error)))?;
-    print_receipt(out, done, &args.key, &receipt)
+    let receipt =
+        change.await.map_err(|error| write_error_to_failure(add_current_value_to_error(error)))?;
+    print_receipt(
+        out,
+        summary,
+        &args.key,
+        &replace_node_ids_with_names(cluster, out, receipt).await,
+    )
 }
 
-/// Adds what the key held to what the node said.
-fn with_current(mut error: ClientError) -> ClientError {
+/// If `error` reports a failed compare-and-set condition, appends the key's current value to its
+/// message.
+fn add_current_value_to_error(mut error: ClientError) -> ClientError {
     if let ClientError::ConditionFailed { current: Some(current), message, .. } = &mut error
         && let Some(value) = &current.value
     {
-        message.push_str(&format!("; it holds {}", shown(value)));
+        message.push_str(&format!("; current value: {}", value_preview(value)));
     }
     error
 }
 
-/// A value in one short line.
-fn shown(value: &[u8]) -> String {
+/// Formats a value as one short line for an error message.
+fn value_preview(value: &[u8]) -> String {
     match std::str::from_utf8(value) {
-        Ok(text) if text.chars().count() <= SHOWN_MAX => format!("{text:?}"),
-        Ok(text) => format!("{:?} and more", text.chars().take(SHOWN_MAX).collect::<String>()),
-        Err(_) => format!("{} bytes that are no text", value.len()),
+        Ok(text) if text.chars().count() <= MAX_PREVIEW_CHARS => format!("{text:?}"),
+        Ok(text) => {
+            format!("{:?} (truncated)", text.chars().take(MAX_PREVIEW_CHARS).collect::<String>())
+        }
+        Err(_) => format!("{} of binary data", output::format_count(value.len(), "byte")),
     }
 }
 
-async fn increment(cluster: &Cluster, args: IncrementArgs, out: Output) -> Result<()> {
+async fn increment(
+    cluster: &ClusterEndpoints,
+    args: IncrementArgs,
+    out: OutputFormat,
+) -> Result<()> {
     let WriteArgs { level, w, sloppy, context } = args.write;
-    let adding = cluster.client()?.keyspace(args.at.keyspace.name).increment(&args.at.key, args.by);
-    let done = adding.level(level).w(w).sloppy(sloppy).context(context).await.map_err(written)?;
-    let value = Some(("value", done.total.to_string()));
-    out.print(
-        || answer_json(&args.at.key, value, &done.receipt),
-        || receipt_text(&format!("counted, {} now", done.total), &done.receipt),
+    let request =
+        cluster.client()?.keyspace(args.target.keyspace.name).increment(&args.target.key, args.by);
+    let mut result = request
+        .level(level)
+        .w(w)
+        .sloppy(sloppy)
+        .context(context)
+        .await
+        .map_err(write_error_to_failure)?;
+    result.receipt = replace_node_ids_with_names(cluster, out, result.receipt).await;
+    let value = Some(("value", result.total.to_string()));
+    out.print_result(
+        || key_response_json(&args.target.key, value, &result.receipt),
+        || format_receipt(&format!("incremented, new value {}", result.total), &result.receipt),
     )
 }
 
-async fn update_set(cluster: &Cluster, args: UpdateSetArgs, out: Output) -> Result<()> {
+async fn update_set(
+    cluster: &ClusterEndpoints,
+    args: UpdateSetArgs,
+    out: OutputFormat,
+) -> Result<()> {
     let WriteArgs { level, w, sloppy, context } = args.write;
-    let update = cluster.client()?.keyspace(args.at.keyspace.name).update_set(&args.at.key);
+    let update = cluster.client()?.keyspace(args.target.keyspace.name).update_set(&args.target.key);
     let update = update.insert(args.add).remove(args.remove);
-    let done = update.level(level).w(w).sloppy(sloppy).context(context).await.map_err(written)?;
+    let mut result = update
+        .level(level)
+        .w(w)
+        .sloppy(sloppy)
+        .context(context)
+        .await
+        .map_err(write_error_to_failure)?;
+    result.receipt = replace_node_ids_with_names(cluster, out, result.receipt).await;
     let json = || {
-        let mut body = answer_json(&args.at.key, None, &done.receipt);
-        body["size"] = done.size.into();
+        let mut body = key_response_json(&args.target.key, None, &result.receipt);
+        body["size"] = result.size.into();
         body
     };
-    let told = format!("changed, {} elements now", done.size);
-    out.print(json, || receipt_text(&told, &done.receipt))
+    let message = format!("updated, new size {}", result.size);
+    out.print_result(json, || format_receipt(&message, &result.receipt))
 }
 
-fn written(error: ClientError) -> Failure {
-    Failure::of_client(error, Effect::Writes)
+/// Replaces the node IDs in `receipt` (the metadata of a response) with node names, for text
+/// output. JSON output keeps the IDs.
+///
+/// Looking up the names requires a status request. If that request fails, the IDs are kept, because
+/// the user's operation has already succeeded.
+async fn replace_node_ids_with_names(
+    cluster: &ClusterEndpoints,
+    out: OutputFormat,
+    mut receipt: Receipt,
+) -> Receipt {
+    let Receipt { leader, hinted, fallbacks, repaired, .. } = &mut receipt;
+    let nodes: Vec<&mut String> =
+        leader.iter_mut().chain(hinted).chain(fallbacks).chain(repaired).collect();
+    if out == OutputFormat::Json || nodes.is_empty() {
+        return receipt;
+    }
+    let status = tokio::time::timeout(NODE_NAMES_TIMEOUT, cluster.call(v1::StatusRequest {})).await;
+    let Ok(Ok(status)) = status else { return receipt };
+    for node in nodes {
+        if let Some(member) = status.members.iter().find(|member| member.node_id == *node) {
+            node.clone_from(&member.name);
+        }
+    }
+    receipt
 }
 
+fn write_error_to_failure(error: ClientError) -> Failure {
+    Failure::from_client_error(error, RequestKind::Write)
+}
+
+/// Writes the result of a read to the output file, or prints it as JSON or as raw bytes.
 fn print_value(
     args: &GetArgs,
-    out: Output,
+    out: OutputFormat,
     Found { bytes: value, elements, receipt, .. }: &Found,
 ) -> Result<()> {
     if let Some(file) = &args.out {
         let written = std::fs::write(file, value);
-        written.map_err(Failure::cannot(format_args!("write {}", file.display())))?;
-        return print_receipt(out, "read", &args.at.key, receipt);
+        written.map_err(Failure::with_action_context(format_args!("write {}", file.display())))?;
+        return print_receipt(out, "read", &args.target.key, receipt);
     }
-    if out == Output::Json {
-        let text = elements.is_empty().then(|| value_json(value));
-        let mut body = answer_json(&args.at.key, text, receipt);
+    if out == OutputFormat::Json {
+        let text = elements.is_empty().then(|| value_json_field(value));
+        let mut body = key_response_json(&args.target.key, text, receipt);
         if !elements.is_empty() {
             body["elements"] = json!(elements);
         }
-        return output::json(&body);
+        return output::print_json(&body);
     }
     print_bytes(value, args.raw)
 }
 
-/// A value as it is, with a newline on a terminal unless it is to be raw.
+/// Writes a value to stdout unchanged. Adds a newline on a terminal, unless `raw` is set.
 fn print_bytes(value: &[u8], raw: bool) -> Result<()> {
-    output::write(value)?;
-    if !raw && std::io::stdout().is_terminal() { output::write(b"\n") } else { Ok(()) }
+    output::write_stdout(value)?;
+    if !raw && std::io::stdout().is_terminal() { output::write_stdout(b"\n") } else { Ok(()) }
 }
 
-/// Each sibling on a line of its own, and what to do with them beside it.
-fn print_siblings(args: &GetArgs, out: Output, found: &Found) -> Result<()> {
+/// Prints one sibling per line, and explains on stderr how to resolve them.
+fn print_siblings(args: &GetArgs, out: OutputFormat, found: &Found) -> Result<()> {
     if args.out.is_some() {
         let count = found.siblings.len();
-        let told =
-            format!("key {:?} has {count} siblings, which do not go into one file", args.at.key);
-        return Err(Failure::failed(told));
+        let message = format!(
+            "key {:?} has {count} siblings, but --out can write only one value; omit --out to \
+             see all of them",
+            args.target.key
+        );
+        return Err(Failure::from_message(message));
     }
     let context = found.receipt.context.as_deref().unwrap_or_default();
-    if out == Output::Json {
+    if out == OutputFormat::Json {
         let value = |bytes: &Bytes| {
-            let (name, text) = value_json(bytes);
+            let (name, text) = value_json_field(bytes);
             json!({ name: text })
         };
-        let mut body = answer_json(&args.at.key, None, &found.receipt);
+        let mut body = key_response_json(&args.target.key, None, &found.receipt);
         body["values"] = found.siblings.iter().map(value).collect();
-        return output::json(&body);
+        return output::print_json(&body);
     }
     for sibling in &found.siblings {
-        output::write(sibling)?;
-        output::write(b"\n")?;
+        output::write_stdout(sibling)?;
+        output::write_stdout(b"\n")?;
     }
     let count = found.siblings.len();
-    let advice = format_args!("a put with --context {context} replaces them");
-    output::note(format_args!("note: {count} siblings; {advice}"));
+    let hint = format_args!("to resolve them, put a value with --context {context}");
+    output::print_diagnostic(format_args!("note: {count} siblings; {hint}"));
     Ok(())
 }
 
-/// The value of an argument, or of stdin for `-` and for none.
-fn value_or_stdin(given: Option<&str>) -> Result<Bytes> {
-    match given {
+/// Returns the argument's bytes, or reads stdin if the argument is absent or `-`.
+fn read_value_from_arg_or_stdin(arg: Option<&str>) -> Result<Bytes> {
+    match arg {
         Some(value) if value != "-" => Ok(Bytes::copy_from_slice(value.as_bytes())),
         _ => {
             let mut value = Vec::new();
             let read = std::io::stdin().lock().read_to_end(&mut value);
-            read.map_err(Failure::cannot("read the value from stdin"))?;
+            read.map_err(Failure::with_action_context("read the value from stdin"))?;
             Ok(Bytes::from(value))
         }
     }
@@ -452,21 +571,22 @@ mod tests {
     use clap::Parser;
 
     use super::*;
-    use crate::client::Current;
+    use crate::client::CurrentValue;
 
     #[derive(Debug, Parser)]
-    struct Line {
+    struct CasArgsParser {
         #[command(flatten)]
         args: CasArgs,
     }
 
-    fn parse(line: &str) -> Result<CasArgs, clap::Error> {
-        Ok(Line::try_parse_from(std::iter::once("cas").chain(line.split(' ')))?.args)
+    fn parse_cas_args(line: &str) -> Result<CasArgs, clap::Error> {
+        Ok(CasArgsParser::try_parse_from(std::iter::once("cas").chain(line.split(' ')))?.args)
     }
 
     #[test]
-    fn a_condition_is_one_of_three() {
-        let condition = |line: &str| parse(line).expect("parses").condition.condition();
+    fn each_condition_flag_is_parsed() {
+        let condition =
+            |line: &str| parse_cas_args(line).expect("parses").condition.into_condition();
         assert_eq!(condition("k --expect-absent new"), Condition::Absent);
         let value = Condition::Value(Bytes::from_static(b"old"));
         assert_eq!(condition("k --expect-value old new"), value);
@@ -475,29 +595,35 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_or_contradicts_itself_is_refused() {
+    fn missing_or_conflicting_flags_are_rejected() {
         for line in [
             "k new",
             "k --expect-absent",
             "k --expect-absent --expect-value v new",
             "k --expect-value v --delete new",
         ] {
-            assert!(parse(line).is_err(), "{line} was accepted");
+            assert!(parse_cas_args(line).is_err(), "{line} was accepted");
         }
     }
 
     #[test]
-    fn a_failed_condition_tells_what_the_key_holds() {
+    fn failed_condition_shows_current_value() {
         let failed = |value: Option<&'static [u8]>| {
-            let current = Current { value: value.map(Bytes::from_static), version: "1".into() };
+            let current =
+                CurrentValue { value: value.map(Bytes::from_static), version: "1".into() };
             let current = Some(current);
             let message = "no".to_owned();
-            with_current(ClientError::ConditionFailed { step: 0, current, message }).to_string()
+            add_current_value_to_error(ClientError::ConditionFailed {
+                operation_index: 0,
+                current,
+                message,
+            })
+            .to_string()
         };
-        assert_eq!(failed(Some(b"old")), "no; it holds \"old\"");
+        assert_eq!(failed(Some(b"old")), "no; current value: \"old\"");
         assert_eq!(failed(None), "no");
-        assert_eq!(failed(Some(&[0xff])), "no; it holds 1 bytes that are no text");
-        let long = failed(Some(&[b'a'; SHOWN_MAX + 1]));
-        assert!(long.ends_with("a\" and more"), "{long}");
+        assert_eq!(failed(Some(&[0xff])), "no; current value: 1 byte of binary data");
+        let long = failed(Some(&[b'a'; MAX_PREVIEW_CHARS + 1]));
+        assert!(long.ends_with("a\" (truncated)"), "{long}");
     }
 }

@@ -1,79 +1,81 @@
-//! `coterie engine`: the storage engine of a stopped node.
+//! `coterie engine`: offline maintenance of a stopped node's storage engine.
 
 use std::path::{Path, PathBuf};
 
 use serde_json::json;
 
 use crate::cli::failure::{Failure, Result};
-use crate::cli::output::{self, Output};
+use crate::cli::output::{self, OutputFormat};
 use crate::config::EngineKind;
-use crate::config::settings::word;
-use crate::config::units::about_size;
-use crate::node::launch::migration::{Tally, migrate};
+use crate::config::settings::value_name;
+use crate::config::units::human_size;
+use crate::node::launch::migration::{RowTotals, migrate};
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum EngineCommand {
-    /// Move a stopped node to the other storage engine. The disk needs room for a copy of its rows.
+    /// Migrate a stopped node to another storage engine. Requires free disk space for a copy of its
+    /// data.
     Migrate {
-        /// The engine that the node is to have.
+        /// The target engine.
         #[arg(long, value_enum, value_name = "ENGINE")]
         to: EngineKind,
         #[command(flatten)]
-        node: Stopped,
+        node: DataDirArg,
     },
-    /// Write the rows of a stopped node into new files, which gives back the room that deletes have
-    /// left in sled's. The disk needs room for a copy of its rows.
-    Compact(Stopped),
+    /// Rewrite a stopped node's data to reclaim the space that deletes leave in sled files.
+    /// Requires free disk space for a copy of the data.
+    Compact(DataDirArg),
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct Stopped {
+pub(crate) struct DataDirArg {
     /// The node's data directory.
     #[arg(long, value_name = "DIR", env = "COTERIE_DATA_DIR")]
     data_dir: PathBuf,
 }
 
-pub(crate) fn run(command: EngineCommand, out: Output) -> Result<()> {
-    let (to, Stopped { data_dir }) = match command {
+pub(crate) fn run(command: EngineCommand, out: OutputFormat) -> Result<()> {
+    let (to, DataDirArg { data_dir }) = match command {
         EngineCommand::Migrate { to, node } => (Some(to), node),
         EngineCommand::Compact(node) => (None, node),
     };
-    // The data directory itself may be a link.
-    let disk_bytes = || bytes_below(&data_dir.join("."));
+    // `disk_usage` does not follow symlinks. Append "." to the path, so that the data directory is
+    // measured even if it is a symlink.
+    let disk_bytes = || disk_usage(&data_dir.join("."));
     let before = disk_bytes();
-    let progress = output::progress("{elapsed} copied {bytes}, {bytes_per_sec}");
-    let copied = migrate(&data_dir, to, |so_far| progress.set_position(so_far.bytes));
+    let progress = output::new_progress_bar("{elapsed} copied {bytes}, {bytes_per_sec}");
+    let copied = migrate(&data_dir, to, |totals| progress.set_position(totals.bytes));
     progress.finish_and_clear();
-    let copied = copied.map_err(|error| Failure::failed(error.to_string()))?;
+    let copied = copied.map_err(|error| Failure::from_message(error.to_string()))?;
     let dir = data_dir.display();
-    let Tally { rows, bytes } = copied.unwrap_or_default();
+    let RowTotals { rows, bytes } = copied.unwrap_or_default();
     let after = disk_bytes();
-    let [of_rows, was, is] = [bytes, before, after].map(about_size);
-    let amount = format!(
-        "{rows} rows and deletes, {of_rows}; newer ones stay in its log. All its files took {was}, \
-         and now take {is}"
+    let [copied_size, size_before, size_after] = [bytes, before, after].map(human_size);
+    let summary = format!(
+        "copied {rows} rows and tombstones ({copied_size}); newer writes remain in the WAL. Disk \
+         usage was {size_before} and is now {size_after}"
     );
-    let Some(to) = to.as_ref().map(word) else {
-        let text = || format!("{dir} has new files now: {amount}\n");
-        let told = json!({"rows": rows, "bytes": bytes, "disk_before": before, "disk": after});
-        return out.print(|| told, text);
+    let Some(to) = to.as_ref().map(value_name) else {
+        let text = || format!("compacted {dir}: {summary}\n");
+        let result = json!({"rows": rows, "bytes": bytes, "disk_before": before, "disk": after});
+        return out.print_result(|| result, text);
     };
-    out.print(
+    out.print_result(
         || json!({"engine": to, "migrated": copied.is_some(), "rows": rows, "bytes": bytes}),
         || match copied {
-            Some(_) => format!("{dir} has {to} now: {amount}\n"),
-            None => format!("{dir} has {to} already\n"),
+            Some(_) => format!("migrated {dir} to {to}: {summary}\n"),
+            None => format!("{dir} already uses {to}\n"),
         },
     )
 }
 
-/// Bytes of a file, or of all files in a folder. What cannot be read counts for nothing.
-fn bytes_below(path: &Path) -> u64 {
+/// Returns the total size of a file or directory tree. Unreadable entries count as zero.
+fn disk_usage(path: &Path) -> u64 {
     match path.symlink_metadata() {
-        Ok(found) if found.is_dir() => {
+        Ok(metadata) if metadata.is_dir() => {
             let entries = std::fs::read_dir(path).into_iter().flatten().flatten();
-            entries.map(|entry| bytes_below(&entry.path())).sum()
+            entries.map(|entry| disk_usage(&entry.path())).sum()
         }
-        found => found.map_or(0, |file| file.len()),
+        metadata => metadata.map_or(0, |file| file.len()),
     }
 }

@@ -1,133 +1,157 @@
-//! How a command fails: one line for people, one exit code for programs.
+//! Command failures: a one-line message and an exit code that scripts can act on.
 
 use std::fmt::Display;
 
 use tonic::Code;
 
 use crate::client::{ClientError, Outcome};
+pub(crate) use crate::protocol::kv::CliExitCode;
 use crate::protocol::kv::ErrorKind;
-pub(crate) use crate::protocol::kv::Exit;
 
-/// The part of `--help` about exit codes.
+/// The list of exit codes that `coterie --help` prints.
 pub(crate) const EXIT_CODES: &str = "\
 Exit codes:
-  0  done
-  1  failed: no effect, or not a matter of a single request
-  2  usage: an argument, a setting, a key or a value cannot be used
-  3  the key has no value
-  4  unavailable: nothing was changed, so it is safe to try again
+  0  success
+  1  failure: the request had no effect, or the error is not specific to one request
+  2  usage error: invalid argument, setting, key or value
+  3  key not found
+  4  unavailable: nothing was changed; safe to retry
   5  outcome unknown: the write may or may not have been applied
-  6  the key is not as the condition expects, or others hold the lock: nothing was changed
-  7  not allowed: the user is not known, or has no right to it
-  8  the lock was lost while its command ran";
+  6  condition failed, or the lock is held by another client: nothing was changed
+  7  authentication failed or permission denied
+  8  the lock was lost while the command was running";
 
-/// The end of a command, or of a part of it.
+/// The result type of CLI commands.
 pub(crate) type Result<T, E = Failure> = std::result::Result<T, E>;
 
-/// Why a command did not do what it was asked to.
+/// The error of a failed command.
 #[derive(Debug, thiserror::Error)]
-#[error("{message}{advice}")]
+#[error("{message}{hint}")]
 pub(crate) struct Failure {
-    pub(crate) exit: Exit,
+    pub(crate) exit: CliExitCode,
     pub(crate) message: String,
-    advice: &'static str,
+    /// Advice on what to do next, which is appended to `message`. May be empty.
+    hint: &'static str,
 }
 
 impl Failure {
-    pub(crate) fn new(exit: Exit, message: impl Into<String>) -> Self {
-        // Some libraries' messages have several lines; ours are one, for logs and for grep.
+    pub(crate) fn new(exit: CliExitCode, message: impl Into<String>) -> Self {
+        // Some libraries return multi-line messages. Join them so that errors are easy to log and
+        // grep.
         let message: String = message.into();
         let lines: Vec<&str> = message.lines().map(str::trim).filter(|l| !l.is_empty()).collect();
-        Failure { exit, message: lines.join("; "), advice: "" }
+        Failure { exit, message: lines.join("; "), hint: "" }
     }
 
-    /// A change that was decided was not followed to its end.
-    pub(crate) fn once_decided(self, epoch: u64) -> Self {
+    /// Wraps an error that occurred while waiting for the partition transfers of a membership
+    /// change. The change was already committed, at ring epoch `epoch`.
+    ///
+    /// The exit code becomes "outcome unknown". The original exit code might mean "nothing was
+    /// changed", which would be wrong because the cluster continues to apply the change.
+    pub(crate) fn after_committed_ring_change(self, epoch: u64) -> Self {
         let message = format!(
-            "the change was decided (epoch {epoch}) and goes on: {self}; follow it with coterie \
-             cluster transfers --watch"
+            "the change was committed (epoch {epoch}) and continues in the background: {self}; \
+             monitor it with `coterie cluster transfers --watch`"
         );
-        Failure::new(Exit::Unknown, message)
+        Failure::new(CliExitCode::Unknown, message)
     }
 
-    /// A failure that is not about one request.
-    pub(crate) fn failed(message: impl Into<String>) -> Self {
-        Failure::new(Exit::Failed, message)
+    /// Creates a general failure (exit code 1).
+    pub(crate) fn from_message(message: impl Into<String>) -> Self {
+        Failure::new(CliExitCode::Failed, message)
     }
 
-    /// Something that this machine refuses, for the reason that is given later.
-    pub(crate) fn cannot<E: Display>(what: impl Display) -> impl FnOnce(E) -> Failure {
-        move |reason| Failure::failed(format!("cannot {what}: {reason}"))
+    /// Returns a closure for `map_err` that formats an error as "cannot {action}: {error}".
+    pub(crate) fn with_action_context<E: Display>(
+        action: impl Display,
+    ) -> impl FnOnce(E) -> Failure {
+        move |reason| Failure::from_message(format!("cannot {action}: {reason}"))
     }
 
-    /// A failure with an excerpt below its line, such as the end of a log.
+    /// Creates a failure whose message is followed by further lines, such as the tail of a log.
     pub(crate) fn with_excerpt(message: impl Into<String>, excerpt: &[&str]) -> Self {
-        let line = Failure::failed(message);
+        let line = Failure::from_message(message);
         Failure { message: format!("{line}:\n{}", excerpt.join("\n")), ..line }
     }
 
-    /// Something in the command line or configuration cannot be used.
-    pub(crate) fn usage(message: impl Into<String>) -> Self {
-        Failure::new(Exit::Usage, message)
+    /// Creates a failure for an invalid argument or setting (exit code 2).
+    pub(crate) fn invalid_usage(message: impl Into<String>) -> Self {
+        Failure::new(CliExitCode::Usage, message)
     }
 
-    pub(crate) fn of_client(error: ClientError, effect: Effect) -> Self {
-        let exit = exit_of(&error, effect);
-        let advice = match error.code() {
-            "unreachable" => "; start a node with `coterie serve` or name others with --node",
-            _ => advice(exit, effect),
+    /// Converts a client error, and adds a hint on whether it is safe to retry.
+    pub(crate) fn from_client_error(error: ClientError, kind: RequestKind) -> Self {
+        let exit = exit_code_for_error(&error, kind);
+        let hint = match error.code() {
+            "unreachable" => "; start a node with `coterie serve`, or select another with --node",
+            _ => retry_hint(exit, kind),
         };
-        Failure { advice, ..Failure::new(exit, error.to_string()) }
+        let message = error.to_string();
+        // The node's message may already end in "; safe to retry". Remove that suffix if `hint` is
+        // appended, so that the retry advice is not printed twice.
+        let without_hint = message.strip_suffix("; safe to retry").filter(|_| !hint.is_empty());
+        Failure { hint, ..Failure::new(exit, without_hint.unwrap_or(&message)) }
     }
 }
 
-/// Whether a request changes something.
+/// Whether a request reads, writes a key, or changes the cluster. Determines the exit code and the
+/// retry hint if the request fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Effect {
-    Reads,
-    /// It writes a key.
-    Writes,
-    /// It changes something about the cluster.
-    Operates,
+pub(crate) enum RequestKind {
+    /// The request is read-only.
+    Read,
+    /// The request writes a key.
+    Write,
+    /// The request changes the cluster's configuration or state.
+    Admin,
 }
 
-/// By the kind of error that a stable word names, or else by the answer's code; and by what is
-/// known of the request's effect.
-fn exit_of(error: &ClientError, effect: Effect) -> Exit {
+/// Maps a client error to an exit code, using the first of these rules that applies:
+///
+/// 1. The exit code that is defined for the Coterie error code, such as `condition_failed_reply`.
+/// 2. The exit code that corresponds to the gRPC status code.
+/// 3. An exit code based on whether the request may have taken effect.
+fn exit_code_for_error(error: &ClientError, request_kind: RequestKind) -> CliExitCode {
     let status = match error {
-        ClientError::Refused { status, .. } => *status,
+        ClientError::Rejected { status, .. } => *status,
         _ => Code::Unknown,
     };
     let exit = match (ErrorKind::ALL.iter().find(|kind| kind.code == error.code()), status) {
         (Some(kind), _) => kind.exit,
-        // To ask again would not help.
-        _ if error.code() == "watch_lost" => Some(Exit::Failed),
-        (_, Code::NotFound) => Some(Exit::NotFound),
-        (_, Code::FailedPrecondition) => Some(Exit::Failed),
-        (_, Code::InvalidArgument | Code::OutOfRange | Code::Unimplemented) => Some(Exit::Usage),
+        // Report `watch_lost` (the watch cannot be resumed) as a general failure. The "unavailable"
+        // exit code would suggest a retry, which would fail again.
+        _ if error.code() == "watch_lost" => Some(CliExitCode::Failed),
+        (_, Code::NotFound) => Some(CliExitCode::NotFound),
+        (_, Code::FailedPrecondition) => Some(CliExitCode::Failed),
+        (_, Code::InvalidArgument | Code::OutOfRange | Code::Unimplemented) => {
+            Some(CliExitCode::Usage)
+        }
         _ => None,
     };
     exit.unwrap_or(match (status, error.outcome()) {
-        (_, Outcome::NotAttempted) => Exit::Unavailable,
-        // A read has changed nothing, however it ended.
+        (_, Outcome::NotAttempted) => CliExitCode::Unavailable,
+        // A failed read has no side effects, so it is always safe to retry.
         (_, Outcome::Unknown) | (Code::DeadlineExceeded | Code::Unknown, _)
-            if effect == Effect::Reads =>
+            if request_kind == RequestKind::Read =>
         {
-            Exit::Unavailable
+            CliExitCode::Unavailable
         }
-        (_, Outcome::Unknown) => Exit::Unknown,
-        _ => Exit::Failed,
+        (_, Outcome::Unknown) => CliExitCode::Unknown,
+        _ => CliExitCode::Failed,
     })
 }
 
-fn advice(exit: Exit, effect: Effect) -> &'static str {
+/// Returns the text that tells the user whether it is safe to retry the failed request.
+fn retry_hint(exit: CliExitCode, kind: RequestKind) -> &'static str {
     match exit {
-        Exit::Unknown if effect == Effect::Operates => {
-            "; it may or may not have been done: look before you ask again"
+        CliExitCode::Unknown if kind == RequestKind::Admin => {
+            "; the change may or may not have been applied: check the cluster before retrying"
         }
-        Exit::Unknown => "; it may or may not have been applied: read the key to see",
-        Exit::Unavailable if effect == Effect::Reads => "; it is safe to try again",
-        Exit::Unavailable => "; nothing was changed: it is safe to try again",
+        CliExitCode::Unknown => {
+            "; the write may or may not have been applied: read the key to check"
+        }
+        CliExitCode::Unavailable if kind == RequestKind::Read => "; safe to retry",
+        CliExitCode::Unavailable => "; nothing was changed, safe to retry",
         _ => "",
     }
 }
@@ -141,14 +165,18 @@ mod tests {
     use crate::client;
     use crate::codec::{CODE_TRAILER, OUTCOME_TRAILER};
 
-    /// The failure of a request whose only attempt ended so.
-    fn failure(status: &Status, effect: Effect) -> Failure {
-        let reads = effect == Effect::Reads;
-        let repeated = if reads { client::Effect::Read } else { client::Effect::Once };
-        Failure::of_client(ClientError::of(status, repeated), effect)
+    /// Returns the failure of a request whose only attempt returned `status`.
+    fn failure_from_status(status: &Status, kind: RequestKind) -> Failure {
+        let is_read = kind == RequestKind::Read;
+        let client_effect = if is_read {
+            client::Idempotency::ReadOnly
+        } else {
+            client::Idempotency::NonIdempotent
+        };
+        Failure::from_client_error(ClientError::from_status(status, client_effect), kind)
     }
 
-    fn status(code: Code, outcome: Option<&'static str>) -> Status {
+    fn status_with_outcome(code: Code, outcome: Option<&'static str>) -> Status {
         let mut trailers = MetadataMap::new();
         if let Some(outcome) = outcome {
             trailers.insert(OUTCOME_TRAILER, outcome.parse().expect("ascii"));
@@ -157,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn every_answer_has_its_exit_code() {
+    fn grpc_statuses_map_to_exit_codes() {
         let cases = [
             (Code::NotFound, None, 3),
             (Code::InvalidArgument, Some("not-attempted"), 2),
@@ -171,13 +199,15 @@ mod tests {
             (Code::Internal, None, 5),
         ];
         for (code, outcome, exit) in cases {
-            let found = failure(&status(code, outcome), Effect::Writes).exit as u8;
-            assert_eq!(found, exit, "{code:?} {outcome:?}");
+            let actual =
+                failure_from_status(&status_with_outcome(code, outcome), RequestKind::Write).exit
+                    as u8;
+            assert_eq!(actual, exit, "{code:?} {outcome:?}");
         }
     }
 
     #[test]
-    fn the_words_of_strong_keyspaces_have_their_exit_codes() {
+    fn error_codes_map_to_exit_codes() {
         let cases = [
             ("condition_failed", Code::FailedPrecondition, 6),
             ("unknown_keyspace", Code::NotFound, 2),
@@ -185,77 +215,91 @@ mod tests {
             ("rejected", Code::FailedPrecondition, 1),
             ("not_found", Code::NotFound, 3),
         ];
-        for (word, code, exit) in cases {
-            let mut status = status(code, Some("not-attempted"));
-            status.metadata_mut().insert(CODE_TRAILER, word.parse().expect("ascii"));
-            assert_eq!(failure(&status, Effect::Operates).exit as u8, exit, "{word}");
+        for (error_code, code, exit) in cases {
+            let mut status = status_with_outcome(code, Some("not-attempted"));
+            status.metadata_mut().insert(CODE_TRAILER, error_code.parse().expect("ascii"));
+            assert_eq!(
+                failure_from_status(&status, RequestKind::Admin).exit as u8,
+                exit,
+                "{error_code}"
+            );
         }
     }
 
     #[test]
-    fn what_the_client_tells_has_the_same_exit_codes() {
-        let refused = |status, code: &str, outcome| {
+    fn client_errors_map_to_exit_codes() {
+        let rejected = |status, code: &str, outcome| {
             let code = code.to_owned();
             let message = "message".to_owned();
-            ClientError::Refused { status, code, message, outcome }
+            ClientError::Rejected { status, code, message, outcome }
         };
-        let no_answer = |code, outcome| {
+        let no_response = |code, outcome| {
             let message = "message".to_owned();
-            ClientError::NoAnswer { code, message, outcome }
+            ClientError::NoResponse { code, message, outcome }
         };
         use Outcome::{Failed, NotAttempted, Unknown};
         let cases = [
-            (refused(Code::Unavailable, "no_leader", NotAttempted), Effect::Writes, 4),
-            (refused(Code::DeadlineExceeded, "timeout", Unknown), Effect::Writes, 5),
-            (refused(Code::DeadlineExceeded, "timeout", Failed), Effect::Reads, 4),
-            (refused(Code::Aborted, "quorum_failed", Failed), Effect::Reads, 1),
-            (refused(Code::NotFound, "unknown_keyspace", NotAttempted), Effect::Reads, 2),
-            (refused(Code::OutOfRange, "too_large", NotAttempted), Effect::Writes, 2),
-            (no_answer("unreachable", NotAttempted), Effect::Writes, 4),
-            (no_answer("no_answer", Unknown), Effect::Writes, 5),
-            (no_answer("no_answer", Failed), Effect::Reads, 4),
-            (ClientError::invalid("key", "is empty"), Effect::Writes, 2),
+            (rejected(Code::Unavailable, "no_leader", NotAttempted), RequestKind::Write, 4),
+            (rejected(Code::DeadlineExceeded, "timeout", Unknown), RequestKind::Write, 5),
+            (rejected(Code::DeadlineExceeded, "timeout", Failed), RequestKind::Read, 4),
+            (rejected(Code::Aborted, "quorum_failed", Failed), RequestKind::Read, 1),
+            (rejected(Code::NotFound, "unknown_keyspace", NotAttempted), RequestKind::Read, 2),
+            (rejected(Code::OutOfRange, "too_large", NotAttempted), RequestKind::Write, 2),
+            (no_response("unreachable", NotAttempted), RequestKind::Write, 4),
+            (no_response("no_answer", Unknown), RequestKind::Write, 5),
+            (no_response("no_answer", Failed), RequestKind::Read, 4),
+            (ClientError::invalid_argument("key", "is empty"), RequestKind::Write, 2),
         ];
-        for (error, effect, exit) in cases {
-            let failure = Failure::of_client(error.clone(), effect);
-            assert_eq!(failure.exit as u8, exit, "{error:?} {effect:?}");
+        for (error, kind, exit) in cases {
+            let failure = Failure::from_client_error(error.clone(), kind);
+            assert_eq!(failure.exit as u8, exit, "{error:?} {kind:?}");
         }
-        let failure = Failure::of_client(no_answer("unreachable", NotAttempted), Effect::Writes);
+        let failure = Failure::from_client_error(
+            no_response("unreachable", NotAttempted),
+            RequestKind::Write,
+        );
         assert!(failure.to_string().ends_with("--node"), "{failure}");
     }
 
     #[test]
-    fn a_lost_connection_leaves_a_write_unknown_and_a_read_safe_to_repeat() {
+    fn lost_connection_has_unknown_outcome_for_writes_and_is_retryable_for_reads() {
         let lost = Status::from_error(Box::new(std::io::Error::other("connection reset")));
-        assert_eq!(failure(&lost, Effect::Writes).exit, Exit::Unknown);
-        assert_eq!(failure(&lost, Effect::Reads).exit, Exit::Unavailable);
-        let text = failure(&lost, Effect::Writes).to_string();
-        assert!(text.starts_with("connection reset; it may"), "{text}");
+        assert_eq!(failure_from_status(&lost, RequestKind::Write).exit, CliExitCode::Unknown);
+        assert_eq!(failure_from_status(&lost, RequestKind::Read).exit, CliExitCode::Unavailable);
+        let text = failure_from_status(&lost, RequestKind::Write).to_string();
+        assert!(text.starts_with("connection reset; the write may"), "{text}");
     }
 
     #[test]
-    fn a_read_that_timed_out_is_safe_to_repeat() {
-        let late = status(Code::DeadlineExceeded, Some("unknown"));
-        assert_eq!(failure(&late, Effect::Reads).exit, Exit::Unavailable);
+    fn read_timeout_is_retryable() {
+        let timed_out = status_with_outcome(Code::DeadlineExceeded, Some("unknown"));
+        assert_eq!(
+            failure_from_status(&timed_out, RequestKind::Read).exit,
+            CliExitCode::Unavailable
+        );
     }
 
     #[test]
-    fn a_status_without_a_message_is_told_by_its_code() {
-        let failure = failure(&Status::unimplemented(""), Effect::Reads);
+    fn empty_error_message_is_replaced_by_status_code_description() {
+        let failure = failure_from_status(&Status::unimplemented(""), RequestKind::Read);
         assert_eq!(failure.to_string(), Code::Unimplemented.description());
     }
 
     #[test]
-    fn nobody_is_told_that_nothing_was_changed_once_a_change_is_decided() {
-        let gone = status(Code::Unavailable, Some("not-attempted"));
-        let failure = failure(&gone, Effect::Reads).once_decided(7);
-        assert_eq!(failure.exit, Exit::Unknown);
+    fn failure_after_commit_has_unknown_outcome() {
+        let unavailable = status_with_outcome(Code::Unavailable, Some("not-attempted"));
+        let failure =
+            failure_from_status(&unavailable, RequestKind::Read).after_committed_ring_change(7);
+        assert_eq!(failure.exit, CliExitCode::Unknown);
         let text = failure.to_string();
-        assert!(text.contains("was decided (epoch 7)") && !text.contains("nothing was"), "{text}");
+        assert!(
+            text.contains("was committed (epoch 7)") && !text.contains("nothing was"),
+            "{text}"
+        );
     }
 
     #[test]
-    fn a_failure_is_one_line() {
-        assert_eq!(Failure::failed("a\n  b\n\nc").to_string(), "a; b; c");
+    fn multi_line_error_message_is_joined_into_one_line() {
+        assert_eq!(Failure::from_message("a\n  b\n\nc").to_string(), "a; b; c");
     }
 }

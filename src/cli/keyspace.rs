@@ -4,120 +4,128 @@ use std::io::IsTerminal;
 
 use serde_json::json;
 
-use crate::cli::connection::Cluster;
-use crate::cli::failure::{Exit, Failure, Result};
+use crate::cli::connection::ClusterEndpoints;
+use crate::cli::failure::{CliExitCode, Failure, Result};
 use crate::cli::groups;
-use crate::cli::output::{self, Output, columns};
-use crate::config::settings::word;
-use crate::config::units::{parse_size, show_size};
+use crate::cli::output::{self, OutputFormat, columns};
+use crate::config::settings::value_name;
+use crate::config::units::{format_size, parse_size};
 use crate::proto::v1;
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum KeyspaceCommand {
     /// Create a keyspace.
     Create {
-        /// Its name: a-z, 0-9, `_` and `-`, beginning with a letter.
+        /// The keyspace name. Must start with a letter and contain only a-z, 0-9, `_` and `-`.
         name: String,
-        /// Its promise, which cannot be changed later.
+        /// The replication mode. Cannot be changed later.
         #[arg(long, value_enum, default_value_t)]
-        mode: Mode,
-        /// How copies of a key that differ become one, in a quorum keyspace; it stays so.
+        mode: ModeArg,
+        /// How a quorum keyspace resolves concurrent writes. Cannot be changed later.
         #[arg(long, value_enum, default_value_t)]
-        merge: Merge,
+        merge: MergeArg,
         #[command(flatten)]
-        settings: SettingArgs,
+        settings: KeyspaceSettingArgs,
     },
-    /// Show all keyspaces.
+    /// List all keyspaces.
     List,
-    /// Show one keyspace.
-    Describe(Named),
-    /// Change N, R or W of a quorum keyspace (those of a strong one are fixed), or limits of any.
+    /// Show a keyspace's settings and consistency guarantee.
+    Describe(NameArg),
+    /// Change a keyspace's rate limits, or N, R and W of a quorum keyspace.
     Alter {
-        /// Its name.
+        /// The keyspace name.
         name: String,
         #[command(flatten)]
-        settings: SettingArgs,
+        settings: KeyspaceSettingArgs,
     },
-    /// Drop a keyspace with all its keys.
+    /// Delete a keyspace and all of its keys.
     Drop {
-        /// Its name.
+        /// The keyspace name.
         name: String,
-        /// Do not ask.
+        /// Skip the confirmation prompt.
         #[arg(long)]
         yes: bool,
     },
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct Named {
-    /// Its name.
+pub(crate) struct NameArg {
+    /// The name.
     pub(crate) name: String,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
-pub(crate) enum Mode {
-    /// Leaderless and always writable, N, R and W as you like.
+pub(crate) enum ModeArg {
+    /// Leaderless replication for high availability, with tunable N, R and W.
     #[default]
     Quorum,
-    /// Linearizable: the replicas of each partition run Raft.
+    /// Linearizable reads and writes, with one Raft group per partition.
     Strong,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
-pub(crate) enum Merge {
-    /// The last writer wins.
+pub(crate) enum MergeArg {
+    /// Last write wins.
     #[default]
     Lww,
-    /// Values that were written concurrently all stand, until a write that has seen them.
+    /// Keep concurrent writes as siblings until a later write resolves them.
     Siblings,
-    /// Each key is a number to which all additions count.
+    /// Each key is a counter. Concurrent increments are all counted.
     Counter,
-    /// Each key is a set of texts; an addition wins over a removal that had not seen it.
+    /// Each key is a set of strings. An add wins over a concurrent remove.
     Set,
 }
 
 #[derive(Clone, Copy, Debug, clap::Args)]
-pub(crate) struct SettingArgs {
-    /// N: replicas of every key.
+pub(crate) struct KeyspaceSettingArgs {
+    /// Number of replicas of each key (N).
     #[arg(short, long = "replication-factor", value_name = "COUNT")]
     #[arg(value_parser = clap::value_parser!(u32).range(1..))]
     n: Option<u32>,
-    /// R: replicas that answer a read by default.
+    /// Default number of replicas that must respond to a read (R).
     #[arg(short, long = "read-quorum", value_name = "COUNT")]
     #[arg(value_parser = clap::value_parser!(u32).range(1..))]
     r: Option<u32>,
-    /// W: replicas that acknowledge a write by default.
+    /// Default number of replicas that must acknowledge a write (W).
     #[arg(short, long = "write-quorum", value_name = "COUNT")]
     #[arg(value_parser = clap::value_parser!(u32).range(1..))]
     w: Option<u32>,
-    /// Reads and writes that clients may do in a second through each node; 0 for no limit.
+    /// Limit reads and writes per second on each node. 0 means unlimited.
     #[arg(long = "limit-operations", value_name = "COUNT")]
     operations: Option<u64>,
-    /// Bytes of keys and values likewise, such as 10MiB.
+    /// Limit key and value bytes per second on each node, such as 10MiB. 0 means unlimited.
     #[arg(long = "limit-bytes", value_name = "SIZE", value_parser = parse_size)]
     bytes: Option<u64>,
 }
 
-pub(crate) async fn run(cluster: &Cluster, command: KeyspaceCommand, out: Output) -> Result<()> {
-    let (done, answer) = match command {
+/// Runs a `coterie keyspace` subcommand.
+pub(crate) async fn run(
+    cluster: &ClusterEndpoints,
+    command: KeyspaceCommand,
+    out: OutputFormat,
+) -> Result<()> {
+    let (verb, response) = match command {
         KeyspaceCommand::Create { name, mode, merge, settings } => {
             let request = v1::CreateKeyspaceRequest {
                 name,
-                mode: word(&mode),
+                mode: value_name(&mode),
                 replication_factor: settings.n.unwrap_or(0),
                 read_quorum: settings.r.unwrap_or(0),
                 write_quorum: settings.w.unwrap_or(0),
                 limit_operations_per_second: settings.operations,
                 limit_bytes_per_second: settings.bytes,
-                merge: word(&merge),
+                merge: value_name(&merge),
             };
-            let created = cluster.ask(request).await?;
-            // So that the next command finds it served.
-            if mode == Mode::Strong
-                && let Err(reason) = groups::await_leaders(cluster).await
+            let created = cluster.call(request).await?;
+            // Wait until each partition's Raft group has elected a leader, so that the strong
+            // keyspace is usable when this command returns.
+            if mode == ModeArg::Strong
+                && let Err(reason) = groups::wait_for_leaders(cluster).await
             {
-                let wait = "writes to those wait";
-                output::note(format!("note: the keyspace is there, but {reason}; {wait}"));
+                let consequence = "writes to a partition wait until it has elected a leader";
+                output::print_diagnostic(format!(
+                    "note: the keyspace was created, but {reason}; {consequence}"
+                ));
             }
             ("created", created)
         }
@@ -130,103 +138,136 @@ pub(crate) async fn run(cluster: &Cluster, command: KeyspaceCommand, out: Output
                 limit_operations_per_second: settings.operations,
                 limit_bytes_per_second: settings.bytes,
             };
-            ("altered", cluster.ask(request).await?)
+            ("altered", cluster.call(request).await?)
         }
         KeyspaceCommand::List => {
-            let all = cluster.ask(v1::ListKeyspacesRequest {}).await?;
-            return out.print(|| json!(all), || keyspaces_table(&all.keyspaces));
+            let all = cluster.call(v1::ListKeyspacesRequest {}).await?;
+            return out.print_result(|| json!(all), || format_keyspaces_table(&all.keyspaces));
         }
-        KeyspaceCommand::Describe(Named { name }) => {
-            let all = cluster.ask(v1::ListKeyspacesRequest {}).await?.keyspaces;
-            let keyspace = one("keyspace", &name, all, |keyspace| keyspace.name == name)?;
-            return out.print(|| json!(keyspace), || description(&keyspace));
+        KeyspaceCommand::Describe(NameArg { name }) => {
+            let all = cluster.call(v1::ListKeyspacesRequest {}).await?.keyspaces;
+            let keyspace = find_unique("keyspace", &name, all, |keyspace| keyspace.name == name)?;
+            return out
+                .print_result(|| json!(keyspace), || describe_keyspace_with_guarantee(&keyspace));
         }
-        KeyspaceCommand::Drop { name, yes } => return drop(cluster, name, yes, out).await,
+        KeyspaceCommand::Drop { name, yes } => return drop_keyspace(cluster, name, yes, out).await,
     };
-    let keyspace = answer.keyspace.unwrap_or_default();
-    out.print(|| json!(keyspace), || format!("{done} {}", in_short(&keyspace)))
+    let keyspace = response.keyspace.unwrap_or_default();
+    out.print_result(
+        || json!(keyspace),
+        || format!("{verb} {}", format_keyspace_summary(&keyspace)),
+    )
 }
 
-async fn drop(cluster: &Cluster, name: String, yes: bool, out: Output) -> Result<()> {
+async fn drop_keyspace(
+    cluster: &ClusterEndpoints,
+    name: String,
+    yes: bool,
+    out: OutputFormat,
+) -> Result<()> {
     if !yes {
-        let question =
-            format!("This drops keyspace {name} with all its keys. Type its name to go on: ");
-        confirm(&question, &name, "the keyspace was not dropped")?;
+        let prompt =
+            format!("This deletes keyspace {name} and all its keys. Type its name to continue: ");
+        confirm_irreversible_action(&prompt, &name, "the keyspace was not dropped")?;
     }
-    cluster.ask(v1::DropKeyspaceRequest { name: name.clone() }).await?;
-    out.print(|| json!({ "dropped": name }), || format!("dropped {name} with all its keys"))
+    cluster.call(v1::DropKeyspaceRequest { name: name.clone() }).await?;
+    out.print_result(|| json!({ "dropped": name }), || format!("dropped {name} and all its keys"))
 }
 
-/// Has whoever sits at the terminal type a name before something that cannot be taken back.
-pub(crate) fn confirm(question: &str, name: &str, refusal: &str) -> Result<()> {
+/// Prompts the user to confirm an irreversible action by typing `expected`.
+///
+/// If the user types something else, or stdin is not a terminal, returns an error whose message
+/// starts with `error_prefix`.
+pub(crate) fn confirm_irreversible_action(
+    prompt: &str,
+    expected: &str,
+    error_prefix: &str,
+) -> Result<()> {
     if !std::io::stdin().is_terminal() {
-        let right = "nobody is at the terminal to confirm it; give --yes";
-        return Err(Failure::usage(format!("{refusal}: {right}")));
+        let remedy = "stdin is not a terminal; pass --yes to skip the confirmation";
+        return Err(Failure::invalid_usage(format!("{error_prefix}: {remedy}")));
     }
-    output::tell(std::io::stderr(), question.as_bytes());
-    let mut typed = String::new();
-    let read = std::io::stdin().read_line(&mut typed);
-    read.map_err(|error| Failure::failed(format!("{refusal}: cannot read the answer: {error}")))?;
-    match typed.trim() {
-        typed if typed == name => Ok(()),
-        typed => Err(Failure::failed(format!("{refusal}: {typed:?} is not {name:?}"))),
+    output::write_best_effort(std::io::stderr(), prompt.as_bytes());
+    let mut input = String::new();
+    let read = std::io::stdin().read_line(&mut input);
+    read.map_err(|error| {
+        Failure::from_message(format!("{error_prefix}: cannot read from stdin: {error}"))
+    })?;
+    match input.trim() {
+        input if input == expected => Ok(()),
+        input => Err(Failure::from_message(format!(
+            "{error_prefix}: you typed {input:?}, but the confirmation requires {expected:?}"
+        ))),
     }
 }
 
-/// The one that was asked for.
-pub(crate) fn one<T>(kind: &str, name: &str, all: Vec<T>, is_it: impl Fn(&T) -> bool) -> Result<T> {
-    let mut found = all.into_iter().filter(is_it);
+/// Returns the only item in `all` that satisfies `matches`.
+///
+/// Fails if there is none or more than one. `kind` (the type of item) and `name` (the name or
+/// prefix that the user entered) are used only in the error message.
+pub(crate) fn find_unique<T>(
+    kind: &str,
+    name: &str,
+    all: Vec<T>,
+    matches: impl Fn(&T) -> bool,
+) -> Result<T> {
+    let mut found = all.into_iter().filter(matches);
     match (found.next(), found.next()) {
-        (Some(one), None) => Ok(one),
-        (None, _) => Err(Failure::new(Exit::NotFound, format!("there is no {kind} {name:?}"))),
-        _ => Err(Failure::usage(format!("{name:?} is the beginning of several; give more of it"))),
+        (Some(item), None) => Ok(item),
+        (None, _) => Err(Failure::new(CliExitCode::NotFound, format!("{kind} {name:?} not found"))),
+        _ => Err(Failure::invalid_usage(format!(
+            "{kind} prefix {name:?} is ambiguous; use a longer prefix"
+        ))),
     }
 }
 
-fn keyspaces_table(keyspaces: &[v1::Keyspace]) -> String {
+fn format_keyspaces_table(keyspaces: &[v1::Keyspace]) -> String {
     columns!(keyspaces, keyspace => "NAME" name, ">ID" id, "MODE" mode, ">N" replication_factor,
         ">R" read_quorum, ">W" write_quorum, "NOTES" (notes(keyspace)))
 }
 
-/// Remarks on a keyspace: all that is not as usual.
+/// Formats the NOTES column of `coterie keyspace list`: the keyspace's `weak` flag, non-default
+/// merge strategy and rate limits, where present.
 fn notes(keyspace: &v1::Keyspace) -> String {
     let weak = keyspace.weak.then(|| String::from("weak"));
-    weak.into_iter().chain(merges_and_limits(keyspace)).collect::<Vec<_>>().join(", ")
+    weak.into_iter().chain(merge_and_limit_notes(keyspace)).collect::<Vec<_>>().join(", ")
 }
 
-/// How it merges, where that is not as usual, and its limits, if it has any.
-fn merges_and_limits(keyspace: &v1::Keyspace) -> impl Iterator<Item = String> {
-    let merges = Some(keyspace.merge.clone()).filter(|it| !["", "lww"].contains(&it.as_str()));
+/// Returns display notes for the keyspace's merge strategy (omitted if it is the default) and for
+/// its rate limits, if it has any.
+fn merge_and_limit_notes(keyspace: &v1::Keyspace) -> impl Iterator<Item = String> {
+    let merge =
+        Some(keyspace.merge.clone()).filter(|strategy| !["", "lww"].contains(&strategy.as_str()));
     let operations = keyspace.limit_operations_per_second.map(|limit| format!("{limit} ops/s"));
-    let bytes = keyspace.limit_bytes_per_second.map(|limit| format!("{}/s", show_size(limit)));
+    let bytes = keyspace.limit_bytes_per_second.map(|limit| format!("{}/s", format_size(limit)));
     let limits: Vec<String> = operations.into_iter().chain(bytes).collect();
     let limits =
-        (!limits.is_empty()).then(|| format!("at most {} on each node", limits.join(" and ")));
-    merges.into_iter().chain(limits)
+        (!limits.is_empty()).then(|| format!("limited to {} per node", limits.join(" and ")));
+    merge.into_iter().chain(limits)
 }
 
-fn in_short(keyspace: &v1::Keyspace) -> String {
+fn format_keyspace_summary(keyspace: &v1::Keyspace) -> String {
     let v1::Keyspace { name, mode, replication_factor, read_quorum, write_quorum, .. } = keyspace;
     let text = format!("{name}: {mode}, N={replication_factor} R={read_quorum} W={write_quorum}");
-    [text].into_iter().chain(merges_and_limits(keyspace)).collect::<Vec<_>>().join(", ")
+    [text].into_iter().chain(merge_and_limit_notes(keyspace)).collect::<Vec<_>>().join(", ")
 }
 
-fn description(keyspace: &v1::Keyspace) -> String {
-    let promise = match (keyspace.mode.as_str(), keyspace.weak) {
-        ("strong", _) => "linearizable reads and writes; a majority of each key's replicas decides",
+fn describe_keyspace_with_guarantee(keyspace: &v1::Keyspace) -> String {
+    let guarantee = match (keyspace.mode.as_str(), keyspace.weak) {
+        ("strong", _) => "linearizable reads and writes; each requires a majority of the replicas",
         (_, false) => {
-            "a read sees every write that was acknowledged before, while no quorum is sloppy"
+            "reads see all previously acknowledged writes, unless a sloppy quorum is used"
         }
-        (_, true) => "a read may miss the newest acknowledged write, since R + W does not exceed N",
+        (_, true) => "reads may miss the latest acknowledged write, because R + W <= N",
     };
-    format!("{} (id {})\n{promise}", in_short(keyspace), keyspace.id)
+    format!("{} (id {})\n{guarantee}", format_keyspace_summary(keyspace), keyspace.id)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn keyspace(name: &str, mode: &str, weak: bool) -> v1::Keyspace {
+    fn sample_keyspace(name: &str, mode: &str, weak: bool) -> v1::Keyspace {
         let name = name.to_owned();
         let mode = mode.to_owned();
         let replication_factor = 3;
@@ -238,9 +279,11 @@ mod tests {
     }
 
     #[test]
-    fn the_table_has_one_line_for_each() {
-        let text =
-            keyspaces_table(&[keyspace("a", "strong", false), keyspace("b", "quorum", true)]);
+    fn table_has_one_row_per_keyspace() {
+        let text = format_keyspaces_table(&[
+            sample_keyspace("a", "strong", false),
+            sample_keyspace("b", "quorum", true),
+        ]);
         let lines: Vec<&str> = text.lines().map(str::trim_end).collect();
         let expected = [
             "NAME  ID  MODE    N  R  W  NOTES",
@@ -251,34 +294,34 @@ mod tests {
     }
 
     #[test]
-    fn limits_are_told_wherever_a_keyspace_is() {
+    fn rate_limits_appear_in_summary_table_and_json() {
         let limited = v1::Keyspace {
             limit_operations_per_second: Some(100),
             limit_bytes_per_second: Some(1 << 20),
-            ..keyspace("k", "quorum", true)
+            ..sample_keyspace("k", "quorum", true)
         };
-        let text = in_short(&limited);
-        assert_eq!(text, "k: quorum, N=3 R=1 W=2, at most 100 ops/s and 1MiB/s on each node");
+        let text = format_keyspace_summary(&limited);
+        assert_eq!(text, "k: quorum, N=3 R=1 W=2, limited to 100 ops/s and 1MiB/s per node");
         let siblings = v1::Keyspace { merge: "siblings".to_owned(), ..limited.clone() };
-        let text = in_short(&siblings);
-        assert!(text.starts_with("k: quorum, N=3 R=1 W=2, siblings, at most"), "{text}");
-        let table = keyspaces_table(std::slice::from_ref(&limited));
-        assert!(table.contains("weak, at most 100 ops/s and 1MiB/s on each node"), "{table}");
+        let text = format_keyspace_summary(&siblings);
+        assert!(text.starts_with("k: quorum, N=3 R=1 W=2, siblings, limited to"), "{text}");
+        let table = format_keyspaces_table(std::slice::from_ref(&limited));
+        assert!(table.contains("weak, limited to 100 ops/s and 1MiB/s per node"), "{table}");
         assert_eq!(json!(limited)["limit_operations_per_second"], 100);
     }
 
     #[test]
-    fn a_description_says_what_is_promised() {
-        let promises = [("strong", false, "linearizable"), ("quorum", true, "may miss")];
-        for (mode, weak, promise) in promises {
-            let text = description(&keyspace("k", mode, weak));
+    fn description_states_consistency_guarantee() {
+        let guarantees = [("strong", false, "linearizable"), ("quorum", true, "may miss")];
+        for (mode, weak, guarantee) in guarantees {
+            let text = describe_keyspace_with_guarantee(&sample_keyspace("k", mode, weak));
             assert!(text.starts_with(&format!("k: {mode}, N=3 R=1 W=2 (id 4)\n")), "{text}");
-            assert!(text.contains(promise), "{text}");
+            assert!(text.contains(guarantee), "{text}");
         }
     }
 
     #[test]
-    fn json_names_every_field_as_the_interface_does() {
+    fn keyspace_json_uses_api_field_names() {
         let expected = json!({
             "name": "k",
             "id": 4,
@@ -291,6 +334,6 @@ mod tests {
             "limit_operations_per_second": null,
             "limit_bytes_per_second": null,
         });
-        assert_eq!(json!(keyspace("k", "quorum", true)), expected);
+        assert_eq!(json!(sample_keyspace("k", "quorum", true)), expected);
     }
 }

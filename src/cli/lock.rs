@@ -1,4 +1,4 @@
-//! `coterie lock`: a command that runs while it holds a lock.
+//! `coterie lock`: runs a command while holding a distributed lock.
 
 use std::ffi::OsString;
 use std::io::{ErrorKind, IsTerminal, stdin};
@@ -7,83 +7,98 @@ use std::time::Duration;
 
 use tokio::process::Command;
 
-use crate::cli::connection::Cluster;
+use crate::cli::connection::ClusterEndpoints;
 use crate::cli::data::KeyspaceArg;
-use crate::cli::failure::{Effect, Exit, Failure, Result};
+use crate::cli::failure::{CliExitCode, Failure, RequestKind, Result};
 use crate::cli::signal::{self, StopSignals};
 use crate::cli::{output, positive_duration};
 use crate::client::LockGuard;
 use crate::config::units::parse_duration;
 
-/// How long a command may take to stop once its lock is lost, before it is killed. Service managers
-/// give as much.
-const STOP_TIME_MAX: Duration = Duration::from_secs(10);
+/// How long the command has to exit after SIGTERM before it is killed, for example after the lock
+/// is lost. Service managers use a similar grace period.
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct LockArgs {
-    /// The lock: a key of a strong keyspace that has no other use.
+    /// The lock name: a key in a strong keyspace that is not used for anything else.
     name: String,
     #[command(flatten)]
     keyspace: KeyspaceArg,
-    /// How long the lock stays taken should this program die or be cut off.
+    /// Release the lock after this time if this process dies or loses contact with the cluster.
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = positive_duration)]
     ttl: Duration,
-    /// How long to wait while others hold the lock.
+    /// Wait up to this long to acquire the lock.
     #[arg(long, value_name = "DURATION", default_value = "1m", value_parser = parse_duration)]
     wait: Duration,
-    /// The command and its arguments, behind `--`. It finds the lock's number, which rises with
-    /// every holder, in COTERIE_FENCING_TOKEN.
+    /// The command to run, after `--`. COTERIE_FENCING_TOKEN is set to a number that increases with
+    /// each lock holder.
     #[arg(last = true, required = true, value_name = "COMMAND")]
     command: Vec<OsString>,
 }
 
-pub(crate) async fn run(cluster: &Cluster, args: LockArgs) -> Result<()> {
+/// Runs `coterie lock`: acquires the lock and runs the given command while holding it.
+pub(crate) async fn run(cluster: &ClusterEndpoints, args: LockArgs) -> Result<()> {
     let LockArgs { name, keyspace, ttl, wait, command } = args;
-    // Linux tells this machine's name here. Elsewhere the process's number has to do.
+    // Identify the lock holder as `hostname:PID`. The host name is read from /proc, so on systems
+    // other than Linux it is empty and only the PID remains.
     let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     let holder = format!("{}:{}", host.trim(), std::process::id());
-    let lock = cluster.lasting_client()?.keyspace(keyspace.name).lock(&name);
-    let taken = lock.holder(holder).ttl(ttl).wait(wait).await;
-    let lock = taken.map_err(|error| Failure::of_client(error, Effect::Writes))?;
-    let ended = run_command(&command, &lock).await;
+    let lock = cluster.failover_client()?.keyspace(keyspace.name).lock(&name);
+    let acquired = lock.holder(holder).ttl(ttl).wait(wait).await;
+    let lock = acquired.map_err(|error| Failure::from_client_error(error, RequestKind::Write))?;
+    let result = run_command_under_lock(&command, &lock).await;
     let released = lock.release().await;
-    let Some(code) = ended?.filter(|_| released != Ok(false)) else {
-        let message = format!("the lock {name:?} was lost while its command ran");
-        return Err(Failure::new(Exit::LockLost, message));
+    // `Ok(false)` means that the lock was no longer held at release, so it may have been lost
+    // before the command finished.
+    let Some(code) = result?.filter(|_| released != Ok(false)) else {
+        let message = format!("lock {name:?} was lost while the command was running");
+        return Err(Failure::new(CliExitCode::LockLost, message));
     };
     if let Err(error) = released {
-        output::note(format_args!("note: the lock ends by itself, within its ttl: {error}"));
+        output::print_diagnostic(format_args!(
+            "note: cannot release lock {name:?}: {error}; the lock will expire after its TTL"
+        ));
     }
-    // A command may end with any code, and a failure with a few.
+    // Exit directly with the child command's exit code, because `Failure` can represent only
+    // Coterie's own exit codes.
     if code == 0 { Ok(()) } else { std::process::exit(code) }
 }
 
-/// Runs the command: its exit code, or `None` if it was stopped as the lock is lost.
-async fn run_command(words: &[OsString], lock: &LockGuard) -> Result<Option<i32>> {
-    let (program, arguments) = words.split_first().ok_or_else(|| Failure::usage("no command"))?;
+/// Runs the command and returns its exit code, or `None` if it was stopped because the lock was
+/// lost.
+async fn run_command_under_lock(argv: &[OsString], lock: &LockGuard) -> Result<Option<i32>> {
+    let (program, arguments) = argv
+        .split_first()
+        .ok_or_else(|| Failure::invalid_usage("no command to run; pass the command after `--`"))?;
     let mut command = Command::new(program);
     command.args(arguments).env("COTERIE_FENCING_TOKEN", lock.token().to_string());
-    // A group of its own, so that all that it starts can be stopped. It could not read from a
-    // terminal then.
+    // Run the command in its own process group, so that its children can be stopped with it. Do not
+    // do this if stdin is a terminal, because a background process group cannot read from the
+    // terminal.
     let in_terminal = stdin().is_terminal();
     if !in_terminal {
         command.process_group(0);
     }
-    signal::end_with_parent(&mut command);
-    let mut signals = StopSignals::with_those_of_terminals()?;
+    signal::terminate_on_parent_exit(&mut command);
+    let mut signals = StopSignals::with_terminal_signals()?;
     let mut child = match command.spawn() {
         Ok(child) => child,
         Err(error) => {
-            output::note(format_args!("error: cannot run {}: {error}", program.to_string_lossy()));
-            // Shells end with these codes.
+            output::print_diagnostic(format_args!(
+                "error: cannot run {}: {error}",
+                program.to_string_lossy()
+            ));
+            // Follow the shell convention: 127 for not found, 126 for not executable.
             return Ok(Some(if error.kind() == ErrorKind::NotFound { 127 } else { 126 }));
         }
     };
     let is_lost = loop {
         tokio::select! { biased;
-            _ended = child.wait() => break false,
+            _status = child.wait() => break false,
             () = lock.lost() => break true,
-            // A terminal tells the command of these two as well, and that says when it is done.
+            // A terminal sends SIGINT and SIGQUIT to the command as well, so let the command decide
+            // whether to exit.
             name = signals.recv() => {
                 if !(in_terminal && matches!(name, "SIGINT" | "SIGQUIT")) {
                     break false;
@@ -91,9 +106,10 @@ async fn run_command(words: &[OsString], lock: &LockGuard) -> Result<Option<i32>
             }
         }
     };
-    signal::stop(&mut child, STOP_TIME_MAX).await;
-    let status = child.wait().await.map_err(Failure::cannot("wait for the command"))?;
-    // Shells tell of a signal like this.
+    signal::stop_child(&mut child, STOP_TIMEOUT).await;
+    let status =
+        child.wait().await.map_err(Failure::with_action_context("wait for the command"))?;
+    // Follow the shell convention of 128 plus the signal number.
     let code = status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or_default());
     Ok((!is_lost).then_some(code))
 }

@@ -1,5 +1,8 @@
-//! How people and nodes get into a secure cluster: by login codes, which are exchanged for tokens
-//! that later commands show, and by join tokens.
+//! Onboarding for secure clusters: logging in and out, join tokens, and the getting-started message
+//! that the bootstrap node prints.
+//!
+//! A user exchanges a single-use login code for an authentication token, which is saved for later
+//! commands. A new node presents a join token to be admitted to the cluster.
 
 use std::io::{self, IsTerminal};
 use std::path;
@@ -7,244 +10,296 @@ use std::path;
 use console::Term;
 use serde_json::json;
 
-use crate::cli::connection::{Cluster, SecurityArgs, secure, shown_by, typed};
-use crate::cli::credentials::{Credentials, Login};
-use crate::cli::failure::{Effect, Failure, Result};
-use crate::cli::output::{self, Output};
-use crate::cli::runtime_of_this_thread;
-use crate::client::{bearer, checked};
-use crate::config::EnrolmentOptions;
+use crate::cli::build_current_thread_runtime;
+use crate::cli::connection::{
+    ClusterEndpoints, SecurityArgs, fetch_ca_certs, format_file_flags, init_security,
+};
+use crate::cli::credentials::{CredentialStore, SavedLogin};
+use crate::cli::failure::{Failure, RequestKind, Result};
+use crate::cli::output::{self, OutputFormat};
+use crate::client::{bearer_token, validate_address};
+use crate::config::EnrollmentOptions;
 use crate::node::service::Node;
 use crate::proto::v1;
-use crate::protocol::access::{Access, FIRST_USER};
+use crate::protocol::access::{AccessControl, INITIAL_USER};
 use crate::protocol::kv::RequestError;
-use crate::tls::key_folder::write_secret;
+use crate::tls::key_dir::write_secret;
 use crate::tls::{self, pinned};
 use crate::types::Sha256;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct LoginArgs {
-    /// A node of the cluster, instead of --node.
+    /// The node to log in to. Overrides --node.
     #[arg(value_name = "HOST:PORT")]
     pub(crate) node: Option<String>,
-    /// The login code; without, it is asked for, or read from stdin.
+    /// The login code. If omitted, it is prompted for or read from stdin.
     #[arg(long)]
     code: Option<String>,
-    /// Trust the authority that the node shows, if this is the SHA-256 of its certificate.
+    /// Trust the node's CA if its certificate has this SHA-256 fingerprint.
     #[arg(long, value_name = "HEX")]
     ca_fingerprint: Option<Sha256>,
 }
 
-/// The login for any of these nodes, or an empty one. The first of them may be a new member of a
-/// cluster that a login is for: it shows that by the cluster's authority, and is remembered.
-pub(crate) fn find(nodes: &[String], security: &SecurityArgs) -> Result<Login> {
-    let Some(credentials) = Credentials::of_user() else { return Ok(Login::default()) };
-    if let Some(login) = credentials.find(nodes)? {
+/// Returns the saved login for `nodes`, or an empty login if there is none.
+///
+/// A saved login does not list nodes that joined the cluster after the user logged in. So if no
+/// login lists any of `nodes`, this function connects to `nodes[0]` and checks the node's
+/// certificate against the CA of each saved login. It returns the first login whose CA verifies the
+/// certificate, and adds the node to that login.
+pub(crate) fn find_saved_login(nodes: &[String], security: &SecurityArgs) -> Result<SavedLogin> {
+    let Some(credentials) = CredentialStore::for_current_user() else {
+        return Ok(SavedLogin::default());
+    };
+    if let Some(login) = credentials.find_login(nodes)? {
         return Ok(login);
     }
-    let is_told = security.ca.is_some() || security.as_node.is_some();
-    let logins = if is_told { Vec::new() } else { credentials.load()? };
-    let runtime = runtime_of_this_thread()?;
+    let has_explicit_trust = security.ca.is_some() || security.as_node.is_some();
+    let logins = if has_explicit_trust { Vec::new() } else { credentials.load()? };
+    let runtime = build_current_thread_runtime()?;
     for login in logins {
-        let by = login.ca.as_ref().and_then(|ca| tls::to_nodes(ca, None).ok());
-        let Some((by, node)) = by.zip(nodes.first()) else { continue };
-        if runtime.block_on(shown_by(node, Some(by))).is_some() {
-            let login = Login { nodes: [&login.nodes[..], &nodes[..1]].concat(), ..login };
-            credentials.keep(login.clone())?;
+        let tls = login.ca.as_ref().and_then(|ca| tls::load_client_config(ca, None).ok());
+        let Some((tls, node)) = tls.zip(nodes.first()) else { continue };
+        if runtime.block_on(fetch_ca_certs(node, Some(tls))).is_some() {
+            let login = SavedLogin { nodes: [&login.nodes[..], &nodes[..1]].concat(), ..login };
+            credentials.insert_login(login.clone())?;
             return Ok(login);
         }
     }
-    Ok(Login::default())
+    Ok(SavedLogin::default())
 }
 
-/// Logs in at the nodes, and keeps the token for them and all other members.
+/// Exchanges a login code for a token, and saves the token for all members of the cluster.
 pub(crate) async fn log_in(
-    cluster: &Cluster,
+    cluster: &ClusterEndpoints,
     args: LoginArgs,
     security: &SecurityArgs,
-    out: Output,
+    out: OutputFormat,
 ) -> Result<()> {
     let nodes = &cluster.nodes;
-    let nowhere = "there is no place to keep a login: set HOME, or use COTERIE_TOKEN instead";
-    let credentials = Credentials::of_user().ok_or_else(|| Failure::usage(nowhere))?;
-    let known = credentials.find(nodes)?;
+    let no_home = "cannot save the login because there is no home directory; set HOME, or use \
+                   COTERIE_TOKEN instead";
+    let credentials =
+        CredentialStore::for_current_user().ok_or_else(|| Failure::invalid_usage(no_home))?;
+    let existing = credentials.find_login(nodes)?;
     let ca = match (&args.ca_fingerprint, &security.ca) {
         (Some(fingerprint), _) => {
-            let by = pinned::to_nodes_of(*fingerprint).map_err(Failure::cannot("speak TLS"))?;
-            let shown = pinned::authorities_of(&nodes[0], Some(by)).await;
-            let shown = shown.map_err(Failure::cannot(format!("trust {}", nodes[0])))?;
-            Some(credentials.write(&format!("ca-{fingerprint}.pem"), &shown)?)
+            let tls = pinned::pinned_client_config(*fingerprint)
+                .map_err(Failure::with_action_context("configure TLS"))?;
+            let ca_certs = pinned::fetch_ca_certificates(&nodes[0], Some(tls)).await;
+            let ca_certs = ca_certs.map_err(Failure::with_action_context(format!(
+                "verify the certificate of {}",
+                nodes[0]
+            )))?;
+            Some(credentials.write_private_file(&format!("ca-{fingerprint}.pem"), &ca_certs)?)
         }
-        (None, Some(ca)) => Some(path::absolute(ca).map_err(Failure::cannot("find --ca"))?),
-        (None, None) => known.and_then(|login| login.ca),
+        (None, Some(ca)) => {
+            Some(path::absolute(ca).map_err(Failure::with_action_context("resolve --ca"))?)
+        }
+        (None, None) => existing.and_then(|login| login.ca),
     };
-    secure(&SecurityArgs { ca: ca.clone(), ..security.clone() }, Login::default())?;
-    let refused = |error| Failure::of_client(error, Effect::Reads);
-    // The code is as good as the token.
-    nodes.iter().try_for_each(|node| checked(node, ca.is_none()).map(drop)).map_err(refused)?;
-    let code = args.code.map_or_else(read_code, Ok)?;
-    let made = cluster.ask(v1::LogInRequest { code }).await?;
-    let client = cluster.client_of(Some(bearer(&made.secret).map_err(refused)?))?;
-    // The login is good without them.
+    init_security(&SecurityArgs { ca: ca.clone(), ..security.clone() }, SavedLogin::default())?;
+    let to_failure = |error| Failure::from_client_error(error, RequestKind::Read);
+    // A login code is as sensitive as an authentication token, so do not send it to another machine
+    // without TLS.
+    nodes
+        .iter()
+        .try_for_each(|node| validate_address(node, ca.is_none()).map(drop))
+        .map_err(to_failure)?;
+    let code = args.code.map_or_else(read_login_code, Ok)?;
+    let created = cluster.call(v1::LogInRequest { code }).await?;
+    let client =
+        cluster.client_with_token(Some(bearer_token(&created.secret).map_err(to_failure)?))?;
+    // Fetch the members so that the saved login applies to all of their addresses. If that fails,
+    // the login is saved only for the nodes given on the command line.
     let members = client.admin().nodes().await.unwrap_or_default();
     let mut nodes = nodes.clone();
     nodes.extend(members.into_iter().map(|member| member.client_address));
     nodes.sort();
     nodes.dedup();
-    let user = made.token.unwrap_or_default().user;
-    let path = credentials.keep(Login { nodes, ca, token: made.secret })?;
+    let user = created.token.unwrap_or_default().user;
+    let path = credentials.insert_login(SavedLogin { nodes, ca, token: created.secret })?;
     let file = path.to_string_lossy();
-    let node = cluster.first();
+    let node = cluster.first_node();
     let text = format!(
-        "logged in as {user}; {file} has the token\nOther commands ask this node with --node \
-         {node}, or COTERIE_NODE={node} in the environment"
+        "logged in as {user}; token saved to {file}\nTo use this cluster, pass --node {node} or \
+         set COTERIE_NODE={node}"
     );
-    out.print(|| json!({ "user": user, "credentials": file }), || text)
+    out.print_result(|| json!({ "user": user, "credentials": file }), || text)
 }
 
-/// The command by which a person logs in with a code, on a machine that knows nothing of the
-/// cluster yet; with the option by which it trusts the node.
-pub(crate) fn login_command(node: &str, trust: Option<String>, code: &str) -> String {
-    let trust = trust.map(|option| format!(" {option}"));
-    format!("coterie login {node}{} --code {code}", trust.unwrap_or_default())
+/// Formats a `coterie login` command for a machine that has never connected to the cluster. The
+/// command includes the `--ca` or `--ca-fingerprint` option, if one is given. The machine uses that
+/// option to verify the node's certificate.
+pub(crate) fn format_login_command(node: &str, trust_flag: Option<String>, code: &str) -> String {
+    let trust_flag = trust_flag.map(|option| format!(" {option}"));
+    format!("coterie login {node}{} --code {code}", trust_flag.unwrap_or_default())
 }
 
-/// Reads a login code, which a terminal does not show.
-fn read_code() -> Result<String> {
+/// Reads a login code from the terminal without echo, or from piped stdin.
+fn read_login_code() -> Result<String> {
     let terminal = Term::stderr();
     let read = if io::stdin().is_terminal() && terminal.is_term() {
-        output::tell(io::stderr(), b"Login code: ");
+        output::write_best_effort(io::stderr(), b"Login code: ");
         terminal.read_secure_line()
     } else {
         io::read_to_string(io::stdin().lock())
     };
-    read.map_err(Failure::cannot("read the login code"))
+    read.map_err(Failure::with_action_context("read the login code"))
 }
 
-/// Forgets the login at these nodes, and ends its token.
-pub(crate) async fn log_out(cluster: &Cluster, out: Output) -> Result<()> {
+/// Revokes the authentication token that was saved for the nodes of `cluster`, and removes the
+/// login from the credentials file.
+pub(crate) async fn log_out(cluster: &ClusterEndpoints, out: OutputFormat) -> Result<()> {
     let nodes = &cluster.nodes;
-    let missing = || Failure::failed(format!("nobody is logged in at {}", nodes.join(", ")));
-    let credentials = Credentials::of_user().ok_or_else(missing)?;
-    let login = credentials.find(nodes)?.ok_or_else(missing)?;
-    let id = Sha256::of(login.token.as_bytes()).to_string();
-    let dropped = cluster.ask(v1::DropTokenRequest { id }).await;
-    credentials.forget(&login)?;
+    let not_logged_in = || Failure::from_message(format!("not logged in to {}", nodes.join(", ")));
+    let credentials = CredentialStore::for_current_user().ok_or_else(not_logged_in)?;
+    let login = credentials.find_login(nodes)?.ok_or_else(not_logged_in)?;
+    let id = Sha256::digest(login.token.as_bytes()).to_string();
+    let dropped = cluster.call(v1::DropTokenRequest { id }).await;
+    credentials.remove(&login)?;
     if let Err(failure) = &dropped {
-        output::note(format_args!("note: the token may still be good: {failure}"));
+        output::print_diagnostic(format_args!(
+            "note: the token could not be revoked and may still be valid: {failure}"
+        ));
     }
-    out.print(|| json!({ "token_dropped": dropped.is_ok() }), || "logged out".to_owned())
+    out.print_result(|| json!({ "token_dropped": dropped.is_ok() }), || "logged out".to_owned())
 }
 
-/// Nodes that a token in a file is for.
-const FILE_NODES: u32 = 32;
+/// Number of nodes that can join with a token written by `--join-token-out`.
+const TOKEN_FILE_MAX_JOINS: u32 = 32;
 
-/// The command that starts a further node, but for how it joins.
-const FURTHER_NODE: &str = "coterie serve --listen HOST:7400 --peer-listen HOST:7401";
+/// The start of the example command that is printed for adding a node. Callers append the flags
+/// that join the cluster.
+const SERVE_COMMAND: &str = "coterie serve --listen HOST:7400 --peer-listen HOST:7401";
 
-/// `coterie cluster token`.
-pub(crate) async fn join_token(cluster: &Cluster, nodes: u32, out: Output) -> Result<()> {
-    let made = cluster.ask(v1::CreateJoinTokenRequest { nodes }).await?;
-    out.print(|| json!(made), || made.token.clone())
+/// Runs `coterie cluster token`.
+pub(crate) async fn create_join_token(
+    cluster: &ClusterEndpoints,
+    nodes: u32,
+    out: OutputFormat,
+) -> Result<()> {
+    let created = cluster.call(v1::CreateJoinTokenRequest { nodes }).await?;
+    out.print_result(|| json!(created), || created.token.clone())
 }
 
-/// `coterie cluster renew-authority`.
-pub(crate) async fn renew_authority(cluster: &Cluster, out: Output) -> Result<()> {
-    cluster.ask(v1::RenewAuthorityRequest {}).await?;
-    let begins = "another authority begins within seconds; `coterie status` shows how far it is";
-    out.print(|| json!({ "ordered": true }), || begins.to_owned())
+/// Runs `coterie cluster rotate-ca`.
+pub(crate) async fn rotate_ca(cluster: &ClusterEndpoints, out: OutputFormat) -> Result<()> {
+    cluster.call(v1::RotateCaRequest {}).await?;
+    let message = "CA rotation will start within seconds; run `coterie status` to see its progress";
+    out.print_result(|| json!({ "requested": true }), || message.to_owned())
 }
 
-/// Writes the join token that a node is to write when it starts, and tells the founder of a new
-/// cluster how to go on.
-pub(crate) async fn welcome(node: &Node) {
-    if let Err(error) = write_token(node).await {
-        tracing::error!(%error, "cannot write the join token (--join-token-out)");
+/// Writes a join token to the `--join-token-out` file, if one is set. On the bootstrap node of a
+/// new secure cluster, also prints how to log in and add nodes.
+pub(crate) async fn write_join_token_and_print_next_steps(node: &Node) {
+    if let Err(error) = write_join_token(node).await {
+        tracing::error!(%error, "cannot write a join token to the --join-token-out file");
     }
-    match greeting(node).await {
-        Ok(text) => output::tell(io::stdout(), text.as_bytes()),
-        Err(error) => tracing::warn!(%error, "cannot make a first login now"),
+    match getting_started_message(node).await {
+        Ok(text) => output::write_best_effort(io::stdout(), text.as_bytes()),
+        Err(error) => tracing::warn!(%error, "cannot create the initial login code"),
     }
 }
 
-/// Writes a new join token where the settings name a file for it. An open cluster has none.
-async fn write_token(node: &Node) -> Result<(), String> {
+/// Creates a join token and writes it to the `--join-token-out` file. Does nothing if that is not
+/// set or the cluster is insecure.
+async fn write_join_token(node: &Node) -> Result<(), String> {
     use RequestError::{NoLeader, OutcomeUnknown};
-    let EnrolmentOptions { join_token_out, insecure, .. } = &node.config.enrolment;
+    let EnrollmentOptions { join_token_out, insecure, .. } = &node.config.enrollment;
     let Some(file) = join_token_out.clone().filter(|_| !insecure) else { return Ok(()) };
     let token = loop {
-        match node.create_join_token(FILE_NODES, None).await {
-            // The others may take longer to start. Each attempt waits for them for some seconds.
+        match node.create_join_token(TOKEN_FILE_MAX_JOINS, None).await {
+            // The system Raft group may have no leader yet because other nodes are still starting,
+            // so retry. Each attempt blocks for a few seconds, so no backoff is needed.
             Err(error @ (NoLeader { .. } | OutcomeUnknown { .. })) => {
-                tracing::warn!(%error, "there is no join token yet (--join-token-out)");
+                tracing::warn!(%error, "cannot create a join token for --join-token-out; retrying");
             }
-            made => break made.map_err(|error| error.to_string())?,
+            created => break created.map_err(|error| error.to_string())?,
         }
     };
     let written = tokio::task::spawn_blocking(move || write_secret(&file, &token.to_string()));
     written.await.map_err(io::Error::from).flatten().map_err(|error| error.to_string())
 }
 
-/// The text for the founder of a cluster to which nobody has logged in yet; empty for others.
-async fn greeting(node: &Node) -> Result<String, RequestError> {
-    let state = node.system().filter(|_| node.local.identity.get().founder);
-    // Users may be known by certificates, and need no token.
-    let is_new = |access: &Access| {
-        let is_unused = access.tokens().is_empty() && access.users().keys().eq([FIRST_USER]);
+/// Returns the getting-started message on the bootstrap node of a secure cluster that has never
+/// been logged in to. Returns an empty string otherwise.
+async fn getting_started_message(node: &Node) -> Result<String, RequestError> {
+    let state = node.system_state().filter(|_| node.local.identity.get().is_bootstrap_node);
+    // The cluster counts as new only if it has no tokens and no user besides the initial one.
+    // Checking the tokens is not enough, because users who authenticate with certificates have
+    // none.
+    let is_new = |access: &AccessControl| {
+        let is_unused = access.tokens().is_empty() && access.users().keys().eq([INITIAL_USER]);
         access.is_enforced() && is_unused
     };
     if !state.is_some_and(|state| is_new(state.access())) {
         return Ok(String::new());
     }
-    // Whoever reads a log must not find a way in.
+    // If stdout is not a terminal, it may be written to a log. Print instructions instead of the
+    // secret login code and join token.
     if !io::stdout().is_terminal() {
-        return Ok(instructions(node));
+        return Ok(setup_instructions(node));
     }
-    let code = node.create_token(FIRST_USER.to_owned(), None, true).await?.secret;
-    let owner = owner(node);
-    let (trust, further_node) = if owner.as_node.is_some() {
+    let code = node.create_token(INITIAL_USER.to_owned(), None, true).await?.secret;
+    let credentials = node_credentials(node);
+    let (trust_flag, join_command) = if credentials.as_node.is_some() {
         let token = node.create_join_token(0, None).await?;
-        let trust = format!("--ca-fingerprint {}", token.authority);
-        (trust, format!("{FURTHER_NODE} --join-token {token}"))
+        let trust_flag = format!("--ca-fingerprint {}", token.ca_fingerprint);
+        (trust_flag, format!("{SERVE_COMMAND} --join-token {token}"))
     } else if node.config.tls.client_certs {
-        (owner.typed(), joining_by_certificate(node))
+        (credentials.to_flags(), format_join_command_with_certificates(node))
     } else {
-        (typed(&[("--ca", &owner.ca)]), joining_by_certificate(node))
+        (
+            format_file_flags(&[("--ca", &credentials.ca)]),
+            format_join_command_with_certificates(node),
+        )
     };
-    let login = login_command(&node.facts().client_address.to_string(), Some(trust), &code);
+    let login = format_login_command(
+        &node.initial_gossip_metadata().client_address.to_string(),
+        Some(trust_flag),
+        &code,
+    );
     Ok(format!(
-        "This cluster is new, and secure. Within 30 minutes, log in:\n  {login}\nand start two \
-         more nodes, each with its own addresses:\n  {further_node}\n"
+        "Bootstrapped a new secure cluster. Log in within 30 minutes:\n  {login}\nThen start two \
+         more nodes, each with its own addresses:\n  {join_command}\n"
     ))
 }
 
-/// The commands by which the owner of this node's files makes a login and lets nodes in.
-fn instructions(node: &Node) -> String {
-    let owner = owner(node);
-    let as_owner = format!("coterie {} --node {}", owner.typed(), node.facts().client_address);
-    let further_nodes = match owner.as_node {
-        Some(_) => format!("and this a token for further nodes:\n  {as_owner} cluster token"),
+/// Returns instructions for creating the first login and adding nodes. They contain no secrets, so
+/// they are safe to write to a log.
+fn setup_instructions(node: &Node) -> String {
+    let credentials = node_credentials(node);
+    let base_command = format!(
+        "coterie {} --node {}",
+        credentials.to_flags(),
+        node.initial_gossip_metadata().client_address
+    );
+    let join_instructions = match credentials.as_node {
+        Some(_) => {
+            format!("To create a join token for more nodes, run:\n  {base_command} cluster token")
+        }
         None => {
-            let joining = joining_by_certificate(node);
-            format!("Further nodes join by certificates, and need no token:\n  {joining}")
+            let join_command = format_join_command_with_certificates(node);
+            format!("Other nodes join with their certificates and need no token:\n  {join_command}")
         }
     };
     format!(
-        "This cluster is new, and secure. On this machine, this makes a first login:\n  {as_owner} \
-         token create {FIRST_USER} --login\n{further_nodes}\n"
+        "Bootstrapped a new secure cluster. To create the first login, run this on this \
+         machine:\n  {base_command} token create {INITIAL_USER} --login\n{join_instructions}\n"
     )
 }
 
-/// The files by which their owner acts as this node, and so may do everything.
-fn owner(node: &Node) -> SecurityArgs {
-    match node.tls.name() {
-        Some(_) => SecurityArgs::of_node(&node.config.data_dir),
-        None => SecurityArgs::of_files(&node.config.tls),
+/// Returns the options that let a command authenticate with this node's identity. That identity has
+/// full access.
+fn node_credentials(node: &Node) -> SecurityArgs {
+    match node.tls.node_name() {
+        Some(_) => SecurityArgs::for_data_dir(&node.config.data_dir),
+        None => SecurityArgs::from_tls_options(&node.config.tls),
     }
 }
 
-/// The command that starts a further node where an operator has made the certificates.
-fn joining_by_certificate(node: &Node) -> String {
-    let seed = node.facts().peer_address;
-    format!("{FURTHER_NODE} --seeds {seed} --tls-cert FILE --tls-key FILE --tls-ca FILE")
+/// Returns the command that starts an additional node with operator-provided certificates.
+fn format_join_command_with_certificates(node: &Node) -> String {
+    let seed = node.initial_gossip_metadata().peer_address;
+    format!("{SERVE_COMMAND} --seeds {seed} --tls-cert FILE --tls-key FILE --tls-ca FILE")
 }

@@ -1,7 +1,8 @@
-//! The command line: `serve` and `dev` run nodes, everything else talks to them.
+//! The command-line interface. `serve` and `dev` run nodes; most other commands are clients of a
+//! cluster.
 //!
-//! Commands answer with an exit code that programs can act on (`coterie --help` lists them), put
-//! what was asked for on stdout and everything else, in one line, on stderr.
+//! Commands write their result to stdout, and errors and notes to stderr, one line each. `coterie
+//! --help` lists the exit codes.
 
 mod access;
 mod backup;
@@ -13,20 +14,26 @@ mod dev;
 mod engine;
 mod failure;
 mod groups;
+mod help;
+mod import;
 mod inspect;
 mod keyspace;
 mod lock;
 mod logging;
 mod login;
+mod membership;
 mod operator;
 mod output;
+#[cfg(test)]
+mod reference;
 mod repair;
-mod reshape;
+mod row_format;
 mod scan;
 mod serve;
 mod settings;
 mod signal;
 mod status;
+mod watch;
 
 use std::ffi::{OsStr, OsString};
 use std::process::ExitCode;
@@ -37,13 +44,13 @@ use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 use tokio::runtime::{Builder, Runtime};
 
-use crate::cli::connection::{Cluster, SecurityArgs};
+use crate::cli::connection::{ClusterEndpoints, SecurityArgs};
 use crate::cli::failure::{Failure, Result};
 use crate::cli::groups::view::parse_group;
-use crate::cli::output::Output;
+use crate::cli::output::OutputFormat;
 use crate::config::units::parse_duration;
 
-/// The command line.
+/// The parsed command line.
 #[derive(Debug, Parser)]
 #[command(name = "coterie", version, about, after_help = failure::EXIT_CODES)]
 #[command(propagate_version = true)]
@@ -54,11 +61,11 @@ struct Cli {
     command: Command,
 }
 
-/// How to reach a cluster and how to show what it says.
+/// Global options for connecting to a cluster and formatting output.
 #[derive(Debug, clap::Args)]
-#[command(next_help_heading = "Talking to a cluster")]
+#[command(next_help_heading = "Client options")]
 struct ClientArgs {
-    /// Nodes to ask; the next is tried when one cannot be reached or takes no requests.
+    /// Connect to these nodes. If one is unreachable or not serving, the next is tried.
     #[arg(
         id = "client-nodes",
         long = "node",
@@ -70,144 +77,148 @@ struct ClientArgs {
     nodes: Vec<String>,
     #[command(flatten)]
     security: SecurityArgs,
-    /// How long to wait for an answer, such as 500ms; without it the node's own limit holds, and
-    /// one that shows no sign of life for 5s is given up.
+    /// Request timeout, such as 500ms [default: the node's timeout, or 5s if the node is
+    /// unresponsive].
     #[arg(long, global = true, value_name = "DURATION", value_parser = positive_duration)]
     timeout: Option<Duration>,
-    /// The form of what is printed.
+    /// Output format.
     #[arg(long, global = true, value_enum, default_value_t)]
-    output: Output,
+    output: OutputFormat,
 }
 
-/// A duration above zero, for flags.
+/// Parses a duration argument that must be greater than zero.
 fn positive_duration(text: &str) -> Result<Duration, String> {
     match parse_duration(text)? {
-        Duration::ZERO => Err(String::from("give more than 0")),
+        Duration::ZERO => Err(String::from("must be greater than 0")),
         duration => Ok(duration),
     }
 }
 
-/// A runtime with so many threads, or one for each core.
-fn runtime(threads: Option<usize>) -> Result<Runtime> {
+/// Creates a multi-threaded runtime with `threads` workers, or one per core.
+fn build_multi_thread_runtime(threads: Option<usize>) -> Result<Runtime> {
     let mut runtime = Builder::new_multi_thread();
     if let Some(threads) = threads {
         runtime.worker_threads(threads);
     }
-    runtime.enable_all().build().map_err(Failure::cannot("start"))
+    runtime.enable_all().build().map_err(Failure::with_action_context("start the async runtime"))
 }
 
-fn runtime_of_this_thread() -> Result<Runtime> {
-    Builder::new_current_thread().enable_all().build().map_err(Failure::cannot("start"))
+fn build_current_thread_runtime() -> Result<Runtime> {
+    Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .map_err(Failure::with_action_context("start the async runtime"))
 }
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Run a node. Without --seeds it founds a cluster (or resumes); with --seeds it joins one.
+    /// Run a node. Without --seeds, bootstrap a new cluster or resume an existing one; with
+    /// --seeds, join a cluster.
     Serve(serve::ServeArgs),
-    /// Run a whole cluster on this machine, one process a node, until Ctrl-C.
+    /// Run a local development cluster, with one process per node.
     Dev(dev::DevArgs),
     #[command(flatten)]
     Data(data::DataCommand),
-    /// List the keys of a keyspace: by partition, and within one in the order of their bytes.
+    /// List the keys of a keyspace, ordered by partition and then by key.
     Scan(scan::ScanArgs),
-    /// Print what changes in a strong keyspace, one line for each change, until it is stopped.
-    Watch(scan::WatchArgs),
-    /// Run a command while it holds a lock of a strong keyspace, and end with its exit code.
+    /// Stream the changes to a strong keyspace, one per line.
+    Watch(watch::WatchArgs),
+    /// Run a command while holding a lock in a strong keyspace, and exit with its exit code.
     Lock(lock::LockArgs),
-    /// Say what is wrong with the cluster, and show its nodes, keyspaces and long work.
+    /// Show cluster health, nodes, keyspaces and running tasks.
     Status {
-        /// Also show the asked node's own view: ids, addresses, hot keys and background work.
+        /// Also show the contacted node's details: IDs, addresses, hot keys and background work.
         #[arg(short, long)]
         verbose: bool,
     },
-    /// Show the load of each node and keyspace, live, until Ctrl-C.
+    /// Show the live load of each node and keyspace.
     Top {
-        /// End after so many pictures. They follow each other every two seconds.
+        /// Exit after this many updates. The display updates every two seconds.
         #[arg(short = 'n', long, value_name = "COUNT")]
         #[arg(value_parser = clap::value_parser!(u64).range(1..))]
         count: Option<u64>,
     },
-    /// Show how the ring is shared out, or where one key lies.
+    /// Show partition ownership, or the replicas of one key.
     Ring {
         /// Show the preference list of this key.
         key: Option<String>,
-        /// The key's keyspace; the default keyspace unless named.
+        /// Use this keyspace instead of the default keyspace.
         #[arg(short, long, value_name = "NAME", requires = "key")]
         keyspace: Option<String>,
     },
-    /// Show each replica's version, size and age of a key, and whether they agree.
+    /// Compare the version, size and age of a key across its replicas.
     Inspect(inspect::InspectArgs),
-    /// Show the settings of running nodes, and change some without a restart.
+    /// Show or change the settings of running nodes.
     Config(settings::ConfigArgs),
-    /// Have all nodes compare their replicas now and copy what differs; waits until they have.
+    /// Run anti-entropy repair on all nodes now, and wait for it to finish.
     Repair(repair::RepairArgs),
-    /// Take a node out of service for a while, or have it shut somebody out.
+    /// Drain or resume a node, or edit its deny list.
     #[command(subcommand)]
     Node(NodeCommand),
-    /// Write, show, check, delete and schedule backups.
+    /// Create, list, verify, delete and schedule backups.
     #[command(subcommand)]
     Backup(backup::BackupCommand),
-    /// Restore keyspaces from a backup, into new ones unless it is said otherwise.
+    /// Restore keyspaces from a backup. By default, the keyspaces must not exist yet.
     Restore(backup::RestoreArgs),
-    /// Print the keys of a keyspace for other programs and `import`, one JSON object on each line.
+    /// Export a keyspace to stdout as JSON Lines.
     Export(scan::ExportArgs),
-    /// Write keys that `export` has printed, from stdin. The keyspace must exist.
+    /// Import the output of `export` from stdin into an existing keyspace.
     Import(data::KeyspaceArg),
-    /// Look at the cluster's members and change them.
+    /// Manage cluster membership, upgrades and security.
     #[command(subcommand)]
     Cluster(ClusterCommand),
-    /// Create, show, change and drop keyspaces.
+    /// Manage keyspaces.
     #[command(subcommand)]
     Keyspace(keyspace::KeyspaceCommand),
-    /// Look at the Raft groups of strong keyspaces, and at the system group.
+    /// Inspect or recover Raft groups.
     #[command(subcommand)]
     Raft(RaftCommand),
-    /// Say who leads.
+    /// Manage Raft leadership.
     #[command(subcommand)]
     Leader(LeaderCommand),
-    /// Log in with a code; later commands that ask these nodes are made as this user.
+    /// Log in with a login code, and save the token for later commands.
     Login(login::LoginArgs),
-    /// Forget a login and end its token.
+    /// Revoke the saved token and remove the login.
     Logout {
-        /// A node of the cluster, instead of --node.
+        /// The node to log out from. Overrides --node.
         #[arg(value_name = "HOST:PORT")]
         node: Option<String>,
     },
-    /// Show whom the cluster takes you for.
+    /// Show the current user and their roles.
     Whoami,
-    /// Create, show, change and drop users.
+    /// Manage users.
     #[command(subcommand)]
     User(access::UserCommand),
-    /// Create, show, change and drop roles, which say what users may do.
+    /// Manage roles and their permissions.
     #[command(subcommand)]
     Role(access::RoleCommand),
-    /// Make, show and end the tokens by which users are known.
+    /// Manage authentication tokens.
     #[command(subcommand)]
     Token(access::TokenCommand),
-    /// Work on the storage engine of a stopped node.
+    /// Migrate or compact the storage engine of a stopped node.
     #[command(subcommand)]
     Engine(engine::EngineCommand),
-    /// Load a cluster and measure throughput and latency.
+    /// Benchmark a cluster's throughput and latency.
     Bench(bench::args::BenchArgs),
-    /// Print a completion script for a shell.
+    /// Generate a shell completion script.
     Completions {
-        /// The shell.
+        /// The shell to generate the script for.
         shell: clap_complete::Shell,
     },
 }
 
 #[derive(Debug, Subcommand)]
 enum RaftCommand {
-    /// Show each group's leader, term, indexes and replicas, as all members tell of them.
+    /// Show the leader, term, log indexes and replicas of each group.
     Status {
-        /// Show this group, replica by replica: a partition's number, or system.
+        /// Show the replicas of this group: a partition number, or `system`.
         #[arg(value_name = "PARTITION", value_parser = parse_group)]
         group: Option<u32>,
     },
-    /// Have groups that lost their majority for good go on with what one node has. Writes may be
-    /// lost: first it says which groups, and asks.
+    /// Force recovery of groups that have permanently lost their majority. Acknowledged writes may
+    /// be lost. Shows the plan and prompts first.
     Recover {
-        /// Do not ask.
+        /// Skip the confirmation prompt.
         #[arg(long)]
         yes: bool,
     },
@@ -215,55 +226,58 @@ enum RaftCommand {
 
 #[derive(Debug, Subcommand)]
 enum LeaderCommand {
-    /// Have another node lead a group. It keeps the group for five minutes at least.
+    /// Transfer leadership of a Raft group. Automatic leader balancing does not undo the transfer
+    /// for at least five minutes.
     Transfer {
-        /// A partition's number, or system.
+        /// A partition number, or `system`.
         #[arg(value_name = "PARTITION", value_parser = parse_group)]
         group: u32,
-        /// The node that is to lead, by name or id; it must have a voting replica.
+        /// The name or ID of the new leader. It must be a voter in the group.
         node: String,
     },
 }
 
 #[derive(Debug, Subcommand)]
 enum NodeCommand {
-    /// Have other nodes lead its groups and serve its clients, until it is resumed or restarted.
+    /// Move Raft leadership and clients off a node until it is resumed or restarted.
     Drain {
-        /// Its name or id; the node that is asked unless it is said.
+        /// The node name or ID [default: the contacted node].
         node: Option<String>,
     },
-    /// Have a drained node serve clients and lead groups again.
+    /// Return a drained node to service.
     Resume {
-        /// Its name or id; the node that is asked unless it is said.
+        /// The node name or ID [default: the contacted node].
         node: Option<String>,
     },
-    /// Have this node alone serve somebody no more, at once and without a majority.
+    /// Block a user, token or node on the contacted node only. Takes effect immediately and works
+    /// without a majority.
     Deny(access::DenyArgs),
-    /// Have this node serve somebody again.
+    /// Unblock a user, token or node on the contacted node.
     Allow(access::DenyArgs),
 }
 
 #[derive(Debug, Subcommand)]
 enum ClusterCommand {
-    /// Show the members as a node sees them, and their part in the system group.
+    /// List the members and their roles in the system group, as seen by the contacted node.
     Members,
     #[command(flatten)]
-    Reshape(reshape::ReshapeCommand),
-    /// Make a token by which new nodes join a secure cluster, for 30 minutes. `coterie token list`
-    /// shows it, and `coterie token drop` ends it.
+    Membership(membership::MembershipCommand),
+    /// Create a join token for adding nodes to a secure cluster. It expires after 30 minutes;
+    /// revoke it earlier with `coterie token drop`.
     Token {
-        /// How many nodes it is for.
+        /// Allow this many nodes to join with the token.
         #[arg(long, value_name = "COUNT", default_value_t = 2)]
         #[arg(value_parser = clap::value_parser!(u32).range(1..=1000))]
         nodes: u32,
     },
-    /// Have a new authority sign the certificates of nodes. Clients have a week to learn it.
-    RenewAuthority,
-    /// Use the newest protocol that all nodes speak; the program before cannot come back then.
+    /// Rotate the CA that signs node certificates. Clients have one week to fetch the new CA.
+    RotateCa,
+    /// Finalize an upgrade by switching to the newest protocol version that all nodes support.
+    /// Downgrading is not possible afterward.
     Finalize,
-    /// Have all nodes serve only users from now on, each by its rights. It cannot be taken back.
+    /// Enable authentication and permission checks on all nodes. This cannot be undone.
     Secure {
-        /// Do not ask.
+        /// Skip the confirmation prompt.
         #[arg(long)]
         yes: bool,
     },
@@ -271,69 +285,83 @@ enum ClusterCommand {
 
 /// Runs the command line and returns its exit code.
 pub fn main() -> ExitCode {
-    match run(parse(std::env::args_os()).unwrap_or_else(|error| error.exit())) {
+    match run(parse_command_line(std::env::args_os()).unwrap_or_else(|error| error.exit())) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
-            output::note(format_args!("error: {failure}"));
+            output::print_diagnostic(format_args!("error: {failure}"));
             ExitCode::from(failure.exit as u8)
         }
     }
 }
 
-/// Reads a command line. Options that a command has no use for are refused: whoever gives one means
-/// something by it, as in `coterie dev --node 5`.
-fn parse<W: Into<OsString> + Clone>(words: impl Iterator<Item = W>) -> Result<Cli, clap::Error> {
-    let mut grammar = Cli::command();
-    let matches = grammar.try_get_matches_from_mut(words)?;
-    if let Some(problem) = idle_option(&grammar, &matches) {
-        return Err(grammar.error(ErrorKind::ArgumentConflict, problem));
+/// Returns the definition of the command line, including the help layout.
+fn cli_definition() -> clap::Command {
+    help::with_headings_and_examples(Cli::command())
+}
+
+/// Parses a command line.
+///
+/// Global options that the subcommand would ignore are rejected, because they usually indicate a
+/// mistake, as in `coterie dev --node 5`.
+fn parse_command_line<W: Into<OsString> + Clone>(
+    args: impl Iterator<Item = W>,
+) -> Result<Cli, clap::Error> {
+    let mut command = cli_definition();
+    let matches = command.try_get_matches_from_mut(args)?;
+    if let Some(message) = find_unused_option(&command, &matches) {
+        return Err(command.error(ErrorKind::ArgumentConflict, message));
     }
-    if let Some(problem) = empty_name(&matches) {
-        return Err(grammar.error(ErrorKind::InvalidValue, problem));
+    if let Some(message) = find_empty_argument(&matches) {
+        return Err(command.error(ErrorKind::InvalidValue, message));
     }
     Cli::from_arg_matches(&matches)
 }
 
-/// Arguments without which a command means more: all keyspaces, all keys, all tokens.
-const NAMES: [&str; 8] =
+/// Arguments for which an empty string is rejected. An empty value would be treated as if the
+/// argument were omitted, and the command would then apply to all keyspaces, keys or tokens.
+const NON_EMPTY_ARGS: [&str; 8] =
     ["keyspace", "watched_keyspace", "prefix", "user", "id", "backup", "destination", "into"];
 
-/// Says which name was given and is empty, as that of an unset variable of a shell is.
-fn empty_name(matches: &ArgMatches) -> Option<String> {
+/// Returns an error message if one of [`NON_EMPTY_ARGS`] was passed as an empty string, typically
+/// from an unset shell variable.
+fn find_empty_argument(matches: &ArgMatches) -> Option<String> {
     let (_, matches) = matches.subcommand()?;
     let is_empty = |name: &&str| {
         let mut values = matches.try_get_raw(name).ok().flatten().into_iter().flatten();
         values.any(OsStr::is_empty) && matches.value_source(name) == Some(ValueSource::CommandLine)
     };
-    let Some(name) = NAMES.into_iter().find(is_empty) else { return empty_name(matches) };
+    let Some(name) = NON_EMPTY_ARGS.into_iter().find(is_empty) else {
+        return find_empty_argument(matches);
+    };
     let name = name.trim_start_matches("watched_");
-    Some(format!("the {name} is empty; leave it out if you mean none in particular"))
+    Some(format!("the {name} argument is empty; provide a value or omit the argument"))
 }
 
-/// Says which option of those that talk to a cluster, the global ones, was given to a command that
-/// talks to none.
-fn idle_option(grammar: &clap::Command, matches: &ArgMatches) -> Option<String> {
+/// Returns an error message if a global client option was passed to a subcommand that does not use
+/// it.
+fn find_unused_option(cli: &clap::Command, matches: &ArgMatches) -> Option<String> {
     let command = matches.subcommand_name()?;
-    let is_idle = |arg: &&Arg| match command {
+    let is_unused = |arg: &&Arg| match command {
         "dev" | "engine" => arg.is_global_set() && arg.get_long() != Some("output"),
         "serve" | "completions" => arg.is_global_set(),
         _ => false,
     };
-    let is_given =
+    let is_explicit =
         |arg: &&Arg| matches.value_source(arg.get_id().as_str()) == Some(ValueSource::CommandLine);
-    let option = grammar.get_arguments().filter(is_idle).find(is_given)?.get_long()?;
-    let meant = match (command, option) {
-        ("dev", "node") => "; --nodes says how many nodes it starts",
-        ("serve", "node") => "; --name is the node's name, --seeds are the nodes to join",
-        ("serve", "ca" | "cert" | "cert-key") => "; --tls-ca, --tls-cert, --tls-key are its",
+    let option = cli.get_arguments().filter(is_unused).find(is_explicit)?.get_long()?;
+    let suggestion = match (command, option) {
+        ("dev", "node") => "; use --nodes to set the number of nodes",
+        ("serve", "node") => "; use --name to name the node, or --seeds to join a cluster",
+        ("serve", "ca" | "cert" | "cert-key") => "; use --tls-ca, --tls-cert and --tls-key",
         ("dev", "ca" | "cert" | "cert-key") => {
-            "; --tls-ca, --tls-cert, --tls-key are its nodes', and stand after `--`"
+            "; use --tls-ca, --tls-cert and --tls-key after `--`"
         }
         _ => "",
     };
-    Some(format!("`coterie {command}` asks no cluster and takes no --{option}{meant}"))
+    Some(format!("`coterie {command}` does not accept --{option}{suggestion}"))
 }
 
+/// Runs the subcommand of the parsed command line.
 fn run(cli: Cli) -> Result<()> {
     let Cli { mut client, command } = cli;
     if let Command::Login(login::LoginArgs { node: Some(node), .. })
@@ -342,16 +370,18 @@ fn run(cli: Cli) -> Result<()> {
         client.nodes = vec![node.clone()];
     }
     match command {
-        // A login says itself whom to trust, and a local cluster may make its certificates first.
+        // These commands do not load client credentials here. `serve`, `completions` and `engine`
+        // are not clients, `login` sets up TLS itself, and `dev` may have to create its
+        // certificates first.
         Command::Serve(_)
         | Command::Dev(_)
         | Command::Completions { .. }
         | Command::Login(_)
         | Command::Engine(_) => {}
         _ => {
-            client.security.check_as_node()?;
-            let login = login::find(&client.nodes, &client.security)?;
-            connection::secure(&client.security, login)?;
+            client.security.check_node_certificate()?;
+            let login = login::find_saved_login(&client.nodes, &client.security)?;
+            connection::init_security(&client.security, login)?;
         }
     }
     match command {
@@ -361,76 +391,96 @@ fn run(cli: Cli) -> Result<()> {
         Command::Bench(args) => {
             bench::args::run(args, &client.nodes, client.timeout, client.output)
         }
-        Command::Completions { shell } => completions(shell),
-        command => ask(&client, command),
+        Command::Completions { shell } => print_completions(shell),
+        command => run_client_command(&client, command),
     }
 }
 
-/// Runs a command that asks a cluster one thing. One thread is enough for that.
-fn ask(client: &ClientArgs, command: Command) -> Result<()> {
-    let cluster = Cluster::new(&client.nodes, client.timeout)?;
+/// Runs a client command on a single-threaded runtime.
+fn run_client_command(client: &ClientArgs, command: Command) -> Result<()> {
+    let cluster = ClusterEndpoints::new(&client.nodes, client.timeout)?;
     let out = client.output;
-    runtime_of_this_thread()?.block_on(async {
-        let done = match command {
+    build_current_thread_runtime()?.block_on(async {
+        let result = match command {
             Command::Data(command) => data::run(&cluster, command, out).await,
-            Command::Scan(args) => scan::scan(&cluster, args, out).await,
-            Command::Watch(args) => scan::watch(&cluster, args, out).await,
+            Command::Scan(args) => scan::run_scan(&cluster, args, out).await,
+            Command::Watch(args) => watch::run_watch(&cluster, args, out).await,
             Command::Lock(args) => lock::run(&cluster, args).await,
-            Command::Ring { key, keyspace } => operator::ring(&cluster, key, keyspace, out).await,
+            Command::Ring { key, keyspace } => {
+                operator::show_ring(&cluster, key, keyspace, out).await
+            }
             Command::Inspect(args) => inspect::run(&cluster, args, out).await,
             Command::Config(args) => settings::run(&cluster, args, out).await,
             Command::Repair(args) => repair::run(&cluster, args, out).await,
             Command::Node(command) => match command {
-                NodeCommand::Drain { node } => operator::drain(&cluster, node, false, out).await,
-                NodeCommand::Resume { node } => operator::drain(&cluster, node, true, out).await,
-                NodeCommand::Deny(of) => access::admit(&cluster, of, false, out).await,
-                NodeCommand::Allow(of) => access::admit(&cluster, of, true, out).await,
+                NodeCommand::Drain { node } => {
+                    operator::drain_or_resume(&cluster, node, false, out).await
+                }
+                NodeCommand::Resume { node } => {
+                    operator::drain_or_resume(&cluster, node, true, out).await
+                }
+                NodeCommand::Deny(args) => {
+                    access::update_deny_list(&cluster, args, false, out).await
+                }
+                NodeCommand::Allow(args) => {
+                    access::update_deny_list(&cluster, args, true, out).await
+                }
             },
-            Command::Export(args) => scan::export(&cluster, args).await,
-            Command::Import(of) => scan::import(&cluster, of, out).await,
+            Command::Export(args) => scan::run_export(&cluster, args).await,
+            Command::Import(args) => import::run_import(&cluster, args, out).await,
             Command::Backup(command) => backup::run(&cluster, command, out).await,
             Command::Restore(args) => backup::restore(&cluster, args, out).await,
             Command::Cluster(command) => match command {
-                ClusterCommand::Members => operator::members(&cluster, out).await,
-                ClusterCommand::Reshape(command) => reshape::run(&cluster, command, out).await,
-                ClusterCommand::Token { nodes } => login::join_token(&cluster, nodes, out).await,
-                ClusterCommand::RenewAuthority => login::renew_authority(&cluster, out).await,
-                ClusterCommand::Finalize => operator::finalize(&cluster, out).await,
-                ClusterCommand::Secure { yes } => access::secure(&cluster, yes, out).await,
+                ClusterCommand::Members => operator::list_members(&cluster, out).await,
+                ClusterCommand::Membership(command) => {
+                    membership::run(&cluster, command, out).await
+                }
+                ClusterCommand::Token { nodes } => {
+                    login::create_join_token(&cluster, nodes, out).await
+                }
+                ClusterCommand::RotateCa => login::rotate_ca(&cluster, out).await,
+                ClusterCommand::Finalize => operator::finalize_upgrade(&cluster, out).await,
+                ClusterCommand::Secure { yes } => {
+                    access::enable_authentication(&cluster, yes, out).await
+                }
             },
             Command::Keyspace(command) => keyspace::run(&cluster, command, out).await,
             Command::Login(args) => login::log_in(&cluster, args, &client.security, out).await,
             Command::Logout { .. } => login::log_out(&cluster, out).await,
-            Command::Whoami => access::who_am_i(&cluster, out).await,
-            Command::User(command) => access::user(&cluster, command, out).await,
-            Command::Role(command) => access::role(&cluster, command, out).await,
-            Command::Token(command) => access::token(&cluster, command, out).await,
+            Command::Whoami => access::print_current_user(&cluster, out).await,
+            Command::User(command) => access::run_user_command(&cluster, command, out).await,
+            Command::Role(command) => access::run_role_command(&cluster, command, out).await,
+            Command::Token(command) => access::run_token_command(&cluster, command, out).await,
             Command::Raft(command) => match command {
-                RaftCommand::Status { group } => groups::status(&cluster, group, out).await,
-                RaftCommand::Recover { yes } => groups::recovery::recover(&cluster, yes, out).await,
+                RaftCommand::Status { group } => {
+                    groups::show_raft_status(&cluster, group, out).await
+                }
+                RaftCommand::Recover { yes } => {
+                    groups::recovery::run_forced_recovery(&cluster, yes, out).await
+                }
             },
             Command::Leader(LeaderCommand::Transfer { group, node }) => {
-                groups::transfer(&cluster, group, node, out).await
+                groups::transfer_leadership(&cluster, group, node, out).await
             }
-            Command::Top { count } => status::top(&cluster, count, out).await,
-            Command::Status { verbose } => status::status(&cluster, verbose, out).await,
-            // They ask no cluster in this way.
+            Command::Top { count } => status::run_top(&cluster, count, out).await,
+            Command::Status { verbose } => status::run_status(&cluster, verbose, out).await,
+            // `run` handles these commands itself and never passes them to this function.
             Command::Serve(_)
             | Command::Dev(_)
             | Command::Engine(_)
             | Command::Bench(_)
             | Command::Completions { .. } => Ok(()),
         };
-        done?;
-        cluster.refresh_authorities().await;
+        result?;
+        cluster.refresh_ca_certs().await;
         Ok(())
     })
 }
 
-fn completions(shell: clap_complete::Shell) -> Result<()> {
+fn print_completions(shell: clap_complete::Shell) -> Result<()> {
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut Cli::command(), "coterie", &mut script);
-    output::write(&script)
+    output::write_stdout(&script)
 }
 
 #[cfg(test)]
@@ -438,11 +488,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_command_line_is_well_formed() {
-        Cli::command().debug_assert();
+    fn clap_definition_is_valid() {
+        cli_definition().debug_assert();
     }
 
-    const ACCEPTED: [&str; 83] = [
+    const VALID_COMMAND_LINES: [&str; 83] = [
         "put k v",
         "put k -",
         "put k --w 2 --sloppy",
@@ -496,7 +546,7 @@ mod tests {
         "cluster members",
         "cluster finalize",
         "cluster token --nodes 5",
-        "cluster renew-authority",
+        "cluster rotate-ca",
         "--as-node data token create admin --login",
         "keyspace create orders --mode strong -n 3",
         "keyspace alter cache -r 1 -w 1",
@@ -529,16 +579,16 @@ mod tests {
         "serve --seeds a:1,b:2 --vnodes 64 --sloppy",
     ];
 
-    fn parse_line(line: &str) -> Result<Cli, clap::Error> {
-        parse(std::iter::once("coterie").chain(line.split(' ')))
+    fn parse_space_separated_args(line: &str) -> Result<Cli, clap::Error> {
+        parse_command_line(std::iter::once("coterie").chain(line.split(' ')))
     }
 
     #[test]
-    fn command_lines_are_accepted_or_refused() {
-        for line in ACCEPTED {
-            parse_line(line).unwrap_or_else(|error| panic!("{line}: {error}"));
+    fn valid_command_lines_parse_and_invalid_ones_are_rejected() {
+        for line in VALID_COMMAND_LINES {
+            parse_space_separated_args(line).unwrap_or_else(|error| panic!("{line}: {error}"));
         }
-        let refused = [
+        let rejected = [
             "put",
             "get k --level two",
             "get k -r 0",
@@ -566,11 +616,12 @@ mod tests {
             "backup verify /backups --backup-key-file key",
             "restore /backups --users -k orders",
         ];
-        for line in refused {
-            assert!(parse_line(line).is_err(), "{line} was accepted");
+        for line in rejected {
+            assert!(parse_space_separated_args(line).is_err(), "{line} was accepted");
         }
-        // Each ends with an empty word.
-        let widened = [
+        // Each of these command lines ends in a space, so splitting on spaces makes its last
+        // argument an empty string.
+        let empty_arguments = [
             "role grant support admin --keyspace ",
             "role revoke support read -k ",
             "role grant support read -k orders --prefix ",
@@ -583,15 +634,16 @@ mod tests {
             "put k v -k ",
             "token drop ",
         ];
-        for line in widened {
-            let error = parse_line(line).expect_err(line).to_string();
+        for line in empty_arguments {
+            let error = parse_space_separated_args(line).expect_err(line).to_string();
             assert!(error.contains("is empty"), "{line}: {error}");
         }
     }
 
     #[test]
-    fn what_looks_like_an_option_is_never_a_value() {
-        let put = format!("{:?}", parse_line("put k -ks").expect("an option").command);
+    fn unknown_flag_is_not_parsed_as_value() {
+        let put =
+            format!("{:?}", parse_space_separated_args("put k -ks").expect("an option").command);
         assert!(put.contains("value: None") && put.contains("name: \"s\""), "{put}");
         for line in [
             "put k --keyspce=s",
@@ -604,29 +656,32 @@ mod tests {
             "update-set k --add x --remove --keyspce=s",
             "increment k -x",
         ] {
-            assert!(parse_line(line).is_err(), "{line} was accepted");
+            assert!(parse_space_separated_args(line).is_err(), "{line} was accepted");
         }
     }
 
     #[test]
-    fn options_that_a_command_has_no_use_for_are_refused() {
-        for (line, told) in [
-            ("dev --node 5", "takes no --node; --nodes says"),
-            ("--node 5 dev", "takes no --node; --nodes says"),
-            ("dev --timeout 5s", "takes no --timeout"),
-            ("dev --ca ca.pem", "takes no --ca; --tls-ca"),
-            ("serve --node a", "takes no --node; --name is"),
-            ("serve --output json", "takes no --output"),
-            ("serve --ca ca.pem", "takes no --ca; --tls-ca"),
-            ("completions bash --timeout 1s", "takes no --timeout"),
+    fn unused_global_options_are_rejected() {
+        for (line, expected) in [
+            ("dev --node 5", "does not accept --node; use --nodes"),
+            ("--node 5 dev", "does not accept --node; use --nodes"),
+            ("dev --timeout 5s", "does not accept --timeout"),
+            ("dev --ca ca.pem", "does not accept --ca; use --tls-ca"),
+            ("serve --node a", "does not accept --node; use --name"),
+            ("serve --output json", "does not accept --output"),
+            ("serve --ca ca.pem", "does not accept --ca; use --tls-ca"),
+            ("completions bash --timeout 1s", "does not accept --timeout"),
         ] {
-            let error = parse_line(line).err().map(|error| error.to_string());
-            assert!(error.as_ref().is_some_and(|error| error.contains(told)), "{line}: {error:?}");
+            let error = parse_space_separated_args(line).err().map(|error| error.to_string());
+            assert!(
+                error.as_ref().is_some_and(|error| error.contains(expected)),
+                "{line}: {error:?}"
+            );
         }
     }
 
     #[test]
-    fn nodes_may_be_repeated_or_separated_by_commas() {
+    fn node_flag_accepts_repeated_and_comma_separated_values() {
         let line = "coterie status --node a:1,b:2 --node c:3";
         let cli = Cli::try_parse_from(line.split(' ')).expect("parses");
         assert_eq!(cli.client.nodes, ["a:1", "b:2", "c:3"]);

@@ -1,4 +1,4 @@
-//! The output of commands: to stdout, in a form for people or for programs.
+//! Output formatting for the CLI: tables, JSON, notes on stderr and progress bars.
 
 use std::fmt::Display;
 use std::io::{self, Write};
@@ -13,17 +13,21 @@ use crate::cli::failure::{Failure, Result};
 use crate::client::Receipt;
 use crate::types::hex;
 
-/// The form of what is printed.
+/// The output format.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
-pub(crate) enum Output {
-    /// For people.
+pub(crate) enum OutputFormat {
+    /// Human-readable text.
     #[default]
     Table,
-    /// For programs.
+    /// JSON, for scripts.
     Json,
 }
 
-/// Fields of a message in JSON, each under its own name, and others beside them.
+/// Builds a JSON object from the listed fields of a struct, followed by extra `"name": value`
+/// pairs.
+///
+/// For example, `fields!(response => failed, "name": name)` produces `{"failed": response.failed,
+/// "name": name}`.
 macro_rules! fields {
     ($of:expr => $($field:ident)* $(, $name:literal: $value:expr)* $(,)?) => {
         serde_json::json!({ $(stringify!($field): $of.$field,)* $($name: $value,)* })
@@ -31,112 +35,138 @@ macro_rules! fields {
 }
 pub(crate) use fields;
 
-/// A table of messages. Each column has its header, as for [`table`], and its cell: a field of the
-/// message, or in parentheses what is made of it.
+/// Formats a list of items as a table with one row per item.
+///
+/// Each column is given as a header (see [`format_table`]), followed by either a field of the item
+/// or an expression in parentheses. For example: `columns!(nodes, node => "NODE" name, "ZONE"
+/// (or_dash(&node.zone)))`.
 macro_rules! columns {
     (@ $of:ident $field:ident) => { $of.$field.to_string() };
     (@ $of:ident ($made:expr)) => { $made.to_string() };
     ($items:expr, $of:ident => $($header:literal $cell:tt),* $(,)?) => {{
         let rows = IntoIterator::into_iter($items);
         let rows = rows.map(|$of| vec![$($crate::cli::output::columns!(@ $of $cell)),*]);
-        $crate::cli::output::table(&[$($header),*], rows.collect())
+        $crate::cli::output::format_table(&[$($header),*], rows.collect())
     }};
 }
 pub(crate) use columns;
 
-pub(crate) fn each<T>(items: &[T], json: impl Fn(&T) -> Value) -> Value {
+/// Maps `items` to a JSON array.
+pub(crate) fn json_array<T>(items: &[T], json: impl Fn(&T) -> Value) -> Value {
     items.iter().map(json).collect()
 }
 
-impl Output {
-    pub(crate) fn print(
+impl OutputFormat {
+    /// Prints a command's result to stdout. Calls the `json` closure to build the output in JSON
+    /// format, and the `text` closure in table format.
+    pub(crate) fn print_result(
         self,
         json: impl FnOnce() -> Value,
         text: impl FnOnce() -> String,
     ) -> Result<()> {
         match self {
-            Output::Json => self::json(&json()),
-            Output::Table => line(&text()),
+            OutputFormat::Json => self::print_json(&json()),
+            OutputFormat::Table => print_line(&text()),
         }
     }
 }
 
-/// Writes bytes to stdout; a reader that went away is no failure.
-pub(crate) fn write(bytes: &[u8]) -> Result<()> {
-    write_while_read(bytes).map(|_| ())
+/// Writes bytes to stdout. A broken pipe is not an error.
+pub(crate) fn write_stdout(bytes: &[u8]) -> Result<()> {
+    try_write_stdout(bytes).map(|_| ())
 }
 
-/// Writes bytes to stdout; false when the reader went away, so that no more need be made.
-pub(crate) fn write_while_read(bytes: &[u8]) -> Result<bool> {
+/// Writes bytes to stdout. Returns `false` on a broken pipe, so that the caller can stop producing
+/// output.
+pub(crate) fn try_write_stdout(bytes: &[u8]) -> Result<bool> {
     let mut stdout = io::stdout().lock();
     match stdout.write_all(bytes).and_then(|()| stdout.flush()) {
         Ok(()) => Ok(true),
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(false),
-        Err(error) => Err(Failure::failed(format!("cannot write to stdout: {error}"))),
+        Err(error) => Err(Failure::from_message(format!("cannot write to stdout: {error}"))),
     }
 }
 
-/// How long a reader that stands still, such as a pager, may hold up who tells something.
+/// How long a write of log or diagnostic output waits for a stalled reader, such as a pager, before
+/// the output is dropped.
 const READER_WAIT_MS: i32 = 100;
-/// Bytes that a pipe takes without a wait when it takes any (`PIPE_BUF` of Linux).
-const PIECE_BYTES: usize = 4096;
+/// The number of bytes that a writable pipe accepts without blocking (`PIPE_BUF` on Linux).
+const CHUNK_BYTES: usize = 4096;
 
-/// Tells people something beside what was asked for: a line on stderr.
-pub(crate) fn note(text: impl Display) {
-    tell(io::stderr().lock(), format!("{text}\n").as_bytes());
+/// Writes a diagnostic line to stderr.
+pub(crate) fn print_diagnostic(text: impl Display) {
+    write_best_effort(io::stderr().lock(), format!("{text}\n").as_bytes());
 }
 
-/// Writes what nobody may depend on. Nothing that is told ends or stops the program that tells it:
-/// what cannot be written, or is not read, is left out.
-pub(crate) fn tell(mut target: impl Write + AsFd, bytes: &[u8]) {
-    for piece in bytes.chunks(PIECE_BYTES) {
-        let written = is_read(target.as_fd()) && target.write_all(piece).is_ok();
+/// Writes informational output on a best-effort basis.
+///
+/// A node must not fail or hang because of its logs, so the remaining bytes are dropped if a write
+/// fails or the reader stalls.
+pub(crate) fn write_best_effort(mut target: impl Write + AsFd, bytes: &[u8]) {
+    for chunk in bytes.chunks(CHUNK_BYTES) {
+        let written = wait_until_writable(target.as_fd()) && target.write_all(chunk).is_ok();
         if !written || target.flush().is_err() {
             return;
         }
     }
 }
 
-/// Whether a write goes on at once, or soon. Once it did not, nobody waits until it does again.
-#[allow(unsafe_code, reason = "there is no safe call that asks whether a write would wait")]
-fn is_read(file: BorrowedFd<'_>) -> bool {
-    static STANDS_STILL: AtomicBool = AtomicBool::new(false);
-    let wait_ms = if STANDS_STILL.load(Ordering::Relaxed) { 0 } else { READER_WAIT_MS };
-    let mut asked = libc::pollfd { fd: file.as_raw_fd(), events: libc::POLLOUT, revents: 0 };
-    // SAFETY: the pointer is to one entry, as is said, which outlives the call.
-    let ready = unsafe { libc::poll(&raw mut asked, 1, wait_ms) };
-    STANDS_STILL.store(ready == 0, Ordering::Relaxed);
+/// Returns whether `file` becomes writable within [`READER_WAIT_MS`].
+///
+/// After one call has timed out, later calls check without waiting, until one of them finds its
+/// file writable. A stalled reader therefore delays the process only once.
+#[allow(unsafe_code, reason = "poll has no safe wrapper in std")]
+fn wait_until_writable(file: BorrowedFd<'_>) -> bool {
+    static STALLED: AtomicBool = AtomicBool::new(false);
+    let wait_ms = if STALLED.load(Ordering::Relaxed) { 0 } else { READER_WAIT_MS };
+    let mut poll_fd = libc::pollfd { fd: file.as_raw_fd(), events: libc::POLLOUT, revents: 0 };
+    // SAFETY: the pointer refers to one `pollfd`, matching the count, and outlives the call.
+    let ready = unsafe { libc::poll(&raw mut poll_fd, 1, wait_ms) };
+    STALLED.store(ready == 0, Ordering::Relaxed);
     ready != 0
 }
 
-/// Shows on a terminal how far something is, in this form.
-pub(crate) fn progress(template: &str) -> ProgressBar {
+/// Creates a progress bar from an `indicatif` template. It is drawn only on a terminal.
+pub(crate) fn new_progress_bar(template: &str) -> ProgressBar {
     let style = ProgressStyle::with_template(template);
     ProgressBar::new(0).with_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()))
 }
 
-pub(crate) fn line(text: &str) -> Result<()> {
-    write(format!("{}\n", text.trim_end_matches('\n')).as_bytes())
+pub(crate) fn print_line(text: &str) -> Result<()> {
+    write_stdout(format!("{}\n", text.trim_end_matches('\n')).as_bytes())
 }
 
-pub(crate) fn json(value: &Value) -> Result<()> {
-    line(&format!("{value:#}"))
+pub(crate) fn print_json(value: &Value) -> Result<()> {
+    print_line(&format!("{value:#}"))
 }
 
-/// A value in JSON: text as `value`; bytes that are none as `value_hex`.
-pub(crate) fn value_json(value: &[u8]) -> (&'static str, String) {
+/// Returns the name and contents of the JSON field that holds a stored value: `value` and the text
+/// if the bytes are UTF-8, or `value_hex` and hex digits otherwise.
+pub(crate) fn value_json_field(value: &[u8]) -> (&'static str, String) {
     match std::str::from_utf8(value) {
         Ok(text) => ("value", text.to_owned()),
         Err(_) => ("value_hex", hex(value)),
     }
 }
 
-pub(crate) fn print_receipt(out: Output, done: &str, key: &str, receipt: &Receipt) -> Result<()> {
-    out.print(|| answer_json(key, None, receipt), || receipt_text(done, receipt))
+/// Prints the receipt of a request on `key`, which is the node's report of how the request was
+/// served.
+pub(crate) fn print_receipt(
+    out: OutputFormat,
+    summary: &str,
+    key: &str,
+    receipt: &Receipt,
+) -> Result<()> {
+    out.print_result(|| key_response_json(key, None, receipt), || format_receipt(summary, receipt))
 }
 
-/// An answer with the fields that it has in HTTP.
-pub(crate) fn answer_json(key: &str, value: Option<(&str, String)>, receipt: &Receipt) -> Value {
+/// Builds the JSON output for a request on one key from the key, its value and the receipt. The
+/// fields are the same as in the HTTP API.
+pub(crate) fn key_response_json(
+    key: &str,
+    value: Option<(&str, String)>,
+    receipt: &Receipt,
+) -> Value {
     let mut body = json!(receipt);
     body["key"] = key.into();
     if let Some((name, text)) = value {
@@ -145,37 +175,42 @@ pub(crate) fn answer_json(key: &str, value: Option<(&str, String)>, receipt: &Re
     body
 }
 
-/// A receipt in one line, with what is not as usual.
-pub(crate) fn receipt_text(done: &str, receipt: &Receipt) -> String {
+/// Formats a receipt (the node's report of how a request was served) as one line. The line contains
+/// `summary`, the version, the consistency guarantee that was met, and details such as the expiry
+/// time or under-replication.
+pub(crate) fn format_receipt(summary: &str, receipt: &Receipt) -> String {
     let version = if receipt.version.is_empty() { "none" } else { &receipt.version };
-    let held = match (&receipt.consistency, &receipt.leader) {
-        (None, _) => quorum_text(receipt),
-        // Groups of strong keyspaces decide by their majorities.
+    let guarantee = match (&receipt.consistency, &receipt.leader) {
+        (None, _) => format_quorum_details(receipt),
+        // Only receipts from strong keyspaces have a consistency level. Strong keyspaces always use
+        // a Raft majority, so print the consistency level instead of replica counts.
         (Some(consistency), None) => consistency.clone(),
-        (Some(consistency), Some(leader)) => format!("{consistency}, led by {leader}"),
+        (Some(consistency), Some(leader)) => format!("{consistency}, leader {leader}"),
     };
-    let fewer = if receipt.under_replicated { ", fewer members than replicas wanted" } else { "" };
-    let ends = |end| format!(", expires at {end} ms of Unix time");
-    let ends = receipt.expires_at_ms.map(ends).unwrap_or_default();
-    format!("{done}: version {version}, {held}{ends}{fewer}")
+    let under_replicated = if receipt.under_replicated { ", under-replicated" } else { "" };
+    let expiry = |expires_at_ms| format!(", expires at {expires_at_ms} (Unix time in ms)");
+    let expiry = receipt.expires_at_ms.map(expiry).unwrap_or_default();
+    format!("{summary}: version {version}, {guarantee}{expiry}{under_replicated}")
 }
 
-/// The part of that line about the replicas of a quorum keyspace.
-fn quorum_text(receipt: &Receipt) -> String {
+/// Formats the replica details of a receipt from a quorum keyspace.
+fn format_quorum_details(receipt: &Receipt) -> String {
     let Receipt { acknowledged, replicas, required, .. } = receipt;
     let mut text = format!("{} of {replicas} replicas ({required} required)", acknowledged.len());
-    let mut add = |what: &str, nodes: &[String]| {
+    let mut add = |label: &str, nodes: &[String]| {
         if !nodes.is_empty() {
-            text.push_str(&format!(", {what} {}", nodes.join(" ")));
+            text.push_str(&format!(", {label} {}", nodes.join(" ")));
         }
     };
     add("hinted for", &receipt.hinted);
     add("sloppy: fallbacks", &receipt.fallbacks);
     add("repaired", &receipt.repaired);
     for unseen in &receipt.unseen {
-        // Versions of quorum keyspaces are compared as text.
-        let fate = if *unseen < receipt.version { "replaced" } else { "was replaced by" };
-        text.push_str(&format!(", {fate} concurrent version {unseen}"));
+        // `unseen` is the version of another write that was concurrent with this one. The higher
+        // version wins. Versions in quorum keyspaces sort lexicographically, so the strings can be
+        // compared directly.
+        let relation = if *unseen < receipt.version { "replaced" } else { "was replaced by" };
+        text.push_str(&format!(", {relation} concurrent version {unseen}"));
     }
     if let Some(siblings) = receipt.siblings.filter(|siblings| *siblings > 1) {
         text.push_str(&format!(", one of {siblings} siblings"));
@@ -183,8 +218,14 @@ fn quorum_text(receipt: &Receipt) -> String {
     text
 }
 
-/// A table without borders. Columns with a `>` before their header are aligned right.
-pub(crate) fn table(header: &[&str], rows: Vec<Vec<String>>) -> String {
+/// Formats a number with a noun that has a regular plural, such as "1 byte" or "2 bytes".
+pub(crate) fn format_count<N: Display + PartialEq + From<u8>>(number: N, noun: &str) -> String {
+    let suffix = if number == N::from(1) { "" } else { "s" };
+    format!("{number} {noun}{suffix}")
+}
+
+/// Formats a borderless table. A header that starts with `>` right-aligns its column.
+pub(crate) fn format_table(header: &[&str], rows: Vec<Vec<String>>) -> String {
     let mut table = Table::new();
     let names: Vec<&str> = header.iter().map(|name| name.trim_start_matches('>')).collect();
     table.load_style(presets::NOTHING).set_header(names).add_rows(rows);
@@ -204,25 +245,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_nobody_reads_holds_nobody_up() {
+    fn best_effort_write_does_not_block_on_stalled_reader() {
         let (reader, writer) = io::pipe().expect("a pipe");
-        tell(&writer, b"read");
-        tell(&writer, &vec![b'x'; 1 << 20]);
-        tell(&writer, b"left out");
+        write_best_effort(&writer, b"read");
+        write_best_effort(&writer, &vec![b'x'; 1 << 20]);
+        write_best_effort(&writer, b"dropped");
         drop(reader);
-        tell(&writer, b"nobody is there any more");
-        tell(std::fs::File::open("/dev/null").expect("opened to read"), b"refused");
+        write_best_effort(&writer, b"broken pipe");
+        write_best_effort(
+            std::fs::File::open("/dev/null").expect("opened read-only"),
+            b"write fails",
+        );
     }
 
     #[test]
-    fn tables_are_plain_columns() {
+    fn table_is_formatted_as_columns_without_borders() {
         let rows = vec![vec!["a".into(), "1".into()], vec!["bcd".into(), "20".into()]];
-        let text = table(&["NAME", ">COUNT"], rows);
+        let text = format_table(&["NAME", ">COUNT"], rows);
         let lines: Vec<&str> = text.lines().map(str::trim_end).collect();
         assert_eq!(lines, ["NAME  COUNT", "a         1", "bcd      20"]);
     }
 
-    fn receipt() -> Receipt {
+    fn sample_receipt() -> Receipt {
         Receipt {
             version: "01-02".into(),
             required: 2,
@@ -234,57 +278,57 @@ mod tests {
     }
 
     #[test]
-    fn a_receipt_tells_in_one_line_what_held() {
-        let text = receipt_text("written", &receipt());
+    fn receipt_is_formatted_as_one_line() {
+        let text = format_receipt("written", &sample_receipt());
         assert_eq!(text, "written: version 01-02, 2 of 3 replicas (2 required), hinted for c");
     }
 
     #[test]
-    fn a_receipt_tells_when_the_value_ends() {
-        let ending = Receipt { expires_at_ms: Some(1_767_225_630_000), ..receipt() };
-        let text = receipt_text("written", &ending);
-        assert!(text.ends_with("for c, expires at 1767225630000 ms of Unix time"), "{text}");
-        assert_eq!(answer_json("k", None, &ending)["expires_at_ms"], 1_767_225_630_000_u64);
-        assert_eq!(answer_json("k", None, &receipt()).get("expires_at_ms"), None);
+    fn receipt_shows_expiry() {
+        let expiring = Receipt { expires_at_ms: Some(1_767_225_630_000), ..sample_receipt() };
+        let text = format_receipt("written", &expiring);
+        assert!(text.ends_with("for c, expires at 1767225630000 (Unix time in ms)"), "{text}");
+        assert_eq!(key_response_json("k", None, &expiring)["expires_at_ms"], 1_767_225_630_000_u64);
+        assert_eq!(key_response_json("k", None, &sample_receipt()).get("expires_at_ms"), None);
     }
 
     #[test]
-    fn a_receipt_tells_of_concurrent_versions() {
+    fn receipt_shows_concurrent_versions() {
         let unseen = vec!["01-01".into(), "01-03".into()];
-        let met = Receipt { unseen, ..receipt() };
-        let text = receipt_text("written", &met);
+        let conflicting = Receipt { unseen, ..sample_receipt() };
+        let text = format_receipt("written", &conflicting);
         assert!(text.contains(", replaced concurrent version 01-01, was replaced by"), "{text}");
         assert!(text.ends_with("was replaced by concurrent version 01-03"), "{text}");
-        assert_eq!(answer_json("k", None, &met)["unseen"], json!(["01-01", "01-03"]));
-        assert_eq!(answer_json("k", None, &receipt()).get("unseen"), None);
+        assert_eq!(key_response_json("k", None, &conflicting)["unseen"], json!(["01-01", "01-03"]));
+        assert_eq!(key_response_json("k", None, &sample_receipt()).get("unseen"), None);
     }
 
     #[test]
-    fn a_receipt_of_a_strong_keyspace_tells_its_promise_and_its_leader() {
+    fn receipt_from_strong_keyspace_shows_consistency_and_leader() {
         let consistency = Some("linearizable".into());
         let leader = Some("a".into());
-        let strong = Receipt { version: "01-02".into(), consistency, leader, ..receipt() };
-        let text = receipt_text("written", &strong);
-        assert_eq!(text, "written: version 01-02, linearizable, led by a");
-        let body = answer_json("k", None, &strong);
+        let strong = Receipt { version: "01-02".into(), consistency, leader, ..sample_receipt() };
+        let text = format_receipt("written", &strong);
+        assert_eq!(text, "written: version 01-02, linearizable, leader a");
+        let body = key_response_json("k", None, &strong);
         assert_eq!((&body["consistency"], &body["leader"]), (&json!("linearizable"), &json!("a")));
-        assert_eq!(answer_json("k", None, &receipt()).get("leader"), None);
+        assert_eq!(key_response_json("k", None, &sample_receipt()).get("leader"), None);
     }
 
     #[test]
-    fn json_has_the_fields_of_http_answers() {
-        let body = answer_json("k", Some(value_json(b"v")), &receipt());
+    fn json_output_matches_http_api_response() {
+        let body = key_response_json("k", Some(value_json_field(b"v")), &sample_receipt());
         assert_eq!(body["key"], "k");
         assert_eq!(body["value"], "v");
         assert_eq!(body["version"], "01-02");
         assert_eq!(body["hinted"], json!(["c"]));
         assert_eq!(body["under_replicated"], false);
-        let nothing = answer_json("k", None, &Receipt::default());
-        assert_eq!((&nothing["version"], nothing.get("value")), (&Value::Null, None));
+        let empty = key_response_json("k", None, &Receipt::default());
+        assert_eq!((&empty["version"], empty.get("value")), (&Value::Null, None));
     }
 
     #[test]
-    fn bytes_that_are_no_text_are_shown_in_hexadecimal() {
-        assert_eq!(value_json(&[0xff, 0x01]), ("value_hex", "ff01".to_owned()));
+    fn binary_value_is_hex_encoded() {
+        assert_eq!(value_json_field(&[0xff, 0x01]), ("value_hex", "ff01".to_owned()));
     }
 }

@@ -1,4 +1,4 @@
-//! `coterie repair`: has every node compare what it owns with the other owners.
+//! `coterie repair`: runs anti-entropy on every node and reports the results.
 
 use std::time::Duration;
 
@@ -6,88 +6,104 @@ use futures_util::future::join_all;
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
-use crate::cli::connection::Cluster;
-use crate::cli::failure::{Exit, Failure, Result};
-use crate::cli::output::{Output, columns, each, fields};
+use crate::cli::connection::ClusterEndpoints;
+use crate::cli::failure::{CliExitCode, Failure, Result};
+use crate::cli::output::{OutputFormat, columns, fields, json_array};
 use crate::proto::v1;
 
-/// How often a node is asked how far it is.
-const INTERVAL: Duration = Duration::from_millis(250);
+/// How often to poll a node for the progress of its repair.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct RepairArgs {
-    /// A partition's number; all of them without.
+    /// Repair only this partition [default: all partitions].
     #[arg(long, value_name = "PARTITION")]
     partition: Option<u32>,
-    /// A quorum keyspace; all of them without.
+    /// Repair only this quorum keyspace [default: all quorum keyspaces].
     #[arg(long, short, value_name = "NAME")]
     keyspace: Option<String>,
 }
 
-/// A node's name, and the result of its repair.
-type Report = (String, Result<v1::RepairResponse, String>);
+/// A node's name and the result of its repair.
+type NodeRepairResult = (String, Result<v1::RepairResponse, String>);
 
-/// Has all members repair, and waits until they have.
-pub(crate) async fn run(cluster: &Cluster, args: RepairArgs, out: Output) -> Result<()> {
-    let status = cluster.status().await?;
+/// Starts a repair on all members concurrently and waits for them to finish.
+pub(crate) async fn run(
+    cluster: &ClusterEndpoints,
+    args: RepairArgs,
+    out: OutputFormat,
+) -> Result<()> {
+    let status = cluster.fetch_status().await?;
     let mut cluster = cluster.clone();
-    // It is for all that a node is asked.
-    let time = cluster.timeout.take().unwrap_or(Duration::MAX);
+    // --timeout bounds each node's whole repair, not the individual requests.
+    let time_limit = cluster.timeout.take().unwrap_or(Duration::MAX);
     let repairs = status.members.iter().map(async |member| {
-        let late = "it is not done in the time that --timeout gives, and goes on";
-        let repair = repair(cluster.at(&member.client_address), &args);
-        let outcome = timeout(time, repair).await.unwrap_or_else(|_| Err(Failure::failed(late)));
+        let timed_out = "timed out (--timeout); the repair continues in the background";
+        let repair = repair_node(cluster.with_only_node(&member.client_address), &args);
+        let outcome = timeout(time_limit, repair)
+            .await
+            .unwrap_or_else(|_| Err(Failure::from_message(timed_out)));
         (member.name.clone(), outcome.map_err(|failure| failure.message))
     });
     let reports = join_all(repairs).await;
-    out.print(|| json!({ "nodes": each(&reports, report_json) }), || table(&reports))?;
-    let unfinished: Vec<String> = reports.iter().filter_map(complaint).collect();
+    out.print_result(
+        || json!({ "nodes": json_array(&reports, repair_result_json) }),
+        || format_results_table(&reports),
+    )?;
+    let unfinished: Vec<String> = reports.iter().filter_map(repair_error_message).collect();
     match unfinished.is_empty() {
         true => Ok(()),
-        false => Err(Failure::new(Exit::Failed, unfinished.join("; "))),
+        false => Err(Failure::new(CliExitCode::Failed, unfinished.join("\n"))),
     }
 }
 
-async fn repair(node: Cluster, args: &RepairArgs) -> Result<v1::RepairResponse> {
+/// Starts a repair on one node and polls it until it is done.
+async fn repair_node(node: ClusterEndpoints, args: &RepairArgs) -> Result<v1::RepairResponse> {
     let keyspace = args.keyspace.clone();
     let partition = args.partition;
-    let mut heard = node.ask(v1::RepairRequest { keyspace, partition, run: None }).await?;
-    while !heard.done {
-        sleep(INTERVAL).await;
-        heard = node.ask(v1::RepairRequest { run: Some(heard.run), ..Default::default() }).await?;
+    let mut progress = node.call(v1::RepairRequest { keyspace, partition, run: None }).await?;
+    while !progress.done {
+        sleep(POLL_INTERVAL).await;
+        progress =
+            node.call(v1::RepairRequest { run: Some(progress.run), ..Default::default() }).await?;
     }
-    Ok(heard)
+    Ok(progress)
 }
 
-fn table(reports: &[Report]) -> String {
-    let count = |it: &Report, of: fn(&v1::RepairResponse) -> u64| match &it.1 {
-        Ok(told) => of(told).to_string(),
+fn format_results_table(reports: &[NodeRepairResult]) -> String {
+    let count = |report: &NodeRepairResult, field: fn(&v1::RepairResponse) -> u64| match &report.1 {
+        Ok(response) => field(response).to_string(),
         Err(_) => "-".to_owned(),
     };
-    columns!(reports, it => "NODE" (it.0),
-        ">COMPARED" (count(it, |it| it.compared)), ">FAILED" (count(it, |it| it.failed)),
-        ">DIFFERING ROWS" (count(it, |it| it.rows_differing)),
-        ">SENT" (count(it, |it| it.rows_sent)), ">TAKEN" (count(it, |it| it.rows_fetched)))
+    columns!(reports, report => "NODE" (report.0),
+        ">COMPARED" (count(report, |response| response.compared)), ">FAILED" (count(report, |response| response.failed)),
+        ">DIFFERING ROWS" (count(report, |response| response.rows_differing)),
+        ">SENT" (count(report, |response| response.rows_sent)), ">FETCHED" (count(report, |response| response.rows_fetched)))
 }
 
-fn report_json((name, outcome): &Report) -> Value {
+fn repair_result_json(result: &NodeRepairResult) -> Value {
+    let (name, outcome) = result;
     match outcome {
         Err(reason) => json!({ "name": name, "error": reason }),
-        Ok(it) => fields!(it => pairs compared failed rows_differing rows_sent rows_fetched,
+        Ok(response) => {
+            fields!(response => pairs compared failed rows_differing rows_sent rows_fetched,
             "name": name,
-            "failures": it.failures),
+            "failures": response.failures)
+        }
     }
 }
 
-/// The work that a node has left, if there is any.
-fn complaint((name, outcome): &Report) -> Option<String> {
+/// Returns an error message if a node's repair failed or was incomplete.
+fn repair_error_message(result: &NodeRepairResult) -> Option<String> {
+    let (name, outcome) = result;
     match outcome {
-        Err(reason) => Some(format!("{name} did not repair: {reason}")),
-        Ok(it) if it.failed == 0 => None,
-        Ok(it) => {
-            let reasons: Vec<&str> = it.failures.iter().map(|it| it.reason.as_str()).collect();
-            let failed = it.failed;
-            let pairs = it.pairs;
+        Err(reason) => Some(format!("repair failed on {name}: {reason}")),
+        Ok(response) if response.failed == 0 => None,
+        Ok(response) => {
+            let reasons: Vec<&str> =
+                response.failures.iter().map(|failure| failure.reason.as_str()).collect();
+            let failed = response.failed;
+            let pairs = response.pairs;
             let reasons = reasons.join(", ");
             Some(format!("{name} could not compare {failed} of {pairs} replicas: {reasons}"))
         }
@@ -98,7 +114,7 @@ fn complaint((name, outcome): &Report) -> Option<String> {
 mod tests {
     use super::*;
 
-    fn report(failed: u64) -> Report {
+    fn sample_repair_result_with_failures(failed: u64) -> NodeRepairResult {
         let reason = "no connection".to_owned();
         let failures = vec![v1::RepairFailure { reason, pairs: failed }];
         let counts = v1::RepairResponse { pairs: 4, failed, failures, ..Default::default() };
@@ -106,12 +122,15 @@ mod tests {
     }
 
     #[test]
-    fn what_is_left_is_told() {
-        assert_eq!(complaint(&report(0)), None);
-        let told = complaint(&report(3)).expect("something is left");
-        assert_eq!(told, "n1 could not compare 3 of 4 replicas: no connection");
+    fn incomplete_repair_is_reported() {
+        assert_eq!(repair_error_message(&sample_repair_result_with_failures(0)), None);
+        let message =
+            repair_error_message(&sample_repair_result_with_failures(3)).expect("incomplete");
+        assert_eq!(message, "n1 could not compare 3 of 4 replicas: no connection");
         let down = ("n2".to_owned(), Err("refused".to_owned()));
-        assert_eq!(complaint(&down).as_deref(), Some("n2 did not repair: refused"));
-        assert!(table(&[report(3), down]).contains("n2"));
+        assert_eq!(repair_error_message(&down).as_deref(), Some("repair failed on n2: refused"));
+        assert!(
+            format_results_table(&[sample_repair_result_with_failures(3), down]).contains("n2")
+        );
     }
 }

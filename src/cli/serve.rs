@@ -1,4 +1,4 @@
-//! `coterie serve`: one node, from its configuration to a clean end.
+//! `coterie serve`: loads the configuration, runs a node, and shuts it down gracefully on a signal.
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -15,168 +15,189 @@ use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
 use crate::api::server;
-use crate::cli::failure::{Exit, Failure, Result};
-use crate::cli::login::welcome;
+use crate::cli::failure::{CliExitCode, Failure, Result};
+use crate::cli::login::write_join_token_and_print_next_steps;
 use crate::cli::signal::StopSignals;
-use crate::cli::{logging, output, runtime};
+use crate::cli::{build_multi_thread_runtime, logging, output};
 use crate::config::Config;
-use crate::config::load::{Given, Loaded, Source, load};
-use crate::config::running::{RunningSettings, SetLogLevel};
+use crate::config::load::{LoadedConfig, SettingSource, SettingValue, load};
+use crate::config::running::{LogLevelSetter, RunningSettings};
 use crate::config::settings::{self, Setting};
-use crate::node::launch::launch;
+use crate::node::launch::launch_node;
 use crate::node::service::Node;
 use crate::telemetry::process::resident_bytes;
 
-/// How long a node that is drained may take to stop; the data is safe without it, so it need not be
-/// waited for.
-const STOP_TIME_MAX: Duration = Duration::from_secs(15);
-/// Clients that may wait for being accepted.
+/// How long the process waits for the node to stop after it has been drained. When this timeout
+/// elapses, the process exits anyway, which does not lose data.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
+/// The listen backlog of the client port.
 const BACKLOG: u32 = 1024;
-/// How long blocked threads may hold up the end of the process.
-const THREADS_TIME_MAX: Duration = Duration::from_secs(1);
-/// How often a node that is starting is asked whether it serves.
+/// How long to wait for blocking threads when the process exits.
+const BLOCKING_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
+/// How often to poll a starting node for readiness.
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// How often the process looks at how much memory it uses.
+/// How often to check the process's resident memory, to decide whether free heap memory should be
+/// returned to the OS.
 const TRIM_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The allocator gets one heap for each so many bytes of the node's memory.
-const BYTES_PER_HEAP: u64 = 128 << 20;
+/// Bytes of the node's memory limit per malloc arena. The maximum number of arenas is the memory
+/// limit divided by this value.
+const BYTES_PER_ARENA: u64 = 128 << 20;
 
-/// Runs a node until it is asked to stop.
+/// Runs a node until it receives a stop signal.
 pub(crate) fn run(args: &ServeArgs) -> Result<()> {
-    let mut loaded = args.load()?;
-    let set_log_level = logging::start(&loaded.log)?;
-    logging::note_rust_log(&mut loaded);
+    let mut loaded = args.load_config()?;
+    let set_log_level = logging::init_logging(&loaded.log)?;
+    logging::copy_rust_log_into_config(&mut loaded);
     loaded.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
-    loaded.config.memory.into_iter().for_each(bound_heaps);
-    let runtime = runtime(loaded.worker_threads)?;
-    let ended = runtime.block_on(serve(loaded, set_log_level));
-    runtime.shutdown_timeout(THREADS_TIME_MAX);
-    ended
+    loaded.config.memory.into_iter().for_each(limit_malloc_arenas);
+    let runtime = build_multi_thread_runtime(loaded.worker_threads)?;
+    let result = runtime.block_on(serve(loaded, set_log_level));
+    runtime.shutdown_timeout(BLOCKING_SHUTDOWN_TIMEOUT);
+    result
 }
 
-async fn serve(loaded: Loaded, set_log_level: SetLogLevel) -> Result<()> {
+/// Starts the node and serves clients until a stop signal arrives or the server fails.
+async fn serve(loaded: LoadedConfig, set_log_level: LogLevelSetter) -> Result<()> {
     let config = loaded.config.clone();
     let mut signals = StopSignals::new()?;
-    let _until_it_ends = config.memory.map(|max| tokio::spawn(give_memory_back(max)));
-    let socket = bind(config.listen)?;
+    let _trim_task = config.memory.map(|max| tokio::spawn(trim_heap_periodically(max)));
+    // Bind the client port before the node recovers its data, which can be slow, so that a port
+    // conflict is reported immediately.
+    let socket = bind_client_socket(config.listen)?;
     let address = config.listen;
-    let addresses = addresses(&config);
+    let addresses = describe_listen_addresses(&config);
     let name = config.name.clone();
     let node = tokio::select! { biased;
-        // Recovery can be abandoned at any moment, as at a power cut.
+        // A stop signal abandons the startup. This is safe at any point, because storage recovery
+        // tolerates crashes.
         _ = signals.recv() => return Ok(()),
-        node = launch(config) => node.map_err(|error| Failure::failed(error.to_string()))?,
+        node = launch_node(config) => node.map_err(|error| Failure::from_message(error.to_string()))?,
     };
     node.settings.get_or_init(|| RunningSettings::new(loaded, &node.config, set_log_level));
-    let listener = socket.listen(BACKLOG).map_err(cannot_listen(address))?;
+    let listener = socket.listen(BACKLOG).map_err(listen_error_mapper(address))?;
     let (stop, stopped) = oneshot::channel::<()>();
-    let until = async { stopped.await.unwrap_or(()) };
-    let mut server = tokio::spawn(server::serve(listener, Arc::clone(&node), until));
-    say(format!("{name} listens to {addresses}"));
+    let shutdown = async { stopped.await.unwrap_or(()) };
+    let mut server = tokio::spawn(server::serve(listener, Arc::clone(&node), shutdown));
+    print_line_best_effort(format!("{name} is listening for {addresses}"));
     tokio::select! { biased;
-        signal = signals.recv() => tracing::info!(signal, "stopping"),
-        ended = &mut server => return Err(unexpected_end(ended)),
-        never = announce(&name, &node) => match never {},
+        signal = signals.recv() => tracing::info!(signal, "received a stop signal; draining and stopping the node"),
+        result = &mut server => return Err(server_exit_error(result)),
+        never = print_message_when_ready(&name, &node) => match never {},
     }
+    // Drain the node before stopping it, so that Raft leadership and clients move to other nodes. A
+    // second stop signal skips the rest of the drain.
     tokio::select! { biased;
-        signal = signals.recv() => tracing::warn!(signal, "stopping before it is drained"),
+        signal = signals.recv() => tracing::warn!(signal, "received a second stop signal; stopping the node before the drain has finished"),
         _ = node.drain() => {}
     }
     stop.send(()).unwrap_or(());
-    stop_within_bounds(&mut signals, &node, server).await
+    shut_down(&mut signals, &node, server).await
 }
 
-/// Has the allocator keep no more heaps than the node's memory affords. glibc would keep eight for
-/// each core, and the free memory of one is of no use to the others.
-#[allow(unsafe_code, reason = "the allocator is set through C")]
-fn bound_heaps(bytes_max: u64) {
+/// Limits the number of malloc arenas according to the node's memory limit, `max_bytes`.
+///
+/// By default, glibc creates up to eight arenas per CPU core. Free memory in one arena cannot be
+/// used by the others, so many arenas increase the resident memory.
+#[allow(unsafe_code, reason = "mallopt has no safe wrapper in std")]
+fn limit_malloc_arenas(max_bytes: u64) {
     let cores = std::thread::available_parallelism().map_or(1, usize::from) as u64;
-    let _heaps = i32::try_from((bytes_max / BYTES_PER_HEAP).min(8 * cores)).unwrap_or(i32::MAX);
-    // SAFETY: the call takes two numbers, and no other thread allocates yet.
+    let _arenas = i32::try_from((max_bytes / BYTES_PER_ARENA).min(8 * cores)).unwrap_or(i32::MAX);
+    // SAFETY: `mallopt` takes two integers, and no other thread is allocating yet.
     #[cfg(target_env = "gnu")]
-    let _or_it_keeps_its_own = unsafe { libc::mallopt(libc::M_ARENA_MAX, _heaps) };
+    let _best_effort = unsafe { libc::mallopt(libc::M_ARENA_MAX, _arenas) };
 }
 
-/// Has the allocator give its free memory back while the process uses more than half of its limit.
-/// Each of its heaps would stay as large as it ever was.
-#[allow(unsafe_code, reason = "the allocator is asked through C")]
-async fn give_memory_back(bytes_max: u64) {
-    let mut after_last = 0;
+/// Periodically returns free heap memory to the OS while the process uses more than half of its
+/// memory limit, `max_bytes`. Without this, each malloc arena would stay at its peak size.
+#[allow(unsafe_code, reason = "malloc_trim has no safe wrapper in std")]
+async fn trim_heap_periodically(max_bytes: u64) {
+    let mut after_last_trim = 0;
     loop {
         tokio::time::sleep(TRIM_INTERVAL).await;
-        // Giving back costs page faults later, so it waits until there may be something to gain.
+        // Memory that is returned to the OS causes page faults when it is allocated again. So trim
+        // only if resident memory has grown by 1/16 of the limit since the last trim, or is within
+        // 1/16 of the limit.
         let used = resident_bytes().unwrap_or(0);
-        let gain = bytes_max / 16;
-        if used > (bytes_max / 2).max(after_last + gain).min(bytes_max - gain) {
-            // SAFETY: the call takes a number, and touches only memory that is free.
+        let min_gain = max_bytes / 16;
+        if used > (max_bytes / 2).max(after_last_trim + min_gain).min(max_bytes - min_gain) {
+            // SAFETY: `malloc_trim` takes an integer and only touches free memory.
             #[cfg(target_env = "gnu")]
-            let _ended = tokio::task::spawn_blocking(|| unsafe { libc::malloc_trim(0) }).await;
-            after_last = resident_bytes().unwrap_or(0);
+            let _released = tokio::task::spawn_blocking(|| unsafe { libc::malloc_trim(0) }).await;
+            after_last_trim = resident_bytes().unwrap_or(0);
         }
-        after_last = after_last.min(used);
+        after_last_trim = after_last_trim.min(used);
     }
 }
 
-/// Takes the address for clients. Until the node listens there, connections are refused, so that
-/// clients go on at other nodes while this one recovers.
-fn bind(address: SocketAddr) -> Result<TcpSocket> {
+/// Binds the client address without listening on it.
+///
+/// The OS refuses connections to the socket until `listen` is called. Clients therefore fail over
+/// to other nodes while this node is still recovering its data.
+fn bind_client_socket(address: SocketAddr) -> Result<TcpSocket> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() };
     let bound = socket.and_then(|socket| {
         socket.set_reuseaddr(true)?;
         socket.bind(address)?;
         Ok(socket)
     });
-    bound.map_err(cannot_listen(address))
+    bound.map_err(listen_error_mapper(address))
 }
 
-fn cannot_listen(address: SocketAddr) -> impl Fn(io::Error) -> Failure {
+/// Returns a closure that converts an error from listening on `address` into a failure with a hint
+/// for the operator.
+fn listen_error_mapper(address: SocketAddr) -> impl Fn(io::Error) -> Failure {
     move |error| {
-        let advice = match error.kind() {
-            io::ErrorKind::AddrInUse => "; stop what listens there, or give another --listen",
-            io::ErrorKind::AddrNotAvailable => "; --listen needs an address of this machine",
-            io::ErrorKind::PermissionDenied => "; give --listen a port above 1023",
+        let hint = match error.kind() {
+            io::ErrorKind::AddrInUse => {
+                "; stop the process that uses it, or choose a different --listen"
+            }
+            io::ErrorKind::AddrNotAvailable => "; --listen must be an address of this machine",
+            io::ErrorKind::PermissionDenied => "; use a --listen port above 1023",
             _ => "",
         };
-        Failure::failed(format!("cannot listen to clients on {address}: {error}{advice}"))
+        Failure::from_message(format!("cannot listen for clients on {address}: {error}{hint}"))
     }
 }
 
-fn addresses(config: &Config) -> String {
-    let known = |address: Option<SocketAddr>| {
-        address.map_or_else(String::new, |address| format!(", known as {address}"))
+fn describe_listen_addresses(config: &Config) -> String {
+    let advertised = |address: Option<SocketAddr>| {
+        address.map_or_else(String::new, |address| format!(", advertised as {address}"))
     };
-    let clients = known(config.advertise);
-    let peers = known(config.peer_advertise);
+    let clients = advertised(config.advertise);
+    let peers = advertised(config.peer_advertise);
     format!(
-        "clients on {} (gRPC and HTTP{clients}), to peers on {} (TCP and UDP{peers})",
+        "clients on {} (gRPC, HTTP and Redis{clients}) and peers on {} (TCP and UDP{peers})",
         config.listen, config.peer_listen
     )
 }
 
-/// Says once that the node serves.
-async fn announce(name: &str, node: &Node) -> Infallible {
-    while !node.serving().ready {
+/// Prints a message once the node is ready to serve requests. The future then stays pending
+/// forever, so that it does not end the caller's `select!`.
+async fn print_message_when_ready(name: &str, node: &Node) -> Infallible {
+    while !node.readiness().ready {
         tokio::time::sleep(READY_POLL_INTERVAL).await;
     }
-    say(format!("{name} serves"));
-    welcome(node).await;
+    print_line_best_effort(format!("{name} is ready"));
+    write_join_token_and_print_next_steps(node).await;
     pending().await
 }
 
-fn say(line: String) {
-    output::tell(io::stdout(), (line + "\n").as_bytes());
+fn print_line_best_effort(line: String) {
+    output::write_best_effort(io::stdout(), (line + "\n").as_bytes());
 }
 
-fn unexpected_end(ended: Result<io::Result<()>, tokio::task::JoinError>) -> Failure {
-    let error = ended.map_err(io::Error::from).flatten().err();
-    let cause = error.map_or("its listener ended".to_owned(), |error| error.to_string());
-    Failure::failed(format!("the node no longer serves clients: {cause}"))
+/// Returns the failure to report when the client server task exits unexpectedly.
+fn server_exit_error(result: Result<io::Result<()>, tokio::task::JoinError>) -> Failure {
+    let error = result.map_err(io::Error::from).flatten().err();
+    let cause = error.map_or("the listener was closed".to_owned(), |error| error.to_string());
+    Failure::from_message(format!("the node stopped serving clients: {cause}"))
 }
 
-/// Answers what has begun, makes everything durable, and ends; another signal ends at once.
-async fn stop_within_bounds(
+/// Waits for in-flight requests to finish and then stops the node. Returns an error without waiting
+/// further if another stop signal arrives or [`SHUTDOWN_TIMEOUT`] elapses.
+async fn shut_down(
     signals: &mut StopSignals,
     node: &Node,
     server: JoinHandle<io::Result<()>>,
@@ -188,52 +209,57 @@ async fn stop_within_bounds(
     };
     tokio::select! { biased;
         signal = signals.recv() => {
-            tracing::warn!(signal, "ending at once");
-            Err(Failure::new(Exit::Failed, "ended by another signal while stopping"))
+            tracing::warn!(signal, "received another stop signal during shutdown; exiting immediately");
+            Err(Failure::new(CliExitCode::Failed, "shutdown was interrupted by another signal"))
         }
-        stopped = tokio::time::timeout(STOP_TIME_MAX, stop) => match stopped {
+        stopped = tokio::time::timeout(SHUTDOWN_TIMEOUT, stop) => match stopped {
             Ok(Ok(Ok(()))) => Ok(()),
-            Ok(ended) => Err(unexpected_end(ended)),
-            Err(_) => Err(Failure::failed(format!("did not stop within {STOP_TIME_MAX:?}"))),
+            Ok(result) => Err(server_exit_error(result)),
+            Err(_) => Err(Failure::from_message(format!("shutdown timed out after {SHUTDOWN_TIMEOUT:?}"))),
         }
     }
 }
 
-const CONFIG: &str = "config";
+const CONFIG_FLAG: &str = "config";
 
-/// Settings of a node from flags and environment.
+/// The settings passed to `coterie serve` as flags and environment variables.
 #[derive(Clone, Debug)]
 pub(crate) struct ServeArgs {
     file: Option<PathBuf>,
-    given: Vec<Given>,
+    values: Vec<SettingValue>,
 }
 
 impl ServeArgs {
-    /// Those of a command line, which begins with `serve`, in an environment without these
-    /// variables. Ends the process, as clap does, where the line has a flag that does not exist.
-    pub(crate) fn of(line: &[String], without: &[&str]) -> ServeArgs {
+    /// Parses a command line that starts with `serve`, ignoring the environment variables in
+    /// `ignored_vars`.
+    ///
+    /// Like clap, exits the process on an invalid flag.
+    pub(crate) fn parse_from(line: &[String], ignored_vars: &[&str]) -> ServeArgs {
         let matches = Self::augment_args(Command::new("serve")).try_get_matches_from(line);
         let args = matches.and_then(|matches| ServeArgs::from_arg_matches(&matches));
-        let ServeArgs { file, mut given } = args.unwrap_or_else(|error| error.exit());
-        given.retain(|given| !without.iter().any(|name| *name == given.origin));
-        ServeArgs { file, given }
+        let ServeArgs { file, mut values } = args.unwrap_or_else(|error| error.exit());
+        values.retain(|value| !ignored_vars.iter().any(|name| *name == value.origin));
+        ServeArgs { file, values }
     }
 
-    /// The configuration that they make, together with the file if they name one.
-    pub(crate) fn load(&self) -> Result<Loaded> {
-        load(self.file.as_deref(), &self.given).map_err(Failure::usage)
+    /// Builds the configuration from these settings and the configuration file, if any.
+    pub(crate) fn load_config(&self) -> Result<LoadedConfig> {
+        load(self.file.as_deref(), &self.values).map_err(Failure::invalid_usage)
     }
 }
 
 impl Args for ServeArgs {
     fn augment_args(command: Command) -> Command {
-        let file = Arg::new(CONFIG)
-            .long(CONFIG)
+        let file = Arg::new(CONFIG_FLAG)
+            .long(CONFIG_FLAG)
             .env("COTERIE_CONFIG")
             .value_name("FILE")
             .value_parser(clap::value_parser!(PathBuf))
-            .help("A TOML file with settings; flags and environment win over it");
-        let args = std::iter::once(file).chain(settings::all().map(arg));
+            .help(
+                "Read settings from this TOML file. Flags and environment variables take \
+                 precedence",
+            );
+        let args = std::iter::once(file).chain(settings::all().map(clap_arg_for_setting));
         command.args(args)
     }
 
@@ -242,14 +268,16 @@ impl Args for ServeArgs {
     }
 }
 
-fn arg(setting: &'static Setting) -> Arg {
+/// Builds the clap argument for a setting.
+fn clap_arg_for_setting(setting: &'static Setting) -> Arg {
     let default = setting.default_text();
     let help = match default.as_str() {
         "" => setting.help.to_owned(),
         default => format!("{} [default: {default}]", setting.help),
     };
-    // It is asked for once, when the grammar is made, which keeps its names for ever.
-    let variable: &'static str = setting.variable().leak();
+    // clap needs the name of the environment variable as a `&'static str`, so leak it. The leak is
+    // bounded, because this runs only when the clap command is built.
+    let variable: &'static str = setting.env_var().leak();
     let arg = Arg::new(setting.name)
         .long(setting.name)
         .env(variable)
@@ -265,8 +293,10 @@ fn arg(setting: &'static Setting) -> Arg {
 
 impl FromArgMatches for ServeArgs {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
-        let given = settings::all().filter_map(|setting| given(setting, matches)).collect();
-        Ok(ServeArgs { file: matches.get_one::<PathBuf>(CONFIG).cloned(), given })
+        let values = settings::all()
+            .filter_map(|setting| setting_value_from_matches(setting, matches))
+            .collect();
+        Ok(ServeArgs { file: matches.get_one::<PathBuf>(CONFIG_FLAG).cloned(), values })
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
@@ -275,68 +305,79 @@ impl FromArgMatches for ServeArgs {
     }
 }
 
-fn given(setting: &'static Setting, matches: &ArgMatches) -> Option<Given> {
+/// Returns the value of `setting` from the flags or the environment, if it is set there.
+fn setting_value_from_matches(
+    setting: &'static Setting,
+    matches: &ArgMatches,
+) -> Option<SettingValue> {
+    // If `otlp-endpoint` is not set by its own flag or environment variable, fall back to the
+    // standard OpenTelemetry variable.
     if setting.name == "otlp-endpoint" && !matches.contains_id(setting.name) {
         let origin = "OTEL_EXPORTER_OTLP_ENDPOINT".to_owned();
         let value = std::env::var(&origin).ok()?;
-        return Some(Given { setting, value, source: Source::Environment, origin });
+        return Some(SettingValue { setting, value, source: SettingSource::Environment, origin });
     }
     let values: Vec<String> = matches.get_many::<String>(setting.name)?.cloned().collect();
     let (source, origin) = match matches.value_source(setting.name)? {
-        ValueSource::EnvVariable => (Source::Environment, setting.variable()),
-        _ => (Source::Flag, format!("--{}", setting.name)),
+        ValueSource::EnvVariable => (SettingSource::Environment, setting.env_var()),
+        _ => (SettingSource::Flag, format!("--{}", setting.name)),
     };
-    Some(Given { setting, value: values.join(","), source, origin })
+    Some(SettingValue { setting, value: values.join(","), source, origin })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn parse(line: &str) -> Result<Loaded> {
-        let words = std::iter::once("serve").chain(line.split_whitespace());
-        ServeArgs::of(&words.map(str::to_owned).collect::<Vec<String>>(), &[]).load()
+    fn load_config_from_args(line: &str) -> Result<LoadedConfig> {
+        let args = std::iter::once("serve").chain(line.split_whitespace());
+        ServeArgs::parse_from(&args.map(str::to_owned).collect::<Vec<String>>(), &[]).load_config()
     }
 
     #[test]
-    fn flags_reach_the_configuration() {
+    fn flags_are_applied_to_config() {
         let line = "--name a --listen 127.0.0.1:1 --peer-listen 127.0.0.1:2 --seeds b:1,c:2 \
-                    --seeds d:3 --zone z --capacity 2 --sloppy --value-bytes-max 2MiB \
+                    --seeds d:3 --zone z --capacity 2 --sloppy --max-value-size 2MiB \
                     --hint-window 1h --read-quorum 1";
-        let config = parse(line).expect("loads").config;
+        let config = load_config_from_args(line).expect("loads").config;
         assert_eq!((config.name.as_str(), config.zone.as_str()), ("a", "z"));
         assert_eq!((config.listen.port(), config.peer_listen.port()), (1, 2));
         assert_eq!(config.seeds, ["b:1", "c:2", "d:3"]);
         assert!(config.sloppy);
-        assert_eq!(config.limits.value_bytes_max, 2 << 20);
+        assert_eq!(config.limits.max_value_bytes, 2 << 20);
         assert_eq!(config.hints.window.as_secs(), 3600);
         assert_eq!(config.replication.map(|r| r.read_quorum), Some(1));
     }
 
     #[test]
-    fn settings_follow_the_memory_unless_they_are_given() {
-        let loaded = parse("--memory 512MiB --engine-cache-bytes 1GiB").expect("loads");
+    fn storage_sizes_derive_from_memory_limit_unless_set() {
+        let loaded =
+            load_config_from_args("--memory 512MiB --engine-cache-size 1GiB").expect("loads");
         let storage = loaded.config.storage;
-        assert_eq!((storage.memtable_bytes_max, storage.engine_cache_bytes), (16 << 20, 1 << 30));
-        assert!(loaded.warnings[0].ends_with("but memory is 512MiB"), "{:?}", loaded.warnings);
+        assert_eq!((storage.max_memtable_bytes, storage.engine_cache_bytes), (16 << 20, 1 << 30));
+        let end = "but memory is 512MiB; lower their sizes or raise --memory";
+        assert!(loaded.warnings[0].ends_with(end), "{:?}", loaded.warnings);
     }
 
     #[test]
-    fn more_memory_than_the_machine_has_is_warned_of() {
-        let warnings = parse("--memory 100TiB").expect("loads").warnings;
-        assert!(warnings[0].contains("but this process can have"), "{warnings:?}");
-        assert_eq!(parse("--memory 256MiB").expect("loads").warnings, [""; 0]);
+    fn memory_limit_above_machine_memory_causes_warning() {
+        let warnings = load_config_from_args("--memory 100TiB").expect("loads").warnings;
+        assert!(warnings[0].contains("but this process is limited to"), "{warnings:?}");
+        assert_eq!(load_config_from_args("--memory 256MiB").expect("loads").warnings, [""; 0]);
     }
 
     #[test]
-    fn a_bad_flag_is_named_in_one_line() {
-        let error = parse("--vnodes many").err().map(|error| error.to_string());
+    fn config_error_mentions_the_invalid_flag() {
+        let error = load_config_from_args("--vnodes many").err().map(|error| error.to_string());
         let error = error.expect("an error");
-        assert!(error.starts_with("--vnodes is \"many\": give a whole number"), "{error}");
+        assert!(
+            error.starts_with("--vnodes is \"many\": expected a non-negative integer"),
+            "{error}"
+        );
     }
 
     #[test]
-    fn a_switch_can_be_turned_off() {
-        assert!(!parse("--sloppy=false").expect("loads").config.sloppy);
+    fn boolean_flag_can_be_disabled() {
+        assert!(!load_config_from_args("--sloppy=false").expect("loads").config.sloppy);
     }
 }

@@ -1,160 +1,199 @@
-//! `coterie config`: shows the settings of running nodes, and changes them until a restart.
+//! `coterie config`: shows the settings of running nodes and changes them at runtime. Changes are
+//! not persisted.
 
 use futures_util::future::join_all;
 use serde::Serialize;
 use serde_json::json;
 
-use crate::cli::connection::Cluster;
+use crate::cli::connection::ClusterEndpoints;
 use crate::cli::failure::{Failure, Result};
-use crate::cli::operator::is_named;
-use crate::cli::output::{self, Output, table};
+use crate::cli::operator::has_name_or_id;
+use crate::cli::output::{self, OutputFormat, format_table};
 use crate::client::Call;
-use crate::config::load::Source;
+use crate::config::load::SettingSource;
 use crate::proto::v1;
 
-const UNTIL_RESTART: &str =
-    "A restart undoes this. To keep it, put it into the node's file, flags or environment.";
+const NOT_PERSISTED_NOTE: &str =
+    "This change lasts until the node restarts. To keep it, update the node's configuration.";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct ConfigArgs {
     #[command(subcommand)]
     command: ConfigCommand,
-    /// Ask every member of the cluster, not only the first node of --node.
+    /// Apply to all members [default: only the first address given in --node].
     #[arg(long, global = true)]
     all: bool,
-    /// Ask the member of this name or id.
+    /// Apply to the member with this name or ID.
     #[arg(long, global = true, value_name = "NODE", conflicts_with = "all")]
     member: Option<String>,
 }
 
 #[derive(Debug, clap::Subcommand)]
 enum ConfigCommand {
-    /// Show each setting, where its value comes from, and whether it can change.
+    /// Show each setting, the source of its value, and whether it can be changed at runtime.
     Show {
-        /// Show this setting alone.
+        /// Show only this setting.
         name: Option<String>,
     },
-    /// Change a setting at once. The change ends when the node restarts.
+    /// Change a setting immediately. The change is lost when the node restarts.
     Set {
-        /// The setting, such as log-level.
+        /// The setting name, such as log-level.
         name: String,
-        /// Its new value, as the flag of `coterie serve` takes it.
+        /// The new value, in the same format as the `coterie serve` flag.
         value: String,
     },
-    /// Give a setting the value with which the node started.
+    /// Reset a setting to the value that the node started with.
     Reset {
-        /// The setting.
+        /// The setting name.
         name: String,
     },
 }
 
-pub(crate) async fn run(cluster: &Cluster, args: ConfigArgs, out: Output) -> Result<()> {
-    let nodes = chosen(cluster, &args).await?;
+/// Runs a `coterie config` subcommand, which shows or changes the settings of running nodes.
+pub(crate) async fn run(
+    cluster: &ClusterEndpoints,
+    args: ConfigArgs,
+    out: OutputFormat,
+) -> Result<()> {
+    let nodes = resolve_target_nodes(cluster, &args).await?;
     let (name, value) = match args.command {
         ConfigCommand::Show { name } => {
-            return ask_each(nodes, v1::ListSettingsRequest { name }, out, page).await;
+            return call_each_node(nodes, v1::ListSettingsRequest { name }, out, format_settings)
+                .await;
         }
         ConfigCommand::Set { name, value } => (name, Some(value)),
         ConfigCommand::Reset { name } => (name, None),
     };
-    ask_each(nodes, v1::ChangeSettingRequest { name, value }, out, changes).await
+    call_each_node(nodes, v1::ChangeSettingRequest { name, value }, out, format_setting_changes)
+        .await
 }
 
-/// The nodes to ask, each with its name. No other node stands in for one that does not answer.
-async fn chosen(cluster: &Cluster, args: &ConfigArgs) -> Result<Vec<(String, Cluster)>> {
+/// Returns the name of each node that the command applies to, with a connection to only that node.
+/// Requests must not fail over to another node, because each node has its own settings.
+async fn resolve_target_nodes(
+    cluster: &ClusterEndpoints,
+    args: &ConfigArgs,
+) -> Result<Vec<(String, ClusterEndpoints)>> {
     if !args.all && args.member.is_none() {
-        return Ok(vec![(cluster.first().to_owned(), cluster.at(cluster.first()))]);
+        return Ok(vec![(
+            cluster.first_node().to_owned(),
+            cluster.with_only_node(cluster.first_node()),
+        )]);
     }
-    let mut members = cluster.status().await?.members;
-    members.retain(|member| args.member.as_ref().is_none_or(|name| is_named(member, name)));
-    members.sort_by(|one, other| one.name.cmp(&other.name));
+    let mut members = cluster.fetch_status().await?.members;
+    members.retain(|member| args.member.as_ref().is_none_or(|name| has_name_or_id(member, name)));
+    members.sort_by(|a, b| a.name.cmp(&b.name));
     match (&args.member, members.is_empty()) {
-        (Some(name), true) => Err(Failure::usage(format!("no member has the id or name {name:?}"))),
-        (None, true) => Err(Failure::failed("the node knows no members yet; leave out --all")),
-        _ => Ok(members.into_iter().map(|it| (it.name, cluster.at(&it.client_address))).collect()),
+        (Some(name), true) => Err(Failure::invalid_usage(format!(
+            "the cluster has no member with name or ID {name:?}; run `coterie status` to list \
+             the members"
+        ))),
+        (None, true) => Err(Failure::from_message(
+            "cannot apply --all: the contacted node has no member list yet; omit --all to \
+             address only that node",
+        )),
+        _ => Ok(members
+            .into_iter()
+            .map(|member| (member.name, cluster.with_only_node(&member.client_address)))
+            .collect()),
     }
 }
 
-/// Asks all nodes at once and prints their answers. Fails afterwards if any node has failed.
-async fn ask_each<C: Call<Answer: Serialize> + Clone>(
-    nodes: Vec<(String, Cluster)>,
+/// Sends `request` to all `nodes` concurrently and prints the responses. If the request failed on
+/// any node, returns an error after printing.
+async fn call_each_node<C: Call<Response: Serialize> + Clone>(
+    nodes: Vec<(String, ClusterEndpoints)>,
     request: C,
-    out: Output,
-    text: fn(&[C::Answer]) -> String,
+    out: OutputFormat,
+    text: fn(&[C::Response]) -> String,
 ) -> Result<()> {
-    let outcomes = join_all(nodes.iter().map(|(_, node)| node.ask(request.clone()))).await;
-    let mut answers = Vec::new();
+    let outcomes = join_all(nodes.iter().map(|(_, node)| node.call(request.clone()))).await;
+    let mut responses = Vec::new();
     let mut failures = Vec::new();
     for ((name, _), outcome) in nodes.iter().zip(outcomes) {
         match outcome {
-            Ok(answer) => answers.push(answer),
+            Ok(response) => responses.push(response),
             Err(failure) => failures.push((name, failure)),
         }
     }
-    if answers.is_empty() && failures.iter().all(|it| it.1.message == failures[0].1.message) {
+    // If all nodes failed in the same way, report the error once and keep its exit code.
+    if responses.is_empty() && failures.iter().all(|entry| entry.1.message == failures[0].1.message)
+    {
         return Err(failures.swap_remove(0).1);
     }
-    let failed = failures.iter().map(|(name, it)| json!({ "node": name, "error": it.message }));
-    out.print(
-        || json!({ "nodes": answers, "failed": failed.collect::<Vec<_>>() }),
-        || text(&answers),
+    let failed =
+        failures.iter().map(|(name, failure)| json!({ "node": name, "error": failure.message }));
+    out.print_result(
+        || json!({ "nodes": responses, "failed": failed.collect::<Vec<_>>() }),
+        || text(&responses),
     )?;
     for (name, failure) in &failures {
-        output::note(format_args!("{name}: {failure}"));
+        output::print_diagnostic(format_args!("{name}: {failure}"));
     }
     match failures.len() {
         0 => Ok(()),
-        count => Err(Failure::failed(format!("{count} of {} nodes failed", nodes.len()))),
+        count => Err(Failure::from_message(format!(
+            "the request failed on {count} of {} nodes; see the errors above",
+            nodes.len()
+        ))),
     }
 }
 
-/// A table with a row for each setting; where nodes differ, with a row for each variant.
-fn page(nodes: &[v1::ListSettingsResponse]) -> String {
+/// Formats the nodes' settings as a table with one row per setting. A setting that differs between
+/// nodes gets one row per distinct value.
+fn format_settings(nodes: &[v1::ListSettingsResponse]) -> String {
     let mut variants: Vec<([String; 4], Vec<&str>)> = Vec::new();
     for node in nodes {
-        for cells in node.settings.iter().map(cells) {
-            if let Some((_, names)) = variants.iter_mut().find(|(known, _)| *known == cells) {
+        for cells in node.settings.iter().map(setting_to_table_cells) {
+            if let Some((_, names)) = variants.iter_mut().find(|(existing, _)| *existing == cells) {
                 names.push(&node.node);
                 continue;
             }
-            let last = variants.iter().rposition(|(known, _)| known[0] == cells[0]);
-            variants.insert(last.map_or(variants.len(), |at| at + 1), (cells, vec![&node.node]));
+            // Insert the new row after the last row for the same setting, so that the differing
+            // values appear together.
+            let last = variants.iter().rposition(|(existing, _)| existing[0] == cells[0]);
+            variants
+                .insert(last.map_or(variants.len(), |index| index + 1), (cells, vec![&node.node]));
         }
     }
     let row = |(cells, names): ([String; 4], Vec<&str>)| {
         let is_common = names.len() == nodes.len() && names.len() > 1;
         let names = if is_common { "all".to_owned() } else { names.join(", ") };
-        let [name, value, source, changes] = cells;
-        vec![name, names, source, changes, value]
+        let [name, value, source, dynamic] = cells;
+        vec![name, names, source, dynamic, value]
     };
-    // The value stands last, as paths and lists of seeds can be long.
-    let header = ["SETTING", "NODE", "FROM", "CAN CHANGE", "VALUE"];
-    table(&header, variants.into_iter().map(row).collect())
+    // The value is the last column, because paths and seed lists can be long.
+    let header = ["SETTING", "NODE", "SOURCE", "DYNAMIC", "VALUE"];
+    format_table(&header, variants.into_iter().map(row).collect())
 }
 
-fn cells(setting: &v1::Setting) -> [String; 4] {
+/// Returns the table cells of a setting: its name, value, source, and whether it can be changed at
+/// runtime.
+fn setting_to_table_cells(setting: &v1::Setting) -> [String; 4] {
     let value = match setting.value.as_str() {
         "" => "-".to_owned(),
-        value if is_changed(setting) => format!("{value} (started with {})", setting.start_value),
+        value if was_changed_at_runtime(setting) => {
+            format!("{value} (started with {})", setting.start_value)
+        }
         value => value.to_owned(),
     };
-    let changes = if setting.can_change { "yes" } else { "-" };
-    [setting.name.clone(), value, setting.source.clone(), changes.to_owned()]
+    let dynamic = if setting.can_change { "yes" } else { "-" };
+    [setting.name.clone(), value, setting.source.clone(), dynamic.to_owned()]
 }
 
-fn is_changed(setting: &v1::Setting) -> bool {
-    setting.source == Source::Changed.name()
+fn was_changed_at_runtime(setting: &v1::Setting) -> bool {
+    setting.source == SettingSource::ChangedAtRuntime.name()
 }
 
-fn changes(nodes: &[v1::ChangeSettingResponse]) -> String {
+fn format_setting_changes(nodes: &[v1::ChangeSettingResponse]) -> String {
     let mut text = String::new();
-    let mut advice = "";
+    let mut hint = "";
     for v1::ChangeSettingResponse { node, setting, previous_value } in nodes {
         let Some(setting @ v1::Setting { name, value, .. }) = setting else { continue };
         text += &format!("{node}: {name} is {value} (was {previous_value})\n");
-        if is_changed(setting) {
-            advice = UNTIL_RESTART;
+        if was_changed_at_runtime(setting) {
+            hint = NOT_PERSISTED_NOTE;
         }
     }
-    text + advice
+    text + hint
 }

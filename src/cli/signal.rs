@@ -1,4 +1,4 @@
-//! The signals that ask a process to stop, and those for its children.
+//! Signal handling: receiving stop signals and stopping child processes.
 
 use std::future::poll_fn;
 use std::task::Poll;
@@ -10,53 +10,57 @@ use tokio::time::{sleep, timeout};
 
 use crate::cli::failure::{Failure, Result};
 
-/// How often it is looked whether anybody is left of a group.
-const LOOK_INTERVAL: Duration = Duration::from_millis(50);
+/// How often to check whether a process group still has members.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The signals that ask this process to stop, by name.
+/// Listens for the signals that request this process to stop.
 pub(crate) struct StopSignals(Vec<(&'static str, Signal)>);
 
 impl StopSignals {
-    /// SIGTERM and SIGINT: from now on neither ends the process by itself.
+    /// Listens for SIGTERM and SIGINT, replacing their default action of terminating the process.
     pub(crate) fn new() -> Result<Self> {
         let mut signals = StopSignals(Vec::new());
-        signals.add("SIGTERM", SignalKind::terminate())?;
-        signals.add("SIGINT", SignalKind::interrupt())?;
+        signals.listen_for("SIGTERM", SignalKind::terminate())?;
+        signals.listen_for("SIGINT", SignalKind::interrupt())?;
         Ok(signals)
     }
 
-    /// Also SIGQUIT and SIGHUP. `nohup` has a process ignore the latter, and that stays so.
-    pub(crate) fn with_those_of_terminals() -> Result<Self> {
+    /// Listens for SIGQUIT and SIGHUP in addition to SIGTERM and SIGINT. If SIGHUP is already
+    /// ignored, as under `nohup`, it stays ignored.
+    pub(crate) fn with_terminal_signals() -> Result<Self> {
         let mut signals = StopSignals::new()?;
-        signals.add("SIGQUIT", SignalKind::quit())?;
-        if !is_ignored(libc::SIGHUP) {
-            signals.add("SIGHUP", SignalKind::hangup())?;
+        signals.listen_for("SIGQUIT", SignalKind::quit())?;
+        if !is_signal_ignored(libc::SIGHUP) {
+            signals.listen_for("SIGHUP", SignalKind::hangup())?;
         }
         Ok(signals)
     }
 
-    fn add(&mut self, name: &'static str, kind: SignalKind) -> Result<()> {
-        self.0.push((name, signal(kind).map_err(Failure::cannot("await signals"))?));
+    fn listen_for(&mut self, name: &'static str, kind: SignalKind) -> Result<()> {
+        self.0.push((
+            name,
+            signal(kind).map_err(Failure::with_action_context("install a signal handler"))?,
+        ));
         Ok(())
     }
 
-    /// Resolves to the name of the next one.
+    /// Waits for the next signal and returns its name.
     pub(crate) async fn recv(&mut self) -> &'static str {
         poll_fn(|context| {
             let mut signals = self.0.iter_mut();
-            let came = signals
+            let received = signals
                 .find_map(|(name, signal)| signal.poll_recv(context).is_ready().then_some(*name));
-            came.map_or(Poll::Pending, Poll::Ready)
+            received.map_or(Poll::Pending, Poll::Ready)
         })
         .await
     }
 }
 
-/// Whether this process was started so that it ignores a signal.
-#[allow(unsafe_code, reason = "there is no safe call that tells it")]
-fn is_ignored(signal: libc::c_int) -> bool {
-    // SAFETY: zeros are a valid `sigaction`, which the call fills, and it changes nothing as it is
-    // given no new one.
+/// Returns whether this process currently ignores `signal`.
+#[allow(unsafe_code, reason = "sigaction has no safe wrapper in std")]
+fn is_signal_ignored(signal: libc::c_int) -> bool {
+    // SAFETY: an all-zero `sigaction` is valid. With a null new action, the call only writes the
+    // current action into it.
     unsafe {
         let mut action: libc::sigaction = std::mem::zeroed();
         libc::sigaction(signal, std::ptr::null(), &raw mut action) == 0
@@ -64,12 +68,12 @@ fn is_ignored(signal: libc::c_int) -> bool {
     }
 }
 
-/// Sends a signal to a child, and to its whole group if it leads one.
-#[allow(unsafe_code, reason = "there is no safe call that sends a signal")]
-fn send(child: &Child, signal: libc::c_int) {
+/// Sends a signal to the child's process group, or to the child alone if it is not a group leader.
+#[allow(unsafe_code, reason = "kill has no safe wrapper in std")]
+fn send_signal(child: &Child, signal: libc::c_int) {
     let Some(pid) = child.id().and_then(|pid| i32::try_from(pid).ok()) else { return };
-    // SAFETY: kill takes no pointers. The pid is of a child that has not been waited for, so it
-    // cannot have been given to another process or group.
+    // SAFETY: `kill` takes no pointers. The child has not been reaped, so its PID cannot have been
+    // reused.
     unsafe {
         if libc::kill(-pid, signal) != 0 {
             libc::kill(pid, signal);
@@ -77,52 +81,60 @@ fn send(child: &Child, signal: libc::c_int) {
     }
 }
 
-/// Stops a child, with its whole group if it leads one: what it has started may be at work when it
-/// has ended itself. What takes longer than this is killed. A child that has ended is left alone.
-pub(crate) async fn stop(child: &mut Child, time_max: Duration) {
+/// Sends SIGTERM to a child and its process group, and SIGKILL if they are still running after
+/// `grace_period`.
+///
+/// Waits for the whole group, because the child's descendants may outlive it. Does nothing if the
+/// child has already been reaped.
+pub(crate) async fn stop_child(child: &mut Child, grace_period: Duration) {
     let Some(group) = child.id().and_then(|pid| i32::try_from(pid).ok()) else { return };
-    send(child, libc::SIGTERM);
-    let all_ended = async {
-        let _ended = child.wait().await;
-        while send_to_rest(group, 0) {
-            sleep(LOOK_INTERVAL).await;
+    send_signal(child, libc::SIGTERM);
+    let all_exited = async {
+        let _status = child.wait().await;
+        while signal_remaining_group_members(group, 0) {
+            sleep(POLL_INTERVAL).await;
         }
     };
-    if timeout(time_max, all_ended).await.is_ok() {
+    if timeout(grace_period, all_exited).await.is_ok() {
         return;
     }
     if child.id().is_some() {
-        send(child, libc::SIGKILL);
+        send_signal(child, libc::SIGKILL);
     } else {
-        send_to_rest(group, libc::SIGKILL);
+        signal_remaining_group_members(group, libc::SIGKILL);
     }
 }
 
-/// Sends a signal, or nothing if it is 0, to those that are left of a group whose leader has ended.
-/// Says whether there are any.
-#[allow(unsafe_code, reason = "there is no safe call that sends a signal")]
-fn send_to_rest(group: i32, signal: libc::c_int) -> bool {
-    // SAFETY: waitpid is given no memory, and kill takes no pointers. The group's number is free
-    // for others only once nobody is left of it, and numbers are given out in turn: none comes
-    // round between two looks.
+/// Sends `signal` to the remaining members of a process group whose leader has exited, and returns
+/// whether any members remain. Pass signal 0 to check for members without sending a signal.
+#[allow(unsafe_code, reason = "kill has no safe wrapper in std")]
+fn signal_remaining_group_members(group: i32, signal: libc::c_int) -> bool {
+    // SAFETY: `waitpid` gets a null status pointer, and `kill` takes no pointers.
+    //
+    // The signal is not expected to reach an unrelated process group. The group's ID can be reused
+    // only after the group is empty. PIDs are allocated sequentially, so reuse would require them
+    // to wrap around in the short time between two polls.
     unsafe {
-        // The first process of a container inherits them, and would count them for ever.
+        // When this process is PID 1 of a container, it inherits orphaned members of the group.
+        // Reap those that have exited, because zombies would otherwise count as group members
+        // forever.
         while libc::waitpid(-group, std::ptr::null_mut(), libc::WNOHANG) > 0 {}
         libc::kill(-group, signal) == 0
     }
 }
 
-/// Has the kernel stop the child when this process ends, however it does.
+/// Makes the kernel send SIGTERM to the child when this process exits for any reason.
 #[cfg(target_os = "linux")]
-#[allow(unsafe_code, reason = "what runs between fork and exec cannot be checked")]
-pub(crate) fn end_with_parent(command: &mut Command) {
+#[allow(unsafe_code, reason = "std has no safe way to run code between fork and exec")]
+pub(crate) fn terminate_on_parent_exit(command: &mut Command) {
     let parent = i32::try_from(std::process::id()).unwrap_or_default();
     let before_exec = move || {
-        // SAFETY: prctl and getppid are system calls that take no pointers here and allocate
-        // nothing, as is required between fork and exec.
+        // SAFETY: `prctl` and `getppid` take no pointers here and do not allocate, as required
+        // between fork and exec.
         let (set, parent_now) =
             unsafe { (libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGTERM), libc::getppid()) };
-        // The parent may have ended before the request was made.
+        // If the parent exited before `prctl` took effect, the child would never receive SIGTERM,
+        // so fail instead of running the command.
         if set != 0 || parent_now != parent {
             return Err(std::io::Error::last_os_error());
         }
@@ -135,7 +147,7 @@ pub(crate) fn end_with_parent(command: &mut Command) {
 }
 
 #[cfg(not(target_os = "linux"))]
-pub(crate) fn end_with_parent(_command: &mut Command) {}
+pub(crate) fn terminate_on_parent_exit(_command: &mut Command) {}
 
 #[cfg(test)]
 mod tests {
@@ -146,19 +158,19 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn what_a_child_has_started_does_not_outlive_it_when_it_is_stopped() {
+    async fn stopping_child_process_also_kills_grandchildren() {
         let mut command = Command::new("sh");
         command.args(["-c", "(trap '' TERM; echo ready; exec cat); true"]).process_group(0);
         command.stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut child = command.spawn().expect("a shell");
-        // As long as it is open, `cat` does not end by itself.
+        // Keep stdin open, so that `cat` does not exit on its own.
         let _input = child.stdin.take();
         let mut output = BufReader::new(child.stdout.take().expect("piped"));
         let mut line = String::new();
         output.read_line(&mut line).await.expect("a line");
-        stop(&mut child, Duration::from_millis(100)).await;
-        let ended = timeout(Duration::from_secs(60), output.read_to_string(&mut line));
-        ended.await.expect("all have ended").expect("text");
+        stop_child(&mut child, Duration::from_millis(100)).await;
+        let eof = timeout(Duration::from_secs(60), output.read_to_string(&mut line));
+        eof.await.expect("all processes have exited").expect("text");
         assert_eq!(line, "ready\n");
     }
 }

@@ -1,4 +1,4 @@
-//! `status` and `top`: the overview of the cluster, for a person at a terminal of 100 columns.
+//! `coterie status` and `coterie top`: render the cluster overview for a 100-column terminal.
 
 use std::io::{IsTerminal, stdout};
 use std::pin::pin;
@@ -7,244 +7,298 @@ use console::{Term, style, truncate_str};
 use serde_json::{Value, json};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
-use crate::cli::connection::Cluster;
-use crate::cli::failure::{Effect, Exit, Failure, Result};
+use crate::cli::connection::ClusterEndpoints;
+use crate::cli::failure::{CliExitCode, Failure, RequestKind, Result};
 use crate::cli::operator::{self, or_dash};
-use crate::cli::output::{self, Output, columns};
-use crate::config::units::{about_count, about_latency, about_size, about_time};
-use crate::overview::listed;
+use crate::cli::output::{self, OutputFormat, columns};
+use crate::config::units::{human_count, human_latency, human_millis, human_size};
+use crate::overview::join_names;
 use crate::overview::load::SAMPLE_INTERVAL;
-use crate::proto::v1::{self, KeyspaceReport, Load, NodeReport, Overview, Shortage, Work};
+use crate::proto::v1::{
+    self, DegradedPartitions, KeyspaceReport, Load, NodeReport, Overview, Task,
+};
 
-/// Columns that sentences are wrapped at.
+/// The column at which text is wrapped.
 const WIDTH: usize = 100;
 
-/// Findings and groups of partitions that are shown without `--verbose`: the first screen is to
-/// have room for the nodes.
-const FINDINGS_MAX: usize = 4;
-const SHORTAGES_MAX: usize = 3;
+/// Maximum number of health findings (detected problems) shown without `--verbose`, so that the
+/// node table fits on the first screen.
+const MAX_FINDINGS: usize = 4;
+/// Maximum number of lines about degraded partitions shown without `--verbose`. Partitions that are
+/// missing the same replicas share one line.
+const MAX_DEGRADED_GROUPS: usize = 3;
 
-/// Partitions that a line names.
-const PARTITIONS_MAX: usize = 6;
+/// Maximum number of partition numbers listed on one line.
+const MAX_PARTITIONS: usize = 6;
 
-/// Samples of the load that `top` draws: two minutes.
+/// Number of load samples in the charts of `top` (two minutes).
 const CHART_SAMPLES: usize = 60;
 
-/// Moves a terminal's cursor to its first line, and clears the screen from there.
+/// Moves the cursor to the top left corner and clears the screen.
 const REDRAW: &str = "\x1b[H\x1b[J";
 
-/// Says what is wrong with the cluster, and shows its nodes, its keyspaces and its long work.
+/// Prints the cluster's health, nodes, keyspaces and running tasks.
 ///
 /// # Errors
-/// When no node answers, and, with [`Exit::Unavailable`], once it is shown: when the node does not
-/// serve, or some partitions lack a quorum.
-pub(crate) async fn status(cluster: &Cluster, verbose: bool, out: Output) -> Result<()> {
-    let own = cluster.status().await?;
-    if own.serving.is_none() {
-        return operator::print_for_clients(&own, out);
+///
+/// Fails if no node responds. After printing, fails with [`CliExitCode::Unavailable`] if the node
+/// is not serving or some partitions have no quorum.
+pub(crate) async fn run_status(
+    cluster: &ClusterEndpoints,
+    verbose: bool,
+    out: OutputFormat,
+) -> Result<()> {
+    let local = cluster.fetch_status().await?;
+    // Nodes omit the `serving` field for users without the observe permission. Such users get only
+    // a limited status.
+    if local.serving.is_none() {
+        return operator::print_limited_status(&local, out);
     }
-    let overview = match cluster.ask(v1::OverviewRequest::default()).await {
-        // The node does not know the call.
-        Err(failure) if failure.exit == Exit::Usage => None,
-        answer => Some(answer?),
+    let overview = match cluster.call(v1::OverviewRequest::default()).await {
+        // A usage error here means that the node runs an older version without the Overview RPC.
+        // Fall back to showing only that node's own status.
+        Err(failure) if failure.exit == CliExitCode::Usage => None,
+        result => Some(result?),
     };
     match &overview {
         Some(overview) if verbose => {
-            let own_page = format!("As {} sees it\n{}", own.name, operator::status_page(&own));
-            let text = || format!("{}\n{own_page}", status_page(overview, true));
-            out.print(|| with(json!(overview), "node", json!(own)), text)?;
+            let local_text =
+                format!("Local view of {}\n{}", local.name, operator::format_node_status(&local));
+            let text = || format!("{}\n{local_text}", format_cluster_status(overview, true));
+            out.print_result(|| with_json_field(json!(overview), "node", json!(local)), text)?;
         }
-        Some(overview) => out.print(|| figures(overview), || status_page(overview, false))?,
+        Some(overview) => {
+            out.print_result(|| overview_json(overview), || format_cluster_status(overview, false))?
+        }
         None => {
-            output::note("note: this node runs an earlier program, and tells only of itself");
-            out.print(|| json!({ "node": own }), || operator::status_page(&own))?;
+            output::print_diagnostic(
+                "note: this node runs an older version and reports only its own status",
+            );
+            out.print_result(|| json!({ "node": local }), || operator::format_node_status(&local))?;
         }
     }
-    let outage = overview.filter(|it| !it.is_whole()).map(|_| "not all partitions are served");
-    let complaint = operator::complaint(&own).or(outage.map(str::to_owned));
-    complaint.map_or(Ok(()), |it| Err(Failure::new(Exit::Unavailable, it)))
+    let outage = overview
+        .filter(|overview| !overview.is_fully_available())
+        .map(|_| "some partitions are unavailable");
+    let problem = operator::unavailability_reason(&local).or(outage.map(str::to_owned));
+    problem.map_or(Ok(()), |reason| Err(Failure::new(CliExitCode::Unavailable, reason)))
 }
 
-/// Shows the load every two seconds: in place on a terminal, else one picture after the other. It
-/// goes on by way of another member when its node is gone.
-pub(crate) async fn top(cluster: &Cluster, count: Option<u64>, out: Output) -> Result<()> {
-    let admin = cluster.lasting_client()?.admin();
+/// Runs `coterie top`: prints the cluster's request load every two seconds, redrawing in place on a
+/// terminal. Fails over to another member if the contacted node becomes unreachable.
+pub(crate) async fn run_top(
+    cluster: &ClusterEndpoints,
+    count: Option<u64>,
+    out: OutputFormat,
+) -> Result<()> {
+    let admin = cluster.failover_client()?.admin();
     let mut ticks = interval(SAMPLE_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    for picture in 0..count.unwrap_or(u64::MAX) {
+    for frame in 0..count.unwrap_or(u64::MAX) {
         ticks.tick().await;
-        let mut asking = pin!(admin.ask(v1::OverviewRequest { history: out == Output::Table }));
-        let overview = match timeout(SAMPLE_INTERVAL, &mut asking).await {
-            Ok(answer) => answer,
-            Err(_late) => {
-                // An old picture must not pass for the present one.
-                show("No node has answered for 2 s, and top goes on asking.\n", out)?;
-                asking.await
+        let mut request =
+            pin!(admin.send(v1::OverviewRequest { history: out == OutputFormat::Table }));
+        let overview = match timeout(SAMPLE_INTERVAL, &mut request).await {
+            Ok(result) => result,
+            Err(_elapsed) => {
+                // The response is late. Replace the previous screen with a notice, so that its
+                // stale data does not look current.
+                draw_frame("No response from any node for 2 s. Still waiting.\n", out)?;
+                request.await
             }
         };
-        let text = match (overview.map_err(|it| Failure::of_client(it, Effect::Reads)), out) {
-            (Ok(overview), Output::Json) => format!("{}\n", figures(&overview)),
-            (Ok(overview), Output::Table) => top_page(&overview),
-            (Err(failure), Output::Table) if picture > 0 && failure.exit == Exit::Unavailable => {
-                wrapped("", &format!("No node answers, and top goes on asking: {failure}"))
+        let text = match (
+            overview.map_err(|error| Failure::from_client_error(error, RequestKind::Read)),
+            out,
+        ) {
+            (Ok(overview), OutputFormat::Json) => format!("{}\n", overview_json(&overview)),
+            (Ok(overview), OutputFormat::Table) => format_top_screen(&overview),
+            (Err(failure), OutputFormat::Table)
+                if frame > 0 && failure.exit == CliExitCode::Unavailable =>
+            {
+                word_wrap("", &format!("No node is reachable, retrying: {failure}"))
             }
             (Err(failure), _) => return Err(failure),
         };
-        let is_read = match out {
-            Output::Json => output::write_while_read(text.as_bytes())?,
-            Output::Table => show(&text, out)?,
+        let pipe_open = match out {
+            OutputFormat::Json => output::try_write_stdout(text.as_bytes())?,
+            OutputFormat::Table => draw_frame(&text, out)?,
         };
-        if !is_read {
+        if !pipe_open {
             break;
         }
     }
     Ok(())
 }
 
-/// Shows people a picture, on a terminal in place of the last one; false if nobody reads any more.
-fn show(picture: &str, out: Output) -> Result<bool> {
+/// Prints one screen of `coterie top`, replacing the previous screen on a terminal. Returns `false`
+/// if stdout is closed.
+fn draw_frame(frame: &str, out: OutputFormat) -> Result<bool> {
     let text = match Term::stdout().size_checked().filter(|_| stdout().is_terminal()) {
-        _ if out == Output::Json => return Ok(true),
-        Some(size) => format!("{REDRAW}{}", fitted(picture, size)),
-        None => format!("{picture}\n"),
+        _ if out == OutputFormat::Json => return Ok(true),
+        Some((rows, columns)) => format!("{REDRAW}{}", fit_to_screen(frame, rows, columns)),
+        None => format!("{frame}\n"),
     };
-    output::write_while_read(text.as_bytes())
+    output::try_write_stdout(text.as_bytes())
 }
 
-fn with(mut object: Value, name: &str, field: Value) -> Value {
+fn with_json_field(mut object: Value, name: &str, field: Value) -> Value {
     object[name] = field;
     object
 }
 
-/// The overview for programs: numbers and stable words, without the sentences.
-fn figures(overview: &Overview) -> Value {
+/// Returns the overview as JSON, without the free-text fields, whose wording is not stable.
+fn overview_json(overview: &Overview) -> Value {
     let mut json = json!(overview);
-    for (list, sentences) in [("findings", ["text", "advice"]), ("nodes", ["reason", "warnings"])] {
+    for (list, text_fields) in [("findings", ["text", "remedy"]), ("nodes", ["reason", "warnings"])]
+    {
         let items = json[list].as_array_mut().into_iter().flatten();
         for item in items.filter_map(Value::as_object_mut) {
-            item.retain(|name, _| !sentences.contains(&name.as_str()));
+            item.retain(|name, _| !text_fields.contains(&name.as_str()));
         }
     }
     json
 }
 
-fn status_page(overview: &Overview, verbose: bool) -> String {
-    let mut page = verdict(overview, if verbose { usize::MAX } else { FINDINGS_MAX });
-    page.push_str(&quorums(overview, if verbose { usize::MAX } else { SHORTAGES_MAX }));
-    let nodes = columns!(&overview.nodes, it => "NODE" name, "STATE" (state(it)),
-        "ZONE" (or_dash(&it.zone)), "VERSION" (or_dash(&it.program_version)),
+fn format_cluster_status(overview: &Overview, verbose: bool) -> String {
+    let mut text = format_health(overview, if verbose { usize::MAX } else { MAX_FINDINGS });
+    text.push_str(&format_quorum_availability(
+        overview,
+        if verbose { usize::MAX } else { MAX_DEGRADED_GROUPS },
+    ));
+    let nodes = columns!(&overview.nodes, node => "NODE" name, "STATE" (format_node_state(node)),
+        "ZONE" (or_dash(&node.zone)), "VERSION" (or_dash(&node.binary_version)),
         ">PARTITIONS" partitions,
-        ">KEYS" (told(it, about_count(it.keys as f64))),
-        ">DATA" (told(it, about_size(it.data_bytes))),
-        ">DISK FREE" (amount(it.disk_free_bytes, "")),
-        ">REQ/S" (told(it, about_count(requests(&load(&it.load))))));
-    let keyspaces = columns!(&overview.keyspaces, it => "KEYSPACE" name, "KIND" (kind(it)),
-        ">REPLICAS" replicas, ">KEYS" (about_count(it.keys as f64)),
-        ">DATA" (about_size(it.data_bytes)), ">REQ/S" (about_count(requests(&load(&it.load)))));
-    page + &tables(overview, &nodes, &keyspaces)
+        ">KEYS" (dash_unless_reported(node, human_count(node.keys as f64))),
+        ">DATA" (dash_unless_reported(node, human_size(node.data_bytes))),
+        ">DISK FREE" (size_or_dash(node.disk_free_bytes, "")),
+        ">REQ/S" (dash_unless_reported(node, human_count(request_rate(&load_or_default(&node.load))))));
+    let keyspaces = columns!(&overview.keyspaces, keyspace => "KEYSPACE" name, "KIND" (format_keyspace_kind(keyspace)),
+        ">REPLICAS" replicas, ">KEYS" (human_count(keyspace.keys as f64)),
+        ">DATA" (human_size(keyspace.data_bytes)), ">REQ/S" (human_count(request_rate(&load_or_default(&keyspace.load)))));
+    text + &format_status_tables(overview, &nodes, &keyspaces)
 }
 
-fn top_page(overview: &Overview) -> String {
-    let mut page = verdict(overview, 1) + &quorums(overview, 0);
-    let shown = &overview.history[overview.history.len().saturating_sub(CHART_SAMPLES)..];
-    let now = load(&overview.load);
-    let rates: Vec<f64> = shown.iter().map(requests).collect();
-    let latencies: Vec<f64> = shown.iter().map(|it| it.p99_us as f64).collect();
-    let rate = about_count(requests(&now));
-    let p99 = latency(now.p99_us);
-    page.push_str(&format!("\nrequests/s {rate:>8}  {}\n", chart(&rates)));
-    page.push_str(&format!("p99        {p99:>8}  {}\n", chart(&latencies)));
-    let nodes = columns!(&overview.nodes, it => "NODE" name, "STATE" (state(it)),
-        ">READS/S" (told(it, about_count(load(&it.load).reads_per_second))),
-        ">WRITES/S" (told(it, about_count(load(&it.load).writes_per_second))),
-        ">ERRORS/S" (told(it, about_count(load(&it.load).errors_per_second))),
-        ">P50" (latency(load(&it.load).p50_us)), ">P99" (latency(load(&it.load).p99_us)),
-        ">DISK SYNC" (latency(it.disk_sync_us)), ">DATA" (told(it, about_size(it.data_bytes))));
+/// Formats one screen of `coterie top`.
+fn format_top_screen(overview: &Overview) -> String {
+    let mut text = format_health(overview, 1) + &format_quorum_availability(overview, 0);
+    let recent = &overview.history[overview.history.len().saturating_sub(CHART_SAMPLES)..];
+    let now = load_or_default(&overview.load);
+    let rates: Vec<f64> = recent.iter().map(request_rate).collect();
+    let latencies: Vec<f64> = recent.iter().map(|sample| sample.p99_us as f64).collect();
+    let rate = human_count(request_rate(&now));
+    let p99 = format_latency(now.p99_us);
+    text.push_str(&format!("\nrequests/s {rate:>8}  {}\n", sparkline(&rates)));
+    text.push_str(&format!("p99        {p99:>8}  {}\n", sparkline(&latencies)));
+    let nodes = columns!(&overview.nodes, node => "NODE" name, "STATE" (format_node_state(node)),
+        ">READS/S" (dash_unless_reported(node, human_count(load_or_default(&node.load).reads_per_second))),
+        ">WRITES/S" (dash_unless_reported(node, human_count(load_or_default(&node.load).writes_per_second))),
+        ">ERRORS/S" (dash_unless_reported(node, human_count(load_or_default(&node.load).errors_per_second))),
+        ">P50" (format_latency(load_or_default(&node.load).p50_us)), ">P99" (format_latency(load_or_default(&node.load).p99_us)),
+        ">DISK SYNC" (format_latency(node.disk_sync_us)), ">DATA" (dash_unless_reported(node, human_size(node.data_bytes))));
     let mut busiest: Vec<&KeyspaceReport> = overview.keyspaces.iter().collect();
-    busiest.sort_by(|a, b| requests(&load(&b.load)).total_cmp(&requests(&load(&a.load))));
-    let keyspaces = columns!(busiest, it => "KEYSPACE" name, "KIND" (kind(it)),
-        ">READS/S" (about_count(load(&it.load).reads_per_second)),
-        ">WRITES/S" (about_count(load(&it.load).writes_per_second)),
-        ">ERRORS/S" (about_count(load(&it.load).errors_per_second)),
-        ">P50" (latency(load(&it.load).p50_us)), ">P99" (latency(load(&it.load).p99_us)),
-        ">KEYS" (about_count(it.keys as f64)), ">DATA" (about_size(it.data_bytes)));
-    page + &tables(overview, &nodes, &keyspaces)
+    busiest.sort_by(|a, b| {
+        request_rate(&load_or_default(&b.load)).total_cmp(&request_rate(&load_or_default(&a.load)))
+    });
+    let keyspaces = columns!(busiest, keyspace => "KEYSPACE" name, "KIND" (format_keyspace_kind(keyspace)),
+        ">READS/S" (human_count(load_or_default(&keyspace.load).reads_per_second)),
+        ">WRITES/S" (human_count(load_or_default(&keyspace.load).writes_per_second)),
+        ">ERRORS/S" (human_count(load_or_default(&keyspace.load).errors_per_second)),
+        ">P50" (format_latency(load_or_default(&keyspace.load).p50_us)), ">P99" (format_latency(load_or_default(&keyspace.load).p99_us)),
+        ">KEYS" (human_count(keyspace.keys as f64)), ">DATA" (human_size(keyspace.data_bytes)));
+    text + &format_status_tables(overview, &nodes, &keyspaces)
 }
 
-/// The first line, which says that all is well or what is wrong, and the further findings.
-fn verdict(overview: &Overview, findings_max: usize) -> String {
+/// Formats the health summary: one "OK" line if the cluster is healthy, or else up to
+/// `max_findings` of the detected problems.
+fn format_health(overview: &Overview, max_findings: usize) -> String {
     if overview.findings.is_empty() {
         let nodes = match overview.nodes.len() {
             1 => "the only node is up".to_owned(),
             count => format!("all {count} nodes are up"),
         };
-        return format!("{}: {nodes}\n", style("All is well").green().bold());
+        return format!("{}: {nodes}\n", style("OK").green().bold());
     }
     let mut text = String::new();
-    for (place, finding) in overview.findings.iter().take(findings_max).enumerate() {
-        let label = match (place, overview.health.as_str()) {
+    for (index, finding) in overview.findings.iter().take(max_findings).enumerate() {
+        let label = match (index, overview.health.as_str()) {
             (0, "outage") => style("OUTAGE: ").red().bold(),
             (0, _) => style("WARNING:").yellow().bold(),
             _ => style("   also:").yellow(),
         };
-        text.push_str(&wrapped(&format!("{label} "), &finding.text));
-        if findings_max > 1 && !finding.advice.is_empty() {
-            let advice = wrapped(&" ".repeat("WARNING: ".len()), &finding.advice);
-            advice.lines().for_each(|line| text.push_str(&format!("{}\n", style(line).dim())));
+        text.push_str(&word_wrap(&format!("{label} "), &finding.text));
+        if max_findings > 1 && !finding.remedy.is_empty() {
+            let remedy = word_wrap(&" ".repeat("WARNING: ".len()), &finding.remedy);
+            remedy.lines().for_each(|line| text.push_str(&format!("{}\n", style(line).dim())));
         }
     }
-    match overview.findings.len().saturating_sub(findings_max) {
+    match overview.findings.len().saturating_sub(max_findings) {
         0 => text,
         more => text + &format!("         and {more} more: see `coterie status --verbose`\n"),
     }
 }
 
-/// The partitions that have a quorum, and the nodes that partitions lack.
-fn quorums(overview: &Overview, shortages_max: usize) -> String {
-    let Overview { partitions, partitions_readable: read, partitions_writable: written, .. } =
-        *overview;
+/// Formats the number of partitions that have a quorum, and then lists the degraded partitions.
+/// Degraded partitions are grouped by their missing nodes. At most `max_degraded` groups are
+/// listed.
+fn format_quorum_availability(overview: &Overview, max_degraded: usize) -> String {
+    let Overview {
+        partitions, partitions_readable: readable, partitions_writable: writable, ..
+    } = *overview;
     let mut text = match partitions {
         0 => return String::new(),
-        _ if overview.is_whole() => {
-            format!("All {partitions} partitions can be read and written at QUORUM.\n")
+        _ if overview.is_fully_available() => {
+            format!("All {partitions} partitions are readable and writable at QUORUM.\n")
         }
         _ => {
-            let counts = format!("{read} of {partitions} partitions can be read, and {written}");
-            format!("{}\n", style(format!("At QUORUM {counts} can be written.")).red())
+            let verb = |count| if count == 1 { "is" } else { "are" };
+            let counts = format!(
+                "{readable} of {partitions} partitions {} readable and {writable} {} writable at \
+                 QUORUM.",
+                verb(readable),
+                verb(writable)
+            );
+            format!("{}\n", style(counts).red())
         }
     };
-    for shortage in overview.shortages.iter().take(shortages_max) {
-        text.push_str(&wrapped("  ", &shortage_line(shortage, partitions)));
+    for degraded in overview.degraded.iter().take(max_degraded) {
+        text.push_str(&word_wrap("  ", &format_degraded_partitions(degraded, partitions)));
     }
-    let unnamed = overview.shortages.iter().skip(shortages_max);
-    match unnamed.map(|it| it.partitions.len()).sum::<usize>() {
-        more if more > 0 && shortages_max > 0 => text + &format!("  {more} more lack others\n"),
+    let omitted = overview.degraded.iter().skip(max_degraded);
+    match omitted.map(|degraded| degraded.partitions.len()).sum::<usize>() {
+        more if more > 0 && max_degraded > 0 => {
+            text + &format!("  {more} more are missing other nodes\n")
+        }
         _ => text,
     }
 }
 
-fn shortage_line(shortage: &Shortage, all: u32) -> String {
-    let Shortage { missing, partitions, readable, writable } = shortage;
-    let lacks = if missing.is_empty() { "a leader".to_owned() } else { listed(missing) };
+fn format_degraded_partitions(degraded: &DegradedPartitions, total_partitions: u32) -> String {
+    let DegradedPartitions { missing, partitions, readable, writable } = degraded;
+    let missing_names =
+        if missing.is_empty() { "a leader".to_owned() } else { join_names(missing) };
     let effect = match (readable, writable) {
-        (true, true) => "served by the other replicas",
+        (true, true) => "still available",
         (true, false) => "not writable",
         (false, true) => "not readable",
-        (false, false) => "not served",
+        (false, false) => "unavailable",
     };
-    let named: Vec<String> = partitions.iter().take(PARTITIONS_MAX).map(u32::to_string).collect();
-    let which = match partitions.len() {
-        count if count == all as usize => String::new(),
-        count if count > named.len() => format!(" (partitions {}, …)", named.join(", ")),
-        _ => format!(" (partitions {})", named.join(", ")),
+    let listed_partitions: Vec<String> =
+        partitions.iter().take(MAX_PARTITIONS).map(u32::to_string).collect();
+    let suffix = match partitions.len() {
+        count if count == total_partitions as usize => String::new(),
+        count if count > listed_partitions.len() => {
+            format!(" (partitions {}, …)", listed_partitions.join(", "))
+        }
+        _ => format!(" (partitions {})", listed_partitions.join(", ")),
     };
-    format!("{} without {lacks}: {effect}{which}", partitions.len())
+    format!("{} without {missing_names}: {effect}{suffix}", partitions.len())
 }
 
-/// The tables of the nodes, in the colours of their states, of the keyspaces, and of long work.
-fn tables(overview: &Overview, nodes: &str, keyspaces: &str) -> String {
-    let is_named = |node: &NodeReport| {
-        let mut faults = overview.findings.iter().filter(|it| it.kind != "warning");
+/// Formats the node table, colored by node health, followed by the task and keyspace tables.
+fn format_status_tables(overview: &Overview, nodes: &str, keyspaces: &str) -> String {
+    let has_finding = |node: &NodeReport| {
+        let mut faults = overview.findings.iter().filter(|finding| finding.kind != "warning");
         faults.any(|finding| finding.nodes.contains(&node.name))
     };
     let mut text = String::from("\n");
@@ -252,16 +306,16 @@ fn tables(overview: &Overview, nodes: &str, keyspaces: &str) -> String {
         let line = match row.checked_sub(1).and_then(|row| overview.nodes.get(row)) {
             None => style(line).bold(),
             Some(node) if node.state != "up" || node.failed => style(line).red(),
-            Some(node) if is_named(node) => style(line).yellow(),
+            Some(node) if has_finding(node) => style(line).yellow(),
             Some(_) => style(line),
         };
         text.push_str(&format!("{line}\n"));
     }
-    let work = columns!(&overview.work, it => "IN PROGRESS" (work_name(it)),
-        "DONE" (format!("{} of {} {}", it.done, it.total, it.unit)),
-        ">BYTES" (amount(it.bytes, "")), ">RATE" (amount(it.bytes_per_second, "/s")),
-        ">TIME LEFT" (it.left_ms.map_or_else(|| "unknown".to_owned(), about_time)));
-    for table in [&work, keyspaces] {
+    let tasks = columns!(&overview.tasks, task => "IN PROGRESS" (task_name(task)),
+        "DONE" (format!("{} of {} {}", task.done, task.total, task.unit)),
+        ">BYTES" (size_or_dash(task.bytes, "")), ">RATE" (size_or_dash(task.bytes_per_second, "/s")),
+        ">TIME LEFT" (task.remaining_ms.map_or_else(|| "unknown".to_owned(), human_millis)));
+    for table in [&tasks, keyspaces] {
         if let Some((header, rows)) = table.split_once('\n') {
             text.push_str(&format!("\n{}\n{rows}\n", style(header).bold()));
         }
@@ -269,57 +323,62 @@ fn tables(overview: &Overview, nodes: &str, keyspaces: &str) -> String {
     text
 }
 
-fn work_name(work: &Work) -> String {
-    let name = format!("{} {}", work.kind.replace('_', " "), work.name);
-    match work.node.as_str() {
+/// Formats a background task's kind and name, and the node that runs it.
+fn task_name(task: &Task) -> String {
+    let name = format!("{} {}", task.kind.replace('_', " "), task.name);
+    match task.node.as_str() {
         "" => name.trim_end().to_owned(),
         node => format!("{} on {node}", name.trim_end()),
     }
 }
 
-fn amount(bytes: u64, per: &str) -> String {
-    if bytes == 0 { "-".to_owned() } else { about_size(bytes) + per }
+/// Formats `bytes` as a human-readable size followed by `suffix`, or `-` if it is zero.
+fn size_or_dash(bytes: u64, suffix: &str) -> String {
+    if bytes == 0 { "-".to_owned() } else { human_size(bytes) + suffix }
 }
 
-/// A member's state, with its standing where that is not the usual one.
-fn state(node: &NodeReport) -> String {
-    match node.standing.as_str() {
+/// Formats the STATE column of a node: its state, followed by its state in the ring unless that is
+/// `active`.
+fn format_node_state(node: &NodeReport) -> String {
+    match node.ring_state.as_str() {
         "" | "active" => node.state.clone(),
-        standing => format!("{}, {standing}", node.state),
+        ring_state => format!("{}, {ring_state}", node.state),
     }
 }
 
-fn kind(keyspace: &KeyspaceReport) -> &str {
+fn format_keyspace_kind(keyspace: &KeyspaceReport) -> &str {
     if keyspace.kind == "lww" { "last write wins" } else { &keyspace.kind }
 }
 
-/// A figure of a member's report, if there is a report.
-fn told(node: &NodeReport, figure: String) -> String {
-    if node.has_reported() { figure } else { "-".to_owned() }
+/// Returns `value` if the node has reported its statistics, and a dash otherwise.
+fn dash_unless_reported(node: &NodeReport, value: String) -> String {
+    if node.has_reported() { value } else { "-".to_owned() }
 }
 
-fn load(load: &Option<Load>) -> Load {
-    load.clone().unwrap_or_default()
+/// Returns the reported request load, or zero load if none was reported.
+fn load_or_default(reported: &Option<Load>) -> Load {
+    reported.clone().unwrap_or_default()
 }
 
-fn requests(load: &Load) -> f64 {
+/// Returns the total number of reads and writes per second.
+fn request_rate(load: &Load) -> f64 {
     load.reads_per_second + load.writes_per_second
 }
 
-fn latency(us: u64) -> String {
-    if us == 0 { "-".to_owned() } else { about_latency(us) }
+fn format_latency(us: u64) -> String {
+    if us == 0 { "-".to_owned() } else { human_latency(us) }
 }
 
-/// One character for each value, as high as the value is beside the greatest one.
-fn chart(values: &[f64]) -> String {
+/// Draws a sparkline with one character per value, scaled to the maximum.
+fn sparkline(values: &[f64]) -> String {
     const LEVELS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
-    let greatest = values.iter().copied().fold(f64::MIN_POSITIVE, f64::max);
-    let level = |value: &f64| LEVELS[((value / greatest * 7.0).round() as usize).min(7)];
+    let max = values.iter().copied().fold(f64::MIN_POSITIVE, f64::max);
+    let level = |value: &f64| LEVELS[((value / max * 7.0).round() as usize).min(7)];
     style(values.iter().map(level).collect::<String>()).cyan().to_string()
 }
 
-/// Breaks a text into lines between its words. The first line has the label, the others its width.
-fn wrapped(label: &str, text: &str) -> String {
+/// Word-wraps `text` after `label`, with a hanging indent of the label's width.
+fn word_wrap(label: &str, text: &str) -> String {
     let indent = console::measure_text_width(label);
     let mut lines = label.to_owned();
     let mut column = indent;
@@ -338,8 +397,9 @@ fn wrapped(label: &str, text: &str) -> String {
     lines + "\n"
 }
 
-/// As much of a picture as a screen of so many rows and columns shows without scrolling.
-fn fitted(text: &str, (rows, columns): (u16, u16)) -> String {
+/// Truncates `text` to the terminal's rows and columns, so that printing it does not scroll the
+/// screen.
+fn fit_to_screen(text: &str, rows: u16, columns: u16) -> String {
     let lines = text.lines().take(usize::from(rows).saturating_sub(1));
     lines.map(|line| format!("{}\n", truncate_str(line, columns.into(), "…"))).collect()
 }

@@ -1,12 +1,12 @@
-//! Requests of operators and administrators.
+//! The client for the admin API.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::client::call::Core;
-use crate::client::failure::Result;
-use crate::client::messages::{Read, Reply};
+use crate::client::call::ClientCore;
+use crate::client::error::Result;
+use crate::client::messages::{FromResponse, RawResponse};
 use crate::client::transport::{Call, calls};
 use crate::proto::v1;
 use crate::protocol::system::keyspace::Mode;
@@ -21,10 +21,10 @@ calls! { "coterie.v1.Admin":
     ChangeSettingRequest => v1::ChangeSettingResponse, ChangeSetting idempotent;
     RingChange => v1::RingPlan, PlanRing reads;
     CreateJoinTokenRequest => v1::CreateJoinTokenResponse, CreateJoinToken;
-    RenewAuthorityRequest => v1::RenewAuthorityResponse, RenewAuthority;
+    RotateCaRequest => v1::RotateCaResponse, RotateCa;
     TransfersRequest => v1::TransfersResponse, Transfers reads;
     FinalizeUpgradeRequest => v1::FinalizeUpgradeResponse, FinalizeUpgrade;
-    DrainNodeRequest => v1::Drained, DrainNode;
+    DrainNodeRequest => v1::DrainNodeResponse, DrainNode;
     RepairRequest => v1::RepairResponse, Repair idempotent;
     GroupsRequest => v1::GroupsResponse, Groups reads;
     TransferLeaderRequest => v1::TransferLeaderResponse, TransferLeader;
@@ -45,15 +45,16 @@ calls! { "coterie.v1.Admin":
     CreateTokenRequest => v1::NewToken, CreateToken;
     DropTokenRequest => v1::DropTokenResponse, DropToken;
     DenyRequest => v1::DenyResponse, Deny;
-    EnforceRightsRequest => v1::EnforceRightsResponse, EnforceRights;
+    EnableAuthRequest => v1::EnableAuthResponse, EnableAuth;
 }
 
-/// A change of the ring that is to be made. A [`v1::RingChange`] by itself is only planned.
+/// A request that applies a change to the ring. To preview the change without applying it, send the
+/// inner [`v1::RingChange`] on its own, which returns the plan.
 #[derive(Clone, Debug)]
 pub struct ChangeRing(pub v1::RingChange);
 
 impl Call for ChangeRing {
-    type Answer = v1::ChangeRingResponse;
+    type Response = v1::ChangeRingResponse;
 
     const PATH: &'static str = "/coterie.v1.Admin/ChangeRing";
 
@@ -61,50 +62,53 @@ impl Call for ChangeRing {
         self.0.encode()
     }
 
-    fn read(reply: Reply) -> Option<Self::Answer> {
-        Read::read(reply)
+    fn decode_response(reply: RawResponse) -> Option<Self::Response> {
+        FromResponse::from_response(reply)
     }
 }
 
-/// Requests of operators and administrators. Cheap to clone.
+/// A handle for cluster administration, returned by [`Client::admin`](crate::Client::admin).
+/// Cloning is cheap.
 #[derive(Clone, Debug)]
 pub struct Admin {
-    pub(crate) core: Arc<Core>,
+    pub(crate) core: Arc<ClientCore>,
 }
 
 impl Admin {
-    /// Makes a request by its message, such as [`v1::ListUsersRequest`] or
-    /// [`v1::AlterKeyspaceRequest`]. What is about the node that answers, such as
-    /// [`v1::DenyRequest`], goes by a client of that node alone: see
-    /// [`Builder::strict`](crate::client::Builder::strict).
-    pub async fn ask<C: Call>(&self, request: C) -> Result<C::Answer> {
-        self.core.ask(request).await
+    /// Sends any admin request, such as [`v1::ListUsersRequest`] or [`v1::AlterKeyspaceRequest`].
+    ///
+    /// Some requests, such as [`v1::DenyRequest`], apply only to the node that receives them. Send
+    /// those through a [strict](crate::client::ClientBuilder::strict) client that is configured
+    /// with just that node.
+    pub async fn send<C: Call>(&self, request: C) -> Result<C::Response> {
+        self.core.call_any_node(request).await
     }
 
-    /// Creates a keyspace of this mode, with the cluster's N, R and W.
+    /// Creates a keyspace with the cluster's default replication factor and quorums.
     pub async fn create_keyspace(&self, name: &str, mode: Mode) -> Result<v1::Keyspace> {
         let name = name.to_owned();
         let mode = mode.name().to_owned();
         let request = v1::CreateKeyspaceRequest { name, mode, ..Default::default() };
-        let keyspace = self.core.ask(request).await?.keyspace.unwrap_or_default();
-        self.core.catalogue.note(&keyspace);
+        let keyspace = self.core.call_any_node(request).await?.keyspace.unwrap_or_default();
+        self.core.keyspace_cache.insert(&keyspace);
         Ok(keyspace)
     }
 
-    /// Drops a keyspace with all its keys.
+    /// Drops a keyspace and deletes all its keys.
     pub async fn drop_keyspace(&self, name: &str) -> Result<()> {
-        let dropped = self.core.ask(v1::DropKeyspaceRequest { name: name.to_owned() }).await;
-        self.core.catalogue.forget(name);
+        let dropped =
+            self.core.call_any_node(v1::DropKeyspaceRequest { name: name.to_owned() }).await;
+        self.core.keyspace_cache.remove(name);
         dropped.map(drop)
     }
 
-    /// The keyspaces, by name.
+    /// Returns all keyspaces, sorted by name.
     pub async fn list_keyspaces(&self) -> Result<Vec<v1::Keyspace>> {
-        Ok(self.core.ask(v1::ListKeyspacesRequest {}).await?.keyspaces)
+        Ok(self.core.call_any_node(v1::ListKeyspacesRequest {}).await?.keyspaces)
     }
 
-    /// The cluster's nodes, as one of them sees them.
+    /// Returns the cluster's members, as seen by the node that responds.
     pub async fn nodes(&self) -> Result<Vec<v1::Member>> {
-        Ok(self.core.ask(v1::StatusRequest {}).await?.members)
+        Ok(self.core.call_any_node(v1::StatusRequest {}).await?.members)
     }
 }

@@ -1,76 +1,84 @@
-//! Backups. One that is under way goes on by itself when the node is lost that conducts it.
+//! Backup requests. A running backup resumes on another node if its coordinator fails.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use crate::client::admin::Admin;
-use crate::client::call::Core;
-use crate::client::failure::{ClientError, Heard, Outcome, Result, Witness};
-use crate::client::messages::Messages;
+use crate::client::call::ClientCore;
+use crate::client::error::{AttemptError, ClientError, ErrorSource, Outcome, Result};
+use crate::client::messages::MessageStream;
 use crate::client::transport::calls;
 use crate::proto::v1;
 
 calls! { "coterie.v1.Admin":
-    BackupRequest => Messages<v1::BackupProgress>, RunBackup idempotent streams;
+    BackupRequest => MessageStream<v1::BackupProgress>, RunBackup idempotent streams;
     ListBackupsRequest => v1::ListBackupsResponse, ListBackups reads slow;
     DeleteBackupRequest => v1::DeleteBackupResponse, DeleteBackup slow;
     ScheduleBackupsRequest => v1::ScheduleBackupsResponse, ScheduleBackups idempotent slow;
 }
 
-/// How long is waited before another node is asked to go on, and how often at most while none does.
-const REST: Duration = Duration::from_millis(500);
-const LOSSES_MAX: u32 = 20;
+/// How long to wait after the progress stream fails before resending the request, possibly to
+/// another node.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+/// Maximum number of times in a row that the progress stream may fail without delivering a message.
+/// After that, the error is returned to the caller.
+const MAX_STREAM_FAILURES: u32 = 20;
 
-/// Work at a backup, under way. It is given up when this is dropped.
+/// A handle to a backup, verification or restore that is running in the cluster. Dropping the
+/// handle cancels the operation.
 #[derive(Debug)]
-pub struct BackupRun {
-    core: Arc<Core>,
+pub struct BackupOperation {
+    core: Arc<ClientCore>,
     request: v1::BackupRequest,
-    /// `None` once it broke.
-    stream: Option<Messages<v1::BackupProgress>>,
-    /// Streams that broke since a node last said something.
-    losses: u32,
+    /// The stream of progress reports. `None` before the first request is sent and after the stream
+    /// has failed.
+    stream: Option<MessageStream<v1::BackupProgress>>,
+    /// Number of stream failures since the last progress message.
+    failures: u32,
 }
 
 impl Admin {
-    /// Writes, checks or restores a backup.
-    pub fn run_backup(&self, request: v1::BackupRequest) -> BackupRun {
-        BackupRun { core: self.core.clone(), request, stream: None, losses: 0 }
+    /// Creates, verifies or restores a backup. The operation starts on the first call to
+    /// [`BackupOperation::next`].
+    pub fn run_backup(&self, request: v1::BackupRequest) -> BackupOperation {
+        BackupOperation { core: self.core.clone(), request, stream: None, failures: 0 }
     }
 }
 
-impl BackupRun {
-    /// Waits for news of how far it is. The last one says that it is done.
+impl BackupOperation {
+    /// Waits for the next progress report. The last report has `done` set.
     ///
     /// # Errors
-    /// [`ClientError`] says what was not done; asked for again, it goes on.
+    /// Returns a [`ClientError`] if the backup, verification or restore fails. Calling this method
+    /// again resumes the operation.
     pub async fn next(&mut self) -> Result<v1::BackupProgress> {
         loop {
             let Some(stream) = &mut self.stream else {
-                self.stream = Some(self.core.ask(self.request.clone()).await?);
+                self.stream = Some(self.core.call_any_node(self.request.clone()).await?);
                 continue;
             };
-            let heard = match stream.next().await {
+            let error = match stream.next().await {
                 Ok(progress) => {
-                    self.losses = 0;
+                    self.failures = 0;
                     if !progress.name.is_empty() {
-                        // Another node goes on with what this one has begun.
+                        // Store the backup's name in the request, so that a retry resumes this
+                        // backup instead of starting a new one.
                         self.request.name.clone_from(&progress.name);
-                        self.request.resumes = true;
+                        self.request.is_retry = true;
                     }
                     return Ok(progress);
                 }
-                Err(heard) => heard,
+                Err(error) => error,
             };
             self.stream = None;
-            self.losses += 1;
-            let is_final = heard.witness == Witness::Node && !heard.is_safe_elsewhere();
-            if is_final || self.losses > LOSSES_MAX {
-                let Heard { code: status, word: code, message, .. } = heard;
-                let outcome = heard.outcome.unwrap_or(Outcome::Unknown);
-                return Err(ClientError::Refused { status, code, message, outcome });
+            self.failures += 1;
+            let is_final = error.source == ErrorSource::Node && !error.is_retryable_elsewhere();
+            if is_final || self.failures > MAX_STREAM_FAILURES {
+                let AttemptError { code: status, error_code: code, message, .. } = error;
+                let outcome = error.outcome.unwrap_or(Outcome::Unknown);
+                return Err(ClientError::Rejected { status, code, message, outcome });
             }
-            tokio::time::sleep(REST).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 }

@@ -1,5 +1,5 @@
-//! The way of one call: choose a node, ask it, and judge what came of it, until there is an answer
-//! or the call's time is up.
+//! The retry loop of a call: choose a node, send the request and classify the result, until the
+//! call succeeds, fails permanently or times out.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,347 +10,415 @@ use rustls::ClientConfig;
 use tokio::time::timeout_at;
 use tonic::Code;
 
-use crate::client::clock::{Deadline, now, random};
-use crate::client::failure::{ClientError, Heard, Outcome, Result, Witness};
-use crate::client::messages::{Encoded, Reply};
-use crate::client::pipeline::Told;
-use crate::client::retry::{Effect, Next, Patience, Quest, back_off};
-use crate::client::routing::Routing;
-use crate::client::session::{Sessions, Ticket};
-use crate::client::transport::{Bearer, Call, Connection, Outgoing, is_here};
+use crate::client::clock::{Deadline, now, random_u64};
+use crate::client::error::{AttemptError, ClientError, ErrorSource, Outcome, Result};
+use crate::client::messages::{EncodedRequest, RawResponse};
+use crate::client::pipeline::NodeResponse;
+use crate::client::retry::{Idempotency, RetryDecision, RetryPolicy, RetryState, backoff_delay};
+use crate::client::routing::RoutingTable;
+use crate::client::session::{SessionTicket, Sessions};
+use crate::client::transport::{BearerToken, Call, Connection, ErasedCall, is_loopback};
 use crate::proto::v1;
 use crate::protocol::kv::error::{NOT_SERVING, UNKNOWN_KEYSPACE};
-use crate::protocol::system::keyspace::{DEFAULT_NAME, Mode};
+use crate::protocol::system::keyspace::{DEFAULT_KEYSPACE_NAME, Mode};
 use crate::types::{Key, PartitionId};
 
-/// How long a call may take unless it is said.
-const TIMEOUT: Duration = Duration::from_secs(5);
-/// How long one may take that goes through the files of many backups.
-const SLOW_TIME_MAX: Duration = Duration::from_secs(3600);
-/// How long a call waits for fresher members when it could do without.
-const LEARN_TIME_MAX: Duration = Duration::from_millis(500);
+/// Default timeout of a call.
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Default timeout of a call that may scan the files of many backups.
+const SLOW_CALL_TIMEOUT: Duration = Duration::from_secs(3600);
+/// Maximum time that a call spends refreshing the cached member list when that list is stale but
+/// still usable for routing.
+const REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Where a call goes, how it may be repeated, and until when.
+/// The routing hints, retry semantics and deadline of a call.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Route {
-    pub(crate) effect: Effect,
-    /// The partition whose leader is to be asked first.
+pub(crate) struct CallOptions {
+    pub(crate) idempotency: Idempotency,
+    /// The partition that the request is for, if known. Its Raft leader is the first node tried.
     pub(crate) partition: Option<PartitionId>,
-    /// Whether the keyspace is known to be there, so that all nodes will hear of it.
+    /// Whether the keyspace is known to exist. If so, an `unknown_keyspace` error means that the
+    /// node has not learned of the keyspace yet, and the call is retried.
     pub(crate) keyspace_exists: bool,
     pub(crate) deadline: Deadline,
 }
 
-impl Route {
-    pub(crate) fn anywhere(effect: Effect, deadline: Deadline) -> Route {
-        Route { effect, partition: None, keyspace_exists: false, deadline }
+impl CallOptions {
+    /// Returns the options for a call that any node can serve, because the call is not tied to a
+    /// partition.
+    pub(crate) fn for_any_node(idempotency: Idempotency, deadline: Deadline) -> CallOptions {
+        CallOptions { idempotency, partition: None, keyspace_exists: false, deadline }
     }
 }
 
-/// The state that all handles of one client share.
+/// State shared by all handles of a client.
 #[derive(Debug, Default)]
-pub(crate) struct Core {
-    /// A call's time, unless it has its own.
+pub(crate) struct ClientCore {
+    /// Default timeout for calls that do not set their own.
     timeout: Option<Duration>,
-    patience: Patience,
-    pub(crate) catalogue: Catalogue,
-    pub(crate) routing: Mutex<Routing>,
-    /// How connections are encrypted; in clear without.
+    retry_policy: RetryPolicy,
+    pub(crate) keyspace_cache: KeyspaceCache,
+    pub(crate) routing: Mutex<RoutingTable>,
+    /// The TLS configuration, or `None` for plaintext.
     tls: Option<Arc<ClientConfig>>,
-    /// Sent with every call that nobody else can hear.
-    token: Option<Bearer>,
-    /// One for each node; at most as many as routing has known.
+    /// The bearer token. It is sent only over TLS or loopback connections.
+    token: Option<BearerToken>,
+    /// One connection for each node address that has been used.
     connections: Mutex<BTreeMap<Arc<str>, Arc<Connection>>>,
     sessions: Sessions,
-    /// Held by the one who asks for the members.
-    learning: tokio::sync::Mutex<()>,
+    /// Held while fetching the cluster's member list, so that only one task fetches it at a time.
+    refresh_lock: tokio::sync::Mutex<()>,
 }
 
-impl Core {
+impl ClientCore {
     pub(crate) fn new(
         nodes: Vec<String>,
         tls: Option<Arc<ClientConfig>>,
-        token: Option<Bearer>,
+        token: Option<BearerToken>,
         timeout: Option<Duration>,
-        patience: Patience,
-    ) -> Core {
-        let routing = Mutex::new(Routing::new(nodes, patience));
-        Core { tls, token, timeout, patience, routing, ..Core::default() }
+        retry_policy: RetryPolicy,
+    ) -> ClientCore {
+        let routing = Mutex::new(RoutingTable::new(nodes, retry_policy));
+        ClientCore { tls, token, timeout, retry_policy, routing, ..ClientCore::default() }
     }
 
-    /// When a call that begins now has to be done.
-    pub(crate) fn deadline(&self, timeout: Option<Duration>) -> Deadline {
-        match (timeout.or(self.timeout), self.patience) {
+    /// Returns the deadline of a call that starts now.
+    pub(crate) fn deadline_from_timeout(&self, timeout: Option<Duration>) -> Deadline {
+        match (timeout.or(self.timeout), self.retry_policy) {
             (Some(timeout), _) => Deadline::after(timeout),
-            (None, Patience::Lasting) => Deadline::after(TIMEOUT),
-            (None, Patience::Strict) => Deadline::of_nodes(),
+            (None, RetryPolicy::UntilDeadline) => Deadline::after(DEFAULT_TIMEOUT),
+            (None, RetryPolicy::Strict) => Deadline::for_node_default_timeout(),
         }
     }
 
-    /// Makes a call that any node takes.
-    pub(crate) async fn ask<C: Call>(&self, call: C) -> Result<C::Answer> {
-        let timeout = self.timeout.or(C::IS_SLOW.then_some(SLOW_TIME_MAX));
-        self.call(call, Route::anywhere(C::EFFECT, self.deadline(timeout))).await
+    /// Sends a call that any node can serve.
+    pub(crate) async fn call_any_node<C: Call>(&self, call: C) -> Result<C::Response> {
+        let timeout = self.timeout.or(C::IS_SLOW.then_some(SLOW_CALL_TIMEOUT));
+        self.call(
+            call,
+            CallOptions::for_any_node(C::IDEMPOTENCY, self.deadline_from_timeout(timeout)),
+        )
+        .await
     }
 
-    pub(crate) async fn call<C: Call>(&self, mut call: C, route: Route) -> Result<C::Answer> {
-        C::read(self.carry(&mut call, route).await?).ok_or_else(unreadable::<C>)
+    /// Sends a call, routing and retrying it as specified by `route`, and decodes its response.
+    pub(crate) async fn call<C: Call>(
+        &self,
+        mut call: C,
+        route: CallOptions,
+    ) -> Result<C::Response> {
+        C::decode_response(self.call_raw(&mut call, route).await?)
+            .ok_or_else(undecodable_response_error::<C>)
     }
 
-    /// Makes any call, once the members are known.
-    async fn carry(&self, call: &mut dyn Outgoing, route: Route) -> Result<Reply> {
-        if self.patience == Patience::Lasting {
-            self.learn(route.deadline).await?;
+    /// Refreshes the member list if necessary, sends the call and returns the undecoded response.
+    /// This function is not generic over the call type, so that it is compiled only once.
+    async fn call_raw(&self, call: &mut dyn ErasedCall, route: CallOptions) -> Result<RawResponse> {
+        if self.retry_policy == RetryPolicy::UntilDeadline {
+            self.refresh_members_if_stale(route.deadline).await?;
         }
-        Ok(self.travel(call, route).await?.0)
+        Ok(self.send_with_retries(call, route).await?.0)
     }
 
-    /// An answer, and the address of the node that gave it.
-    async fn travel(&self, call: &mut dyn Outgoing, route: Route) -> Result<(Reply, Arc<str>)> {
+    /// Sends a call with retries. Returns the response and the address of the node that sent it.
+    async fn send_with_retries(
+        &self,
+        call: &mut dyn ErasedCall,
+        route: CallOptions,
+    ) -> Result<(RawResponse, Arc<str>)> {
         let deadline = route.deadline;
-        let mut quest = Quest::new(route.effect, self.patience);
-        quest.keyspace_exists = route.keyspace_exists;
-        let mut ticket = self.enter(&route).await?;
-        let mut request = call.encoded(session_of(&ticket));
+        let mut retry = RetryState::new(route.idempotency, self.retry_policy);
+        retry.keyspace_exists = route.keyspace_exists;
+        // Retries reuse the same session and sequence number, so that the Raft group can
+        // deduplicate them.
+        let mut ticket = self.acquire_session_ticket(&route).await?;
+        let mut request = call.encode_with_session(ticket_to_proto_session(&ticket));
         loop {
-            let address = self.routing.lock().choose(route.partition, &quest.asked, now());
-            let nodes = self.routing.lock().nodes();
-            let time = quest.attempt_time(deadline.left(), deadline.is_told, nodes);
-            let heard = match self.attempt(&request, &address, time, deadline.is_told).await {
+            let address =
+                self.routing.lock().choose_node(route.partition, &retry.attempts_by_node, now());
+            let nodes = self.routing.lock().node_count();
+            let timeout =
+                retry.attempt_timeout(deadline.remaining(), deadline.is_sent_to_node, nodes);
+            let error = match self
+                .send_attempt(&request, &address, timeout, deadline.is_sent_to_node)
+                .await
+            {
                 Ok((leader, reply)) => {
                     let leader = leader.as_deref().filter(|leader| !leader.is_empty());
-                    self.routing.lock().answered(&address, route.partition, leader);
+                    self.routing.lock().on_response(&address, route.partition, leader);
                     return Ok((reply, address));
                 }
-                Err(heard) => heard,
+                Err(error) => error,
             };
-            self.routing.lock().failed(&address, route.partition, &heard, now());
-            let nodes = self.routing.lock().nodes();
-            let next = quest.judge(&address, &heard, nodes, random());
-            let ended = ticket.take_if(|_| quest.ends_session(&heard));
-            ended.into_iter().for_each(Ticket::end_session);
-            let (Next::Again { after } | Next::Renew { after }) = next else {
-                return Err(quest.error(heard));
+            // Record the failure for routing, then decide whether to retry.
+            self.routing.lock().on_failure(&address, route.partition, &error, now());
+            let nodes = self.routing.lock().node_count();
+            let next = retry.on_failure(&address, &error, nodes, random_u64());
+            // If the error shows that the session is unusable, abandon the session, so that later
+            // calls also get a new one.
+            let stale_ticket = ticket.take_if(|_| retry.is_session_unusable(&error));
+            stale_ticket.into_iter().for_each(SessionTicket::abandon_session);
+            let (RetryDecision::Retry { delay } | RetryDecision::RenewSession { delay }) = next
+            else {
+                return Err(retry.into_error(error));
             };
-            if !rest(after, deadline).await {
-                return Err(quest.error(heard));
+            if !sleep_before_retry(delay, deadline).await {
+                return Err(retry.into_error(error));
             }
-            if matches!(next, Next::Renew { .. }) {
-                let Ok(entered) = self.enter(&route).await else {
-                    return Err(quest.error(heard));
+            if matches!(next, RetryDecision::RenewSession { .. }) {
+                // No earlier attempt was applied, so it is safe to resend in a new session.
+                let Ok(renewed) = self.acquire_session_ticket(&route).await else {
+                    return Err(retry.into_error(error));
                 };
-                ticket = entered;
-                request = call.encoded(session_of(&ticket));
+                ticket = renewed;
+                request = call.encode_with_session(ticket_to_proto_session(&ticket));
             }
         }
     }
 
-    /// The number of a write that has a session.
-    async fn enter(&self, route: &Route) -> Result<Option<Ticket>> {
-        let (Effect::Session, Some(partition)) = (route.effect, route.partition) else {
+    /// Reserves a sequence number for a write to a strong keyspace. Returns `None` for any other
+    /// call.
+    ///
+    /// The number belongs to the client's session with the partition's Raft group, which uses it to
+    /// deduplicate retries. Waits if that session already has the maximum number of writes in
+    /// flight.
+    async fn acquire_session_ticket(&self, route: &CallOptions) -> Result<Option<SessionTicket>> {
+        let (Idempotency::Session, Some(partition)) = (route.idempotency, route.partition) else {
             return Ok(None);
         };
-        let entering = timeout_at(route.deadline.at.into(), self.sessions.enter(partition));
-        entering.await.map(Some).map_err(|_late| {
-            let message = format!("earlier writes to partition {} are not answered", partition.0);
-            ClientError::not_asked("window_full", message)
+        let acquire = timeout_at(route.deadline.at.into(), self.sessions.acquire_ticket(partition));
+        acquire.await.map(Some).map_err(|_elapsed| {
+            let message = format!(
+                "timed out waiting for earlier writes to partition {} to complete",
+                partition.0
+            );
+            ClientError::timed_out_before_send("window_full", message)
         })
     }
 
-    async fn attempt(
+    /// Sends the request once to the node at `address` and waits up to `timeout` for the response.
+    /// If `sends_timeout` is set, the timeout is also included in the request, so that the node
+    /// enforces it.
+    async fn send_attempt(
         &self,
-        request: &Encoded,
+        request: &EncodedRequest,
         address: &Arc<str>,
-        time: Duration,
-        is_told: bool,
-    ) -> Result<Told, Heard> {
+        timeout: Duration,
+        sends_timeout: bool,
+    ) -> Result<NodeResponse, AttemptError> {
         let connection = {
             let mut connections = self.connections.lock();
             let connection = || {
-                let is_private = self.tls.is_some() || is_here(address);
+                let is_private = self.tls.is_some() || is_loopback(address);
                 let token = self.token.clone().filter(|_| is_private);
                 Arc::new(Connection::new(address, self.tls.clone(), token))
             };
             connections.entry(address.clone()).or_insert_with(connection).clone()
         };
-        let answer = connection.send(request, is_told.then_some(time));
-        let heard = match tokio::time::timeout(time, answer).await {
-            Ok(Ok(answer)) => return Ok(answer),
-            Ok(Err(heard)) => heard,
-            Err(_late) => Heard::late(),
+        let response = connection.send(request, sends_timeout.then_some(timeout));
+        let error = match tokio::time::timeout(timeout, response).await {
+            Ok(Ok(response)) => return Ok(response),
+            Ok(Err(error)) => error,
+            Err(_elapsed) => AttemptError::timed_out(),
         };
-        let (witness, message) = match heard.witness {
-            Witness::Loss if !connection.was_made() => {
-                (Witness::NoConnection, "no connection in time".to_owned())
+        // If no connection was ever established, the request cannot have been sent.
+        let (source, message) = match error.source {
+            ErrorSource::NoResponse if !connection.was_established() => {
+                (ErrorSource::NoConnection, "timed out while connecting".to_owned())
             }
-            Witness::Loss => {
-                (Witness::Loss, format!("no answer from {address}: {}", heard.message))
+            ErrorSource::NoResponse => {
+                (ErrorSource::NoResponse, format!("no response from {address}: {}", error.message))
             }
-            witness => (witness, heard.message),
+            source => (source, error.message),
         };
-        Err(Heard { witness, message, ..heard })
+        Err(AttemptError { source, message, ..error })
     }
 
-    /// Asks for the members and the ring, if it is time to.
+    /// Refreshes the member list and the partition count if they are stale.
     ///
     /// # Errors
-    /// Only when nothing is known yet and no node answers.
-    pub(crate) async fn learn(&self, deadline: Deadline) -> Result<()> {
-        if !self.routing.lock().is_due(now()) {
+    /// Fails only if the client has no cached partition count yet and no node responds.
+    pub(crate) async fn refresh_members_if_stale(&self, deadline: Deadline) -> Result<()> {
+        if !self.routing.lock().needs_refresh(now()) {
             return Ok(());
         }
+        // The cached member list and partition count are still usable, so the refresh is best
+        // effort. Skip it if another task is already refreshing them.
         if self.routing.lock().partitioning.is_some() {
-            let Ok(_one) = self.learning.try_lock() else { return Ok(()) };
-            let soon = deadline.or_after(LEARN_TIME_MAX);
-            // What is known goes on to be used; the next call in doubt asks again.
-            let _stale = self.ask_for_members(soon).await;
-            self.routing.lock().put_off(now());
+            let Ok(_guard) = self.refresh_lock.try_lock() else { return Ok(()) };
+            let refresh_deadline = deadline.capped_at(REFRESH_TIMEOUT);
+            // If the refresh fails, keep the cached member list. The next call that fails triggers
+            // another refresh.
+            let _stale = self.fetch_members(refresh_deadline).await;
+            self.routing.lock().mark_refreshed(now());
             return Ok(());
         }
-        let turn = timeout_at(deadline.at.into(), self.learning.lock()).await;
-        let message = "no node has told of the cluster's members in time";
-        let _one = turn.map_err(|_late| ClientError::not_asked("no_answer", message))?;
-        if self.routing.lock().is_due(now()) {
-            self.ask_for_members(deadline).await?;
+        // The partition count is not known yet, so the call cannot proceed. One task fetches it
+        // with the member list, while the other tasks wait on the lock.
+        let lock = timeout_at(deadline.at.into(), self.refresh_lock.lock()).await;
+        let message = "timed out while fetching the cluster's member list";
+        let _guard =
+            lock.map_err(|_elapsed| ClientError::timed_out_before_send("no_answer", message))?;
+        if self.routing.lock().needs_refresh(now()) {
+            self.fetch_members(deadline).await?;
         }
         Ok(())
     }
 
-    /// Where a key of a strong keyspace lies.
+    /// Returns the partition of a key in a strong keyspace. Retries until a node reports the
+    /// cluster's partition count, or until the deadline.
     pub(crate) async fn partition_of(&self, key: &str, deadline: Deadline) -> Result<PartitionId> {
         let mut attempts = 0;
         loop {
-            self.learn(deadline).await?;
+            self.refresh_members_if_stale(deadline).await?;
             if let Some(partitioning) = self.routing.lock().partitioning {
-                return Ok(partitioning.of_tagged(&Key::from(key)));
+                return Ok(partitioning.partition_for_tagged_key(&Key::from(key)));
             }
             attempts += 1;
-            let is_last = self.patience == Patience::Strict
-                && attempts as usize >= self.routing.lock().nodes();
-            if is_last || !rest(back_off(attempts, random()), deadline).await {
+            let is_last = self.retry_policy == RetryPolicy::Strict
+                && attempts as usize >= self.routing.lock().node_count();
+            if is_last || !sleep_before_retry(backoff_delay(attempts, random_u64()), deadline).await
+            {
                 let status = Code::Unavailable;
                 let code = NOT_SERVING.to_owned();
-                let message = "no node that answers has joined its cluster yet".to_owned();
+                let message =
+                    "cannot route the request: none of the reachable nodes has joined a cluster \
+                     yet"
+                    .to_owned();
                 let outcome = Outcome::NotAttempted;
-                return Err(ClientError::Refused { status, code, message, outcome });
+                return Err(ClientError::Rejected { status, code, message, outcome });
             }
         }
     }
 
-    async fn ask_for_members(&self, deadline: Deadline) -> Result<()> {
-        let route = Route::anywhere(Effect::Read, deadline);
-        let told = self.travel(&mut v1::StatusRequest {}, route).await;
-        let (reply, address) = told.map_err(before_the_call)?;
-        let status = v1::StatusRequest::read(reply).ok_or_else(unreadable::<v1::StatusRequest>)?;
-        self.routing.lock().learn(&address, &status, now());
+    async fn fetch_members(&self, deadline: Deadline) -> Result<()> {
+        let route = CallOptions::for_any_node(Idempotency::ReadOnly, deadline);
+        let result = self.send_with_retries(&mut v1::StatusRequest {}, route).await;
+        let (reply, address) = result.map_err(mark_not_attempted)?;
+        let status = v1::StatusRequest::decode_response(reply)
+            .ok_or_else(undecodable_response_error::<v1::StatusRequest>)?;
+        self.routing.lock().update_members(&address, &status, now());
         Ok(())
     }
 }
 
-fn session_of(ticket: &Option<Ticket>) -> Option<v1::Session> {
-    ticket.as_ref().map(|ticket| ticket.stamp.into())
+fn ticket_to_proto_session(ticket: &Option<SessionTicket>) -> Option<v1::Session> {
+    ticket.as_ref().map(|ticket| ticket.sequence_id.into())
 }
 
-/// The error of a call whose answer came, and makes no sense.
-fn unreadable<C: Call>() -> ClientError {
-    let is_read = C::EFFECT == Effect::Read;
+/// Returns the error for a response that cannot be decoded.
+fn undecodable_response_error<C: Call>() -> ClientError {
+    let is_read = C::IDEMPOTENCY == Idempotency::ReadOnly;
     let outcome = if is_read { Outcome::Failed } else { Outcome::Unknown };
-    let message = format!("the answer to {} cannot be read", C::PATH);
-    ClientError::NoAnswer { code: "no_answer", message, outcome }
+    let message = format!(
+        "failed to decode the node's response to {}; check that the client and node versions are \
+         compatible",
+        C::PATH
+    );
+    ClientError::NoResponse { code: "no_answer", message, outcome }
 }
 
-/// Rests, unless the call's time would be up before another attempt.
-async fn rest(after: Duration, deadline: Deadline) -> bool {
-    let next = now() + after;
+/// Sleeps for `delay` and returns `true`. Returns `false` without sleeping if the sleep would end
+/// at or after `deadline`.
+async fn sleep_before_retry(delay: Duration, deadline: Deadline) -> bool {
+    let next = now() + delay;
     if next >= deadline.at {
         return false;
     }
-    if !after.is_zero() {
+    if !delay.is_zero() {
         tokio::time::sleep_until(next.into()).await;
     }
     true
 }
 
-/// Of what failed before a call: none of the call itself was attempted.
-fn before_the_call(mut error: ClientError) -> ClientError {
-    if let ClientError::NoAnswer { outcome, .. } | ClientError::Refused { outcome, .. } = &mut error
+/// Sets the outcome of an error to `NotAttempted`. Used when a preparatory request, such as
+/// fetching the member list, fails before the caller's own request has been sent.
+fn mark_not_attempted(mut error: ClientError) -> ClientError {
+    if let ClientError::NoResponse { outcome, .. } | ClientError::Rejected { outcome, .. } =
+        &mut error
     {
         *outcome = Outcome::NotAttempted;
     }
     error
 }
 
-/// How many nodes are asked before a keyspace is said not to exist.
-const LISTINGS_MAX: usize = 3;
+/// Number of nodes to query before reporting that a keyspace does not exist.
+const MAX_KEYSPACE_LOOKUPS: usize = 3;
 
-impl Core {
-    /// A keyspace, asked for unless it was seen before.
+impl ClientCore {
+    /// Looks up a keyspace in the cache, or fetches the keyspace list on a miss.
     ///
     /// # Errors
-    /// `unknown_keyspace` when no node that was asked has heard of it, and any failure to ask.
-    pub(crate) async fn keyspace(&self, name: &str, deadline: Deadline) -> Result<Sight> {
-        if let Some(sight) = self.catalogue.find(name) {
-            return Ok(sight);
+    /// Returns `unknown_keyspace` if none of the queried nodes knows the keyspace, or the error of
+    /// a failed query.
+    pub(crate) async fn lookup_keyspace(
+        &self,
+        name: &str,
+        deadline: Deadline,
+    ) -> Result<KeyspaceInfo> {
+        if let Some(info) = self.keyspace_cache.get(name) {
+            return Ok(info);
         }
-        let listings = self.routing.lock().nodes().min(LISTINGS_MAX);
-        for _ in 0..listings {
-            let route = Route::anywhere(Effect::Read, deadline);
-            let listed = self.call(v1::ListKeyspacesRequest {}, route).await;
-            let listed = listed.map_err(before_the_call)?;
-            listed.keyspaces.iter().for_each(|keyspace| self.catalogue.note(keyspace));
-            if let Some(sight) = self.catalogue.find(name) {
-                return Ok(sight);
+        let lookups = self.routing.lock().node_count().min(MAX_KEYSPACE_LOOKUPS);
+        for _ in 0..lookups {
+            let route = CallOptions::for_any_node(Idempotency::ReadOnly, deadline);
+            let response = self.call(v1::ListKeyspacesRequest {}, route).await;
+            let response = response.map_err(mark_not_attempted)?;
+            response.keyspaces.iter().for_each(|keyspace| self.keyspace_cache.insert(keyspace));
+            if let Some(info) = self.keyspace_cache.get(name) {
+                return Ok(info);
             }
         }
         let status = Code::NotFound;
         let code = UNKNOWN_KEYSPACE.to_owned();
-        let message = format!("there is no keyspace {name:?}");
+        let message = format!("keyspace {name:?} does not exist");
         let outcome = Outcome::NotAttempted;
-        Err(ClientError::Refused { status, code, message, outcome })
+        Err(ClientError::Rejected { status, code, message, outcome })
     }
 }
 
-/// How long after a keyspace was seen all nodes should have heard of it.
-const SPREAD_TIME: Duration = Duration::from_secs(5);
-/// Keyspaces whose mode is remembered.
-const KEYSPACES_MAX: usize = 4096;
+/// Time within which all nodes are expected to learn of a newly created keyspace.
+const PROPAGATION_TIME: Duration = Duration::from_secs(5);
+/// Maximum number of cached keyspaces.
+const MAX_CACHED_KEYSPACES: usize = 4096;
 
-/// The keyspaces that were seen.
+/// Caches the mode (quorum or strong) of each keyspace, which determines how requests are routed
+/// and retried.
 #[derive(Debug, Default)]
-pub(crate) struct Catalogue {
-    /// By name: the mode, and when it was told.
-    known: Mutex<BTreeMap<String, (Mode, Instant)>>,
+pub(crate) struct KeyspaceCache {
+    /// The mode of each keyspace, and when it was cached.
+    entries: Mutex<BTreeMap<String, (Mode, Instant)>>,
 }
 
-/// The facts about a keyspace that routing needs.
+/// The cached properties of a keyspace that the client uses to route and retry requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Sight {
+pub(crate) struct KeyspaceInfo {
     pub(crate) mode: Mode,
-    /// Whether it is so new that some nodes may not have heard of it.
+    /// Whether the keyspace was cached so recently that some nodes may not know it yet.
     pub(crate) is_new: bool,
 }
 
-impl Catalogue {
-    pub(crate) fn note(&self, keyspace: &v1::Keyspace) {
-        // This program may not know the mode.
+impl KeyspaceCache {
+    pub(crate) fn insert(&self, keyspace: &v1::Keyspace) {
+        // Ignore modes that this client version does not know.
         let Some(mode) = Mode::named(&keyspace.mode) else { return };
-        let mut known = self.known.lock();
-        if known.len() >= KEYSPACES_MAX {
-            known.clear();
+        let mut entries = self.entries.lock();
+        if entries.len() >= MAX_CACHED_KEYSPACES {
+            entries.clear();
         }
-        known.insert(keyspace.name.clone(), (mode, now()));
+        entries.insert(keyspace.name.clone(), (mode, now()));
     }
 
-    /// The keyspace may be gone, or another of its name may be there.
-    pub(crate) fn forget(&self, name: &str) {
-        self.known.lock().remove(name);
+    /// Evicts a keyspace that may have been dropped or recreated.
+    pub(crate) fn remove(&self, name: &str) {
+        self.entries.lock().remove(name);
     }
 
-    pub(crate) fn find(&self, name: &str) -> Option<Sight> {
-        if name.is_empty() || name == DEFAULT_NAME {
-            return Some(Sight { mode: Mode::Quorum, is_new: false });
+    pub(crate) fn get(&self, name: &str) -> Option<KeyspaceInfo> {
+        if name.is_empty() || name == DEFAULT_KEYSPACE_NAME {
+            return Some(KeyspaceInfo { mode: Mode::Quorum, is_new: false });
         }
-        let (mode, seen) = *self.known.lock().get(name)?;
-        Some(Sight { mode, is_new: now().duration_since(seen) < SPREAD_TIME })
+        let (mode, cached_at) = *self.entries.lock().get(name)?;
+        Some(KeyspaceInfo { mode, is_new: now().duration_since(cached_at) < PROPAGATION_TIME })
     }
 }

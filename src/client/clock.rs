@@ -1,50 +1,53 @@
-//! Where the clock and randomness enter the client, and how long a call may take.
+//! The client's sources of time and randomness, and call deadlines.
 
 use std::time::{Duration, Instant};
 
-#[allow(clippy::disallowed_methods, reason = "a client lives outside of a node's environment")]
+#[allow(clippy::disallowed_methods, reason = "the client runs outside a node, so it has no Env")]
 pub(crate) fn now() -> Instant {
     Instant::now()
 }
 
-#[allow(clippy::disallowed_methods, reason = "a client lives outside of a node's environment")]
-pub(crate) fn random() -> u64 {
+#[allow(clippy::disallowed_methods, reason = "the client runs outside a node, so it has no Env")]
+pub(crate) fn random_u64() -> u64 {
     rand::random()
 }
 
-/// How long to wait for nodes whose own limit is to hold; longer than the longest that they allow
-/// by default.
-pub(crate) const NODE_TIME_MAX: Duration = Duration::from_secs(70);
+/// How long the client waits for a response to a request that carries no timeout. The node then
+/// applies its own timeout. This value is longer than the node's default `max_request_timeout`, so
+/// that the node normally times out first.
+pub(crate) const NODE_TIMEOUT_BACKSTOP: Duration = Duration::from_secs(70);
 
-/// The longest time that is waited, whatever is asked for: a clock's range has an end.
-const TIME_MAX: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
+/// Upper bound on any timeout, so that adding it to an `Instant` cannot overflow.
+const MAX_TIMEOUT: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
-/// When a call has to be done.
+/// The time by which a call must complete.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Deadline {
     pub(crate) at: Instant,
-    /// Whether nodes are told; else their own limit holds.
-    pub(crate) is_told: bool,
+    /// Whether the timeout is sent to the node. If not, the node's own timeout applies.
+    pub(crate) is_sent_to_node: bool,
 }
 
 impl Deadline {
-    /// So long from now, which nodes are told.
-    pub(crate) fn after(time: Duration) -> Deadline {
-        Deadline { at: now() + time.min(TIME_MAX), is_told: true }
+    /// Returns a deadline that is `timeout` from now. Requests with this deadline pass their
+    /// timeout to the node.
+    pub(crate) fn after(timeout: Duration) -> Deadline {
+        Deadline { at: now() + timeout.min(MAX_TIMEOUT), is_sent_to_node: true }
     }
 
-    /// Whenever the asked node says.
-    pub(crate) fn of_nodes() -> Deadline {
-        Deadline { at: now() + NODE_TIME_MAX, is_told: false }
+    /// Returns a deadline for requests that carry no timeout. The node applies its own timeout to
+    /// such requests. The client stops waiting after [`NODE_TIMEOUT_BACKSTOP`].
+    pub(crate) fn for_node_default_timeout() -> Deadline {
+        Deadline { at: now() + NODE_TIMEOUT_BACKSTOP, is_sent_to_node: false }
     }
 
-    /// The earlier of this deadline and so long from now.
-    pub(crate) fn or_after(self, time: Duration) -> Deadline {
-        Deadline { at: self.at.min(now() + time), ..self }
+    /// Returns the earlier of this deadline and `timeout` from now.
+    pub(crate) fn capped_at(self, timeout: Duration) -> Deadline {
+        Deadline { at: self.at.min(now() + timeout), ..self }
     }
 
-    /// How long it is until then.
-    pub(crate) fn left(self) -> Duration {
+    /// Returns the time until the deadline, or zero if it has passed.
+    pub(crate) fn remaining(self) -> Duration {
         self.at.saturating_duration_since(now())
     }
 }

@@ -1,11 +1,11 @@
-//! A keyspace of the cluster, and how calls on it are made.
+//! The keyspace handle, and the macros that generate its request builders.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::client::call::{Core, Route};
-use crate::client::failure::{ClientError, Outcome, Result};
-use crate::client::retry::Effect;
+use crate::client::call::{CallOptions, ClientCore};
+use crate::client::error::{ClientError, Outcome, Result};
+use crate::client::retry::Idempotency;
 use crate::client::transport::Call;
 use crate::proto::v1;
 use crate::protocol::consistency::Consistency;
@@ -13,84 +13,105 @@ use crate::protocol::kv::error::{NOT_AVAILABLE, UNKNOWN_KEYSPACE};
 use crate::protocol::quorum::level::Level;
 use crate::protocol::system::keyspace::Mode;
 
-/// A keyspace of the cluster. Cheap to clone, and good for any number of tasks at once.
+/// A handle to a keyspace, returned by [`Client::keyspace`](crate::Client::keyspace).
 ///
-/// Each call is a builder: set what it needs, then `.await` it, or call `send()`. An error says by
-/// [`ClientError::outcome`] what is known of the call's effect.
+/// Cloning is cheap, and a handle can be used from many tasks concurrently.
+///
+/// Most methods return a request builder. Set its options, then `.await` it or call `send()`. If a
+/// write fails, [`ClientError::outcome`] reports whether it may have taken effect.
 #[derive(Clone, Debug)]
 pub struct Keyspace {
-    core: Arc<Core>,
+    core: Arc<ClientCore>,
     name: Arc<str>,
 }
 
-/// A call in the making: its options fill in the request.
+/// A request that a builder is still configuring.
 #[derive(Clone, Debug)]
-pub(crate) struct Draft<R> {
+pub(crate) struct PendingCall<R> {
     pub(crate) keyspace: Keyspace,
     pub(crate) request: R,
-    /// The effect in a quorum keyspace; in a strong one every write has a session.
-    pub(crate) effect: Effect,
-    /// Whether any replica may answer a read, and not the leader alone.
-    pub(crate) anywhere: bool,
+    /// Whether the request is safe to retry in a quorum keyspace. Writes to a strong keyspace
+    /// ignore this, because a session deduplicates their retries.
+    pub(crate) idempotency: Idempotency,
+    /// Whether any replica may serve the read, and not only the leader.
+    pub(crate) any_replica: bool,
     pub(crate) timeout: Option<Duration>,
 }
 
 impl Keyspace {
-    pub(crate) fn new(core: Arc<Core>, name: String) -> Keyspace {
+    pub(crate) fn new(core: Arc<ClientCore>, name: String) -> Keyspace {
         Keyspace { core, name: name.into() }
     }
 
-    /// Its name.
+    /// Returns the name of the keyspace.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    pub(crate) fn draft<C: Call>(&self, request: C) -> Draft<C> {
+    pub(crate) fn new_call<C: Call>(&self, request: C) -> PendingCall<C> {
         let keyspace = self.clone();
-        Draft { keyspace, request, effect: C::EFFECT, anywhere: false, timeout: None }
+        PendingCall {
+            keyspace,
+            request,
+            idempotency: C::IDEMPOTENCY,
+            any_replica: false,
+            timeout: None,
+        }
     }
 }
 
-impl<C: Call> Draft<C> {
-    /// Asks any node for a page, or to begin a watch.
-    pub(crate) async fn ask_any(self) -> Result<C::Answer> {
+impl<C: Call> PendingCall<C> {
+    /// Sends a request that is not tied to one key, such as a list or a watch, to any node.
+    pub(crate) async fn send_to_any_node(self) -> Result<C::Response> {
         let Keyspace { core, name } = &self.keyspace;
-        let deadline = core.deadline(self.timeout);
-        let sight = core.keyspace(name, deadline).await?;
-        let anywhere = Route::anywhere(self.effect, deadline);
-        core.call(self.request, Route { keyspace_exists: sight.is_new, ..anywhere }).await
+        let deadline = core.deadline_from_timeout(self.timeout);
+        let info = core.lookup_keyspace(name, deadline).await?;
+        let route = CallOptions::for_any_node(self.idempotency, deadline);
+        core.call(self.request, CallOptions { keyspace_exists: info.is_new, ..route }).await
     }
 
-    /// Makes a call about a key.
-    pub(crate) async fn send(self) -> Result<C::Answer> {
-        let Draft { keyspace: Keyspace { core, name }, request, effect, anywhere, timeout } = self;
+    /// Sends a single-key request or a transaction.
+    pub(crate) async fn send(self) -> Result<C::Response> {
+        let PendingCall {
+            keyspace: Keyspace { core, name },
+            request,
+            idempotency,
+            any_replica,
+            timeout,
+        } = self;
         if request.key().is_empty() {
-            return Err(ClientError::invalid("key", "is empty; give it at least one byte"));
+            return Err(ClientError::invalid_argument("key", "must not be empty"));
         }
-        let deadline = core.deadline(timeout);
-        let sight = core.keyspace(&name, deadline).await?;
-        let partition = match sight.mode {
-            Mode::Strong if !anywhere => Some(core.partition_of(request.key(), deadline).await?),
+        let deadline = core.deadline_from_timeout(timeout);
+        let info = core.lookup_keyspace(&name, deadline).await?;
+        // Only strong keyspaces have a leader to route to.
+        let partition = match info.mode {
+            Mode::Strong if !any_replica => Some(core.partition_of(request.key(), deadline).await?),
             _ => None,
         };
-        let effect = match (sight.mode, effect) {
-            (Mode::Strong, Effect::Once | Effect::Idempotent) => Effect::Session,
-            _ => effect,
+        // Sessions deduplicate all writes to strong keyspaces, which makes them safe to retry.
+        let idempotency = match (info.mode, idempotency) {
+            (Mode::Strong, Idempotency::NonIdempotent | Idempotency::Idempotent) => {
+                Idempotency::Session
+            }
+            _ => idempotency,
         };
-        let route = Route { effect, partition, keyspace_exists: sight.is_new, deadline };
-        let answer = core.call(request, route).await;
-        // It may have another mode than was thought, or be gone.
-        let words = [UNKNOWN_KEYSPACE, NOT_AVAILABLE];
-        let has_changed =
-            |it: &ClientError| it.outcome() != Outcome::Unknown && words.contains(&it.code());
-        if answer.as_ref().is_err_and(has_changed) {
-            core.catalogue.forget(&name);
+        let route = CallOptions { idempotency, partition, keyspace_exists: info.is_new, deadline };
+        let result = core.call(request, route).await;
+        // These error codes suggest that the keyspace was dropped, or recreated with another mode.
+        // Evict it from the cache, so that the next call looks it up again.
+        let codes = [UNKNOWN_KEYSPACE, NOT_AVAILABLE];
+        let has_changed = |error: &ClientError| {
+            error.outcome() != Outcome::Unknown && codes.contains(&error.code())
+        };
+        if result.as_ref().is_err_and(has_changed) {
+            core.keyspace_cache.remove(&name);
         }
-        answer
+        result
     }
 }
 
-pub(crate) fn level_number(level: Option<Level>) -> i32 {
+pub(crate) fn level_to_proto(level: Option<Level>) -> i32 {
     let level = match level {
         None => v1::Level::Unspecified,
         Some(Level::One) => v1::Level::One,
@@ -100,8 +121,9 @@ pub(crate) fn level_number(level: Option<Level>) -> i32 {
     level.into()
 }
 
-/// A consistency as requests have it, with the milliseconds of staleness.
-pub(crate) fn wire_consistency(consistency: Option<Consistency>) -> (v1::Consistency, u64) {
+/// Converts a read consistency option to its protobuf enum value and a maximum staleness in
+/// milliseconds, which is 0 except for stale reads.
+pub(crate) fn consistency_to_proto(consistency: Option<Consistency>) -> (v1::Consistency, u64) {
     match consistency {
         None => (v1::Consistency::Unspecified, 0),
         Some(Consistency::Linearizable) => (v1::Consistency::Linearizable, 0),
@@ -113,128 +135,146 @@ pub(crate) fn wire_consistency(consistency: Option<Consistency>) -> (v1::Consist
     }
 }
 
-/// Options that several calls have.
+/// Generates a builder method that several request types share.
 macro_rules! call_option {
     (key) => {
-        fn of(keyspace: &Keyspace, key: impl Into<String>) -> Self {
-            let mut made = Self::new(keyspace);
-            made.call.request.key = key.into();
-            made
+        fn for_key(keyspace: &Keyspace, key: impl Into<String>) -> Self {
+            let mut builder = Self::new(keyspace);
+            builder.call.request.key = key.into();
+            builder
         }
     };
     (level) => {
-        /// Of a quorum keyspace: how many replicas must answer, or of a write have it durably, by
-        /// name.
+        /// Sets how many replicas must respond to a read or durably store a write. Quorum keyspaces
+        /// only.
         pub fn level(mut self, level: impl Into<Option<Level>>) -> Self {
-            self.call.request.level = $crate::client::keyspace::level_number(level.into());
+            self.call.request.level = $crate::client::keyspace::level_to_proto(level.into());
             self
         }
     };
     (r) => {
-        /// Of a quorum keyspace: the same by number (R); wins over the level.
+        /// Sets the read quorum (R), overriding [`level`](Self::level). Quorum keyspaces only.
         pub fn r(mut self, r: impl Into<Option<u32>>) -> Self {
             self.call.request.r = r.into().unwrap_or(0);
             self
         }
     };
     (read_context) => {
-        /// A version of this key that was seen before, as in [`Value::version`] or
-        /// [`Receipt::version`]: the answer is of that one or a newer one, at any level, or the
-        /// read fails with the word `context_not_reached`. A read that is given the version of the
-        /// client's last write reads what was written; one that is given that of its last read
-        /// never goes back. In a keyspace that joins copies it is [`Receipt::context`].
+        /// Requires the result to be at least as new as a version that was seen earlier.
+        ///
+        /// Pass a [`Value::version`] or [`Receipt::version`] of the same key. At any level, the
+        /// read then returns that version or a newer one, or fails with `context_not_reached`. The
+        /// version of your last write gives read-your-writes consistency, and that of your last
+        /// read gives monotonic reads.
+        ///
+        /// In a keyspace that merges concurrent writes, pass [`Receipt::context`] instead.
         pub fn context(mut self, context: impl Into<String>) -> Self {
             self.call.request.context = context.into();
             self
         }
     };
     (consistency) => {
-        /// Of a strong keyspace: how fresh the answer must be; linearizable unless it is said. A
-        /// stale read is sent to the nodes in turn, any other of a key to the partition's leader.
+        /// Sets the read consistency. Defaults to linearizable. Strong keyspaces only.
+        ///
+        /// Stale reads are spread over all nodes. Other single-key reads go to the partition's
+        /// leader.
         pub fn consistency(mut self, consistency: impl Into<Option<Consistency>>) -> Self {
-            let (promise, ms) = $crate::client::keyspace::wire_consistency(consistency.into());
-            self.call.anywhere = promise == v1::Consistency::Stale;
-            self.call.request.consistency = promise.into();
+            let (level, ms) = $crate::client::keyspace::consistency_to_proto(consistency.into());
+            self.call.any_replica = level == v1::Consistency::Stale;
+            self.call.request.consistency = level.into();
             self.call.request.max_staleness_ms = ms;
             self
         }
     };
     (w) => {
-        /// Of a quorum keyspace: the same by number (W); wins over the level.
+        /// Sets the write quorum (W), overriding [`level`](Self::level). Quorum keyspaces only.
         pub fn w(mut self, w: impl Into<Option<u32>>) -> Self {
             self.call.request.w = w.into().unwrap_or(0);
             self
         }
     };
     (sloppy) => {
-        /// Of a quorum keyspace: whether fallback replicas may count. Without it the node's
-        /// setting decides.
+        /// Sets whether fallback replicas count toward the write quorum. Defaults to the node's
+        /// setting. Quorum keyspaces only.
         pub fn sloppy(mut self, sloppy: impl Into<Option<bool>>) -> Self {
             self.call.request.sloppy = sloppy.into();
             self
         }
     };
     (write_context) => {
-        /// Says what its writer has seen: a receipt's version, which its own will be above, or in a
-        /// keyspace that joins copies a receipt's context, whose values it replaces.
+        /// Sets the causal context of the write. The context identifies the earlier writes that
+        /// this write supersedes.
+        ///
+        /// To order this write after an earlier read or write of the key, pass the version from
+        /// that request's receipt. In a keyspace that merges concurrent writes, pass the context
+        /// from the receipt of a read instead. The write then replaces the values that the read
+        /// returned.
         pub fn context(mut self, context: impl Into<String>) -> Self {
             self.call.request.context = context.into();
             self
         }
     };
     (idempotent) => {
-        /// Of a quorum keyspace: whether to write again when it is not known whether an attempt
-        /// was applied. A repeated write is stamped anew, and so may overwrite what others wrote
-        /// in between, or undo what they changed in a set. Writes of strong keyspaces are applied
-        /// once in any case.
+        /// Allows retrying the write when the outcome of an attempt is unknown. Quorum keyspaces
+        /// only.
+        ///
+        /// A retry gets a new timestamp. If another client writes the key between the two attempts,
+        /// the retry may overwrite that write, or undo that client's change to a set. Writes to
+        /// strong keyspaces are always retried and applied at most once.
         pub fn idempotent(mut self, idempotent: bool) -> Self {
-            self.call.effect = if idempotent { Effect::Idempotent } else { Effect::Once };
+            self.call.idempotency =
+                if idempotent { Idempotency::Idempotent } else { Idempotency::NonIdempotent };
             self
         }
     };
 }
 pub(crate) use call_option;
 
-/// Makes the types of calls: each is a builder with these options that can be awaited as it is, or
-/// sent. Behind `=` stands what is made of the node's answer, unless `send` is written out.
+/// Generates request builders that can be awaited directly or sent with `send()`.
+///
+/// Each entry has the form `Builder(RequestMessage options...) => Output = convert;`. Each option
+/// names a builder method that `call_option!` generates. `convert` maps the response message to the
+/// output. If `= convert` is omitted, `send` must be implemented by hand.
 macro_rules! builders {
     ($(
-        $(#[$about:meta])*
-        $name:ident($request:ident $($option:ident)*) => $answer:ty $(= $made:expr)?;
+        $(#[$attribute:meta])*
+        $name:ident($request:ident $($option:ident)*) => $output:ty $(= $convert:expr)?;
     )*) => {$(
-        $(#[$about])*
+        $(#[$attribute])*
         #[derive(Clone, Debug)]
-        #[must_use = "nothing is sent until it is awaited"]
+        #[must_use = "a request does nothing until it is awaited"]
         pub struct $name {
-            call: $crate::client::keyspace::Draft<v1::$request>,
+            call: $crate::client::keyspace::PendingCall<v1::$request>,
         }
 
         impl $name {
             fn new(keyspace: &Keyspace) -> Self {
                 let name = keyspace.name().to_owned();
                 let request = v1::$request { keyspace: name, ..Default::default() };
-                Self { call: keyspace.draft(request) }
+                Self { call: keyspace.new_call(request) }
             }
 
             $($crate::client::keyspace::call_option!($option);)*
 
-            /// How long the call may take, all attempts and rests included: of a listing one page,
-            /// of a watch until it stands, here and whenever it is begun anew.
+            /// Sets the timeout of the call, including all retries and backoff.
+            ///
+            /// For a list, it applies to each page. For a watch, it applies to establishing the
+            /// watch and to each reconnection.
             pub fn timeout(mut self, timeout: std::time::Duration) -> Self {
                 self.call.timeout = Some(timeout);
                 self
             }
 
             $(
-                /// Sends it.
-                pub async fn send(self) -> $crate::client::failure::Result<$answer> {
-                    self.call.send().await.map($made)
+                /// Sends the request.
+                pub async fn send(self) -> $crate::client::error::Result<$output> {
+                    self.call.send().await.map($convert)
                 }
             )?
         }
 
         impl std::future::IntoFuture for $name {
-            type Output = $crate::client::failure::Result<$answer>;
+            type Output = $crate::client::error::Result<$output>;
             type IntoFuture = std::pin::Pin<Box<dyn Future<Output = Self::Output> + Send>>;
 
             fn into_future(self) -> Self::IntoFuture {

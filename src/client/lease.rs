@@ -1,11 +1,15 @@
-//! Leases: keys of a strong keyspace that end together.
+//! Leases: groups of keys in a strong keyspace that expire together.
 //!
-//! A lease has a marker: a key of its own, beside those that its client writes. Each write of the
-//! lease is one transaction, which gives all of them one end, and with it one version. It happens
-//! only if they have the version of the write before. So a lease that has ended writes nothing any
-//! more, however late its client wakes up, and a key that others have written is left to them.
+//! A lease consists of a marker key, which represents the lease itself, and the keys that the
+//! holder writes. Each renewal or put is one transaction that sets the same expiry time on all
+//! these keys, so they all get the same version. The transaction also checks that each key still
+//! has the version of the previous transaction. This check has two effects:
 //!
-//! Transactions take ends by the group's time. The client counts it on from the lease's last write.
+//! * The holder of an expired lease cannot write again, no matter how long it was paused.
+//! * A key that another client has overwritten is removed from the lease.
+//!
+//! Transactions take absolute expiry times on the Raft group's clock. The client estimates that
+//! clock from the time of the lease's last write and the local time elapsed since.
 
 use std::iter::once;
 use std::sync::Arc;
@@ -15,176 +19,206 @@ use bytes::Bytes;
 use tokio::sync::{Mutex, watch};
 use tokio::time::sleep;
 
-use crate::client::clock::{now, random};
-use crate::client::failure::{ClientError, Current, Result};
+use crate::client::clock::{now, random_u64};
+use crate::client::error::{ClientError, CurrentValue, Result};
 use crate::client::keyspace::Keyspace;
-use crate::client::lock::{LockGuard, RENEWALS, granted};
+use crate::client::lock::{LockGuard, RENEWALS_PER_TTL, revision_and_granted_ttl};
 use crate::client::write::Condition;
 use crate::proto::v1::Receipt;
 use crate::types::Revision;
 
-/// How long one write of a lease may take: the lease may live long enough for another one.
-const WRITE_TIME_MAX: Duration = Duration::from_secs(5);
+/// Maximum timeout of one lease write. It is capped so that, if a write hangs, a lease with a long
+/// TTL still has time to retry before it expires.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Keyspace {
-    /// Begins a lease: keys of this strong keyspace that are kept alive together, and outlive this
-    /// process by `ttl`. They must lie in one partition with the lease's name, so give all of them
-    /// one tag: `web:{7}` for the name, and `web:{7}:address` for a key.
+    /// Creates a lease: a group of keys that is renewed in the background and expires `ttl` after
+    /// the last renewal. Strong keyspaces only.
+    ///
+    /// The keys must be in the same partition as `name`, so give them the same hash tag, such as
+    /// `web:{7}` for the name and `web:{7}:address` for a key.
     ///
     /// # Errors
-    /// [`ClientError::ConditionFailed`] when the lease has ended before its client heard of it; any
-    /// other [`ClientError`].
+    /// Returns [`ClientError::ConditionFailed`] if the lease expired before the response arrived,
+    /// or any other [`ClientError`] if the write fails.
     pub async fn lease(&self, name: impl Into<String>, ttl: Duration) -> Result<Lease> {
-        let marker = format!("{}#{:016x}", name.into(), random());
-        let sent = now();
+        let marker = format!("{}#{:016x}", name.into(), random_u64());
+        let sent_at = now();
         let put = self.put(&marker, "lease").ttl(ttl).only_if(Condition::Absent);
-        let receipt = put.timeout(ttl.min(WRITE_TIME_MAX)).await?;
-        let (token, life) = granted(&receipt);
-        let ends = watch::Sender::new(sent + life.min(ttl));
+        let receipt = put.timeout(ttl.min(WRITE_TIMEOUT)).await?;
+        let (token, granted_ttl) = revision_and_granted_ttl(&receipt);
+        // Measure the TTL from before the request was sent, so that the client considers the lease
+        // expired no later than the cluster does.
+        let valid_until = watch::Sender::new(sent_at + granted_ttl.min(ttl));
         let names = Vec::new();
         let group_ms = Revision(token).wall_ms();
-        let keys = Mutex::new(Keys { names, version: receipt.version, sent, group_ms });
-        let kept = Kept { keyspace: self.clone(), marker, ttl, keys, ends: ends.clone() };
-        if kept.left().is_zero() {
-            return Err(kept.lose());
+        let keys = Mutex::new(LeaseKeys { names, version: receipt.version, sent_at, group_ms });
+        let state = LeaseState {
+            keyspace: self.clone(),
+            marker,
+            ttl,
+            keys,
+            valid_until: valid_until.clone(),
+        };
+        if state.remaining_ttl().is_zero() {
+            return Err(state.mark_lost());
         }
-        let kept = Arc::new(kept);
-        let renewed = Arc::clone(&kept);
-        let revoked = Arc::clone(&kept);
-        let renewal = async move { renewed.renew().await };
-        let revocation = async move { revoked.write(&Change::Revocation).await };
-        Ok(Lease { kept, guard: LockGuard::new(token, ends, renewal, revocation) })
+        let state = Arc::new(state);
+        let renewed = Arc::clone(&state);
+        let revoked = Arc::clone(&state);
+        let renewal = async move { renewed.renew_until_lost().await };
+        let revocation =
+            async move { revoked.run_lease_transaction(&LeaseWrite::Revocation).await };
+        Ok(Lease { state, guard: LockGuard::new(token, valid_until, renewal, revocation) })
     }
 }
 
-/// Keys that end together; see [`Keyspace::lease`]. They are deleted when this is dropped. Before a
-/// program ends it should call [`Lease::revoke`], as the background ends with it.
+/// A group of keys that expire together, returned by [`Keyspace::lease`].
+///
+/// Dropping the lease deletes its keys in a background task. That task does not outlive the
+/// runtime, so call [`Lease::revoke`] before the process exits.
 #[derive(Debug)]
-#[must_use = "the keys are deleted when this is dropped"]
+#[must_use = "dropping the lease deletes its keys"]
 pub struct Lease {
-    kept: Arc<Kept>,
+    state: Arc<LeaseState>,
     guard: LockGuard,
 }
 
 impl Lease {
-    /// Writes a value that ends with the lease. If others write the key later, it is theirs, and
-    /// the lease lets go of it.
+    /// Writes a value that expires with the lease. If another client later overwrites the key, the
+    /// key leaves the lease.
     ///
     /// # Errors
-    /// [`ClientError::ConditionFailed`] when the lease has ended; nothing was written then. Any
-    /// other [`ClientError`]. If its outcome is unknown, write the value again: else it may end
-    /// before the lease.
+    /// Returns [`ClientError::ConditionFailed`] if the lease has expired, in which case nothing was
+    /// written. After any other error with an unknown outcome, write the value again. Otherwise it
+    /// may expire before the lease does.
     pub async fn put(&self, key: impl Into<String>, value: impl Into<Bytes>) -> Result<Receipt> {
-        self.kept.write(&Change::Put(key.into(), value.into())).await
+        self.state.run_lease_transaction(&LeaseWrite::Put(key.into(), value.into())).await
     }
 
-    /// Whether the lease is still there, as far as this process can know.
+    /// Returns whether the lease is still valid, according to the local clock and the last renewal.
     pub fn is_held(&self) -> bool {
         self.guard.is_held()
     }
 
-    /// Resolves when the lease is lost: no node could be told in time to prolong it, or others have
-    /// deleted its marker.
+    /// Waits until the lease is lost. That happens if it could not be renewed in time, or if the
+    /// marker key that represents the lease was deleted.
     pub async fn lost(&self) {
         self.guard.lost().await;
     }
 
-    /// Deletes all keys of the lease, and says whether it was still there.
+    /// Deletes all keys of the lease. Returns whether the lease was still valid.
     ///
     /// # Errors
-    /// Any [`ClientError`] when that is not known. The keys then end by themselves.
+    /// Returns a [`ClientError`] if the deletion could not be confirmed. The keys then expire after
+    /// the TTL.
     pub async fn revoke(self) -> Result<bool> {
         self.guard.release().await
     }
 }
 
-/// The part of a lease that its background shares.
+/// State shared between a lease and its renewal task.
 #[derive(Debug)]
-struct Kept {
+struct LeaseState {
     keyspace: Keyspace,
     marker: String,
     ttl: Duration,
-    /// Held by the one who writes.
-    keys: Mutex<Keys>,
-    /// Until when the lease is there, as far as is known.
-    ends: watch::Sender<Instant>,
+    /// The lease's keys and their version. The lock is held during each write, so that lease writes
+    /// run one at a time.
+    keys: Mutex<LeaseKeys>,
+    /// The local time until which the lease is known to be valid.
+    valid_until: watch::Sender<Instant>,
 }
 
-/// The keys of a lease as its last write left them.
+/// The keys of a lease as of its last write.
 #[derive(Debug)]
-struct Keys {
-    /// All but the marker.
+struct LeaseKeys {
+    /// The keys written through the lease. Does not include the marker key, which represents the
+    /// lease itself.
     names: Vec<String>,
-    /// The version that they and the marker have.
+    /// The version of the lease's last write, which all of the lease's keys share, including its
+    /// marker key.
     version: String,
-    /// When that write was sent.
-    sent: Instant,
-    /// The time of the group when it was done, in Unix milliseconds.
+    /// When the last write was sent.
+    sent_at: Instant,
+    /// The Raft group's time at the last write, in Unix milliseconds.
     group_ms: u64,
 }
 
-/// The purpose of a write.
-enum Change {
+/// The kind of change that a lease transaction makes: renew the lease, put a key, or revoke the
+/// lease.
+enum LeaseWrite {
     Renewal,
     Put(String, Bytes),
     Revocation,
 }
 
-impl Kept {
-    fn left(&self) -> Duration {
-        self.ends.borrow().saturating_duration_since(now())
+impl LeaseState {
+    fn remaining_ttl(&self) -> Duration {
+        self.valid_until.borrow().saturating_duration_since(now())
     }
 
-    /// Takes the lease for lost.
-    fn lose(&self) -> ClientError {
-        self.ends.send_replace(now());
-        let message = format!("the lease {:?} has ended", self.marker);
-        ClientError::ConditionFailed { step: 0, current: None, message }
+    /// Marks the lease as lost and returns the error to report.
+    fn mark_lost(&self) -> ClientError {
+        self.valid_until.send_replace(now());
+        let message = format!("lease {:?} has expired; create a new lease", self.marker);
+        ClientError::ConditionFailed { operation_index: 0, current: None, message }
     }
 
-    /// Gives all keys another end, or deletes them, and writes the one that is put.
-    async fn write(&self, change: &Change) -> Result<Receipt> {
+    /// Runs one transaction that extends the expiry of all keys of the lease, or deletes them for a
+    /// revocation. For a put, the same transaction also writes the new value.
+    async fn run_lease_transaction(&self, change: &LeaseWrite) -> Result<Receipt> {
         let mut keys = self.keys.lock().await;
         loop {
-            let sent = now();
-            let left = self.left();
-            if left.is_zero() {
-                return Err(self.lose());
+            let sent_at = now();
+            let remaining = self.remaining_ttl();
+            if remaining.is_zero() {
+                return Err(self.mark_lost());
             }
-            let life = sent.saturating_duration_since(keys.sent) + self.ttl;
-            let life_ms = u64::try_from(life.as_millis()).unwrap_or(u64::MAX);
-            let end_ms = keys.group_ms.saturating_add(life_ms);
-            let mut steps = self.keyspace.transact().timeout(left.min(WRITE_TIME_MAX));
+            // The new expiry is the Raft group's current time plus the TTL. Estimate that time as
+            // the group's time at the last write plus the local time elapsed since.
+            let extension = sent_at.saturating_duration_since(keys.sent_at) + self.ttl;
+            let extension_ms = u64::try_from(extension.as_millis()).unwrap_or(u64::MAX);
+            let expires_at_ms = keys.group_ms.saturating_add(extension_ms);
+            let mut transaction = self.keyspace.transact().timeout(remaining.min(WRITE_TIMEOUT));
+            // Add exactly two operations per key, starting with the marker key.
+            // `LeaseKeys::update_after_version_conflict` relies on this order to map a failed
+            // operation's index to its key.
             for name in once(&self.marker).chain(&keys.names) {
-                steps = steps.check(name, Condition::Version(keys.version.clone()));
-                steps = match change {
-                    Change::Revocation => steps.delete(name),
-                    Change::Renewal | Change::Put(..) => steps.expires_at_ms(name, end_ms),
+                transaction = transaction.check(name, Condition::Version(keys.version.clone()));
+                transaction = match change {
+                    LeaseWrite::Revocation => transaction.delete(name),
+                    LeaseWrite::Renewal | LeaseWrite::Put(..) => {
+                        transaction.expires_at_ms(name, expires_at_ms)
+                    }
                 };
             }
-            if let Change::Put(key, value) = change {
-                // This step has nodes count the key as renewals will: one key too many is refused
-                // here, and not when the lease is to be prolonged.
-                steps = steps.expires_at_ms(key, end_ms);
-                steps = steps.put(key, value.clone()).expires_at_ms(key, end_ms);
+            if let LeaseWrite::Put(key, value) = change {
+                // Renewals use two operations per key, and a transaction has a limit on operations.
+                // The first `expires_at_ms` below is only padding. It makes the new key use at
+                // least as many operations here as in a renewal. If the lease has too many keys,
+                // the failure then occurs in this put and not in a later renewal.
+                transaction = transaction.expires_at_ms(key, expires_at_ms);
+                transaction = transaction.put(key, value.clone()).expires_at_ms(key, expires_at_ms);
             }
-            match steps.await {
-                Ok(done) => {
-                    let receipt = Receipt { expires_at_ms: Some(end_ms), ..done.receipt };
-                    let (revision, life) = granted(&receipt);
-                    self.ends.send_replace(sent + life.min(self.ttl));
+            match transaction.await {
+                Ok(result) => {
+                    let receipt = Receipt { expires_at_ms: Some(expires_at_ms), ..result.receipt };
+                    let (revision, granted_ttl) = revision_and_granted_ttl(&receipt);
+                    self.valid_until.send_replace(sent_at + granted_ttl.min(self.ttl));
                     keys.version.clone_from(&receipt.version);
-                    (keys.sent, keys.group_ms) = (sent, Revision(revision).wall_ms());
-                    if let Change::Put(key, _) = change
+                    keys.sent_at = sent_at;
+                    keys.group_ms = Revision(revision).wall_ms();
+                    if let LeaseWrite::Put(key, _) = change
                         && !keys.names.contains(key)
                     {
                         keys.names.push(key.clone());
                     }
                     return Ok(receipt);
                 }
-                Err(ClientError::ConditionFailed { step, current, .. }) => {
-                    if !keys.correct(step, current) {
-                        return Err(self.lose());
+                Err(ClientError::ConditionFailed { operation_index, current, .. }) => {
+                    if !keys.update_after_version_conflict(operation_index, current) {
+                        return Err(self.mark_lost());
                     }
                 }
                 Err(error) => return Err(error),
@@ -192,26 +226,35 @@ impl Kept {
         }
     }
 
-    /// Prolongs the lease again and again. Returns when it is lost.
-    async fn renew(&self) {
-        while !self.left().is_zero() {
-            // The last write may have taken most of the lease's life.
-            sleep((self.ttl / RENEWALS).min(self.left() / 2)).await;
-            // It is tried again for as long as the lease lives.
-            let _renewed = self.write(&Change::Renewal).await;
+    /// Renews the lease periodically. Returns when the lease is lost.
+    async fn renew_until_lost(&self) {
+        while !self.remaining_ttl().is_zero() {
+            // Sleep for at most half of the remaining TTL, because a slow previous write may have
+            // used up most of it.
+            sleep((self.ttl / RENEWALS_PER_TTL).min(self.remaining_ttl() / 2)).await;
+            // Failures are retried until the lease expires.
+            let _renewed = self.run_lease_transaction(&LeaseWrite::Renewal).await;
         }
     }
 }
 
-impl Keys {
-    /// A key had another version than was thought, or no value. Says whether the lease is still
-    /// there, so that the write can be made again.
-    fn correct(&mut self, step: u32, current: Option<Current>) -> bool {
-        // Each key has two steps, and the first two are the marker's.
-        match ((step as usize / 2).checked_sub(1), current) {
-            // Only the lease writes its marker: the answer to a write was lost.
+impl LeaseKeys {
+    /// Updates the lease's version or key list after the version check at `operation_index` of a
+    /// lease transaction failed. Returns `true` if the transaction can be retried, and `false` if
+    /// the lease is lost.
+    fn update_after_version_conflict(
+        &mut self,
+        operation_index: u32,
+        current: Option<CurrentValue>,
+    ) -> bool {
+        // The transaction has two operations per key. The first pair is for the lease's marker key,
+        // and the rest follow the order of `names`.
+        match ((operation_index as usize / 2).checked_sub(1), current) {
+            // The marker key has a different version. Only this lease writes that key, so an
+            // earlier write must have succeeded although its response was lost. Adopt its version.
             (None, Some(marker)) => self.version = marker.version,
-            (Some(theirs), _) if theirs < self.names.len() => drop(self.names.remove(theirs)),
+            // Another client changed or deleted this key, so remove it from the lease.
+            (Some(index), _) if index < self.names.len() => drop(self.names.remove(index)),
             _ => return false,
         }
         true
@@ -223,16 +266,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lost_answer_is_made_up_for_and_a_key_of_others_is_let_go_of() {
+    fn version_conflict_updates_lease_version_or_removes_overwritten_key() {
         let names = ["a", "b"].map(str::to_owned).to_vec();
-        let mut keys = Keys { names, version: "1".to_owned(), sent: now(), group_ms: 0 };
-        let at = |version: &str| Some(Current { value: None, version: version.to_owned() });
-        assert!(keys.correct(0, at("2")));
+        let mut keys = LeaseKeys { names, version: "1".to_owned(), sent_at: now(), group_ms: 0 };
+        let with_version =
+            |version: &str| Some(CurrentValue { value: None, version: version.to_owned() });
+        assert!(keys.update_after_version_conflict(0, with_version("2")));
         assert_eq!((keys.version.as_str(), keys.names.len()), ("2", 2));
-        assert!(keys.correct(2, at("3")), "others have written the first key");
+        assert!(
+            keys.update_after_version_conflict(2, with_version("3")),
+            "another client overwrote the first key"
+        );
         assert_eq!((keys.version.as_str(), &keys.names[..]), ("2", &["b".to_owned()][..]));
-        assert!(keys.correct(2, None), "others have deleted the next");
+        assert!(
+            keys.update_after_version_conflict(2, None),
+            "another client deleted the second key"
+        );
         assert!(keys.names.is_empty());
-        assert!(!keys.correct(0, None), "the marker has ended");
+        assert!(!keys.update_after_version_conflict(0, None), "the marker has expired");
     }
 }

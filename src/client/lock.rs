@@ -1,12 +1,11 @@
-//! Locks on keys of strong keyspaces.
+//! Distributed locks on keys of strong keyspaces.
 //!
-//! A lock is a value with a life, written to a key that had none. Its client writes it again before
-//! it ends, for as long as the lock is wanted, and deletes it then. The value of a client that is
-//! gone ends by itself.
+//! A lock is a value with a TTL, written on the condition that the key is absent. The holder renews
+//! it before it expires and deletes it on release. If the holder dies, the value expires.
 //!
-//! The log of the key's group decides who holds a lock. A holder counts the life by its own
-//! monotonic clock, from before it has sent its request. So it takes the lock for lost before the
-//! log gives it to another, as far as clocks run alike.
+//! The Raft log of the key's partition decides who holds the lock. The holder measures the TTL on
+//! its own monotonic clock, starting before it sends the request. It therefore considers the lock
+//! lost before another client can acquire it, provided that the clocks run at about the same rate.
 
 use std::future::pending;
 use std::pin::Pin;
@@ -16,162 +15,206 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout, timeout_at};
 
-use crate::client::clock::{Deadline, now, random};
-use crate::client::failure::{ClientError, Outcome, Result};
+use crate::client::clock::{Deadline, now, random_u64};
+use crate::client::error::{ClientError, Outcome, Result};
 use crate::client::keyspace::Keyspace;
 use crate::client::write::Condition;
 use crate::proto::v1::Receipt;
+use crate::protocol::kv::error::{CONDITIONAL_WRITE, NOT_AVAILABLE};
 use crate::types::Revision;
 
-/// How long a lock outlives its client, unless it is said.
-const TTL: Duration = Duration::from_secs(10);
-/// How long a lock is waited for, unless it is said.
-const WAIT: Duration = Duration::from_secs(60);
-/// How long the request for a lock may take though nobody wants to wait for its holder: the key's
-/// group may have to choose a leader first.
-const ASK_TIME_MIN: Duration = Duration::from_secs(3);
-/// How often a lock is written again within its life, so that one attempt may fail.
-pub(super) const RENEWALS: u32 = 3;
-/// How often one who waits asks for the key. A watch tells a release at once, but the end of a
-/// value up to a second later.
-const ASK_INTERVAL: Duration = Duration::from_millis(500);
+/// Default TTL of a lock.
+const DEFAULT_TTL: Duration = Duration::from_secs(10);
+/// Default time to wait for a lock.
+const DEFAULT_WAIT: Duration = Duration::from_secs(60);
+/// Minimum timeout of an acquire request, even if the caller does not want to wait for the holder.
+/// The partition may have to elect a leader first.
+const MIN_REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
+/// Number of times that a lock or lease is renewed per TTL. With three, it survives one failed
+/// renewal.
+pub(super) const RENEWALS_PER_TTL: u32 = 3;
+/// Interval at which a waiting client polls the lock's key. The client also watches the key, but a
+/// watch may report the key's expiry up to a second late.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 impl Keyspace {
-    /// Takes a lock, once nobody else holds it: a key of this strong keyspace that has no other
-    /// use. Awaited, it is a [`LockGuard`](crate::client::LockGuard).
+    /// Acquires a lock on `key`, waiting while another client holds it. Strong keyspaces only.
+    ///
+    /// The key must not be used for anything else. Awaiting the builder returns a
+    /// [`LockGuard`](crate::client::LockGuard).
     pub fn lock(&self, key: impl Into<String>) -> Lock {
         let keyspace = self.clone();
         let key = key.into();
         let holder = String::new();
-        Lock { keyspace, key, holder, ttl: TTL, wait: WAIT }
+        Lock { keyspace, key, holder, ttl: DEFAULT_TTL, wait: DEFAULT_WAIT }
     }
 }
 
-/// A lock that is to be taken; see [`Keyspace::lock`].
+/// A request to acquire a lock, returned by [`Keyspace::lock`].
 #[derive(Clone, Debug)]
-#[must_use = "nothing is sent until it is awaited"]
+#[must_use = "a request does nothing until it is awaited"]
 pub struct Lock {
     keyspace: Keyspace,
     key: String,
-    /// The key's value: the holder's name, and behind it a number that no other lock has.
+    /// The value of the key: the holder's name, followed by a random suffix that is unique to this
+    /// acquisition.
     holder: String,
     ttl: Duration,
     wait: Duration,
 }
 
 impl Lock {
-    /// A name for those who wait, and who read the key.
+    /// Sets the holder name that waiting clients and readers of the key see.
     pub fn holder(mut self, name: impl Into<String>) -> Self {
         self.holder = name.into();
         self
     }
 
-    /// How long the lock outlives this process, should it die or be cut off; 10 s unless it is
-    /// said. One of less than a few seconds may be lost when a group changes its leader.
+    /// Sets how long the lock survives if this process dies or is partitioned. Defaults to 10
+    /// seconds.
+    ///
+    /// With a TTL of less than a few seconds, a leader election may cause the lock to be lost.
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.ttl = ttl;
         self
     }
 
-    /// How long to wait while others hold the lock; a minute unless it is said.
+    /// Sets how long to wait while another client holds the lock. Defaults to one minute.
     pub fn wait(mut self, wait: Duration) -> Self {
         self.wait = wait;
         self
     }
 
-    /// Takes the lock.
+    /// Acquires the lock.
     ///
     /// # Errors
-    /// [`ClientError::ConditionFailed`], which names the holder, when it was not free in time.
-    /// After an error whose outcome is unknown, and if this future is dropped, the lock may be
-    /// taken by nobody until its life has ended.
+    /// Returns [`ClientError::ConditionFailed`], naming the holder, if the lock did not become free
+    /// in time.
+    ///
+    /// After an error with an unknown outcome, or if this future is dropped, the key may stay
+    /// locked without a holder until the TTL expires.
     pub async fn send(mut self) -> Result<LockGuard> {
-        self.holder = format!("{}#{:016x}", self.holder, random());
+        self.holder = format!("{}#{:016x}", self.holder, random_u64());
         let deadline = Deadline::after(self.wait);
         loop {
-            // An answer that comes after the end is of no use.
-            let time_max = deadline.left().max(ASK_TIME_MIN).min(self.ttl).min(TTL);
-            match self.write(Condition::Absent, time_max).await {
-                Ok((token, end)) if now() < end => return Ok(self.keep(token, end)),
+            // Cap the request timeout at the TTL, because the lock would already have expired when
+            // a later response arrived.
+            let request_timeout =
+                deadline.remaining().max(MIN_REQUEST_TIMEOUT).min(self.ttl).min(DEFAULT_TTL);
+            match self.write_lock_value(Condition::Absent, request_timeout).await {
+                Ok((token, expires_at)) if now() < expires_at => {
+                    return Ok(self.into_guard(token, expires_at));
+                }
                 Ok(_) => {
                     let key = &self.key;
-                    let message = format!("the lock {key:?} ended too soon; give it a longer life");
+                    let message =
+                        format!("lock {key:?} expired before it was acquired; use a longer TTL");
                     let code = "no_answer";
                     let outcome = Outcome::Failed;
-                    return Err(ClientError::NoAnswer { code, message, outcome });
+                    return Err(ClientError::NoResponse { code, message, outcome });
                 }
-                Err(ClientError::ConditionFailed { step, current, .. }) => {
-                    if deadline.left().is_zero() {
+                Err(ClientError::ConditionFailed { operation_index, current, .. }) => {
+                    if deadline.remaining().is_zero() {
                         let value = current.as_ref().and_then(|current| current.value.as_deref());
-                        let holder = value.map_or("another".into(), String::from_utf8_lossy);
-                        let message = format!("the lock {:?} is held by {holder}", self.key);
-                        return Err(ClientError::ConditionFailed { step, current, message });
+                        let holder = value.map_or("another client".into(), String::from_utf8_lossy);
+                        let message = format!("lock {:?} is held by {holder}", self.key);
+                        return Err(ClientError::ConditionFailed {
+                            operation_index,
+                            current,
+                            message,
+                        });
                     }
-                    self.until_free(deadline).await;
+                    self.wait_until_free(deadline).await;
+                }
+                // The keyspace does not support conditional writes. Reword the node's error to
+                // mention a lock, because that is what the caller requested.
+                Err(ClientError::Rejected { status, code, message, outcome })
+                    if code == NOT_AVAILABLE =>
+                {
+                    let message = message.replacen(CONDITIONAL_WRITE, "a lock", 1);
+                    return Err(ClientError::Rejected { status, code, message, outcome });
                 }
                 Err(error) => return Err(error),
             }
         }
     }
 
-    /// Writes the value if the key is as expected: the revision, and until when the lock is held,
-    /// which may be over already.
-    async fn write(&self, expect: Condition, time_max: Duration) -> Result<(u64, Instant)> {
-        let sent = now();
+    /// Writes the holder's name to the lock's key if the condition `expect` holds.
+    ///
+    /// Returns the write's revision (its numeric version) and the local time at which the lock
+    /// expires. If the response was slow, the lock may already have expired.
+    async fn write_lock_value(
+        &self,
+        expect: Condition,
+        request_timeout: Duration,
+    ) -> Result<(u64, Instant)> {
+        let sent_at = now();
         let put = self.keyspace.put(&self.key, self.holder.clone()).ttl(self.ttl).only_if(expect);
-        let (revision, life) = granted(&put.timeout(time_max).await?);
-        Ok((revision, sent + life.min(self.ttl)))
+        let (revision, granted_ttl) =
+            revision_and_granted_ttl(&put.timeout(request_timeout).await?);
+        Ok((revision, sent_at + granted_ttl.min(self.ttl)))
     }
 
-    /// Waits until the key has no value, or the time is up.
-    async fn until_free(&self, deadline: Deadline) {
+    /// Waits until the key is absent or the deadline passes.
+    async fn wait_until_free(&self, deadline: Deadline) {
         let freed = async {
-            // It begins before the question, so that no release is missed.
-            let begun = timeout(ASK_INTERVAL, self.keyspace.watch().key(&self.key).send()).await;
-            let mut watching = begun.ok().and_then(Result::ok);
+            // Start the watch before the first poll, so that no release is missed.
+            let started = timeout(POLL_INTERVAL, self.keyspace.watch().key(&self.key).send()).await;
+            let mut watch_stream = started.ok().and_then(Result::ok);
             while self.keyspace.exists(&self.key).await != Ok(false) {
                 let changed = async {
-                    let is_told = match &mut watching {
-                        Some(watching) => watching.next().await.is_ok(),
+                    let is_notified = match &mut watch_stream {
+                        Some(watch_stream) => watch_stream.next().await.is_ok(),
                         None => false,
                     };
-                    // Without a watch, as a node may have too many, the interval alone counts.
-                    if !is_told {
+                    // Fall back to polling if there is no watch, for example because the node is at
+                    // its watch limit.
+                    if !is_notified {
                         pending::<()>().await;
                     }
                 };
-                let _changed_or_due = timeout(ASK_INTERVAL, changed).await;
+                let _changed_or_elapsed = timeout(POLL_INTERVAL, changed).await;
             }
         };
-        let _freed_or_late = timeout_at(deadline.at.into(), freed).await;
+        let _freed_or_elapsed = timeout_at(deadline.at.into(), freed).await;
     }
 
-    /// Keeps the lock in the background, until its guard is dropped or it is lost.
-    fn keep(self, token: u64, end: Instant) -> LockGuard {
-        let ends = watch::Sender::new(end);
-        let told = ends.clone();
+    /// Starts renewing the lock in the background and returns its guard.
+    fn into_guard(self, token: u64, expires_at: Instant) -> LockGuard {
+        let valid_until = watch::Sender::new(expires_at);
+        let publisher = valid_until.clone();
         let held = Condition::Value(self.holder.clone().into());
         let release = self.keyspace.compare_and_set(&self.key, held).delete().send();
-        LockGuard::new(token, ends, async move { self.renew(&told).await }, release)
+        LockGuard::new(
+            token,
+            valid_until,
+            async move { self.renew_until_lost(&publisher).await },
+            release,
+        )
     }
 
-    /// Writes the lock again and again, and tells until when it is held. Returns when it is lost.
-    pub(super) async fn renew(&self, ends: &watch::Sender<Instant>) {
-        let left = || ends.borrow().saturating_duration_since(now());
+    /// Renews the lock periodically and sends each new expiry time to `valid_until`. Returns when
+    /// the lock is lost.
+    pub(super) async fn renew_until_lost(&self, valid_until: &watch::Sender<Instant>) {
+        let remaining = || valid_until.borrow().saturating_duration_since(now());
         loop {
-            // The request that wrote it last may have taken most of its life.
-            sleep((self.ttl / RENEWALS).min(left() / 2)).await;
-            let left = left();
-            if left.is_zero() {
+            // Sleep for at most half of the remaining TTL, because a slow previous request may have
+            // used up most of it.
+            sleep((self.ttl / RENEWALS_PER_TTL).min(remaining() / 2)).await;
+            let remaining = remaining();
+            if remaining.is_zero() {
                 return;
             }
-            let end = match self.write(Condition::Value(self.holder.clone().into()), left).await {
-                Ok((_, end)) => end,
+            let expires_at = match self
+                .write_lock_value(Condition::Value(self.holder.clone().into()), remaining)
+                .await
+            {
+                Ok((_, expires_at)) => expires_at,
                 Err(ClientError::ConditionFailed { .. }) => now(),
-                // It is tried again for as long as the lock lives.
+                // Retry until the lock expires.
                 Err(_) => continue,
             };
-            ends.send_replace(end);
+            valid_until.send_replace(expires_at);
         }
     }
 }
@@ -185,43 +228,51 @@ impl IntoFuture for Lock {
     }
 }
 
-/// The revision of a write, and how long its value lives from there on by the group's own time. A
-/// group that has heard of a clock that is ahead lets values end sooner.
-pub(super) fn granted(receipt: &Receipt) -> (u64, Duration) {
-    let revision = receipt.version.parse().ok().and_then(Revision::of);
-    // An answer in another form grants nothing.
+/// Returns the revision (numeric version) of a write and the TTL that the write was actually
+/// granted.
+///
+/// A revision contains the time of the write on the Raft group's clock. The granted TTL is the
+/// value's expiry time minus that time. It is shorter than requested if a node with a fast clock
+/// has advanced the group's clock.
+pub(super) fn revision_and_granted_ttl(receipt: &Receipt) -> (u64, Duration) {
+    let revision = receipt.version.parse().ok().and_then(Revision::from_version);
+    // If the version cannot be parsed as a revision, use the maximum revision, which makes the
+    // granted TTL zero.
     let revision = revision.unwrap_or(Revision(u64::MAX));
-    // Both are whole milliseconds, so up to one of them may be over already.
-    let life_ms = receipt.expires_at_ms.unwrap_or(0).saturating_sub(revision.wall_ms() + 1);
-    (revision.0, Duration::from_millis(life_ms))
+    // The write time in the revision and the expiry time are both truncated to milliseconds.
+    // Subtract one more millisecond, so that the TTL is never overestimated.
+    let ttl_ms = receipt.expires_at_ms.unwrap_or(0).saturating_sub(revision.wall_ms() + 1);
+    (revision.0, Duration::from_millis(ttl_ms))
 }
 
-/// A lock that was taken. It is kept in the background, and released when this is dropped. Before a
-/// program ends it should call [`LockGuard::release`], as the background ends with it.
+/// A held lock, which is renewed in the background.
+///
+/// Dropping the guard releases the lock in a background task. That task does not outlive the
+/// runtime, so call [`LockGuard::release`] before the process exits.
 #[derive(Debug)]
-#[must_use = "the lock is released when this is dropped"]
+#[must_use = "dropping the guard releases the lock"]
 pub struct LockGuard {
     token: u64,
-    /// Until when the lock is held, as far as is known.
-    ends: watch::Sender<Instant>,
-    /// Has the lock released when it is dropped.
-    wanted: oneshot::Sender<()>,
-    keeper: JoinHandle<Result<bool>>,
+    /// The local time until which the lock is known to be held.
+    valid_until: watch::Sender<Instant>,
+    /// Dropping this sender makes the background task release the lock.
+    release_on_drop: oneshot::Sender<()>,
+    task: JoinHandle<Result<bool>>,
 }
 
 impl LockGuard {
-    /// Has something renewed in the background until it is lost, which ends the renewal, or wanted
-    /// no more. Then it is released, if it is still there.
+    /// Creates a guard and spawns its background task. The task runs `renewal`, which returns only
+    /// if the lock is lost. If the guard is dropped first, the task runs `release` instead.
     pub(super) fn new(
         token: u64,
-        ends: watch::Sender<Instant>,
+        valid_until: watch::Sender<Instant>,
         renewal: impl Future<Output = ()> + Send + 'static,
         release: impl Future<Output = Result<Receipt>> + Send + 'static,
     ) -> LockGuard {
-        let (wanted, unwanted) = oneshot::channel::<()>();
-        let keeper = tokio::spawn(async move {
+        let (release_on_drop, dropped) = oneshot::channel::<()>();
+        let task = tokio::spawn(async move {
             tokio::select! { biased;
-                _dropped = unwanted => match release.await {
+                _dropped = dropped => match release.await {
                     Ok(_) => Ok(true),
                     Err(ClientError::ConditionFailed { .. }) => Ok(false),
                     Err(error) => Err(error),
@@ -229,39 +280,43 @@ impl LockGuard {
                 () = renewal => Ok(false),
             }
         });
-        LockGuard { token, ends, wanted, keeper }
+        LockGuard { token, valid_until, release_on_drop, task }
     }
 
-    /// The fencing token: a number that rises with every holder. Send it along with all that is
-    /// done under the lock, and have the receiver refuse a lower one than it has seen.
+    /// Returns the fencing token, which increases with every new holder.
+    ///
+    /// Send it with every request made under the lock, and make the receiver reject tokens lower
+    /// than the highest that it has seen.
     pub fn token(&self) -> u64 {
         self.token
     }
 
-    /// Whether the lock is still held, as far as this process can know.
+    /// Returns whether the lock is still held, according to the local clock and the last renewal.
     pub fn is_held(&self) -> bool {
-        now() < *self.ends.borrow()
+        now() < *self.valid_until.borrow()
     }
 
-    /// Resolves when the lock is lost: others have changed the key, or the lock's life is over and
-    /// no node could be told to prolong it.
+    /// Waits until the lock is lost, because another client changed the key or it could not be
+    /// renewed before it expired.
     pub async fn lost(&self) {
-        let mut ends = self.ends.subscribe();
+        let mut valid_until = self.valid_until.subscribe();
         while self.is_held() {
-            let end = *ends.borrow_and_update();
-            let _over_or_prolonged = timeout_at(end.into(), ends.changed()).await;
+            let expires_at = *valid_until.borrow_and_update();
+            let _expired_or_renewed = timeout_at(expires_at.into(), valid_until.changed()).await;
         }
     }
 
-    /// Releases the lock, and says whether it was still held.
+    /// Releases the lock. Returns whether it was still held.
     ///
     /// # Errors
-    /// Any [`ClientError`] when that is not known. The lock then ends by itself.
+    /// Returns a [`ClientError`] if the release could not be confirmed. The lock then expires after
+    /// its TTL.
     pub async fn release(self) -> Result<bool> {
-        let LockGuard { wanted, keeper, .. } = self;
-        drop(wanted);
-        // There is no answer only if its runtime ends.
-        keeper.await.unwrap_or(Ok(false))
+        let LockGuard { release_on_drop, task, .. } = self;
+        drop(release_on_drop);
+        // Joining the background task fails only if its runtime is shutting down. In that case,
+        // report the lock as no longer held.
+        task.await.unwrap_or(Ok(false))
     }
 }
 
@@ -271,17 +326,22 @@ mod tests {
     use crate::types::Timestamp;
 
     #[test]
-    fn a_life_is_counted_by_the_time_of_the_group() {
+    fn granted_ttl_is_computed_from_raft_group_clock() {
         let revision = Revision(Timestamp::from_wall_ms(5000).0 + 3);
-        let life_ms = |version: String, expires_at_ms: Option<u64>| {
-            granted(&Receipt { version, expires_at_ms, ..Receipt::default() }).1.as_millis()
+        let ttl_ms = |version: String, expires_at_ms: Option<u64>| {
+            revision_and_granted_ttl(&Receipt { version, expires_at_ms, ..Receipt::default() })
+                .1
+                .as_millis()
         };
-        assert_eq!(life_ms(revision.to_string(), Some(7000)), 1999);
-        assert_eq!(life_ms(revision.to_string(), Some(5000)), 0, "it has ended at once");
-        assert_eq!(life_ms(revision.to_string(), Some(4000)), 0, "the group is ahead");
-        assert_eq!(life_ms(revision.to_string(), None), 0);
-        assert_eq!(life_ms("v7".to_owned(), Some(7000)), 0, "no revision");
+        assert_eq!(ttl_ms(revision.to_string(), Some(7000)), 1999);
+        assert_eq!(ttl_ms(revision.to_string(), Some(5000)), 0, "expires immediately");
+        assert_eq!(ttl_ms(revision.to_string(), Some(4000)), 0, "the group's clock is ahead");
+        assert_eq!(ttl_ms(revision.to_string(), None), 0);
+        assert_eq!(ttl_ms("v7".to_owned(), Some(7000)), 0, "not a revision");
         let version = revision.to_string();
-        assert_eq!(granted(&Receipt { version, ..Receipt::default() }).0, revision.0);
+        assert_eq!(
+            revision_and_granted_ttl(&Receipt { version, ..Receipt::default() }).0,
+            revision.0
+        );
     }
 }

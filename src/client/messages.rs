@@ -1,5 +1,7 @@
-//! Requests and answers as the bytes that travel. Beyond this, all calls go one road, whatever they
-//! ask: code that is made anew for each kind of request takes long to build.
+//! Requests and responses in encoded form.
+//!
+//! The retry and transport code handles only bytes, so it is not monomorphized for each request
+//! type. This keeps compile times down.
 
 use std::marker::PhantomData;
 use std::time::Duration;
@@ -9,136 +11,140 @@ use prost::{Message, decode_length_delimiter};
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::{Status, Streaming};
 
-use crate::client::failure::Heard;
+use crate::client::error::AttemptError;
 
-/// Bytes before the message in a field at most: the field's number, and the message's length.
-const FIELD_HEAD_BYTES: usize = 11;
-/// The type of fields that have a length (protobuf, "Message structure").
+/// Maximum size of a protobuf field's tag and length prefix.
+const FIELD_HEADER_BYTES: usize = 11;
+/// Wire type of length-delimited fields (protobuf encoding guide, "Message structure").
 const LENGTH_DELIMITED: u8 = 2;
 
-/// A node that answers by a stream says something every ten seconds at least. One that is silent
-/// for longer than this is given up.
-const SILENCE_MAX: Duration = Duration::from_secs(30);
+/// Idle timeout of a response stream. Nodes send a message at least every ten seconds.
+const STREAM_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A request as it is sent.
+/// An encoded request.
 #[derive(Clone, Debug)]
-pub(crate) struct Encoded {
-    /// The method, as `/service/method`.
+pub(crate) struct EncodedRequest {
+    /// The gRPC method, as `/service/method`.
     pub(crate) path: &'static str,
-    /// Whether the answer is a stream.
-    pub(crate) is_answered_by_stream: bool,
-    /// The request as a field of `AnyRequest`.
+    /// Whether the response is a stream.
+    pub(crate) is_streaming: bool,
+    /// The request, encoded as one protobuf field of `AnyRequest`, including the field's tag and
+    /// length. Requests that cannot be pipelined use field number 0.
     pub(crate) field: Bytes,
 }
 
-impl Encoded {
-    /// Whether the request is one of those that can share a stream.
-    pub(crate) fn can_share(&self) -> bool {
-        self.field.first().is_some_and(|head| head >> 3 > 0)
+impl EncodedRequest {
+    /// Returns whether the request can be sent over a pipeline stream.
+    pub(crate) fn can_pipeline(&self) -> bool {
+        self.field.first().is_some_and(|tag| tag >> 3 > 0)
     }
 }
 
-/// A message as a field of another. Numbers above 15 would take more than one byte.
-pub(crate) fn field(number: u8, message: &impl Message) -> Bytes {
-    let mut field = Vec::with_capacity(FIELD_HEAD_BYTES + message.encoded_len());
+/// Encodes `message` as the protobuf field with the given `number`. The number must be at most 15,
+/// so that the field's tag fits in one byte.
+pub(crate) fn encode_field(number: u8, message: &impl Message) -> Bytes {
+    let mut field = Vec::with_capacity(FIELD_HEADER_BYTES + message.encoded_len());
     field.push((number << 3) | LENGTH_DELIMITED);
-    message.encode_length_delimited(&mut field).expect("invariant: a vector has room for all");
+    message.encode_length_delimited(&mut field).expect("invariant: a Vec grows as needed");
     field.into()
 }
 
-/// The message in a field. Of something else it leaves what is no message either.
-pub(crate) fn message_in(mut field: Bytes) -> Bytes {
+/// Strips the tag and length prefix from an encoded field. Malformed input is not detected here,
+/// and fails when the message is decoded.
+pub(crate) fn strip_field_header(mut field: Bytes) -> Bytes {
     field.advance(field.len().min(1));
-    let _bytes = decode_length_delimiter(&mut field);
+    let _length = decode_length_delimiter(&mut field);
     field
 }
 
-/// Leaves messages as they are.
+/// A gRPC codec that passes bytes through unchanged.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Raw;
+pub(crate) struct PassthroughCodec;
 
-impl Codec for Raw {
+impl Codec for PassthroughCodec {
     type Encode = Bytes;
     type Decode = Bytes;
-    type Encoder = Raw;
-    type Decoder = Raw;
+    type Encoder = PassthroughCodec;
+    type Decoder = PassthroughCodec;
 
-    fn encoder(&mut self) -> Raw {
-        Raw
+    fn encoder(&mut self) -> PassthroughCodec {
+        PassthroughCodec
     }
 
-    fn decoder(&mut self) -> Raw {
-        Raw
+    fn decoder(&mut self) -> PassthroughCodec {
+        PassthroughCodec
     }
 }
 
-impl Encoder for Raw {
+impl Encoder for PassthroughCodec {
     type Item = Bytes;
     type Error = Status;
 
-    fn encode(&mut self, message: Bytes, to: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        to.put(message);
+    fn encode(&mut self, message: Bytes, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        buffer.put(message);
         Ok(())
     }
 }
 
-impl Decoder for Raw {
+impl Decoder for PassthroughCodec {
     type Item = Bytes;
     type Error = Status;
 
-    fn decode(&mut self, from: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
-        Ok(Some(from.copy_to_bytes(from.remaining())))
+    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
+        Ok(Some(buffer.copy_to_bytes(buffer.remaining())))
     }
 }
 
-/// An answer as it came.
+/// A response that has not been decoded yet.
 #[derive(Debug)]
-pub enum Reply {
-    /// One message.
+pub enum RawResponse {
+    /// A unary response.
     Message(Bytes),
-    /// A stream of messages that has begun.
+    /// A streaming response.
     Stream(Box<Streaming<Bytes>>),
 }
 
-/// Answers that can be made of what came.
-pub(crate) trait Read: Sized {
-    /// `None` when it cannot be read.
-    fn read(reply: Reply) -> Option<Self>;
+/// Decodes a [`RawResponse`].
+pub(crate) trait FromResponse: Sized {
+    /// Decodes `response`. Returns `None` if it is malformed, or if it is a stream when a unary
+    /// response is expected, or vice versa.
+    fn from_response(response: RawResponse) -> Option<Self>;
 }
 
-impl<M: Message + Default> Read for M {
-    fn read(reply: Reply) -> Option<M> {
-        match reply {
-            Reply::Message(message) => M::decode(message).ok(),
-            Reply::Stream(_) => None,
+impl<M: Message + Default> FromResponse for M {
+    fn from_response(response: RawResponse) -> Option<M> {
+        match response {
+            RawResponse::Message(message) => M::decode(message).ok(),
+            RawResponse::Stream(_) => None,
         }
     }
 }
 
-impl<M> Read for Messages<M> {
-    fn read(reply: Reply) -> Option<Messages<M>> {
-        match reply {
-            Reply::Stream(stream) => Some(Messages { stream, kind: PhantomData }),
-            Reply::Message(_) => None,
+impl<M> FromResponse for MessageStream<M> {
+    fn from_response(response: RawResponse) -> Option<MessageStream<M>> {
+        match response {
+            RawResponse::Stream(stream) => Some(MessageStream { stream, kind: PhantomData }),
+            RawResponse::Message(_) => None,
         }
     }
 }
 
-/// Messages of a stream, as they come.
+/// A stream of response messages of type `M`.
 #[derive(Debug)]
-pub struct Messages<M> {
+pub struct MessageStream<M> {
     stream: Box<Streaming<Bytes>>,
     kind: PhantomData<M>,
 }
 
-impl<M: Message + Default> Messages<M> {
-    /// Waits for the next message, or for why none comes any more.
-    pub(crate) async fn next(&mut self) -> Result<M, Heard> {
-        let message = match tokio::time::timeout(SILENCE_MAX, self.stream.message()).await {
+impl<M: Message + Default> MessageStream<M> {
+    /// Waits for the next message. The end of the stream is reported as an error.
+    pub(crate) async fn next(&mut self) -> Result<M, AttemptError> {
+        let message = match tokio::time::timeout(STREAM_IDLE_TIMEOUT, self.stream.message()).await {
             Ok(Ok(Some(message))) => message,
-            Ok(Err(status)) => return Err(Heard::of(&status)),
-            Ok(Ok(None)) | Err(_) => return Err(Heard::late()),
+            Ok(Err(status)) => return Err(AttemptError::from_status(&status)),
+            Ok(Ok(None)) | Err(_) => return Err(AttemptError::timed_out()),
         };
-        M::decode(message).map_err(|error| Heard::of(&Status::internal(error.to_string())))
+        M::decode(message)
+            .map_err(|error| AttemptError::from_status(&Status::internal(error.to_string())))
     }
 }

@@ -1,5 +1,9 @@
-//! A client of a cluster: finds its nodes, follows the leaders of strong keyspaces, and repeats
-//! what may be repeated.
+//! The Rust client for a Coterie cluster.
+//!
+//! The client discovers the cluster's nodes, routes requests for strong keyspaces to the partition
+//! leader, and retries failed requests when that is safe.
+//!
+//! # Examples
 //!
 //! ```no_run
 //! # async fn example() -> Result<(), coterie::client::ClientError> {
@@ -16,26 +20,33 @@
 //! # }
 //! ```
 //!
-//! How it is made: `routing` (which node), `retry` (whether again, and when) and the numbers of
-//! `session` decide and do no I/O; `call` does what they say. One budget of time covers a call
-//! with all its attempts and rests, and each attempt tells the node what is left of it. `pipeline`
-//! has calls share a stream of their connection.
+//! # Timeouts and retries
 //!
-//! Calls that the client repeats:
-//! * calls that certainly were not begun, always;
-//! * reads, always;
-//! * writes of strong keyspaces under the session and number that they had: they are applied once;
-//! * writes of quorum keyspaces whose outcome is unknown, only when the caller says that they are
+//! A single timeout covers all attempts of a call and the backoff between them. Each attempt passes
+//! its share of the remaining time to the node. The client retries:
+//!
+//! * any request that was certainly not attempted;
+//! * reads;
+//! * writes to strong keyspaces, which reuse their session and sequence number and are therefore
+//!   applied at most once;
+//! * writes to quorum keyspaces whose outcome is unknown, but only if the caller marked them as
 //!   idempotent.
 //!
-//! Caveat: a session ends when it was long unused. A write that finds it ended is made under a new
-//! one if no earlier attempt of it can have been executed; else the error's outcome is `unknown`.
+//! A session expires after a long idle period. A write whose session has expired is retried in a
+//! new session if no earlier attempt could have been applied. Otherwise it fails with
+//! [`Outcome::Unknown`].
+//!
+//! # Implementation
+//!
+//! `routing` chooses the node, `retry` decides whether and when to retry, and `session` assigns
+//! sequence numbers. None of them does I/O; `call` drives them. `pipeline` multiplexes calls over
+//! one stream per connection.
 
 mod admin;
 mod backups;
 mod call;
 mod clock;
-mod failure;
+mod error;
 mod keyspace;
 mod lease;
 mod lock;
@@ -59,167 +70,200 @@ use std::time::Duration;
 use rustls::ClientConfig;
 
 pub use self::admin::{Admin, ChangeRing};
-pub use self::backups::BackupRun;
-use self::call::Core;
-pub(crate) use self::clock::NODE_TIME_MAX;
-pub use self::failure::{ClientError, Current, Outcome};
-pub(crate) use self::failure::{Heard, Witness, root_cause};
+pub use self::backups::BackupOperation;
+use self::call::ClientCore;
+pub(crate) use self::clock::NODE_TIMEOUT_BACKSTOP;
+pub(crate) use self::error::{AttemptError, ErrorSource, root_cause_message};
+pub use self::error::{ClientError, CurrentValue, Outcome};
 pub use self::keyspace::Keyspace;
-pub(crate) use self::keyspace::level_number;
+pub(crate) use self::keyspace::level_to_proto;
 pub use self::lease::Lease;
 pub use self::lock::{Lock, LockGuard};
 pub use self::read::{Exists, Get, List, Page, Pages, Row, Value};
-pub(crate) use self::retry::Effect;
-use self::retry::Patience;
-use self::transport::is_here;
-pub(crate) use self::transport::{Bearer, Call, bearer, sign};
-pub use self::watch::{Changes, Event, Watch, Watching};
+pub(crate) use self::retry::Idempotency;
+use self::retry::RetryPolicy;
+use self::transport::is_loopback;
+pub(crate) use self::transport::{BearerToken, Call, add_token, bearer_token};
+pub use self::watch::{ChangeBatch, Watch, WatchEvent, WatchStream};
 pub use self::write::{
-    Append, Appended, CompareAndSet, Condition, ConditionalWrite, Delete, GetAndSet, Increment,
-    Incremented, Put, Replaced, SetUpdated, Transacted, Transaction, UpdateSet,
+    Append, AppendResult, CompareAndSet, Condition, ConditionalWrite, Delete, GetAndSet,
+    GetAndSetResult, Increment, IncrementResult, Put, Transaction, TransactionResult, UpdateSet,
+    UpdateSetResult,
 };
-pub use crate::proto::v1::{Receipt, StepResult};
+pub use crate::proto::v1::{OperationResult, Receipt};
 pub use crate::protocol::consistency::Consistency;
 pub use crate::protocol::quorum::level::Level;
 pub use crate::protocol::system::keyspace::Mode;
 use crate::tls;
 
-/// A client of a cluster. Cheap to clone, and good for any number of tasks at once.
+/// A client for a Coterie cluster.
+///
+/// Cloning is cheap, and clones share their connections. A client can be used from many tasks
+/// concurrently.
 #[derive(Clone, Debug)]
 pub struct Client {
-    core: Arc<Core>,
+    core: Arc<ClientCore>,
 }
 
 impl Client {
-    /// Begins with the nodes to ask first.
-    pub fn builder() -> Builder {
-        Builder::default()
+    /// Returns a builder for configuring a client.
+    pub fn builder() -> ClientBuilder {
+        ClientBuilder::default()
     }
 
-    /// A keyspace by its name; `default` is always there. Nothing is asked yet.
+    /// Returns a handle to the keyspace `name`. The keyspace `default` always exists.
+    ///
+    /// This does not contact the cluster, so a missing keyspace is reported by the first call.
     pub fn keyspace(&self, name: impl Into<String>) -> Keyspace {
         Keyspace::new(self.core.clone(), name.into())
     }
 
-    /// Requests of operators and administrators.
+    /// Returns a handle for cluster administration.
     pub fn admin(&self) -> Admin {
         Admin { core: self.core.clone() }
     }
 }
 
-/// Makes a [`Client`].
+/// Configures and creates a [`Client`].
 #[derive(Clone, Debug, Default)]
-pub struct Builder {
+pub struct ClientBuilder {
     nodes: Vec<String>,
     ca: Option<PathBuf>,
     certificate: Option<(PathBuf, PathBuf)>,
-    token: Option<Result<Bearer, ClientError>>,
+    token: Option<Result<BearerToken, ClientError>>,
     timeout: Option<Duration>,
-    patience: Patience,
+    retry_policy: RetryPolicy,
 }
 
-impl Builder {
-    /// Nodes to ask first, as `host:port`. The others are learnt from them, so that the client
-    /// outlives those that it was given.
+impl ClientBuilder {
+    /// Adds seed nodes, each as `host:port`.
+    ///
+    /// The client discovers the other nodes through them, and keeps working if the seed nodes go
+    /// away.
     #[must_use]
     pub fn nodes(mut self, nodes: impl IntoIterator<Item = impl Into<String>>) -> Self {
         self.nodes.extend(nodes.into_iter().map(Into::into));
         self
     }
 
-    /// Speaks TLS, with nodes whose certificates an authority in this PEM file has signed.
+    /// Enables TLS and trusts the CA certificates in the given PEM file.
     #[must_use]
     pub fn ca(mut self, file: impl Into<PathBuf>) -> Self {
         self.ca = Some(file.into());
         self
     }
 
-    /// Shows nodes the certificate in one PEM file, whose private key is in the other.
+    /// Sets the client certificate and its private key, both PEM files. Requires [`Self::ca`].
     #[must_use]
     pub fn certificate(mut self, cert: impl Into<PathBuf>, key: impl Into<PathBuf>) -> Self {
         self.certificate = Some((cert.into(), key.into()));
         self
     }
 
-    /// Sends a user's token with every call. It goes to other machines only encrypted, so
-    /// [`Builder::ca`] belongs to it.
+    /// Authenticates every call with a user's token.
+    ///
+    /// Tokens are never sent to another machine in plaintext, so this requires [`Self::ca`] unless
+    /// the nodes are on localhost.
     #[must_use]
     pub fn token(mut self, secret: impl AsRef<str>) -> Self {
-        self.token = Some(bearer(secret.as_ref()));
+        self.token = Some(bearer_token(secret.as_ref()));
         self
     }
 
-    /// How long each call may take, all attempts and rests included; 5 s unless it is said.
+    /// Sets the default timeout of a call, including all retries and backoff. Defaults to 5
+    /// seconds.
     #[must_use]
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = Some(timeout);
         self
     }
 
-    /// Asks only the nodes that are named, in their order and each once (a second time what was
-    /// lost on the way and may be repeated), instead of any node until the call's time is up; and
-    /// where no time is said, the asked node's own limit holds, unless it shows no sign of life for
-    /// 5 s. For tools, whose users say which node is to answer and would hear at once why it does
-    /// not.
+    /// Restricts the client to the configured nodes and makes it fail fast.
+    ///
+    /// By default, the client retries on any node until the call times out. A strict client tries
+    /// the configured nodes in order, once each, or twice if a response was lost and the call is
+    /// safe to retry. If no timeout is set, the node's own request timeout applies, and a node that
+    /// is unresponsive for 5 seconds is abandoned.
+    ///
+    /// This mode is meant for tools whose users choose the node and want to see its errors
+    /// immediately.
     #[must_use]
     pub fn strict(mut self) -> Self {
-        self.patience = Patience::Strict;
+        self.retry_policy = RetryPolicy::Strict;
         self
     }
 
-    /// The client. Connections are made when they are first needed.
+    /// Creates the client. Connections are established lazily.
     ///
     /// # Errors
-    /// [`ClientError::Invalid`] when there is no node, one is no `host:port`, a file cannot be
-    /// used, or a token would travel in clear.
+    /// Returns [`ClientError::Invalid`] if no node is configured, an address is not `host:port`, a
+    /// certificate file or the token is invalid, or a token would be sent to another machine in
+    /// plaintext.
     pub fn connect(mut self) -> Result<Client, ClientError> {
-        let own = self.certificate.as_ref().map(|(cert, key)| (&**cert, &**key));
-        let tls = match (&self.ca, own) {
-            (None, Some(_)) => Err("is missing; a certificate is shown only to known nodes".into()),
-            (ca, own) => ca.as_ref().map(|ca| tls::to_nodes(ca, own)).transpose(),
+        let identity = self.certificate.as_ref().map(|(cert, key)| (&**cert, &**key));
+        let tls = match (&self.ca, identity) {
+            (None, Some(_)) => {
+                Err("a CA certificate is required when a client certificate is set".into())
+            }
+            (ca, identity) => {
+                ca.as_ref().map(|ca| tls::load_client_config(ca, identity)).transpose()
+            }
         };
-        let tls = tls.map_err(|problem: String| ClientError::invalid("ca", problem))?;
+        let tls = tls.map_err(|problem: String| ClientError::invalid_argument("ca", problem))?;
         let token = self.token.take().transpose()?;
-        self.connect_by(tls, token)
+        self.connect_with(tls, token)
     }
 
-    /// The client, with certificates and a token that were read before.
-    pub(crate) fn connect_by(
+    /// Creates the client from an already loaded TLS configuration and token.
+    pub(crate) fn connect_with(
         self,
         tls: Option<Arc<ClientConfig>>,
-        token: Option<Bearer>,
+        token: Option<BearerToken>,
     ) -> Result<Client, ClientError> {
-        let is_open = token.is_some() && tls.is_none();
+        let has_plaintext_token = token.is_some() && tls.is_none();
         let mut nodes = Vec::new();
         for node in &self.nodes {
-            let node = checked(node, is_open)?;
-            // Each is asked once, also if it is named twice.
+            let node = validate_address(node, has_plaintext_token)?;
+            // Remove duplicates, so that a strict client tries each node only once.
             if !nodes.contains(&node) {
                 nodes.push(node);
             }
         }
         if nodes.is_empty() {
-            return Err(ClientError::invalid("nodes", "none is given; name at least one"));
+            return Err(ClientError::invalid_argument(
+                "nodes",
+                "at least one node address is required",
+            ));
         }
-        Ok(Client { core: Arc::new(Core::new(nodes, tls, token, self.timeout, self.patience)) })
+        Ok(Client {
+            core: Arc::new(ClientCore::new(nodes, tls, token, self.timeout, self.retry_policy)),
+        })
     }
 }
 
-/// `host:port` of a node, if it is that. A secret that is sent in clear stays on this machine.
-pub(crate) fn checked(node: &str, sends_secret_in_clear: bool) -> Result<String, ClientError> {
-    let bare = node.trim().trim_start_matches("http://").trim_end_matches('/');
-    let port = bare.rsplit_once(':').and_then(|(_, port)| port.parse::<u16>().ok());
-    let authority: Option<http::uri::Authority> = bare.parse().ok();
+/// Validates a node address and normalizes it to `host:port`.
+///
+/// Set `sends_plaintext_secret` if the client would send a token without TLS. Only loopback
+/// addresses are accepted then.
+pub(crate) fn validate_address(
+    node: &str,
+    sends_plaintext_secret: bool,
+) -> Result<String, ClientError> {
+    let address = node.trim().trim_start_matches("http://").trim_end_matches('/');
+    let port = address.rsplit_once(':').and_then(|(_, port)| port.parse::<u16>().ok());
+    let authority: Option<http::uri::Authority> = address.parse().ok();
     match (port, authority) {
-        (Some(_), Some(_)) if sends_secret_in_clear && !is_here(bare) => {
-            let problem = "is missing: tokens are sent to other machines only encrypted; name the \
-                           file with the authority of the cluster's certificates";
-            Err(ClientError::invalid("ca", problem))
+        (Some(_), Some(_)) if sends_plaintext_secret && !is_loopback(address) => {
+            let problem = format!(
+                "required to send a token to {address}, because tokens are never sent to another \
+                 machine in plaintext; specify the cluster's CA certificate file"
+            );
+            Err(ClientError::invalid_argument("ca", problem))
         }
-        (Some(_), Some(_)) => Ok(bare.to_owned()),
-        _ => Err(ClientError::invalid(
+        (Some(_), Some(_)) => Ok(address.to_owned()),
+        _ => Err(ClientError::invalid_argument(
             "nodes",
-            format!("{node:?} is no node; give host:port, as in 127.0.0.1:7400"),
+            format!("invalid address {node:?}; use host:port, such as 127.0.0.1:7400"),
         )),
     }
 }

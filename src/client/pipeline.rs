@@ -1,11 +1,14 @@
-//! Many calls over one stream (`Kv/Pipeline`). By itself a call costs client and node some 16 µs
-//! each, as one of many 0.3 to 3 µs.
+//! Multiplexes many calls over one `Kv/Pipeline` stream.
 //!
-//! Calls stand in a table until they have their answers. All that came since the last message go
-//! out in the next one. A call that is given up leaves the table: if it was not sent by then, it
-//! never is. So the table has as many calls as there are callers who wait.
+//! A unary call costs the client and the node about 16 µs each, whereas a pipelined call costs 0.3
+//! to 3 µs.
 //!
-//! Caveat: the node may carry out what was given up after it was sent, as it may for any call.
+//! Pending calls are kept in a table until their results arrive. Each outgoing message carries all
+//! calls added since the previous one. A canceled call is removed from the table, and is never sent
+//! if it has not been sent yet. The size of the table is therefore bounded by the number of waiting
+//! callers.
+//!
+//! As with any RPC, the node may still execute a call that is canceled after it was sent.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -23,34 +26,37 @@ use tonic::client::Grpc;
 use tonic::transport::Channel;
 use tonic::{Request, Status};
 
-use crate::client::failure::{Heard, Outcome, Result, Witness};
-use crate::client::messages::{Raw, Reply, message_in};
-use crate::codec::{LEADER, PIPELINED_CALLS_MAX};
+use crate::client::error::{AttemptError, ErrorSource, Outcome, Result};
+use crate::client::messages::{PassthroughCodec, RawResponse, strip_field_header};
+use crate::codec::{LEADER_HEADER, MAX_PIPELINED_CALLS};
 use crate::proto::v1;
 
-/// Bytes of an answer: above the largest value that a node can be configured for.
-pub(crate) const ANSWER_BYTES_MAX: usize = 512 << 20;
+/// Maximum size of a response. It exceeds the largest value that a node can be configured to
+/// accept.
+pub(crate) const MAX_RESPONSE_BYTES: usize = 512 << 20;
 
 const PATH: &str = "/coterie.v1.Kv/Pipeline";
 
-/// Bytes of requests after which a message is sent, and the others go with the next.
-const MESSAGE_BYTES: usize = 256 << 10;
+/// Target size of one outgoing pipeline message. Once a message reaches this size, the remaining
+/// calls go into the next message.
+const TARGET_MESSAGE_BYTES: usize = 256 << 10;
 
-/// An answer, and the address of the partition's leader if it was named.
-pub(crate) type Told = (Option<String>, Reply);
+/// The result of a successful attempt. The first element is the address of the partition's leader,
+/// if the node reported it, and the second is the undecoded response.
+pub(crate) type NodeResponse = (Option<String>, RawResponse);
 
-/// A `PipelineRequest` whose requests are encoded already.
+/// A `PipelineRequest` whose requests are already encoded.
 #[derive(Clone, PartialEq, Message)]
-struct Calls {
+struct RawPipelineRequest {
     #[prost(message, repeated, tag = "1")]
-    calls: Vec<Call>,
+    calls: Vec<RawCall>,
     #[prost(bool, tag = "2")]
-    at_once: bool,
+    unordered: bool,
 }
 
-/// A `PipelinedCall`.
+/// A `PipelinedCall` whose request is already encoded.
 #[derive(Clone, PartialEq, Message)]
-struct Call {
+struct RawCall {
     #[prost(uint64, tag = "1")]
     number: u64,
     #[prost(uint64, tag = "2")]
@@ -59,237 +65,274 @@ struct Call {
     request: Bytes,
 }
 
-/// A `PipelineResponse` whose responses are not decoded yet: their callers do that.
+/// A `PipelineResponse` whose responses are left for their callers to decode.
 #[derive(Clone, PartialEq, Message)]
-struct Answers {
+struct RawPipelineResponse {
     #[prost(message, repeated, tag = "1")]
-    answers: Vec<Answer>,
+    results: Vec<RawCallResult>,
     #[prost(bool, tag = "2")]
     closing: bool,
 }
 
-/// A `PipelinedAnswer`.
+/// A `PipelinedResult` whose response is still encoded.
 #[derive(Clone, PartialEq, Message)]
-struct Answer {
+struct RawCallResult {
     #[prost(uint64, tag = "1")]
     number: u64,
     #[prost(btree_map = "string, string", tag = "2")]
     metadata: BTreeMap<String, String>,
-    /// A copy, so that a value which is kept does not keep the whole message.
+    /// The encoded response, copied into a `Vec`. A `Bytes` slice would share the buffer of the
+    /// whole batch of results, so that buffer could not be freed until the caller dropped the
+    /// value.
     #[prost(bytes = "vec", tag = "3")]
     response: Vec<u8>,
     #[prost(message, optional, tag = "4")]
     error: Option<v1::CallError>,
 }
 
-impl Answer {
-    fn read(mut self) -> Result<Told, Status> {
+impl RawCallResult {
+    fn into_response(mut self) -> Result<NodeResponse, Status> {
         match self.error {
             Some(error) => Err(error.into_status(self.metadata)),
             None => {
-                let response = message_in(self.response.into());
-                Ok((self.metadata.remove(LEADER), Reply::Message(response)))
+                let response = strip_field_header(self.response.into());
+                Ok((self.metadata.remove(LEADER_HEADER), RawResponse::Message(response)))
             }
         }
     }
 }
 
-/// A stream, from its first call to its end.
+/// The client side of one pipeline stream.
 #[derive(Debug, Default)]
 pub(crate) struct Pipeline {
-    table: Mutex<Table>,
-    /// Tells the sending side that there is a call, or will be none any more.
-    news: Notify,
+    table: Mutex<PendingCallTable>,
+    /// Wakes the sending side when a call is added or the stream is closed.
+    wake_sender: Notify,
 }
 
+/// The calls on one pipeline stream that are waiting to be sent or waiting for a result.
 #[derive(Debug, Default)]
-struct Table {
-    waiting: BTreeMap<u64, Waiting>,
-    /// The number of the last call that was taken in, and of the last one that was sent.
-    taken: u64,
-    sent: u64,
-    /// Whether it takes no more calls.
+struct PendingCallTable {
+    pending: BTreeMap<u64, PendingCallEntry>,
+    /// The call number assigned to the most recently submitted call. Call numbers increase by one
+    /// per call.
+    last_added: u64,
+    /// The call number of the most recently sent call. Pending calls with higher numbers have not
+    /// been sent yet.
+    last_sent: u64,
+    /// Whether the stream has stopped accepting calls.
     is_closed: bool,
 }
 
+/// A call without a result yet, and the channel that delivers the result to its caller.
 #[derive(Debug)]
-struct Waiting {
-    call: Call,
-    caller: oneshot::Sender<Result<Answer, Heard>>,
+struct PendingCallEntry {
+    call: RawCall,
+    caller: oneshot::Sender<Result<RawCallResult, AttemptError>>,
 }
 
-/// A call's place in the table, given back when dropped.
-struct Place<'p> {
+/// Removes a call from the pipeline's table of pending calls when dropped, so that canceled calls
+/// do not accumulate.
+struct PendingCallGuard<'p> {
     pipeline: &'p Pipeline,
     number: u64,
 }
 
-impl Drop for Place<'_> {
+impl Drop for PendingCallGuard<'_> {
     fn drop(&mut self) {
-        let _given_up = self.pipeline.table.lock().waiting.remove(&self.number);
+        let _canceled = self.pipeline.table.lock().pending.remove(&self.number);
     }
 }
 
-/// The receiving side. However it ends, also with its runtime, those who wait hear of it.
-struct Receiver(Arc<Pipeline>);
+/// Fails all pending calls when the receiving task ends for any reason, including runtime shutdown.
+struct FailPendingCallsOnDrop(Arc<Pipeline>);
 
-impl Drop for Receiver {
+impl Drop for FailPendingCallsOnDrop {
     fn drop(&mut self) {
-        self.0.end(&Heard::lost("the client was shut down"));
+        self.0.close_and_fail_pending_calls(&AttemptError::no_response("the client was shut down"));
     }
 }
 
 impl Pipeline {
-    pub(crate) fn takes_calls(&self) -> bool {
+    pub(crate) fn accepts_calls(&self) -> bool {
         !self.table.lock().is_closed
     }
 
-    /// Has a call answered, for which `AnyRequest` has this field. `None` if the stream takes no
-    /// more calls.
-    pub(crate) async fn ask(
+    /// Submits a call and waits for its result. Returns `None` if the stream no longer accepts
+    /// calls.
+    ///
+    /// `request` must be encoded as one field of the `AnyRequest` protobuf message, including the
+    /// field's tag and length.
+    pub(crate) async fn submit(
         &self,
         request: Bytes,
         timeout: Option<Duration>,
-    ) -> Option<Result<Told, Heard>> {
-        let in_ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX).max(1);
-        let timeout_ms = timeout.map_or(0, in_ms);
-        let (caller, answer) = oneshot::channel();
-        let _place = {
+    ) -> Option<Result<NodeResponse, AttemptError>> {
+        let to_ms =
+            |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX).max(1);
+        let timeout_ms = timeout.map_or(0, to_ms);
+        let (caller, result) = oneshot::channel();
+        let _guard = {
             let mut table = self.table.lock();
             if table.is_closed {
                 return None;
             }
-            table.taken += 1;
-            let number = table.taken;
-            let call = Call { number, timeout_ms, request };
-            table.waiting.insert(number, Waiting { call, caller });
-            Place { pipeline: self, number }
+            table.last_added += 1;
+            let number = table.last_added;
+            let call = RawCall { number, timeout_ms, request };
+            table.pending.insert(number, PendingCallEntry { call, caller });
+            PendingCallGuard { pipeline: self, number }
         };
-        self.news.notify_one();
-        Some(match answer.await {
-            Ok(Ok(answer)) => answer.read().map_err(|status| Heard::of(&status)),
-            Ok(Err(heard)) => Err(heard),
-            Err(_gone) => Err(Heard::lost("the stream is gone")),
+        self.wake_sender.notify_one();
+        Some(match result.await {
+            Ok(Ok(result)) => {
+                result.into_response().map_err(|status| AttemptError::from_status(&status))
+            }
+            Ok(Err(error)) => Err(error),
+            Err(_closed) => Err(AttemptError::no_response(
+                "the stream was closed before the node responded to the request",
+            )),
         })
     }
 
-    /// Opens the stream by a request that shows its sender, and receives the answers to its end.
+    /// Opens the stream and receives results until it ends. `request` carries the caller's
+    /// credentials.
     pub(crate) async fn run(self: Arc<Self>, channel: Channel, request: Request<()>) {
-        let receiver = Receiver(Arc::clone(&self));
-        let heard = self.receive(channel, request).await;
-        receiver.0.end(&heard);
+        let receiver = FailPendingCallsOnDrop(Arc::clone(&self));
+        let error = self.receive_results(channel, request).await;
+        receiver.0.close_and_fail_pending_calls(&error);
     }
 
-    /// Why there are no more answers. Before the first one, it is what became of all calls.
-    async fn receive(self: &Arc<Self>, channel: Channel, request: Request<()>) -> Heard {
-        let mut grpc = Grpc::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX);
+    /// Receives results until the stream fails or ends, and returns the error for the remaining
+    /// calls.
+    async fn receive_results(
+        self: &Arc<Self>,
+        channel: Channel,
+        request: Request<()>,
+    ) -> AttemptError {
+        let mut grpc = Grpc::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES);
         if let Err(error) = grpc.ready().await {
-            return Heard::of(&Status::from_error(error.into()));
+            return AttemptError::from_status(&Status::from_error(error.into()));
         }
-        let request = request.map(|()| Arc::clone(self).messages());
-        let opened = grpc.streaming(request, PathAndQuery::from_static(PATH), Raw).await;
-        let mut answers = match opened {
+        let request = request.map(|()| Arc::clone(self).outgoing_messages());
+        let opened =
+            grpc.streaming(request, PathAndQuery::from_static(PATH), PassthroughCodec).await;
+        let mut results = match opened {
             Ok(response) => response.into_inner(),
-            Err(status) => return Heard::of(&status),
+            Err(status) => return AttemptError::from_status(&status),
         };
         loop {
-            let taken = match answers.message().await {
-                Ok(Some(message)) => self.take_answers(message),
-                Ok(None) => return Heard::lost("the node ended the stream"),
-                Err(status) => return heard_at_end(&status),
+            let dispatched = match results.message().await {
+                Ok(Some(message)) => self.dispatch_results(message),
+                Ok(None) => {
+                    return AttemptError::no_response(
+                        "the node closed the stream before it responded to the request",
+                    );
+                }
+                Err(status) => return error_for_pending_calls(&status),
             };
-            if let Err(error) = taken {
-                return Heard::lost(error.to_string());
+            if let Err(error) = dispatched {
+                return AttemptError::no_response(error.to_string());
             }
         }
     }
 
-    fn take_answers(&self, message: Bytes) -> Result<(), DecodeError> {
-        let Answers { answers, closing } = Answers::decode(message)?;
+    /// Decodes a response message and delivers each result in it to the caller that is waiting for
+    /// it.
+    fn dispatch_results(&self, message: Bytes) -> Result<(), DecodeError> {
+        let RawPipelineResponse { results, closing } = RawPipelineResponse::decode(message)?;
         let mut table = self.table.lock();
         table.is_closed |= closing;
-        let mut told = Vec::with_capacity(answers.len());
-        for answer in answers {
-            // Some were given up.
-            told.extend(table.waiting.remove(&answer.number).map(|it| (it.caller, answer)));
+        let mut completed = Vec::with_capacity(results.len());
+        for result in results {
+            // A result is discarded if its caller has canceled the call, because the call is then
+            // no longer in the table of pending calls.
+            completed
+                .extend(table.pending.remove(&result.number).map(|entry| (entry.caller, result)));
         }
         drop(table);
         if closing {
-            self.news.notify_one();
+            self.wake_sender.notify_one();
         }
-        for (caller, answer) in told {
-            let _given_up = caller.send(Ok(answer));
+        for (caller, result) in completed {
+            let _canceled = caller.send(Ok(result));
         }
         Ok(())
     }
 
-    /// Tells all who wait what became of their calls.
-    fn end(&self, heard: &Heard) {
+    /// Closes the stream and fails all pending calls.
+    fn close_and_fail_pending_calls(&self, error: &AttemptError) {
         let mut table = self.table.lock();
         table.is_closed = true;
-        let sent = table.sent;
-        let waiting = mem::take(&mut table.waiting);
+        let last_sent = table.last_sent;
+        let pending = mem::take(&mut table.pending);
         drop(table);
-        self.news.notify_one();
-        for (number, Waiting { caller, .. }) in waiting {
-            let mut heard = heard.clone();
-            if heard.witness == Witness::Loss && number > sent {
-                heard.witness = Witness::NoConnection;
+        self.wake_sender.notify_one();
+        for (number, PendingCallEntry { caller, .. }) in pending {
+            let mut error = error.clone();
+            // If this call was never sent, report it as a connection failure instead of a lost
+            // response, so that it is safe to retry.
+            if error.source == ErrorSource::NoResponse && number > last_sent {
+                error.source = ErrorSource::NoConnection;
             }
-            let _given_up = caller.send(Err(heard));
+            let _canceled = caller.send(Err(error));
         }
     }
 
-    /// The messages to the node, until the stream is closed and all is sent.
-    fn messages(self: Arc<Self>) -> impl Stream<Item = Bytes> + Send + 'static {
+    /// Returns the stream of outgoing messages. It ends once the pipeline is closed and every call
+    /// has been sent.
+    fn outgoing_messages(self: Arc<Self>) -> impl Stream<Item = Bytes> + Send + 'static {
         stream::unfold(self, |this| async move {
             loop {
-                if let Some(message) = this.next_message() {
+                if let Some(message) = this.encode_unsent_calls() {
                     return Some((message, this));
                 }
-                if !this.takes_calls() {
+                if !this.accepts_calls() {
                     return None;
                 }
-                this.news.notified().await;
-                if this.is_busy() {
-                    // Callers that run next have something to send as well.
+                this.wake_sender.notified().await;
+                if this.has_multiple_pending_calls() {
+                    // Let other callers run, so that their calls share the next message.
                     yield_now().await;
                 }
             }
         })
     }
 
-    fn is_busy(&self) -> bool {
-        self.table.lock().waiting.len() > 1
+    fn has_multiple_pending_calls(&self) -> bool {
+        self.table.lock().pending.len() > 1
     }
 
-    /// The calls that are not sent yet, as one message.
-    fn next_message(&self) -> Option<Bytes> {
+    /// Encodes unsent calls as one message, or returns `None` if there are none.
+    fn encode_unsent_calls(&self) -> Option<Bytes> {
         let mut table = self.table.lock();
-        let Table { waiting, sent, .. } = &mut *table;
+        let PendingCallTable { pending, last_sent, .. } = &mut *table;
         let mut calls = Vec::new();
         let mut bytes = 0;
-        for (number, Waiting { call, .. }) in waiting.range_mut(*sent + 1..) {
-            if bytes >= MESSAGE_BYTES || calls.len() == PIPELINED_CALLS_MAX {
+        for (number, PendingCallEntry { call, .. }) in pending.range_mut(*last_sent + 1..) {
+            if bytes >= TARGET_MESSAGE_BYTES || calls.len() == MAX_PIPELINED_CALLS {
                 break;
             }
             bytes += call.request.len();
-            *sent = *number;
+            *last_sent = *number;
             calls.push(mem::take(call));
         }
         drop(table);
-        // Whoever asks at the same time asks for no order.
-        (!calls.is_empty()).then(|| Calls { calls, at_once: true }.encode_to_vec().into())
+        // Set `unordered`, which lets the node execute the calls in any order. The calls come from
+        // concurrent callers, which expect no particular order.
+        (!calls.is_empty())
+            .then(|| RawPipelineRequest { calls, unordered: true }.encode_to_vec().into())
     }
 }
 
-/// The fate of the calls that had no answer when a stream ended so. The node may say that it has
-/// begun none of them.
-fn heard_at_end(status: &Status) -> Heard {
-    let heard = Heard::of(status);
-    match heard.outcome {
-        Some(Outcome::NotAttempted) => heard,
-        _ => Heard::lost(heard.message),
+/// Returns the error for calls that were still pending when the stream ended with `status`. If the
+/// status reports that the node attempted none of them, it is used as is. Otherwise the calls may
+/// have been executed, and are reported as having no response.
+fn error_for_pending_calls(status: &Status) -> AttemptError {
+    let error = AttemptError::from_status(status);
+    match error.outcome {
+        Some(Outcome::NotAttempted) => error,
+        _ => AttemptError::no_response(error.message),
     }
 }
 
@@ -301,100 +344,110 @@ mod tests {
     use tonic::metadata::MetadataMap;
 
     use super::*;
-    use crate::client::messages::field;
-    use crate::proto::v1::any_request::Request as Asked;
+    use crate::client::messages::encode_field;
+    use crate::proto::v1::any_request::Request as CallRequest;
 
-    type Asking<'p> = BoxFuture<'p, Option<Result<Told, Heard>>>;
+    type PendingResult<'p> = BoxFuture<'p, Option<Result<NodeResponse, AttemptError>>>;
 
-    /// Asks for a key, and waits.
-    fn ask<'p>(pipeline: &'p Pipeline, key: &str) -> Asking<'p> {
+    /// Submits a get for `key` and polls it once.
+    fn submit_get<'p>(pipeline: &'p Pipeline, key: &str) -> PendingResult<'p> {
         let request = v1::GetRequest { key: key.to_owned(), ..Default::default() };
-        let mut asking = pipeline.ask(field(2, &request), None).boxed();
-        assert!(asking.as_mut().now_or_never().is_none(), "nobody answers yet");
-        asking
+        let mut pending = pipeline.submit(encode_field(2, &request), None).boxed();
+        assert!(pending.as_mut().now_or_never().is_none(), "the call is pending");
+        pending
     }
 
-    /// The keys in the next message, with the numbers of their calls.
-    fn sent(pipeline: &Pipeline) -> Vec<(u64, String)> {
-        let message = pipeline.next_message().unwrap_or_default();
+    /// Returns the call numbers and keys in the next outgoing message.
+    fn take_next_batch(pipeline: &Pipeline) -> Vec<(u64, String)> {
+        let message = pipeline.encode_unsent_calls().unwrap_or_default();
         let message = v1::PipelineRequest::decode(message).expect("a message");
-        let key = |call: v1::PipelinedCall| match call.request.and_then(|it| it.request) {
-            Some(Asked::Get(request)) => (call.number, request.key),
-            other => panic!("{other:?} was not asked"),
+        let key = |call: v1::PipelinedCall| match call.request.and_then(|any| any.request) {
+            Some(CallRequest::Get(request)) => (call.number, request.key),
+            other => panic!("unexpected request {other:?}"),
         };
         message.calls.into_iter().map(key).collect()
     }
 
-    fn heard(asking: Asking<'_>) -> Heard {
-        let answer = asking.now_or_never().expect("an answer").expect("the stream took the call");
-        answer.expect_err("nothing good")
+    fn expect_error(pending: PendingResult<'_>) -> AttemptError {
+        let result =
+            pending.now_or_never().expect("a result").expect("the stream accepted the call");
+        result.expect_err("an error")
     }
 
     #[test]
-    fn calls_go_out_together_and_once_unless_they_were_given_up() {
+    fn calls_are_batched_and_canceled_calls_are_not_sent() {
         let pipeline = Pipeline::default();
-        let first = ask(&pipeline, "a");
-        let given_up = ask(&pipeline, "b");
-        let last = ask(&pipeline, "c");
-        drop(given_up);
-        assert_eq!(sent(&pipeline), [(1, "a".to_owned()), (3, "c".to_owned())]);
-        assert!(sent(&pipeline).is_empty());
+        let first = submit_get(&pipeline, "a");
+        let canceled = submit_get(&pipeline, "b");
+        let last = submit_get(&pipeline, "c");
+        drop(canceled);
+        assert_eq!(take_next_batch(&pipeline), [(1, "a".to_owned()), (3, "c".to_owned())]);
+        assert!(take_next_batch(&pipeline).is_empty());
         drop((first, last));
-        assert!(pipeline.table.lock().waiting.is_empty());
+        assert!(pipeline.table.lock().pending.is_empty());
     }
 
     #[test]
-    fn an_end_tells_what_was_sent_from_what_was_not() {
+    fn stream_failure_distinguishes_sent_from_unsent_calls() {
         let pipeline = Pipeline::default();
-        let early = ask(&pipeline, "a");
-        assert_eq!(sent(&pipeline).len(), 1);
-        let late = ask(&pipeline, "b");
-        pipeline.end(&Heard::lost("reset"));
-        assert_eq!(heard(early).witness, Witness::Loss);
-        assert_eq!(heard(late).witness, Witness::NoConnection);
-        assert!(pipeline.ask(Bytes::new(), None).now_or_never().expect("at once").is_none());
+        let early = submit_get(&pipeline, "a");
+        assert_eq!(take_next_batch(&pipeline).len(), 1);
+        let late = submit_get(&pipeline, "b");
+        pipeline.close_and_fail_pending_calls(&AttemptError::no_response("reset"));
+        assert_eq!(expect_error(early).source, ErrorSource::NoResponse);
+        assert_eq!(expect_error(late).source, ErrorSource::NoConnection);
+        assert!(
+            pipeline
+                .submit(Bytes::new(), None)
+                .now_or_never()
+                .expect("returns immediately")
+                .is_none()
+        );
     }
 
     #[test]
-    fn a_node_may_end_a_stream_and_say_that_it_began_nothing_else() {
+    fn stream_end_status_can_mark_pending_calls_as_not_attempted() {
         let mut trailers = MetadataMap::new();
         trailers.insert("coterie-outcome", "not-attempted".parse().expect("a value"));
-        let refused = Status::with_metadata(Code::ResourceExhausted, "full", trailers);
-        let cases = [(refused, Witness::Node), (Status::resource_exhausted("full"), Witness::Loss)];
-        for (status, witness) in cases {
+        let rejected = Status::with_metadata(Code::ResourceExhausted, "full", trailers);
+        let cases = [
+            (rejected, ErrorSource::Node),
+            (Status::resource_exhausted("full"), ErrorSource::NoResponse),
+        ];
+        for (status, expected_source) in cases {
             let pipeline = Pipeline::default();
-            let asking = ask(&pipeline, "a");
-            assert_eq!(sent(&pipeline).len(), 1);
-            pipeline.end(&heard_at_end(&status));
-            let heard = heard(asking);
-            assert_eq!((heard.witness, heard.message.as_str()), (witness, "full"));
+            let pending = submit_get(&pipeline, "a");
+            assert_eq!(take_next_batch(&pipeline).len(), 1);
+            pipeline.close_and_fail_pending_calls(&error_for_pending_calls(&status));
+            let error = expect_error(pending);
+            assert_eq!((error.source, error.message.as_str()), (expected_source, "full"));
         }
     }
 
     #[test]
-    fn an_error_tells_as_much_as_that_of_a_call_by_itself() {
+    fn pipelined_call_reports_same_error_as_unary_call() {
         let mut trailers = MetadataMap::new();
-        let words = [
+        let entries = [
             ("coterie-code", "condition_failed"),
             ("coterie-outcome", "failed"),
             ("coterie-leader", "10.0.0.1:7400"),
             ("retry-after-ms", "70"),
         ];
-        for (name, word) in words {
-            trailers.insert(name, word.parse().expect("a value"));
+        for (name, value) in entries {
+            trailers.insert(name, value.parse().expect("a value"));
         }
-        let failed = v1::ConditionFailed { step: 3, found: true, ..Default::default() };
+        let failed = v1::ConditionFailed { operation_index: 3, found: true, ..Default::default() };
         let details = failed.to_details(Code::FailedPrecondition, "no");
         let code = Code::FailedPrecondition;
         let status = Status::with_details_and_metadata(code, "no", details, trailers);
         for status in [status, Status::unavailable("proxy"), Status::cancelled("late")] {
             let pipeline = Pipeline::default();
-            let asking = ask(&pipeline, "a");
-            let answers = vec![v1::PipelinedAnswer::new(1, Err(status.clone()))];
-            let message = v1::PipelineResponse { answers, closing: true }.encode_to_vec();
-            pipeline.take_answers(message.into()).expect("a message");
-            assert_eq!(heard(asking), Heard::of(&status));
-            assert!(!pipeline.takes_calls(), "it was to be closed");
+            let pending = submit_get(&pipeline, "a");
+            let results = vec![v1::PipelinedResult::new(1, Err(status.clone()))];
+            let message = v1::PipelineResponse { results, closing: true }.encode_to_vec();
+            pipeline.dispatch_results(message.into()).expect("a message");
+            assert_eq!(expect_error(pending), AttemptError::from_status(&status));
+            assert!(!pipeline.accepts_calls(), "the node asked to close the stream");
         }
     }
 }

@@ -1,8 +1,8 @@
-//! Reads: of one key, and of a keyspace's keys page by page.
+//! Reading single keys and listing a keyspace.
 
 use bytes::Bytes;
 
-use crate::client::failure::ClientError;
+use crate::client::error::ClientError;
 use crate::client::keyspace::{Keyspace, builders};
 use crate::client::transport::calls;
 use crate::codec::NOT_FOUND;
@@ -12,17 +12,18 @@ use crate::protocol::consistency::Consistency;
 use crate::protocol::quorum::level::Level;
 
 impl Keyspace {
-    /// Reads a value.
+    /// Reads the value of a key. The result is `None` if the key has no value.
     pub fn get(&self, key: impl Into<String>) -> Get {
-        Get::of(self, key)
+        Get::for_key(self, key)
     }
 
-    /// Says whether a key has a value, without fetching it.
+    /// Checks whether a key has a value, without fetching the value.
     pub fn exists(&self, key: impl Into<String>) -> Exists {
-        Exists::of(self, key)
+        Exists::for_key(self, key)
     }
 
-    /// Lists the keys that have a value: one page, or with [`List::pages`] all of them.
+    /// Lists keys and their values. Await the builder for one page, or use [`List::pages`] to
+    /// iterate over all pages.
     pub fn list(&self) -> List {
         List::new(self)
     }
@@ -35,139 +36,140 @@ calls! { "coterie.v1.Kv":
 }
 
 builders! {
-    /// A read; see [`Keyspace::get`].
+    /// A request to read a key, returned by [`Keyspace::get`].
     Get(GetRequest key level r read_context consistency) => Option<Value>;
-    /// A question whether there is a value; see [`Keyspace::exists`].
-    Exists(ExistsRequest key level r read_context consistency) => bool = |it| it.exists;
-    /// A listing; see [`Keyspace::list`].
+    /// A request to check whether a key has a value, returned by [`Keyspace::exists`].
+    Exists(ExistsRequest key level r read_context consistency) => bool = |response| response.exists;
+    /// A request to list keys, returned by [`Keyspace::list`].
     List(ListRequest level r consistency) => Page;
 }
 
 impl Get {
-    /// Of a keyspace that keeps siblings: to fail where there are several, with the word
-    /// `several_siblings`.
-    pub fn one(mut self, one: bool) -> Self {
-        self.call.request.one = one;
+    /// Makes the read fail with `several_siblings` if the key has more than one value. Applies to
+    /// keyspaces that keep siblings.
+    pub fn fail_on_siblings(mut self, enabled: bool) -> Self {
+        self.call.request.one = enabled;
         self
     }
 
-    /// Sends it. `None` for a key that has no value.
+    /// Sends the request. Returns `None` if the key has no value.
     pub async fn send(self) -> Result<Option<Value>, ClientError> {
         match self.call.send().await {
-            Ok(answer) => Ok(Some(value(answer))),
-            Err(ClientError::Refused { code, .. }) if code == NOT_FOUND => Ok(None),
+            Ok(response) => Ok(Some(value_from_proto(response))),
+            Err(ClientError::Rejected { code, .. }) if code == NOT_FOUND => Ok(None),
             Err(error) => Err(error),
         }
     }
 }
 
-/// A value that was read.
+/// The result of a read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Value {
-    /// The value itself; of several siblings the one that was written last, of a counter its
-    /// number in decimal digits, of a set its elements as an array in JSON.
+    /// The value. If there are siblings, this is the most recently written one. A counter is
+    /// returned as decimal digits, and a set as a JSON array.
     pub bytes: Bytes,
-    /// All values of the key; several only in a keyspace that keeps siblings, where a write with
-    /// the [context](Receipt::context) of this answer replaces them.
+    /// All values of the key. There can be more than one only in a keyspace that keeps siblings. To
+    /// replace them, write with the [context](Receipt::context) of this read.
     pub siblings: Vec<Bytes>,
-    /// The elements of a set, in the order of their bytes.
+    /// The elements of a set, in byte order.
     pub elements: Vec<String>,
-    /// Its version; the same as in the receipt.
+    /// The version of the value. Same as `receipt.version`.
     pub version: String,
-    /// Which guarantee held.
+    /// Details of how the read was served.
     pub receipt: Receipt,
 }
 
-fn value(answer: v1::GetResponse) -> Value {
-    let bytes: Bytes = answer.data.map(Into::into).unwrap_or_default();
-    let receipt: Receipt = answer.receipt.unwrap_or_default();
-    let sibling = |it: v1::Sibling| it.data.map(Into::into).unwrap_or_default();
-    let mut siblings: Vec<Bytes> = answer.siblings.into_iter().map(sibling).collect();
+fn value_from_proto(response: v1::GetResponse) -> Value {
+    let bytes: Bytes = response.data.map(Into::into).unwrap_or_default();
+    let receipt: Receipt = response.receipt.unwrap_or_default();
+    let sibling = |proto: v1::Sibling| proto.data.map(Into::into).unwrap_or_default();
+    let mut siblings: Vec<Bytes> = response.siblings.into_iter().map(sibling).collect();
     if siblings.is_empty() {
         siblings.push(bytes.clone());
     }
-    let elements = answer.elements;
+    let elements = response.elements;
     Value { bytes, siblings, elements, version: receipt.version.clone(), receipt }
 }
 
-/// One page of a listing.
+/// One page of keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Page {
-    /// Keys that have a value: by partition, and within one in the order of their bytes. There may
-    /// be fewer than were asked for, or none, although more follow.
+    /// The rows, ordered by partition and then by key. A page may be short or empty even if more
+    /// pages follow.
     pub rows: Vec<Row>,
-    /// The place where the next page begins; `None` when all is listed.
+    /// The cursor for the next page, or `None` on the last page.
     pub cursor: Option<String>,
 }
 
-/// A key that has a value.
+/// A key in a [`Page`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Row {
     /// The key.
     pub key: String,
-    /// Its value; `None` when only keys were asked for.
+    /// The value, or `None` if [`List::keys_only`] was set.
     pub value: Option<Bytes>,
     /// The version of the value.
     pub version: String,
-    /// When the value ends by itself, in Unix milliseconds.
+    /// When the value expires, in Unix milliseconds.
     pub expires_at_ms: Option<u64>,
-    /// How many values the key has; several only in a keyspace that keeps siblings, and then the
-    /// one here is that which was written last.
+    /// The number of values of the key. It can exceed 1 only in a keyspace that keeps siblings,
+    /// where `value` is the most recently written one.
     pub siblings: u32,
-    /// Of a strong keyspace: whether the value is a set, as an array in JSON.
+    /// Whether the value is a set, encoded as a JSON array. Strong keyspaces only.
     pub is_set: bool,
 }
 
 impl List {
-    /// Only keys that begin with this.
+    /// Lists only keys that start with `prefix`.
     pub fn prefix(mut self, prefix: impl Into<String>) -> Self {
         self.call.request.prefix = prefix.into();
         self
     }
 
-    /// Rows of a page, from 1 to 1000; 100 unless it is said.
+    /// Sets the maximum number of rows per page, from 1 to 1000. Defaults to 100.
     pub fn limit(mut self, limit: u32) -> Self {
         self.call.request.limit = limit;
         self
     }
 
-    /// Where the page before ended.
+    /// Continues from the [`Page::cursor`] of the previous page.
     pub fn cursor(mut self, cursor: impl Into<Option<String>>) -> Self {
         self.call.request.cursor = cursor.into().unwrap_or_default();
         self
     }
 
-    /// Leaves values out.
+    /// Sets whether to list only the keys, without their values.
     pub fn keys_only(mut self, keys_only: bool) -> Self {
         self.call.request.keys_only = keys_only;
         self
     }
 
-    /// Asks for one page.
+    /// Fetches one page.
     pub async fn send(self) -> Result<Page, ClientError> {
-        let answer = self.call.ask_any().await?;
-        let cursor = Some(answer.cursor).filter(|cursor| !cursor.is_empty());
-        Ok(Page { rows: answer.rows.into_iter().map(row).collect(), cursor })
+        let response = self.call.send_to_any_node().await?;
+        let cursor = Some(response.cursor).filter(|cursor| !cursor.is_empty());
+        Ok(Page { rows: response.rows.into_iter().map(row_from_proto).collect(), cursor })
     }
 
-    /// Goes through all pages from here on. A page that fails may be asked for again: the node that
-    /// had it need not be the one that has the next.
+    /// Returns an iterator over all remaining pages. Each page may come from a different node, and
+    /// a failed page can be requested again.
     pub fn pages(self) -> Pages {
         Pages { next: Some(self) }
     }
 }
 
-/// The pages of a listing, one after the other.
+/// An asynchronous iterator over pages, returned by [`List::pages`].
 #[derive(Clone, Debug)]
 pub struct Pages {
     next: Option<List>,
 }
 
 impl Pages {
-    /// The next page; `None` when all is listed.
+    /// Fetches the next page, or returns `None` after the last one.
     ///
     /// # Errors
-    /// [`ClientError`]; calling again asks for the same page.
+    /// Returns a [`ClientError`] if the request fails. Calling this method again retries the same
+    /// page.
     pub async fn next(&mut self) -> Result<Option<Page>, ClientError> {
         let Some(list) = self.next.clone() else { return Ok(None) };
         let page = list.clone().send().await?;
@@ -176,8 +178,8 @@ impl Pages {
     }
 }
 
-fn row(row: v1::ListedRow) -> Row {
-    let v1::ListedRow { key, data, version, expires_at_ms, siblings, is_set } = row;
+fn row_from_proto(proto: v1::ListedRow) -> Row {
+    let v1::ListedRow { key, data, version, expires_at_ms, siblings, is_set } = proto;
     let value = data.map(Into::into);
     let siblings = siblings.unwrap_or(1);
     Row { key, value, version, expires_at_ms, siblings, is_set }

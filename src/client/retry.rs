@@ -1,9 +1,9 @@
-//! Whether a failed attempt may be repeated, and after how long.
+//! Decides whether and when to retry a failed attempt.
 //!
-//! * What was certainly not begun is asked again, whatever it is, unless no node would do it.
-//! * What may have been done is asked again only if that does no harm ([`Effect`]).
-//! * A session that the group does not know any more is renewed only for a command that was
-//!   certainly not executed under the old one; for any other nobody can tell.
+//! * A request that was certainly not attempted is retried, unless the error is permanent.
+//! * A request that may have been applied is retried only if that is harmless ([`Idempotency`]).
+//! * If the Raft group no longer knows the session, the request moves to a new session only if it
+//!   was certainly not applied in the old one. Otherwise its outcome is unknown.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,247 +11,318 @@ use std::time::Duration;
 
 use tonic::Code;
 
-use crate::client::failure::{ClientError, Heard, Outcome, Witness};
+use crate::client::error::{AttemptError, ClientError, ErrorSource, Outcome};
 use crate::protocol::kv::error::{
     CONDITION_FAILED, OVERLOADED, SESSION_ACKNOWLEDGED, SESSION_REUSED, SESSION_UNKNOWN,
     SESSION_WINDOW_EXCEEDED, UNKNOWN_KEYSPACE,
 };
 
-const BACK_OFF_MS: u64 = 10;
-const BACK_OFF_MS_MAX: u64 = 500;
-/// An attempt that may be repeated gets at least this much time, if there is as much.
-const ATTEMPT_TIME_MIN: Duration = Duration::from_secs(1);
-/// After this many attempts in a row without a rest, there is one: two nodes that each take the
-/// other for the leader must not keep the client running.
-const ATTEMPTS_AT_ONCE_MAX: u32 = 4;
-/// How often one call takes up a new session.
-const RENEWALS_MAX: u32 = 3;
+const INITIAL_BACKOFF_MS: u64 = 10;
+const MAX_BACKOFF_MS: u64 = 500;
+/// Minimum timeout of an attempt that can be retried. If the call has less time left than this, the
+/// attempt gets all of the remaining time.
+const MIN_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
+/// The client backs off after every Nth failed attempt, where N is this value, even if it could try
+/// another node immediately. Otherwise two nodes that each name the other as leader would cause a
+/// busy loop.
+const MAX_IMMEDIATE_ATTEMPTS: u32 = 4;
+/// Maximum number of times that one call switches to a new session.
+const MAX_SESSION_RENEWALS: u32 = 3;
 
-/// The effect of a second execution of a call.
+/// Whether a call is safe to execute more than once.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Effect {
-    /// Nothing: it only reads.
-    Read,
-    /// Nothing: its session tells it from its repetition.
+pub enum Idempotency {
+    /// The call is safe to retry, because it only reads.
+    ReadOnly,
+    /// The call is safe to retry, because its session and sequence number let the Raft group
+    /// discard duplicates.
     Session,
-    /// No harm: its caller said so.
+    /// The call is safe to retry, because it is idempotent or the caller declared it so.
     Idempotent,
-    /// Harm.
+    /// The call must not be retried if an earlier attempt may have been applied.
     #[default]
-    Once,
+    NonIdempotent,
 }
 
-/// How long a call goes on, and whom it asks.
+/// Which nodes a call tries, and for how long.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Patience {
-    /// Any node of the cluster, until the call's time is up.
+pub(crate) enum RetryPolicy {
+    /// Retry on any node of the cluster until the call times out.
     #[default]
-    Lasting,
-    /// Only the nodes that the client was given, each once; a second time what was lost on the
-    /// way and may be repeated.
+    UntilDeadline,
+    /// Try only the configured nodes, once each. If a response was lost and the call is safe to
+    /// retry, try each node twice.
     Strict,
 }
 
-/// The meaning of a failed attempt for the call.
+/// The classification of a failed attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Meaning {
-    /// It changed nothing, and no repetition would.
-    Refused,
-    /// Nothing was begun; another node, or the same a little later, may do it.
-    NotNow,
-    /// It may have been done.
-    Lost,
-    /// The group does not have the session; this attempt was not executed.
-    SessionGone,
-    /// The session is in disorder, so that nothing more can be learnt of the call.
-    SessionBroken,
+enum FailureKind {
+    /// The attempt had no effect, and a retry would fail too.
+    Permanent,
+    /// The attempt had no effect, and may succeed on another node or later.
+    Transient,
+    /// The attempt may have been applied.
+    Ambiguous,
+    /// The Raft group does not know the session, and did not apply this attempt.
+    SessionExpired,
+    /// The Raft group rejected the request's sequence number as inconsistent with its session, so
+    /// the outcome of the write can no longer be determined.
+    SessionInvalid,
 }
 
-/// The step after a failed attempt.
+/// What to do after a failed attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Next {
-    /// No more attempts.
+pub(crate) enum RetryDecision {
+    /// Fail the call.
     GiveUp,
-    /// Another attempt after a rest, with the same session and sequence.
-    Again { after: Duration },
-    /// Another attempt after a rest, under a new session.
-    Renew { after: Duration },
+    /// Retry after a delay, with the same session and sequence number.
+    Retry { delay: Duration },
+    /// Retry after a delay, in a new session.
+    RenewSession { delay: Duration },
 }
 
-/// The attempts of one call.
+/// The retry state of one call.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Quest {
-    effect: Effect,
-    patience: Patience,
+pub(crate) struct RetryState {
+    idempotency: Idempotency,
+    policy: RetryPolicy,
     attempts: u32,
     renewals: u32,
-    /// Whether an attempt may have been executed.
-    may_be_done: bool,
-    /// Whether the keyspace is known to exist, so that a node that has not heard of it will.
+    /// Whether any attempt may have been applied.
+    may_be_applied: bool,
+    /// Whether the keyspace is known to exist. If so, an `unknown_keyspace` error is retried,
+    /// because the node may not have learned of the keyspace yet.
     pub(crate) keyspace_exists: bool,
-    /// How often each node was asked.
-    pub(crate) asked: BTreeMap<Arc<str>, u32>,
-    unreached: BTreeMap<Arc<str>, String>,
-    /// The last node's word: it tells more than that others cannot be reached.
-    refused: Option<Heard>,
+    /// Number of attempts per node.
+    pub(crate) attempts_by_node: BTreeMap<Arc<str>, u32>,
+    /// The connection error of each unreachable node.
+    connect_errors: BTreeMap<Arc<str>, String>,
+    /// The most recent error response from a node. It is kept for the final error message, because
+    /// it is more informative than a later connection error.
+    node_error: Option<AttemptError>,
 }
 
-impl Quest {
-    pub(crate) fn new(effect: Effect, patience: Patience) -> Quest {
-        Quest { effect, patience, ..Quest::default() }
+impl RetryState {
+    pub(crate) fn new(idempotency: Idempotency, policy: RetryPolicy) -> RetryState {
+        RetryState { idempotency, policy, ..RetryState::default() }
     }
 
-    /// How long the next attempt may take, when so many nodes are known. One that may be repeated
-    /// leaves time for that, unless the nodes' own limit holds, as they are not told another.
-    pub(crate) fn attempt_time(&self, left: Duration, is_told: bool, nodes: usize) -> Duration {
-        let is_last = self.patience == Patience::Strict && self.asked.len() + 1 >= nodes;
-        if self.effect == Effect::Once || is_last || !is_told {
-            return left;
+    /// Returns the timeout of the next attempt. `nodes` is the number of known nodes.
+    ///
+    /// An attempt normally gets half of the call's `remaining` time, which leaves time for a retry.
+    /// It gets all of the remaining time if no retry can follow, or if the request carries no
+    /// timeout (`sends_timeout` is false) and the node applies its own.
+    pub(crate) fn attempt_timeout(
+        &self,
+        remaining: Duration,
+        sends_timeout: bool,
+        nodes: usize,
+    ) -> Duration {
+        let is_last =
+            self.policy == RetryPolicy::Strict && self.attempts_by_node.len() + 1 >= nodes;
+        if self.idempotency == Idempotency::NonIdempotent || is_last || !sends_timeout {
+            return remaining;
         }
-        (left / 2).max(ATTEMPT_TIME_MIN).min(left)
+        (remaining / 2).max(MIN_ATTEMPT_TIMEOUT).min(remaining)
     }
 
-    /// Takes a failed attempt at a node, when so many nodes are known.
-    pub(crate) fn judge(
+    /// Records a failed attempt on `node` and decides what to do next. `nodes` is the number of
+    /// known nodes.
+    pub(crate) fn on_failure(
         &mut self,
         node: &Arc<str>,
-        heard: &Heard,
+        error: &AttemptError,
         nodes: usize,
         random: u64,
-    ) -> Next {
+    ) -> RetryDecision {
         self.attempts += 1;
-        *self.asked.entry(node.clone()).or_default() += 1;
-        match heard.witness {
-            Witness::Node => self.refused = Some(heard.clone()),
-            Witness::Loss => {}
-            Witness::NoConnection => {
-                self.unreached.insert(node.clone(), heard.message.clone());
+        *self.attempts_by_node.entry(node.clone()).or_default() += 1;
+        match error.source {
+            ErrorSource::Node => self.node_error = Some(error.clone()),
+            ErrorSource::NoResponse => {}
+            ErrorSource::NoConnection => {
+                self.connect_errors.insert(node.clone(), error.message.clone());
             }
         }
-        let after = self.rest(heard, nodes, random);
-        let meaning = self.meaning(heard);
-        let next = self.next(meaning, after);
-        let asked_enough = self.patience == Patience::Strict && self.asked_enough(meaning, nodes);
-        if asked_enough && matches!(next, Next::Again { .. }) { Next::GiveUp } else { next }
+        let delay = self.retry_delay(error, nodes, random);
+        let kind = self.classify_failure(error);
+        let decision = self.decide_whether_to_retry(kind, delay);
+        let nodes_exhausted =
+            self.policy == RetryPolicy::Strict && self.has_tried_all_nodes(kind, nodes);
+        if nodes_exhausted && matches!(decision, RetryDecision::Retry { .. }) {
+            RetryDecision::GiveUp
+        } else {
+            decision
+        }
     }
 
-    fn next(&mut self, meaning: Meaning, after: Duration) -> Next {
-        match meaning {
-            Meaning::Refused | Meaning::SessionBroken => Next::GiveUp,
-            Meaning::NotNow => Next::Again { after },
-            Meaning::Lost => {
-                self.may_be_done = true;
-                if self.effect == Effect::Once { Next::GiveUp } else { Next::Again { after } }
+    /// Decides how to continue after a failure of the given kind. Also records an ambiguous attempt
+    /// or a session renewal.
+    fn decide_whether_to_retry(&mut self, kind: FailureKind, delay: Duration) -> RetryDecision {
+        match kind {
+            FailureKind::Permanent | FailureKind::SessionInvalid => RetryDecision::GiveUp,
+            FailureKind::Transient => RetryDecision::Retry { delay },
+            FailureKind::Ambiguous => {
+                self.may_be_applied = true;
+                if self.idempotency == Idempotency::NonIdempotent {
+                    RetryDecision::GiveUp
+                } else {
+                    RetryDecision::Retry { delay }
+                }
             }
-            Meaning::SessionGone if self.may_be_done || self.renewals == RENEWALS_MAX => {
-                Next::GiveUp
+            // A new session cannot deduplicate an attempt made in the expired session. Give up if
+            // an earlier attempt may have been applied, or if the limit on new sessions has been
+            // reached.
+            FailureKind::SessionExpired
+                if self.may_be_applied || self.renewals == MAX_SESSION_RENEWALS =>
+            {
+                RetryDecision::GiveUp
             }
-            Meaning::SessionGone => {
+            FailureKind::SessionExpired => {
                 self.renewals += 1;
-                Next::Renew { after }
+                RetryDecision::RenewSession { delay }
             }
         }
     }
 
-    /// Whether each node was asked once, or twice for what was lost.
-    fn asked_enough(&self, meaning: Meaning, nodes: usize) -> bool {
-        let times = if meaning == Meaning::Lost { 2 } else { 1 };
-        self.asked.len() >= nodes && self.asked.values().all(|asked| *asked >= times)
+    /// Returns whether every known node has been tried at least once, or at least twice if the
+    /// latest attempt may have been applied (`FailureKind::Ambiguous`).
+    fn has_tried_all_nodes(&self, kind: FailureKind, nodes: usize) -> bool {
+        let times = if kind == FailureKind::Ambiguous { 2 } else { 1 };
+        self.attempts_by_node.len() >= nodes
+            && self.attempts_by_node.values().all(|count| *count >= times)
     }
 
-    /// Whether the session cannot be used by later calls either.
-    pub(crate) fn ends_session(&self, heard: &Heard) -> bool {
-        matches!(self.meaning(heard), Meaning::SessionGone | Meaning::SessionBroken)
+    /// Returns whether the error shows that the client's session has expired or is invalid, so that
+    /// later calls cannot use the session either.
+    pub(crate) fn is_session_unusable(&self, error: &AttemptError) -> bool {
+        matches!(
+            self.classify_failure(error),
+            FailureKind::SessionExpired | FailureKind::SessionInvalid
+        )
     }
 
-    fn meaning(&self, heard: &Heard) -> Meaning {
-        match heard.word.as_str() {
-            SESSION_UNKNOWN => return Meaning::SessionGone,
+    /// Classifies a failed attempt as transient, ambiguous, permanent or a session failure.
+    fn classify_failure(&self, error: &AttemptError) -> FailureKind {
+        match error.error_code.as_str() {
+            SESSION_UNKNOWN => return FailureKind::SessionExpired,
             SESSION_ACKNOWLEDGED | SESSION_REUSED | SESSION_WINDOW_EXCEEDED => {
-                return Meaning::SessionBroken;
+                return FailureKind::SessionInvalid;
             }
-            UNKNOWN_KEYSPACE if self.keyspace_exists => return Meaning::NotNow,
+            UNKNOWN_KEYSPACE if self.keyspace_exists => return FailureKind::Transient,
             _ => {}
         }
-        match (heard.witness, heard.outcome) {
-            (Witness::NoConnection, _) => Meaning::NotNow,
-            (Witness::Loss, _) | (_, Some(Outcome::Unknown)) => Meaning::Lost,
-            _ if heard.is_safe_elsewhere() => Meaning::NotNow,
-            // The first node may not have heard of a new token yet.
-            _ if heard.code == Code::Unauthenticated && self.attempts == 1 => Meaning::NotNow,
-            // Every replica had too much to do, and so did nothing.
-            (_, Some(Outcome::Failed)) if heard.word == OVERLOADED => Meaning::NotNow,
-            // A read that failed on the way may succeed elsewhere.
-            (_, Some(Outcome::Failed)) if self.effect == Effect::Read => by_code(heard.code),
-            (_, Some(_)) => Meaning::Refused,
-            (Witness::Node, None) => by_code(heard.code),
-        }
-    }
-
-    /// Another node is asked at once, the same one after a rest. One that has too much to do says
-    /// how long; as its load is likely the others' too, all of them are left alone for so long.
-    fn rest(&self, heard: &Heard, nodes: usize, random: u64) -> Duration {
-        if let Some(wanted) = heard.retry_after {
-            return back_off(self.attempts, random).max(stretched(wanted, random));
-        }
-        let at_once =
-            heard.word != OVERLOADED && !self.attempts.is_multiple_of(ATTEMPTS_AT_ONCE_MAX);
-        let elsewhere = heard.leader.is_some() || self.asked.len() < nodes;
-        if at_once && elsewhere { Duration::ZERO } else { back_off(self.attempts, random) }
-    }
-
-    /// The error of the call, after this last failed attempt.
-    pub(crate) fn error(mut self, heard: Heard) -> ClientError {
-        let outcome = self.outcome(&heard);
-        let heard = match (heard.witness, self.refused.take()) {
-            (Witness::NoConnection, Some(refused)) => {
-                let message = format!("{}; {}", refused.message, self.unreachable());
-                Heard { message, ..refused }
+        match (error.source, error.outcome) {
+            (ErrorSource::NoConnection, _) => FailureKind::Transient,
+            (ErrorSource::NoResponse, _) | (_, Some(Outcome::Unknown)) => FailureKind::Ambiguous,
+            _ if error.is_retryable_elsewhere() => FailureKind::Transient,
+            // Retry an authentication failure once, because a newly created token may not have been
+            // replicated to the first node tried.
+            _ if error.code == Code::Unauthenticated && self.attempts == 1 => {
+                FailureKind::Transient
             }
-            // A read that fails is repeated until its time is up, which may cut the last attempt.
-            (Witness::Loss, Some(refused))
-                if self.effect == Effect::Read && refused.outcome == Some(Outcome::Failed) =>
+            // Every replica was overloaded and rejected the request.
+            (_, Some(Outcome::Failed)) if error.error_code == OVERLOADED => FailureKind::Transient,
+            // A failed read may succeed on another node.
+            (_, Some(Outcome::Failed)) if self.idempotency == Idempotency::ReadOnly => {
+                classify_status_code(error.code)
+            }
+            (_, Some(_)) => FailureKind::Permanent,
+            (ErrorSource::Node, None) => classify_status_code(error.code),
+        }
+    }
+
+    /// Returns the delay before the next attempt.
+    ///
+    /// An untried node or a newly reported leader is tried immediately, and any other node after a
+    /// backoff. If a node requests a delay, the client waits even before trying other nodes,
+    /// because they are probably under the same load.
+    fn retry_delay(&self, error: &AttemptError, nodes: usize, random: u64) -> Duration {
+        if let Some(requested) = error.retry_after {
+            return backoff_delay(self.attempts, random).max(with_jitter(requested, random));
+        }
+        let may_skip_backoff =
+            error.error_code != OVERLOADED && !self.attempts.is_multiple_of(MAX_IMMEDIATE_ATTEMPTS);
+        let has_other_node = error.leader.is_some() || self.attempts_by_node.len() < nodes;
+        if may_skip_backoff && has_other_node {
+            Duration::ZERO
+        } else {
+            backoff_delay(self.attempts, random)
+        }
+    }
+
+    /// Builds the error of the call from its last failed attempt.
+    pub(crate) fn into_error(mut self, error: AttemptError) -> ClientError {
+        let outcome = self.overall_outcome(&error);
+        let error = match (error.source, self.node_error.take()) {
+            (ErrorSource::NoConnection, Some(node_error)) => {
+                let message =
+                    format!("{}; {}", node_error.message, self.unreachable_nodes_message());
+                AttemptError { message, ..node_error }
+            }
+            // A failing read is retried until the deadline, so its last attempt often just times
+            // out. Report the earlier error from a node, which is more useful, and append the
+            // timeout to its message.
+            (ErrorSource::NoResponse, Some(node_error))
+                if self.idempotency == Idempotency::ReadOnly
+                    && node_error.outcome == Some(Outcome::Failed) =>
             {
-                Heard { message: format!("{}; then {}", refused.message, heard.message), ..refused }
+                AttemptError {
+                    message: format!(
+                        "{}; a retry also failed: {}",
+                        node_error.message, error.message
+                    ),
+                    ..node_error
+                }
             }
-            _ => heard,
+            _ => error,
         };
-        let Heard { witness, code: status, word: code, message, condition, .. } = heard;
-        match (condition, witness) {
-            (Some((step, current)), _) => ClientError::ConditionFailed { step, current, message },
-            (_, Witness::Node) => ClientError::Refused { status, code, message, outcome },
-            (_, Witness::Loss) => ClientError::NoAnswer { code: "no_answer", message, outcome },
-            (_, Witness::NoConnection) => {
-                let message = self.unreachable();
-                ClientError::NoAnswer { code: "unreachable", message, outcome }
+        let AttemptError { source, code: status, error_code: code, message, condition, .. } = error;
+        match (condition, source) {
+            (Some((operation_index, current)), _) => {
+                ClientError::ConditionFailed { operation_index, current, message }
+            }
+            (_, ErrorSource::Node) => ClientError::Rejected { status, code, message, outcome },
+            (_, ErrorSource::NoResponse) => {
+                ClientError::NoResponse { code: "no_answer", message, outcome }
+            }
+            (_, ErrorSource::NoConnection) => {
+                let message = self.unreachable_nodes_message();
+                ClientError::NoResponse { code: "unreachable", message, outcome }
             }
         }
     }
 
-    fn unreachable(&self) -> String {
-        let nodes = self.unreached.iter().map(|(node, why)| format!("{node} ({why})"));
+    /// Returns an error message that lists each unreachable node with its connection error.
+    fn unreachable_nodes_message(&self) -> String {
+        let nodes = self.connect_errors.iter().map(|(node, reason)| format!("{node} ({reason})"));
         format!("cannot reach {}", nodes.collect::<Vec<_>>().join(", "))
     }
 
-    fn outcome(&self, heard: &Heard) -> Outcome {
-        let last = match self.meaning(heard) {
-            Meaning::Lost | Meaning::SessionBroken => Outcome::Unknown,
-            Meaning::SessionGone => Outcome::Failed,
-            Meaning::NotNow => heard.outcome.unwrap_or(Outcome::NotAttempted),
-            Meaning::Refused => heard.outcome.unwrap_or(Outcome::Failed),
+    /// Returns the outcome of the call as a whole, given its last attempt.
+    fn overall_outcome(&self, error: &AttemptError) -> Outcome {
+        let last = match self.classify_failure(error) {
+            FailureKind::Ambiguous | FailureKind::SessionInvalid => Outcome::Unknown,
+            FailureKind::SessionExpired => Outcome::Failed,
+            FailureKind::Transient => error.outcome.unwrap_or(Outcome::NotAttempted),
+            FailureKind::Permanent => error.outcome.unwrap_or(Outcome::Failed),
         };
-        match (self.effect, last) {
-            (Effect::Read, Outcome::Unknown) => Outcome::Failed,
-            (Effect::Read, last) => last,
-            // Its session answers for all attempts.
-            (Effect::Session, last) if heard.word == CONDITION_FAILED => last,
-            (_, _) if self.may_be_done => Outcome::Unknown,
+        match (self.idempotency, last) {
+            (Idempotency::ReadOnly, Outcome::Unknown) => Outcome::Failed,
+            (Idempotency::ReadOnly, last) => last,
+            // The Raft group answers a duplicate write with the stored result of the original. If
+            // an earlier attempt had been applied, this attempt would have returned that success. A
+            // failed condition therefore proves that no attempt was applied.
+            (Idempotency::Session, last) if error.error_code == CONDITION_FAILED => last,
+            (_, _) if self.may_be_applied => Outcome::Unknown,
             (_, last) => last,
         }
     }
 }
 
-fn by_code(code: Code) -> Meaning {
+/// Classifies a failure by its gRPC status code alone.
+fn classify_status_code(code: Code) -> FailureKind {
     match code {
         Code::Unavailable
         | Code::Cancelled
@@ -259,30 +330,32 @@ fn by_code(code: Code) -> Meaning {
         | Code::ResourceExhausted
         | Code::Aborted
         | Code::Internal
-        | Code::Unknown => Meaning::Lost,
-        _ => Meaning::Refused,
+        | Code::Unknown => FailureKind::Ambiguous,
+        _ => FailureKind::Permanent,
     }
 }
 
-/// A rest that doubles with every attempt, of which chance takes up to a half.
-pub(crate) fn back_off(attempts: u32, random: u64) -> Duration {
+/// Returns the exponential backoff after `attempts` failed attempts, shortened by a random amount
+/// of up to 50%.
+pub(crate) fn backoff_delay(attempts: u32, random: u64) -> Duration {
     let doublings = attempts.saturating_sub(1).min(16);
-    let whole = (BACK_OFF_MS << doublings).min(BACK_OFF_MS_MAX);
-    Duration::from_millis(whole - random % (whole / 2 + 1))
+    let max_ms = (INITIAL_BACKOFF_MS << doublings).min(MAX_BACKOFF_MS);
+    Duration::from_millis(max_ms - random % (max_ms / 2 + 1))
 }
 
-/// A wait that a node has asked for, of which chance adds up to a half: those who were refused
-/// together must not come again together.
-fn stretched(wanted: Duration, random: u64) -> Duration {
-    let ms = u64::try_from(wanted.as_millis()).unwrap_or(u64::MAX);
+/// Adds up to 50% of random jitter to the retry delay that a node requested. The jitter keeps
+/// clients from retrying together after they were rejected together.
+fn with_jitter(requested: Duration, random: u64) -> Duration {
+    let ms = u64::try_from(requested.as_millis()).unwrap_or(u64::MAX);
     Duration::from_millis(ms.saturating_add(random % (ms / 2 + 1)))
 }
 
 #[cfg(test)]
 impl ClientError {
-    /// The error of a call whose only attempt ended so.
-    pub(crate) fn of(status: &tonic::Status, effect: Effect) -> ClientError {
-        Quest::new(effect, Patience::Strict).error(Heard::of(status))
+    /// Returns the error of a call whose only attempt failed with `status`.
+    pub(crate) fn from_status(status: &tonic::Status, idempotency: Idempotency) -> ClientError {
+        RetryState::new(idempotency, RetryPolicy::Strict)
+            .into_error(AttemptError::from_status(status))
     }
 }
 

@@ -1,210 +1,244 @@
-//! Which node to ask: who leads the key's partition, else any in turn.
+//! Chooses the node for a request: the partition's leader if it is known, and otherwise
+//! round-robin.
 //!
-//! Routing learns from the outcomes of calls alone: a node's members, the leaders that receipts and
-//! errors name, and which nodes did not answer.
+//! Routing does no I/O. It learns from the results of calls: member lists, the leaders named in
+//! responses and errors, and nodes that did not respond.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::client::failure::{Heard, Outcome, Witness};
-use crate::client::retry::Patience;
+use crate::client::error::{AttemptError, ErrorSource, Outcome};
+use crate::client::retry::RetryPolicy;
 use crate::proto::v1;
 use crate::protocol::kv::error::NOT_SERVING;
 use crate::protocol::ring::Partitioning;
 use crate::types::PartitionId;
 
-/// How long a node is asked last that did not answer, at first; doubled each time.
-const REST: Duration = Duration::from_millis(500);
-const REST_DOUBLINGS_MAX: u32 = 6;
-/// How old what is known of the members may be.
-const MEMBERS_AGE_MAX: Duration = Duration::from_secs(30);
-/// How old it must be before a node that did not answer is reason to ask again.
-const MEMBERS_AGE_MIN: Duration = Duration::from_secs(2);
-/// Nodes that are remembered: far more than a cluster has.
-const NODES_MAX: usize = 1024;
+/// How long an unresponsive node is avoided after its first failure. The period doubles with each
+/// further failure.
+const NODE_BACKOFF: Duration = Duration::from_millis(500);
+const MAX_BACKOFF_DOUBLINGS: u32 = 6;
+/// Age after which the member list is refreshed.
+const MAX_MEMBERS_AGE: Duration = Duration::from_secs(30);
+/// Minimum age of the cached member list before a node failure or an unknown leader triggers an
+/// early refresh.
+const MIN_MEMBERS_AGE: Duration = Duration::from_secs(2);
+/// Maximum number of known nodes, far above any real cluster size.
+const MAX_NODES: usize = 1024;
 
+/// A node to which the client can send requests, with its failure count and backoff.
 #[derive(Clone, Debug)]
-struct Node {
+struct KnownNode {
     address: Arc<str>,
     id: Option<Arc<str>>,
-    /// Whether the client was given it, so that it stays.
-    given: bool,
-    /// Failures since it last answered.
+    /// Whether this is a configured seed node. Seed nodes are never removed.
+    is_seed: bool,
+    /// Number of failed attempts on this node since it last responded.
     failures: u32,
-    rests_until: Option<Instant>,
+    backoff_until: Option<Instant>,
 }
 
-impl Node {
-    fn new(address: Arc<str>, id: Option<Arc<str>>, given: bool) -> Node {
-        Node { address, id, given, failures: 0, rests_until: None }
+impl KnownNode {
+    fn new(address: Arc<str>, id: Option<Arc<str>>, is_seed: bool) -> KnownNode {
+        KnownNode { address, id, is_seed, failures: 0, backoff_until: None }
     }
 
-    fn is_named(&self, name: &str) -> bool {
+    fn has_address_or_id(&self, name: &str) -> bool {
         *self.address == *name || self.id.as_deref() == Some(name)
     }
 }
 
-/// The nodes, and who leads which partition.
+/// The known nodes and partition leaders.
 #[derive(Debug, Default)]
-pub(crate) struct Routing {
-    /// At least one.
-    nodes: Vec<Node>,
-    /// Strict: no more nodes than were given, and in their order.
-    patience: Patience,
-    /// Counts choices, so that nodes take turns.
-    turn: usize,
-    /// Leaders by address or id; at most as many as there are partitions.
+pub(crate) struct RoutingTable {
+    /// The nodes that requests can be sent to: the seed nodes and the discovered members. Never
+    /// empty.
+    nodes: Vec<KnownNode>,
+    /// The client's retry policy. With `RetryPolicy::Strict`, only the seed nodes are used, in the
+    /// configured order.
+    retry_policy: RetryPolicy,
+    /// A counter that selects the next node in round-robin order, modulo the number of nodes.
+    next_index: usize,
+    /// The last known leader of each partition, by address or node ID.
     leaders: BTreeMap<PartitionId, Arc<str>>,
     pub(crate) partitioning: Option<Partitioning>,
-    learned: Option<Instant>,
-    /// Whether an answer gave reason to ask for the members again.
-    in_doubt: bool,
+    refreshed_at: Option<Instant>,
+    /// Whether a failure or an unknown leader suggests that the member list is out of date.
+    members_may_be_stale: bool,
 }
 
-impl Routing {
-    /// With the nodes that the client was given, at least one.
-    pub(crate) fn new(given: impl IntoIterator<Item = String>, patience: Patience) -> Routing {
-        let nodes = given.into_iter().map(|address| Node::new(address.into(), None, true));
-        Routing { nodes: nodes.collect(), patience, ..Routing::default() }
+impl RoutingTable {
+    /// Creates the routing state from the seed nodes, of which there must be at least one.
+    pub(crate) fn new(
+        seeds: impl IntoIterator<Item = String>,
+        retry_policy: RetryPolicy,
+    ) -> RoutingTable {
+        let nodes = seeds.into_iter().map(|address| KnownNode::new(address.into(), None, true));
+        RoutingTable { nodes: nodes.collect(), retry_policy, ..RoutingTable::default() }
     }
 
-    pub(crate) fn nodes(&self) -> usize {
+    pub(crate) fn node_count(&self) -> usize {
         self.nodes.len()
     }
 
-    /// Whether it is time to ask for the members.
-    pub(crate) fn is_due(&self, now: Instant) -> bool {
-        let age_max = if self.in_doubt { MEMBERS_AGE_MIN } else { MEMBERS_AGE_MAX };
-        let learned = self.learned.filter(|_| self.partitioning.is_some());
-        learned.is_none_or(|learned| now.saturating_duration_since(learned) > age_max)
+    /// Returns whether the member list should be refreshed.
+    pub(crate) fn needs_refresh(&self, now: Instant) -> bool {
+        let max_age = if self.members_may_be_stale { MIN_MEMBERS_AGE } else { MAX_MEMBERS_AGE };
+        let refreshed_at = self.refreshed_at.filter(|_| self.partitioning.is_some());
+        refreshed_at
+            .is_none_or(|refreshed_at| now.saturating_duration_since(refreshed_at) > max_age)
     }
 
-    /// Somebody asks for the members now; nobody else needs to.
-    pub(crate) fn put_off(&mut self, now: Instant) {
-        self.learned = Some(now);
-        self.in_doubt = false;
+    /// Records that a refresh of the member list was just attempted, so that other calls do not
+    /// start another one.
+    pub(crate) fn mark_refreshed(&mut self, now: Instant) {
+        self.refreshed_at = Some(now);
+        self.members_may_be_stale = false;
     }
 
-    /// The node to ask for a key of this partition, or for anything.
+    /// Chooses the node for the next attempt.
     ///
-    /// `asked` says how often this call has asked whom: the leader is asked in any case, of the
-    /// others those that do not rest and were asked least.
-    pub(crate) fn choose(
+    /// Returns the leader of `partition` if it is known and not in backoff. Otherwise, prefers
+    /// nodes that are not in backoff. Among those, it picks the node that this call has tried least
+    /// often according to `attempts`, and breaks ties in round-robin order.
+    pub(crate) fn choose_node(
         &mut self,
         partition: Option<PartitionId>,
-        asked: &BTreeMap<Arc<str>, u32>,
+        attempts: &BTreeMap<Arc<str>, u32>,
         now: Instant,
     ) -> Arc<str> {
-        let rests = |node: &Node| node.rests_until.is_some_and(|until| until > now);
-        let leader = partition.and_then(|partition| self.leader(partition));
-        if let Some(leader) = leader.filter(|leader| !rests(leader)) {
+        let in_backoff = |node: &KnownNode| node.backoff_until.is_some_and(|until| until > now);
+        let leader = partition.and_then(|partition| self.cached_leader(partition));
+        if let Some(leader) = leader.filter(|leader| !in_backoff(leader)) {
             return leader.address.clone();
         }
-        if self.patience == Patience::Lasting {
-            self.turn = self.turn.wrapping_add(1);
+        if self.retry_policy == RetryPolicy::UntilDeadline {
+            self.next_index = self.next_index.wrapping_add(1);
         }
-        let turn = self.turn;
+        let next_index = self.next_index;
         let count = self.nodes.len();
-        let distance = |at: usize| (at + count - turn % count) % count;
-        let times = |node: &Node| asked.get(&node.address).copied().unwrap_or(0);
+        let distance = |index: usize| (index + count - next_index % count) % count;
+        let attempt_count = |node: &KnownNode| attempts.get(&node.address).copied().unwrap_or(0);
         let best = self.nodes.iter().enumerate();
-        let best = best.min_by_key(|(at, node)| (rests(node), times(node), distance(*at)));
-        best.expect("invariant: a client is given at least one node").1.address.clone()
+        let best = best
+            .min_by_key(|(index, node)| (in_backoff(node), attempt_count(node), distance(*index)));
+        best.expect("invariant: a client has at least one node").1.address.clone()
     }
 
-    fn leader(&self, partition: PartitionId) -> Option<&Node> {
+    fn cached_leader(&self, partition: PartitionId) -> Option<&KnownNode> {
         let name = self.leaders.get(&partition)?;
-        self.nodes.iter().find(|node| node.is_named(name))
+        self.nodes.iter().find(|node| node.has_address_or_id(name))
     }
 
-    pub(crate) fn learn(&mut self, from: &str, status: &v1::StatusResponse, now: Instant) {
-        self.put_off(now);
+    /// Updates the node list and the partition count from the status of the node at `from`.
+    pub(crate) fn update_members(&mut self, from: &str, status: &v1::StatusResponse, now: Instant) {
+        self.mark_refreshed(now);
         match Partitioning::new(status.ring.as_ref().map_or(0, |ring| ring.partitions)) {
             Ok(partitioning) => self.partitioning = Some(partitioning),
-            // It has not joined its cluster yet; another may have.
-            Err(_none) => self.let_rest(from, now),
+            // The responding node reports no ring, so it has not joined a cluster yet. Put it in
+            // backoff, so that other nodes are preferred.
+            Err(_no_ring) => self.start_backoff(from, now),
         }
         if let Some(node) = self.nodes.iter_mut().find(|node| *node.address == *from) {
             node.id = Some(status.node_id.as_str().into());
         }
-        let is_member = |node: &Node| status.members.iter().any(|it| node.is_named(&it.node_id));
-        self.nodes.retain(|node| node.given || *node.address == *from || is_member(node));
-        status.members.iter().for_each(|member| self.learn_member(member));
+        let is_member = |node: &KnownNode| {
+            status.members.iter().any(|member| node.has_address_or_id(&member.node_id))
+        };
+        self.nodes.retain(|node| node.is_seed || *node.address == *from || is_member(node));
+        status.members.iter().for_each(|member| self.add_or_update_member(member));
     }
 
-    fn learn_member(&mut self, member: &v1::Member) {
+    /// Updates the ID and address of a known node from the member list, or adds the member as a new
+    /// node.
+    fn add_or_update_member(&mut self, member: &v1::Member) {
         let id = &member.node_id;
         let address = &member.client_address;
-        let known = |node: &&mut Node| node.is_named(address) || node.is_named(id);
-        match self.nodes.iter_mut().find(known) {
+        let is_same_node =
+            |node: &&mut KnownNode| node.has_address_or_id(address) || node.has_address_or_id(id);
+        match self.nodes.iter_mut().find(is_same_node) {
             Some(node) => {
                 node.id = Some(id.as_str().into());
-                if !node.given && is_usable(address) {
+                if !node.is_seed && is_connectable_address(address) {
                     node.address = address.as_str().into();
                 }
             }
-            None => self.add(address, Some(id.as_str().into())),
+            None => self.add_node(address, Some(id.as_str().into())),
         }
     }
 
-    fn add(&mut self, address: &str, id: Option<Arc<str>>) {
-        let may_grow = self.patience == Patience::Lasting && self.nodes.len() < NODES_MAX;
-        if is_usable(address) && may_grow {
-            self.nodes.push(Node::new(address.into(), id, false));
+    /// Adds a discovered node, unless its address is unusable, the table is full, or the client is
+    /// restricted to its seed nodes.
+    fn add_node(&mut self, address: &str, id: Option<Arc<str>>) {
+        let may_grow =
+            self.retry_policy == RetryPolicy::UntilDeadline && self.nodes.len() < MAX_NODES;
+        if is_connectable_address(address) && may_grow {
+            self.nodes.push(KnownNode::new(address.into(), id, false));
         }
     }
 
-    /// Takes an answer: the node is well, and may have named the leader, by address or id.
-    pub(crate) fn answered(
+    /// Records a successful response, which may name the partition's leader by address or ID.
+    pub(crate) fn on_response(
         &mut self,
         address: &str,
         partition: Option<PartitionId>,
         leader: Option<&str>,
     ) {
         if let Some(node) = self.nodes.iter_mut().find(|node| *node.address == *address) {
-            (node.failures, node.rests_until) = (0, None);
+            node.failures = 0;
+            node.backoff_until = None;
         }
         if let (Some(partition), Some(leader)) = (partition, leader) {
-            self.note_leader(partition, leader);
+            self.set_leader(partition, leader);
         }
     }
 
-    pub(crate) fn failed(
+    /// Records a failed attempt.
+    pub(crate) fn on_failure(
         &mut self,
         address: &str,
         partition: Option<PartitionId>,
-        heard: &Heard,
+        error: &AttemptError,
         now: Instant,
     ) {
-        if heard.witness == Witness::Node && heard.word != NOT_SERVING {
-            self.answered(address, None, None);
+        // An error response still shows that the node is reachable, so clear its backoff. The
+        // exception is a `not_serving` error, which is treated like no response.
+        if error.source == ErrorSource::Node && error.error_code != NOT_SERVING {
+            self.on_response(address, None, None);
         } else {
-            self.let_rest(address, now);
+            self.start_backoff(address, now);
         }
         let Some(partition) = partition else { return };
-        let was_leader = self.leader(partition).is_some_and(|node| *node.address == *address);
-        if was_leader && heard.outcome != Some(Outcome::Failed) {
+        let was_leader =
+            self.cached_leader(partition).is_some_and(|node| *node.address == *address);
+        // If the failed attempt went to the cached leader, that node may no longer be the leader,
+        // so remove it from the cache. The exception is `Outcome::Failed`, such as a failed write
+        // condition, which shows that a working leader processed the request.
+        if was_leader && error.outcome != Some(Outcome::Failed) {
             self.leaders.remove(&partition);
         }
-        if let Some(leader) = &heard.leader {
-            self.note_leader(partition, leader);
+        if let Some(leader) = &error.leader {
+            self.set_leader(partition, leader);
         }
     }
 
-    fn let_rest(&mut self, address: &str, now: Instant) {
-        self.in_doubt = true;
+    /// Counts a failure of the node at `address`, and avoids that node for an exponentially growing
+    /// period.
+    fn start_backoff(&mut self, address: &str, now: Instant) {
+        self.members_may_be_stale = true;
         if let Some(node) = self.nodes.iter_mut().find(|node| *node.address == *address) {
-            node.rests_until = Some(now + REST * (1 << node.failures.min(REST_DOUBLINGS_MAX)));
+            node.backoff_until =
+                Some(now + NODE_BACKOFF * (1 << node.failures.min(MAX_BACKOFF_DOUBLINGS)));
             node.failures = node.failures.saturating_add(1);
         }
     }
 
-    fn note_leader(&mut self, partition: PartitionId, leader: &str) {
-        if !self.nodes.iter().any(|node| node.is_named(leader)) {
-            self.in_doubt = true;
-            self.add(leader, None);
+    fn set_leader(&mut self, partition: PartitionId, leader: &str) {
+        if !self.nodes.iter().any(|node| node.has_address_or_id(leader)) {
+            self.members_may_be_stale = true;
+            self.add_node(leader, None);
         }
         if self.leaders.get(&partition).is_none_or(|known| **known != *leader) {
             self.leaders.insert(partition, leader.into());
@@ -212,8 +246,8 @@ impl Routing {
     }
 }
 
-/// Whether clients can connect to an address that a member is said to have.
-fn is_usable(address: &str) -> bool {
+/// Returns whether a client can connect to an advertised address.
+fn is_connectable_address(address: &str) -> bool {
     let parsed: Result<SocketAddr, _> = address.parse();
     parsed.is_ok_and(|address| !address.ip().is_unspecified() && address.port() != 0)
 }

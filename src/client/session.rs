@@ -1,10 +1,13 @@
-//! Numbers writes to strong keyspaces, so that a partition's group tells a repeated one from a new
-//! one (Ongaro 2014, section 6.3).
+//! Assigns sequence numbers to writes to strong keyspaces, so that a Raft group can deduplicate
+//! retries (Ongaro 2014, section 6.3).
 //!
-//! A session would do for all keys. But no more than [`WINDOW`] numbers above the acknowledged ones
-//! may be in use at once, so each partition has a session of its own, with an id drawn at random. A
-//! write is acknowledged when its caller has its answer, or has given it up: the group then never
-//! executes it again.
+//! The client acknowledges a sequence number once the write's caller has received the result or
+//! canceled the call. A Raft group never applies a write whose sequence number has been
+//! acknowledged.
+//!
+//! A session can have at most [`SESSION_WINDOW`] unacknowledged sequence numbers. A single session
+//! would be correct, but would limit the client's concurrency, so each partition has its own
+//! session with a random ID.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,124 +15,147 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::client::clock::random;
-use crate::protocol::group::command::{SessionStamp, WINDOW};
+use crate::client::clock::random_u64;
+use crate::protocol::group::command::{SESSION_WINDOW, SessionTag};
 use crate::types::{ClientId, PartitionId};
 
+/// The sequence numbers of one client session. At most [`SESSION_WINDOW`] of them can be
+/// unacknowledged at a time, which makes them a sliding window.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Numbers {
+struct SequenceWindow {
     client: ClientId,
-    next: u64,
-    /// Numbers of writes that have not ended.
+    next_sequence: u64,
+    /// Sequence numbers of unfinished writes.
     in_flight: BTreeSet<u64>,
 }
 
-impl Numbers {
-    fn new(client: ClientId) -> Numbers {
-        Numbers { client, next: 1, in_flight: BTreeSet::new() }
+impl SequenceWindow {
+    fn new(client: ClientId) -> SequenceWindow {
+        SequenceWindow { client, next_sequence: 1, in_flight: BTreeSet::new() }
     }
 
-    fn acknowledged(&self) -> u64 {
-        self.in_flight.first().unwrap_or(&self.next) - 1
+    /// Returns the highest sequence number such that its write and all earlier writes have
+    /// finished.
+    fn highest_acknowledged(&self) -> u64 {
+        self.in_flight.first().unwrap_or(&self.next_sequence) - 1
     }
 
-    fn has_room(&self) -> bool {
-        self.next <= self.acknowledged() + WINDOW
+    fn has_space(&self) -> bool {
+        self.next_sequence <= self.highest_acknowledged() + SESSION_WINDOW
     }
 
-    fn take(&mut self) -> Option<SessionStamp> {
-        let sequence = self.has_room().then_some(self.next)?;
-        self.next += 1;
+    /// Allocates the next sequence number, or returns `None` if the window is full.
+    fn try_allocate_sequence_number(&mut self) -> Option<SessionTag> {
+        let sequence = self.has_space().then_some(self.next_sequence)?;
+        self.next_sequence += 1;
         self.in_flight.insert(sequence);
         let client = self.client;
-        let acknowledged = self.acknowledged();
-        Some(SessionStamp { client, sequence, acknowledged, opens: true, request: None })
+        let acknowledged = self.highest_acknowledged();
+        Some(SessionTag { client, sequence, acknowledged, can_open: true, request: None })
     }
 
-    /// Ends a write; what belongs to a former session is nothing to this one.
-    fn end(&mut self, stamp: SessionStamp) {
-        if stamp.client == self.client {
-            self.in_flight.remove(&stamp.sequence);
+    /// Marks a write as finished. Writes from a previous session are ignored.
+    fn mark_finished(&mut self, sequence_id: SessionTag) {
+        if sequence_id.client == self.client {
+            self.in_flight.remove(&sequence_id.sequence);
         }
     }
 
-    /// Takes up a new session, unless that was done since.
-    fn renew(&mut self, old: ClientId, new: ClientId) {
+    /// Replaces the window with an empty one for the session `new`. Does nothing if the current
+    /// session is no longer `old`, because another write has already renewed it.
+    fn replace_session(&mut self, old: ClientId, new: ClientId) {
         if self.client == old {
-            *self = Numbers::new(new);
+            *self = SequenceWindow::new(new);
         }
     }
 }
 
-/// A partition's session, and who waits for room in it.
+/// The client's session for one partition. Tasks wait on `space_available` while the session has
+/// the maximum number of unacknowledged writes.
 #[derive(Debug)]
-struct Lane {
-    numbers: Mutex<Numbers>,
-    room: Notify,
+struct PartitionSession {
+    window: Mutex<SequenceWindow>,
+    space_available: Notify,
 }
 
-impl Lane {
-    fn new() -> Lane {
-        Lane { numbers: Mutex::new(Numbers::new(ClientId(random()))), room: Notify::new() }
+impl PartitionSession {
+    fn new() -> PartitionSession {
+        PartitionSession {
+            window: Mutex::new(SequenceWindow::new(ClientId(random_u64()))),
+            space_available: Notify::new(),
+        }
     }
 
-    fn change(&self, change: impl FnOnce(&mut Numbers)) {
-        change(&mut self.numbers.lock());
-        self.room.notify_one();
+    /// Applies `modify` to the window, and wakes one task that is waiting for space in it.
+    fn update_window(&self, modify: impl FnOnce(&mut SequenceWindow)) {
+        modify(&mut self.window.lock());
+        self.space_available.notify_one();
     }
 
-    /// Waits until there is room.
-    async fn take(&self) -> SessionStamp {
+    /// Waits until the session's window has space for another unacknowledged write, and allocates a
+    /// sequence number for that write.
+    async fn allocate_sequence_number(&self) -> SessionTag {
         loop {
-            let room = self.room.notified();
-            let (taken, more) = {
-                let mut numbers = self.numbers.lock();
-                (numbers.take(), numbers.has_room())
+            let space_available = self.space_available.notified();
+            let (allocated, has_more) = {
+                let mut window = self.window.lock();
+                (window.try_allocate_sequence_number(), window.has_space())
             };
-            if more {
-                // Passed on from one who waits to the next, while there is room.
-                self.room.notify_one();
+            if has_more {
+                // Each notification wakes only one task. The window still has space, so wake the
+                // next task that is waiting for a sequence number.
+                self.space_available.notify_one();
             }
-            match taken {
-                Some(stamp) => return stamp,
-                None => room.await,
+            match allocated {
+                Some(sequence_id) => return sequence_id,
+                None => space_available.await,
             }
         }
     }
 }
 
-/// The sessions of a client: at most one for each partition.
+/// A client's sessions, at most one per partition.
 #[derive(Debug, Default)]
 pub(crate) struct Sessions {
-    lanes: Mutex<BTreeMap<PartitionId, Arc<Lane>>>,
+    sessions: Mutex<BTreeMap<PartitionId, Arc<PartitionSession>>>,
 }
 
 impl Sessions {
-    /// A number for a write to this partition, once there is room for it.
-    pub(crate) async fn enter(&self, partition: PartitionId) -> Ticket {
-        let lane = self.lanes.lock().entry(partition).or_insert_with(|| Lane::new().into()).clone();
-        let stamp = lane.take().await;
-        Ticket { lane, stamp }
+    /// Allocates a sequence number for a write to `partition`. Waits while that partition's session
+    /// has the maximum number of unacknowledged writes.
+    pub(crate) async fn acquire_ticket(&self, partition: PartitionId) -> SessionTicket {
+        let session = self
+            .sessions
+            .lock()
+            .entry(partition)
+            .or_insert_with(|| PartitionSession::new().into())
+            .clone();
+        let sequence_id = session.allocate_sequence_number().await;
+        SessionTicket { session, sequence_id }
     }
 }
 
-/// A write's place in its session, given back when dropped.
+/// Holds the sequence number of an in-flight write. Dropping the ticket marks the write as
+/// finished, so that the client can acknowledge its sequence number to the Raft group.
 #[derive(Debug)]
-pub(crate) struct Ticket {
-    lane: Arc<Lane>,
-    pub(crate) stamp: SessionStamp,
+pub(crate) struct SessionTicket {
+    session: Arc<PartitionSession>,
+    pub(crate) sequence_id: SessionTag,
 }
 
-impl Ticket {
-    /// The session is of no use any more; later writes get another.
-    pub(crate) fn end_session(self) {
-        self.lane.change(|numbers| numbers.renew(self.stamp.client, ClientId(random())));
+impl SessionTicket {
+    /// Abandons the session that issued this ticket, so that later writes to the same partition
+    /// start a new session with a new ID.
+    pub(crate) fn abandon_session(self) {
+        self.session.update_window(|window| {
+            window.replace_session(self.sequence_id.client, ClientId(random_u64()))
+        });
     }
 }
 
-impl Drop for Ticket {
+impl Drop for SessionTicket {
     fn drop(&mut self) {
-        self.lane.change(|numbers| numbers.end(self.stamp));
+        self.session.update_window(|window| window.mark_finished(self.sequence_id));
     }
 }
 
@@ -143,54 +169,72 @@ mod tests {
     const A: ClientId = ClientId(1);
     const B: ClientId = ClientId(2);
 
-    fn numbers(stamp: Option<SessionStamp>) -> Option<(u64, u64, u64)> {
-        stamp.map(|stamp| (stamp.client.0, stamp.sequence, stamp.acknowledged))
+    /// Returns the client ID, the sequence number and the highest acknowledged sequence number of a
+    /// tag.
+    fn session_tag_fields(sequence_id: Option<SessionTag>) -> Option<(u64, u64, u64)> {
+        sequence_id.map(|sequence_id| {
+            (sequence_id.client.0, sequence_id.sequence, sequence_id.acknowledged)
+        })
     }
 
     #[test]
-    fn no_number_is_further_above_the_acknowledged_ones_than_the_window() {
-        let mut session = Numbers::new(A);
-        let taken: Vec<SessionStamp> = std::iter::from_fn(|| session.take()).collect();
-        assert_eq!(taken.len() as u64, WINDOW);
-        session.end(taken[1]);
-        assert_eq!(session.take(), None, "the oldest has not ended");
-        session.end(taken[0]);
-        assert_eq!(numbers(session.take()), Some((1, WINDOW + 1, 2)));
-        assert_eq!(numbers(session.take()), Some((1, WINDOW + 2, 2)));
-        assert_eq!(session.take(), None);
+    fn sequence_numbers_stay_within_window() {
+        let mut session = SequenceWindow::new(A);
+        let allocated: Vec<SessionTag> =
+            std::iter::from_fn(|| session.try_allocate_sequence_number()).collect();
+        assert_eq!(allocated.len() as u64, SESSION_WINDOW);
+        session.mark_finished(allocated[1]);
+        assert_eq!(
+            session.try_allocate_sequence_number(),
+            None,
+            "the oldest write is still in flight"
+        );
+        session.mark_finished(allocated[0]);
+        assert_eq!(
+            session_tag_fields(session.try_allocate_sequence_number()),
+            Some((1, SESSION_WINDOW + 1, 2))
+        );
+        assert_eq!(
+            session_tag_fields(session.try_allocate_sequence_number()),
+            Some((1, SESSION_WINDOW + 2, 2))
+        );
+        assert_eq!(session.try_allocate_sequence_number(), None);
     }
 
     #[test]
-    fn a_session_is_renewed_once_and_ignores_what_belongs_to_the_former() {
-        let mut session = Numbers::new(A);
-        let old = session.take().unwrap();
-        session.renew(A, B);
-        session.renew(A, ClientId(3));
-        session.end(old);
-        assert_eq!(session, Numbers::new(B));
+    fn session_is_renewed_once_and_ignores_writes_from_old_session() {
+        let mut session = SequenceWindow::new(A);
+        let old = session.try_allocate_sequence_number().unwrap();
+        session.replace_session(A, B);
+        session.replace_session(A, ClientId(3));
+        session.mark_finished(old);
+        assert_eq!(session, SequenceWindow::new(B));
     }
 
     #[test]
-    fn who_waits_is_let_in_when_a_write_ends() {
+    fn writes_waiting_for_window_space_proceed_when_earlier_writes_finish() {
         let sessions = Sessions::default();
         let mut cx = Context::from_waker(Waker::noop());
-        let mut enter = || match pin!(sessions.enter(PartitionId(7))).poll(&mut cx) {
+        let mut acquire = || match pin!(sessions.acquire_ticket(PartitionId(7))).poll(&mut cx) {
             Poll::Ready(ticket) => ticket,
-            Poll::Pending => panic!("there is room"),
+            Poll::Pending => panic!("the window has space"),
         };
-        let mut held: Vec<Ticket> = (0..WINDOW).map(|_| enter()).collect();
-        let mut waiting =
-            [Box::pin(sessions.enter(PartitionId(7))), Box::pin(sessions.enter(PartitionId(7)))];
+        let mut held: Vec<SessionTicket> = (0..SESSION_WINDOW).map(|_| acquire()).collect();
+        let mut waiting = [
+            Box::pin(sessions.acquire_ticket(PartitionId(7))),
+            Box::pin(sessions.acquire_ticket(PartitionId(7))),
+        ];
         assert!(waiting.iter_mut().all(|waiting| waiting.as_mut().poll(&mut cx).is_pending()));
         held.drain(..2);
-        let tickets: Vec<Ticket> = waiting
+        let tickets: Vec<SessionTicket> = waiting
             .iter_mut()
             .filter_map(|waiting| match waiting.as_mut().poll(&mut cx) {
                 Poll::Ready(ticket) => Some(ticket),
                 Poll::Pending => None,
             })
             .collect();
-        let sequences: Vec<u64> = tickets.iter().map(|ticket| ticket.stamp.sequence).collect();
-        assert_eq!(sequences, [WINDOW + 1, WINDOW + 2]);
+        let sequences: Vec<u64> =
+            tickets.iter().map(|ticket| ticket.sequence_id.sequence).collect();
+        assert_eq!(sequences, [SESSION_WINDOW + 1, SESSION_WINDOW + 2]);
     }
 }

@@ -1,10 +1,11 @@
-//! Connections to nodes, and the requests of the protocol as one kind of thing that can be sent
-//! over them, repeated and numbered.
+//! Connections to nodes, and the [`Call`] trait that all request types implement.
 //!
-//! Requests for keys share a stream, if the node knows that. All others, and large ones, go by
-//! themselves.
+//! Requests for keys, such as gets and puts, are pipelined over one shared stream if the node
+//! supports pipelining. All other requests, and very large key requests, are sent as unary gRPC
+//! calls.
 //!
-//! A connection knows whether it ever stood: what was never sent was not attempted.
+//! A connection records whether it was ever established. If it never was, no request was sent over
+//! it, so a failed request can be reported as not attempted.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -21,265 +22,296 @@ use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status};
 
-use crate::client::failure::{ClientError, Heard, Result};
-use crate::client::messages::{Encoded, Raw, Reply, message_in};
-use crate::client::pipeline::{ANSWER_BYTES_MAX, Pipeline, Told};
-use crate::client::retry::Effect;
-use crate::codec::LEADER;
+use crate::client::error::{AttemptError, ClientError, Result};
+use crate::client::messages::{EncodedRequest, PassthroughCodec, RawResponse, strip_field_header};
+use crate::client::pipeline::{MAX_RESPONSE_BYTES, NodeResponse, Pipeline};
+use crate::client::retry::Idempotency;
+use crate::codec::LEADER_HEADER;
 use crate::proto::v1;
 use crate::tls::Connector;
 
-/// How long a connection may take before another node is tried.
-const CONNECT_TIME_MAX: Duration = Duration::from_secs(1);
+/// How long to wait for a connection to a node to be established before the client tries another
+/// node.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Silence after which a node that owes an answer is asked whether it lives. One that is at work on
-/// a slow call says so.
+/// Idle time after which a node with outstanding requests is sent a keep-alive ping. A node that is
+/// busy with a slow call still responds to pings.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
-/// How long it may take to say so, before the connection is given up.
+/// How long to wait for the response to a keep-alive ping before closing the connection.
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// A request with more bytes goes by itself: it would hold up the others, and costs so much that a
-/// stream would save little.
-const SHARED_BYTES_MAX: usize = 128 << 10;
+/// Maximum size of a pipelined request. A larger one would delay the other calls and gain little
+/// from pipelining.
+const MAX_PIPELINED_BYTES: usize = 128 << 10;
 
-/// The way to a node.
+/// A connection to one node.
 #[derive(Debug)]
 pub(crate) struct Connection {
     channel: Channel,
-    /// Shown with every request.
-    token: Option<Bearer>,
-    /// How often a connection was made.
-    made: Arc<AtomicUsize>,
-    /// Which of them led to a node that knows no streams of calls; 0 for none.
-    unary: AtomicUsize,
-    streams: Mutex<Streams>,
+    /// The authentication token that is sent with every request, if the client has one.
+    token: Option<BearerToken>,
+    /// Number of times that the connection has been established.
+    connect_count: Arc<AtomicUsize>,
+    /// The value of `connect_count` when the client found that the node does not support
+    /// pipelining, or 0 if that has not happened. Requests use unary calls as long as this field
+    /// equals `connect_count`, so pipelining is tried again after a reconnect.
+    unary_only_at_connect_count: AtomicUsize,
+    streams: Mutex<PipelineStreams>,
 }
 
+/// A connection's current pipeline stream, and the tasks that receive responses on its streams.
 #[derive(Debug, Default)]
-struct Streams {
-    last: Option<Arc<Pipeline>>,
-    /// They end with the connection.
+struct PipelineStreams {
+    current: Option<Arc<Pipeline>>,
+    /// One task per pipeline stream that receives the stream's responses. The tasks are aborted
+    /// when the connection is dropped.
     receivers: JoinSet<()>,
 }
 
 impl Connection {
-    /// A connection that is made when it is first used, and again when it was lost.
+    /// Creates a connection that is established on first use and re-established after a failure.
     pub(crate) fn new(
         address: &str,
         tls: Option<Arc<ClientConfig>>,
-        token: Option<Bearer>,
+        token: Option<BearerToken>,
     ) -> Connection {
-        let made = Arc::new(AtomicUsize::new(0));
-        let connector = Connector::new(tls, made.clone());
+        let connect_count = Arc::new(AtomicUsize::new(0));
+        let connector = Connector::new(tls, connect_count.clone());
         let channel = Endpoint::from_shared(format!("http://{address}"))
-            .expect("invariant: it was checked, or is a socket address")
-            .connect_timeout(CONNECT_TIME_MAX)
+            .expect("invariant: the address was validated or is a socket address")
+            .connect_timeout(CONNECT_TIMEOUT)
             .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
             .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
-            // Answers to calls that ended meanwhile come late, and must not end the others.
+            // When a response arrives for a call that was canceled, the client resets that HTTP/2
+            // stream. By default, too many such resets close the whole connection, so remove that
+            // limit.
             .http2_max_local_error_reset_streams(None)
             .connect_with_connector_lazy(connector);
-        let unary = AtomicUsize::new(0);
+        let unary_only_at_connect_count = AtomicUsize::new(0);
         let streams = Mutex::default();
-        Connection { channel, token, made, unary, streams }
+        Connection { channel, token, connect_count, unary_only_at_connect_count, streams }
     }
 
-    /// Whether anything can have been sent.
-    pub(crate) fn was_made(&self) -> bool {
-        self.made.load(Ordering::Acquire) > 0
+    /// Returns whether the connection was ever established. If it never was, no request can have
+    /// reached the node.
+    pub(crate) fn was_established(&self) -> bool {
+        self.connect_count.load(Ordering::Acquire) > 0
     }
 
-    /// Sends a request once. The node is told of the timeout.
+    /// Makes one attempt to send a request, passing `timeout` to the node.
     pub(crate) async fn send(
         &self,
-        request: &Encoded,
+        request: &EncodedRequest,
         timeout: Option<Duration>,
-    ) -> Result<Told, Heard> {
-        let is_shared = request.can_share() && request.field.len() <= SHARED_BYTES_MAX;
-        while is_shared && let Some(stream) = self.stream() {
-            match stream.ask(request.field.clone(), timeout).await {
-                Some(Err(heard)) if heard.code == Code::Unimplemented => {
-                    self.unary.store(self.made.load(Ordering::Acquire), Ordering::Relaxed);
+    ) -> Result<NodeResponse, AttemptError> {
+        let is_pipelined = request.can_pipeline() && request.field.len() <= MAX_PIPELINED_BYTES;
+        while is_pipelined && let Some(stream) = self.pipeline_stream() {
+            match stream.submit(request.field.clone(), timeout).await {
+                Some(Err(error)) if error.code == Code::Unimplemented => {
+                    // The node does not support pipelining. Fall back to unary calls.
+                    self.unary_only_at_connect_count
+                        .store(self.connect_count.load(Ordering::Acquire), Ordering::Relaxed);
                 }
-                Some(answer) => return answer,
-                // It was closed just now.
+                Some(response) => return response,
+                // The pipeline stream closed before it accepted the request, so loop to open a new
+                // stream.
                 None => {}
             }
         }
-        self.send_alone(request, timeout).await.map_err(|status| Heard::of(&status))
+        self.send_unary(request, timeout).await.map_err(|status| AttemptError::from_status(&status))
     }
 
-    /// The stream that takes calls now; `None` if the node knows none.
-    fn stream(&self) -> Option<Arc<Pipeline>> {
-        let made = self.made.load(Ordering::Acquire);
-        if made > 0 && self.unary.load(Ordering::Relaxed) == made {
+    /// Returns the open pipeline stream, opening one if necessary. Returns `None` if the node does
+    /// not support pipelining.
+    fn pipeline_stream(&self) -> Option<Arc<Pipeline>> {
+        let connect_count = self.connect_count.load(Ordering::Acquire);
+        if connect_count > 0
+            && self.unary_only_at_connect_count.load(Ordering::Relaxed) == connect_count
+        {
             return None;
         }
         let mut streams = self.streams.lock();
-        if let Some(last) = streams.last.as_ref().filter(|last| last.takes_calls()) {
+        if let Some(last) = streams.current.as_ref().filter(|last| last.accepts_calls()) {
             return Some(last.clone());
         }
         while streams.receivers.try_join_next().is_some() {}
         let stream = Arc::new(Pipeline::default());
-        let running = stream.clone().run(self.channel.clone(), self.signed(()));
+        let running = stream.clone().run(self.channel.clone(), self.request_with_token(()));
         streams.receivers.spawn(running);
-        streams.last = Some(stream.clone());
+        streams.current = Some(stream.clone());
         Some(stream)
     }
 
-    async fn send_alone(
+    /// Sends a request as an ordinary unary gRPC call instead of on the pipeline stream.
+    async fn send_unary(
         &self,
-        request: &Encoded,
+        request: &EncodedRequest,
         timeout: Option<Duration>,
-    ) -> Result<Told, Status> {
-        let mut grpc = Grpc::new(self.channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX);
+    ) -> Result<NodeResponse, Status> {
+        let mut grpc =
+            Grpc::new(self.channel.clone()).max_decoding_message_size(MAX_RESPONSE_BYTES);
         grpc.ready().await.map_err(|error| Status::from_error(error.into()))?;
         let path = PathAndQuery::from_static(request.path);
-        let mut message = self.signed(message_in(request.field.clone()));
+        let mut message = self.request_with_token(strip_field_header(request.field.clone()));
         if let Some(timeout) = timeout {
             message.set_timeout(timeout);
         }
-        let (metadata, reply) = if request.is_answered_by_stream {
-            let answer = grpc.server_streaming(message, path, Raw).await?;
-            let (metadata, stream, _) = answer.into_parts();
-            (metadata, Reply::Stream(Box::new(stream)))
+        let (metadata, reply) = if request.is_streaming {
+            let response = grpc.server_streaming(message, path, PassthroughCodec).await?;
+            let (metadata, stream, _) = response.into_parts();
+            (metadata, RawResponse::Stream(Box::new(stream)))
         } else {
-            let (metadata, message, _) = grpc.unary(message, path, Raw).await?.into_parts();
-            (metadata, Reply::Message(message))
+            let (metadata, message, _) =
+                grpc.unary(message, path, PassthroughCodec).await?.into_parts();
+            (metadata, RawResponse::Message(message))
         };
-        Ok((leader_in(&metadata), reply))
+        Ok((leader_from_metadata(&metadata), reply))
     }
 
-    fn signed<T>(&self, message: T) -> Request<T> {
+    fn request_with_token<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
-        sign(&mut request, self.token.as_ref());
+        add_token(&mut request, self.token.as_ref());
         request
     }
 }
 
-fn leader_in(metadata: &MetadataMap) -> Option<String> {
-    metadata.get(LEADER).and_then(|leader| leader.to_str().ok()).map(str::to_owned)
+fn leader_from_metadata(metadata: &MetadataMap) -> Option<String> {
+    metadata.get(LEADER_HEADER).and_then(|leader| leader.to_str().ok()).map(str::to_owned)
 }
 
-/// A user's token in the form of the header `authorization`. Its `Debug` does not show it.
-pub(crate) type Bearer = AsciiMetadataValue;
+/// A token as the value of an `authorization` header. `Debug` output redacts it.
+pub(crate) type BearerToken = AsciiMetadataValue;
 
-/// The header for a token.
+/// Converts a token to an `authorization` header value.
 ///
 /// # Errors
-/// [`ClientError::Invalid`] when it cannot stand in a header.
-pub(crate) fn bearer(token: &str) -> Result<Bearer> {
+/// Returns [`ClientError::Invalid`] if the token contains characters that are not allowed in a
+/// header.
+pub(crate) fn bearer_token(token: &str) -> Result<BearerToken> {
     let value = format!("Bearer {}", token.trim()).parse();
-    let problem = "has characters that no token has; give it as `coterie token create` printed it";
-    let mut value: Bearer = value.map_err(|_| ClientError::invalid("token", problem))?;
+    let problem =
+        "contains invalid characters; use it exactly as `coterie token create` printed it";
+    let mut value: BearerToken =
+        value.map_err(|_| ClientError::invalid_argument("token", problem))?;
     value.set_sensitive(true);
     Ok(value)
 }
 
-/// Has a request show its sender's token.
-pub(crate) fn sign<T>(request: &mut Request<T>, token: Option<&Bearer>) {
+/// Adds the `authorization` header to a request, if there is a token.
+pub(crate) fn add_token<T>(request: &mut Request<T>, token: Option<&BearerToken>) {
     if let Some(token) = token {
         request.metadata_mut().insert("authorization", token.clone());
     }
 }
 
-/// Whether a node, given as `host:port`, is on this machine, so that nobody else hears what is
-/// sent.
-pub(crate) fn is_here(node: &str) -> bool {
+/// Returns whether `node`, given as `host:port`, is a loopback address. Plaintext traffic to such
+/// an address cannot be intercepted on the network.
+pub(crate) fn is_loopback(node: &str) -> bool {
     let host = node.rsplit_once(':').map_or(node, |(host, _)| host).trim_matches(['[', ']']);
     host == "localhost" || host.parse().is_ok_and(|address: IpAddr| address.is_loopback())
 }
 
-/// A request of the protocol, as [`v1`] has them.
+/// A request message of the [`v1`] API.
 pub trait Call: Send + Sync + 'static {
-    /// Its answer.
-    type Answer: Send + 'static;
+    /// The response type.
+    type Response: Send + 'static;
 
-    /// Its method, as `/service/method`.
+    /// The gRPC method, as `/service/method`.
     const PATH: &'static str;
 
-    /// Its field in `AnyRequest`; 0 if it has none there, and goes by itself.
+    /// The number of the field that carries this request in the protobuf message `AnyRequest`, or 0
+    /// if the request cannot be pipelined.
     const FIELD: u8 = 0;
 
-    /// Whether the answer is a stream.
-    const IS_ANSWERED_BY_STREAM: bool = false;
+    /// Whether the response is a stream.
+    const IS_STREAMING: bool = false;
 
-    /// The effect of a second execution, unless the request has a session.
-    const EFFECT: Effect = Effect::Once;
+    /// Whether the request is safe to retry without a session ID and sequence number. Without them,
+    /// the node cannot detect a duplicate.
+    const IDEMPOTENCY: Idempotency = Idempotency::NonIdempotent;
 
-    /// Whether it may go through the files of many backups.
+    /// Whether the request needs a long timeout. This is the case for backup requests that may scan
+    /// the files of many backups.
     const IS_SLOW: bool = false;
 
-    /// The key that it is about; of several, which lie in one partition, the first.
+    /// Returns the key that determines the partition to which the request is routed. For a
+    /// transaction, this is the key of the first operation.
     fn key(&self) -> &str {
         ""
     }
 
-    /// Puts a write of a strong keyspace under a session.
-    fn number(&mut self, _session: v1::Session) {}
+    /// Attaches a session ID and sequence number, which let a strong keyspace deduplicate retries
+    /// of a write. Does nothing for request types without a session field.
+    fn set_session(&mut self, _session: v1::Session) {}
 
-    /// The request as that field.
+    /// Encodes the request as field [`Self::FIELD`] of `AnyRequest`.
     fn encode(&self) -> Bytes;
 
-    /// The answer that came, if it can be read.
-    fn read(reply: Reply) -> Option<Self::Answer>;
+    /// Decodes the response, or returns `None` if it is malformed.
+    fn decode_response(reply: RawResponse) -> Option<Self::Response>;
 }
 
-/// Any [`Call`], as the common road of all calls takes it.
-pub(crate) trait Outgoing: Send {
-    /// The request, under this session if there is one.
-    fn encoded(&mut self, session: Option<v1::Session>) -> Encoded;
+/// Object-safe view of a [`Call`], so that the retry loop need not be generic.
+pub(crate) trait ErasedCall: Send {
+    /// Encodes the request for sending. If `session` is given, it is stored in the request first.
+    fn encode_with_session(&mut self, session: Option<v1::Session>) -> EncodedRequest;
 }
 
-impl<C: Call> Outgoing for C {
-    fn encoded(&mut self, session: Option<v1::Session>) -> Encoded {
-        session.into_iter().for_each(|session| self.number(session));
+impl<C: Call> ErasedCall for C {
+    fn encode_with_session(&mut self, session: Option<v1::Session>) -> EncodedRequest {
+        session.into_iter().for_each(|session| self.set_session(session));
         let path = C::PATH;
-        let is_answered_by_stream = C::IS_ANSWERED_BY_STREAM;
-        Encoded { path, is_answered_by_stream, field: self.encode() }
+        let is_streaming = C::IS_STREAMING;
+        EncodedRequest { path, is_streaming, field: self.encode() }
     }
 }
 
-/// Implements an optional part of `Call`.
+/// Expands to one optional constant or method of a `Call` implementation. A keyword selects the
+/// item: for example, `slow` expands to `const IS_SLOW: bool = true`.
 macro_rules! part {
     (reads) => {
-        const EFFECT: $crate::client::retry::Effect = $crate::client::retry::Effect::Read;
+        const IDEMPOTENCY: $crate::client::retry::Idempotency =
+            $crate::client::retry::Idempotency::ReadOnly;
     };
     (idempotent) => {
-        const EFFECT: $crate::client::retry::Effect = $crate::client::retry::Effect::Idempotent;
+        const IDEMPOTENCY: $crate::client::retry::Idempotency =
+            $crate::client::retry::Idempotency::Idempotent;
     };
     (slow) => {
         const IS_SLOW: bool = true;
     };
     (streams) => {
-        const IS_ANSWERED_BY_STREAM: bool = true;
+        const IS_STREAMING: bool = true;
     };
     (key) => {
         fn key(&self) -> &str {
             &self.key
         }
     };
-    (steps) => {
+    (operations) => {
         fn key(&self) -> &str {
-            self.steps.first().map_or("", |step| &step.key)
+            self.operations.first().map_or("", |operation| &operation.key)
         }
     };
     (session) => {
-        fn number(&mut self, session: v1::Session) {
+        fn set_session(&mut self, session: v1::Session) {
             self.session = Some(session);
         }
     };
 }
 pub(crate) use part;
 
-/// Calls that can be sent, each with its request, its answer, its method, its field in `AnyRequest`
-/// if it has one there, and its parts. They stand where they are used.
+/// Implements [`Call`] for the request messages of one gRPC service.
+///
+/// Each entry has the form `Request => Response, Method [field] [keywords];`. `field` is the
+/// request's field number in the protobuf message `AnyRequest`, if the request can be pipelined.
+/// Each keyword, such as `slow`, overrides one default of the trait (see `part!`).
 macro_rules! calls {
     ($service:literal:
-    $($request:ident => $answer:ty, $method:ident $($field:literal)? $($part:ident)*;)*) => {
+    $($request:ident => $response:ty, $method:ident $($field:literal)? $($part:ident)*;)*) => {
         $(
             impl $crate::client::transport::Call for v1::$request {
-                type Answer = $answer;
+                type Response = $response;
 
                 const PATH: &'static str = concat!("/", $service, "/", stringify!($method));
 
@@ -288,16 +320,17 @@ macro_rules! calls {
                 $($crate::client::transport::part!($part);)*
 
                 fn encode(&self) -> bytes::Bytes {
-                    $crate::client::messages::field(Self::FIELD, self)
+                    $crate::client::messages::encode_field(Self::FIELD, self)
                 }
 
-                fn read(reply: $crate::client::messages::Reply) -> Option<Self::Answer> {
-                    $crate::client::messages::Read::read(reply)
+                fn decode_response(reply: $crate::client::messages::RawResponse) -> Option<Self::Response> {
+                    $crate::client::messages::FromResponse::from_response(reply)
                 }
             }
         )*
 
-        /// The requests of this file with their methods, and their fields in `AnyRequest` or 0.
+        /// The request name, method and `AnyRequest` field number (or 0) of each call in this
+        /// module.
         #[cfg(test)]
         pub(crate) const CALLS: &[(&str, &str, u8)] = &[$((
             stringify!($request),

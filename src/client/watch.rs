@@ -1,142 +1,156 @@
-//! A watch of a strong keyspace, which goes on by itself when a node or a connection is lost.
+//! Watches on strong keyspaces. A watch resumes automatically after a node or connection fails.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::client::failure::ClientError;
+use crate::client::error::ClientError;
 use crate::client::keyspace::{Keyspace, builders};
-use crate::client::messages::Messages;
+use crate::client::messages::MessageStream;
 use crate::client::transport::calls;
 use crate::proto::v1;
 use crate::proto::v1::watch_request::Selection;
-use crate::proto::v1::watch_response::News;
+use crate::proto::v1::watch_response::Kind;
 
 impl Keyspace {
-    /// Watches keys of a strong keyspace: all, or those that are said. Awaited, it is a
-    /// [`Watching`](crate::client::Watching), which tells what changes from then on.
+    /// Watches for changes. Strong keyspaces only.
+    ///
+    /// The watch covers all keys unless [`Watch::key`] or [`Watch::prefix`] narrows it. Awaiting
+    /// the builder returns a [`WatchStream`](crate::client::WatchStream).
     pub fn watch(&self) -> Watch {
         Watch::new(self)
     }
 }
 
-calls! { "coterie.v1.Kv": WatchRequest => Messages<v1::WatchResponse>, Watch reads streams; }
+calls! { "coterie.v1.Kv": WatchRequest => MessageStream<v1::WatchResponse>, Watch reads streams; }
 
 builders! {
-    /// A watch that is to begin; see [`Keyspace::watch`].
-    Watch(WatchRequest) => Watching;
+    /// A request to start a watch, returned by [`Keyspace::watch`].
+    Watch(WatchRequest) => WatchStream;
 }
 
-/// How long is waited before a stream that broke is begun anew.
-const REST: Duration = Duration::from_millis(100);
+/// Delay before reconnecting a failed stream.
+const RECONNECT_DELAY: Duration = Duration::from_millis(100);
 
-/// A watch that stands: it tells what changes, each change once.
+/// An active watch, which delivers each change exactly once.
 #[derive(Debug)]
-pub struct Watching {
+pub struct WatchStream {
     watch: Watch,
-    /// `None` once it broke.
-    stream: Option<Messages<v1::WatchResponse>>,
+    /// The open stream of watch responses. `None` before the first request and after the stream has
+    /// failed.
+    stream: Option<MessageStream<v1::WatchResponse>>,
 }
 
-/// Changes, and how far the watch has come by them.
+/// A batch of changes and the position of the watch after them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Changes {
-    /// The changes; none when the watch has only come further. What one transaction changed is
-    /// together, under one version. Changes of one key are in their order.
-    pub events: Vec<Event>,
-    /// The token with which a later watch goes on behind this.
+pub struct ChangeBatch {
+    /// The changes in this batch. Empty if the node only reports that the watch's position has
+    /// advanced. Changes to one key are in order. The changes of one transaction are adjacent and
+    /// share a version.
+    pub events: Vec<WatchEvent>,
+    /// A token for [`Watch::resume_from`], to resume after this batch.
     pub token: String,
 }
 
-/// A key's change.
+/// A change to one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Event {
+pub struct WatchEvent {
     /// The key.
     pub key: String,
-    /// Its value now; `None` when it was deleted.
+    /// The new value, or `None` if the key was deleted.
     pub value: Option<Bytes>,
-    /// The version that the change made.
+    /// The version of the change.
     pub version: String,
 }
 
 impl Watch {
-    /// One key alone, instead of all.
+    /// Watches only `key`.
     pub fn key(mut self, key: impl Into<String>) -> Self {
         self.call.request.selection = Some(Selection::Key(key.into()));
         self
     }
 
-    /// Only keys that begin with this, instead of all.
+    /// Watches only keys that start with `prefix`.
     pub fn prefix(mut self, prefix: impl Into<String>) -> Self {
         self.call.request.selection = Some(Selection::Prefix(prefix.into()));
         self
     }
 
-    /// Goes on behind what an earlier watch of the same keys has told, by its token, instead of
-    /// beginning now.
-    pub fn from(mut self, token: impl Into<Option<String>>) -> Self {
+    /// Makes the watch start at the position recorded in `token`, instead of at the current time.
+    /// The token must come from an earlier watch on the same keys.
+    pub fn resume_from(mut self, token: impl Into<Option<String>>) -> Self {
         self.call.request.from = token.into().unwrap_or_default();
         self
     }
 
-    /// Begins the watch: every write that begins after this has returned is among what it tells.
-    pub async fn send(self) -> Result<Watching, ClientError> {
-        let mut watching = Watching { watch: self, stream: None };
-        // The first message says where the watch begins.
-        watching.next().await?;
-        Ok(watching)
+    /// Starts the watch. It reports every write that starts after this method returns.
+    pub async fn send(self) -> Result<WatchStream, ClientError> {
+        let mut stream = WatchStream { watch: self, stream: None };
+        // Wait for the node's first message, which confirms that the watch is established and
+        // carries its starting position.
+        stream.next().await?;
+        Ok(stream)
     }
 }
 
-impl Watching {
-    /// The token with which a later watch goes on behind what this one has told.
+impl WatchStream {
+    /// Returns a token for [`Watch::resume_from`], to resume after the changes returned so far.
     pub fn token(&self) -> &str {
         &self.watch.call.request.from
     }
 
-    /// Waits for what changes next. A connection that breaks is made anew, to any node that the
-    /// client knows.
+    /// Waits for the next batch of changes. If the connection fails, the watch resumes on any known
+    /// node.
     ///
     /// # Errors
-    /// [`ClientError::WatchLost`] when nobody has what changed behind the token any more: list, and
-    /// watch anew. Any other when no node serves the watch in time; calling again tries again.
-    pub async fn next(&mut self) -> Result<Changes, ClientError> {
+    /// Returns [`ClientError::WatchLost`] if the changes after the current position are no longer
+    /// retained. List the keys and start a new watch in that case.
+    ///
+    /// Other errors mean that no node could serve the watch in time. Calling this method again
+    /// retries.
+    pub async fn next(&mut self) -> Result<ChangeBatch, ClientError> {
         loop {
             let Some(stream) = &mut self.stream else {
-                self.stream = Some(self.watch.call.clone().ask_any().await?);
+                self.stream = Some(self.watch.call.clone().send_to_any_node().await?);
                 continue;
             };
             match stream.next().await {
-                Ok(response) => return self.take(response),
-                // What is wrong, if it lasts, is told by the call that begins it anew.
+                Ok(response) => return self.handle_response(response),
+                // Ignore the stream's error and reconnect after a delay. If the problem persists,
+                // the request that reopens the stream fails, and that error is returned to the
+                // caller.
                 Err(_) => {
                     self.stream = None;
-                    tokio::time::sleep(REST).await;
+                    tokio::time::sleep(RECONNECT_DELAY).await;
                 }
             }
         }
     }
 
-    fn take(&mut self, response: v1::WatchResponse) -> Result<Changes, ClientError> {
-        let v1::WatchResponse { news, token } = response;
-        let events = match news {
-            Some(News::Lost(v1::WatchLost { partition, position, oldest })) => {
+    /// Converts a message from the watch stream to a batch of changes, and records its resume
+    /// token.
+    fn handle_response(&mut self, response: v1::WatchResponse) -> Result<ChangeBatch, ClientError> {
+        let v1::WatchResponse { kind, token } = response;
+        let events = match kind {
+            Some(Kind::Lost(v1::WatchLost { partition, position, oldest })) => {
                 self.stream = None;
                 let message = format!(
-                    "the watch is lost: what changed in partition {partition} between {position} \
-                     and {oldest} is not kept any more; list the keys, and watch anew without a \
-                     token"
+                    "the watch cannot resume: changes in partition {partition} between positions \
+                     {position} and {oldest} are no longer retained; list the keys and start a \
+                     new watch without a resume token"
                 );
                 return Err(ClientError::WatchLost { message });
             }
-            Some(News::Changes(changes)) => changes.events.into_iter().map(event).collect(),
-            Some(News::Created(_) | News::Progress(_)) | None => Vec::new(),
+            Some(Kind::Changes(changes)) => {
+                changes.events.into_iter().map(event_from_proto).collect()
+            }
+            Some(Kind::Created(_) | Kind::Progress(_)) | None => Vec::new(),
         };
         self.watch.call.request.from.clone_from(&token);
-        Ok(Changes { events, token })
+        Ok(ChangeBatch { events, token })
     }
 }
 
-fn event(v1::WatchEvent { key, data, version }: v1::WatchEvent) -> Event {
-    Event { key, value: data.map(Into::into), version }
+fn event_from_proto(v1::WatchEvent { key, data, version }: v1::WatchEvent) -> WatchEvent {
+    WatchEvent { key, value: data.map(Into::into), version }
 }

@@ -1,69 +1,73 @@
-//! Writes: of one key, with or without a comparison, and of several keys together.
+//! Single-key writes, conditional writes and transactions.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::client::failure::ClientError;
+use crate::client::error::ClientError;
 use crate::client::keyspace::{Keyspace, builders};
-use crate::client::retry::Effect;
+use crate::client::retry::Idempotency;
 use crate::client::transport::calls;
 use crate::proto::v1;
 use crate::proto::v1::condition::Expect;
-use crate::proto::v1::step::Action;
-use crate::proto::v1::{Receipt, StepResult};
+use crate::proto::v1::operation::Action;
+use crate::proto::v1::{OperationResult, Receipt};
 use crate::protocol::quorum::level::Level;
 
 impl Keyspace {
-    /// Writes a value.
+    /// Sets the value of a key.
     pub fn put(&self, key: impl Into<String>, value: impl Into<Bytes>) -> Put {
-        let mut put = Put::of(self, key);
+        let mut put = Put::for_key(self, key);
         put.call.request.data = Some(v1::put_request::Data::ValueBytes(value.into()));
         put
     }
 
-    /// Deletes a key. Deleting one that has no value succeeds.
+    /// Deletes a key. Deleting a key that has no value succeeds.
     pub fn delete(&self, key: impl Into<String>) -> Delete {
-        Delete::of(self, key)
+        Delete::for_key(self, key)
     }
 
-    /// Adds to the end of a value of a strong keyspace; no value counts as an empty one.
+    /// Appends to the value of a key. A missing value counts as empty. Strong keyspaces only.
     pub fn append(&self, key: impl Into<String>, value: impl Into<Bytes>) -> Append {
-        let mut append = Append::of(self, key);
+        let mut append = Append::for_key(self, key);
         append.call.request.data = Some(v1::append_request::Data::ValueBytes(value.into()));
         append
     }
 
-    /// Adds to a counter, in a keyspace that merges its keys as `counter`, or to a number of a
-    /// strong keyspace.
+    /// Adds `by` to an integer value. Requires a `counter` keyspace or a strong keyspace.
     pub fn increment(&self, key: impl Into<String>, by: i64) -> Increment {
-        let mut increment = Increment::of(self, key);
+        let mut increment = Increment::for_key(self, key);
         increment.call.request.by = Some(by);
         increment
     }
 
-    /// Changes a set, in a keyspace that merges its keys as `set` or in a strong one: say what to
-    /// [insert](UpdateSet::insert) and what to [remove](UpdateSet::remove).
+    /// Updates a set. Requires a `set` keyspace or a strong keyspace.
+    ///
+    /// Specify the changes with [`insert`](UpdateSet::insert) and [`remove`](UpdateSet::remove).
     pub fn update_set(&self, key: impl Into<String>) -> UpdateSet {
-        UpdateSet::of(self, key)
+        UpdateSet::for_key(self, key)
     }
 
-    /// Changes a key of a strong keyspace if it is as expected. Next, say what becomes of it.
+    /// Writes or deletes a key if `expect` holds. Strong keyspaces only.
+    ///
+    /// Follow with [`put`](CompareAndSet::put) or [`delete`](CompareAndSet::delete).
     pub fn compare_and_set(&self, key: impl Into<String>, expect: Condition) -> CompareAndSet {
-        let mut write = ConditionalWrite::of(self, key);
+        let mut write = ConditionalWrite::for_key(self, key);
         write.call.request.expect = Some(expect.into());
         CompareAndSet { write }
     }
 
-    /// Writes a value of a strong keyspace and tells the one that the key had.
+    /// Sets the value of a key and returns the previous value. Strong keyspaces only.
     pub fn get_and_set(&self, key: impl Into<String>, value: impl Into<Bytes>) -> GetAndSet {
-        let mut write = GetAndSet::of(self, key);
+        let mut write = GetAndSet::for_key(self, key);
         write.call.request.data = Some(v1::get_and_set_request::Data::ValueBytes(value.into()));
         write
     }
 
-    /// Several steps on keys of this strong keyspace, all or none. The keys must lie in one
-    /// partition: give them one tag, as in `cart:{42}:items` and `cart:{42}:total`.
+    /// Starts a transaction, whose operations are applied atomically. Strong keyspaces only.
+    ///
+    /// All keys must be in the same partition, so give them the same hash tag, as in
+    /// `cart:{42}:items` and `cart:{42}:total`.
     pub fn transact(&self) -> Transaction {
         Transaction::new(self)
     }
@@ -77,49 +81,62 @@ calls! { "coterie.v1.Kv":
     AppendRequest => v1::AppendResponse, Append 7 key session;
     CompareAndSetRequest => v1::CompareAndSetResponse, CompareAndSet 8 key session;
     GetAndSetRequest => v1::GetAndSetResponse, GetAndSet 9 key session;
-    TransactRequest => v1::TransactResponse, Transact 10 steps session;
+    TransactRequest => v1::TransactResponse, Transact 10 operations session;
 }
 
 builders! {
-    /// A write of a value; see [`Keyspace::put`].
+    /// A request to write a value, returned by [`Keyspace::put`].
     Put(PutRequest key level w sloppy write_context idempotent) => Receipt =
-        |it| it.receipt.unwrap_or_default();
-    /// A deletion; see [`Keyspace::delete`].
+        |response| response.receipt.unwrap_or_default();
+    /// A request to delete a key, returned by [`Keyspace::delete`].
     Delete(DeleteRequest key level w sloppy write_context idempotent) => Receipt =
-        |it| it.receipt.unwrap_or_default();
-    /// An addition to a value; see [`Keyspace::append`].
-    Append(AppendRequest key) => Appended =
-        |it| Appended { value_bytes: it.value_bytes, receipt: it.receipt.unwrap_or_default() };
-    /// A write that tells the former value; see [`Keyspace::get_and_set`].
-    GetAndSet(GetAndSetRequest key) => Replaced = |it| {
-        let former = it.data.map(Into::into);
-        Replaced { existed: it.existed, former, receipt: it.receipt.unwrap_or_default() }
+        |response| response.receipt.unwrap_or_default();
+    /// A request to append to a value, returned by [`Keyspace::append`].
+    Append(AppendRequest key) => AppendResult = |response| AppendResult {
+        value_bytes: response.value_bytes,
+        receipt: response.receipt.unwrap_or_default(),
     };
-    /// An addition to a counter; see [`Keyspace::increment`]. In a quorum keyspace it is sent again
-    /// only while it has certainly not been counted; after an error whose outcome is unknown it may
-    /// have been.
-    Increment(IncrementRequest key level w sloppy write_context) => Incremented =
-        |it| Incremented { total: it.total, receipt: it.receipt.unwrap_or_default() };
-    /// A change of a set; see [`Keyspace::update_set`].
-    UpdateSet(UpdateSetRequest key level w sloppy write_context idempotent) => SetUpdated =
-        |it| SetUpdated { size: it.size, receipt: it.receipt.unwrap_or_default() };
-    /// A compare-and-set that can be sent. [`ClientError::ConditionFailed`] tells what the key
-    /// holds, when it is not as expected.
-    ConditionalWrite(CompareAndSetRequest key) => Receipt = |it| it.receipt.unwrap_or_default();
-    /// Steps that happen together or not at all, in their order; see [`Keyspace::transact`].
-    Transaction(TransactRequest) => Transacted;
+    /// A request to swap a value, returned by [`Keyspace::get_and_set`].
+    GetAndSet(GetAndSetRequest key) => GetAndSetResult = |response| GetAndSetResult {
+        existed: response.existed,
+        previous: response.data.map(Into::into),
+        receipt: response.receipt.unwrap_or_default(),
+    };
+    /// A request to increment a counter, returned by [`Keyspace::increment`].
+    ///
+    /// In a quorum keyspace, it is retried only if it was certainly not applied. After an error
+    /// with an unknown outcome, the increment may or may not have been counted.
+    Increment(IncrementRequest key level w sloppy write_context) => IncrementResult =
+        |response| IncrementResult {
+            total: response.total,
+            receipt: response.receipt.unwrap_or_default(),
+        };
+    /// A request to update a set, returned by [`Keyspace::update_set`].
+    UpdateSet(UpdateSetRequest key level w sloppy write_context idempotent) => UpdateSetResult =
+        |response| UpdateSetResult {
+            size: response.size,
+            receipt: response.receipt.unwrap_or_default(),
+        };
+    /// A compare-and-set that is ready to send. If the condition does not hold, it fails with
+    /// [`ClientError::ConditionFailed`], which includes the current state of the key.
+    ConditionalWrite(CompareAndSetRequest key) => Receipt =
+        |response| response.receipt.unwrap_or_default();
+    /// A list of operations that are applied atomically and in order, returned by
+    /// [`Keyspace::transact`].
+    Transaction(TransactRequest) => TransactionResult;
 }
 
-/// A condition under which a write to a strong keyspace happens.
+/// A condition on a key in a strong keyspace.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Condition {
-    /// It has no value.
+    /// The key has no value.
     Absent,
-    /// It has some value.
+    /// The key has a value.
     Present,
-    /// It was last changed at this version, which a receipt told.
+    /// The key's current version equals this one. Take the version from an earlier read, or from
+    /// the [`Receipt`] of an earlier write.
     Version(String),
-    /// It has this value.
+    /// The key has exactly this value.
     Value(Bytes),
 }
 
@@ -136,197 +153,226 @@ impl From<Condition> for v1::Condition {
 }
 
 impl Put {
-    /// How long the value lives, from 1 ms to ten years; without it the value stays. The time is
-    /// the node's that takes the write, and counts from there.
+    /// Sets the time to live, from 1 ms to ten years. By default, a value never expires.
+    ///
+    /// The TTL is measured on the clock of the node that accepts the write, starting at that
+    /// moment.
     pub fn ttl(mut self, ttl: impl Into<Option<Duration>>) -> Self {
         let ms = |ttl: Duration| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
         self.call.request.ttl_ms = ttl.into().map(ms);
         self
     }
 
-    /// Of a strong keyspace: only if the key is so. Unlike compare-and-set, it gives a life, too.
+    /// Makes the write conditional. Unlike compare-and-set, this can be combined with a TTL. Strong
+    /// keyspaces only.
     pub(crate) fn only_if(mut self, expect: Condition) -> Self {
         self.call.request.condition = Some(expect.into());
         self
     }
 }
 
-/// The result of an addition to a counter.
+/// The result of [`Keyspace::increment`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Incremented {
-    /// The number after it; in a quorum keyspace as far as the replica knew that took the addition.
+pub struct IncrementResult {
+    /// The value after the increment. In a quorum keyspace, this is the view of the replica that
+    /// applied the increment, and may not include concurrent ones.
     pub total: i64,
-    /// Which guarantee held.
+    /// The version that the write created, the replicas involved, and the consistency guarantee
+    /// that held.
     pub receipt: Receipt,
 }
 
-/// The result of a change of a set.
+/// The result of [`Keyspace::update_set`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SetUpdated {
-    /// How many elements the set had then; in a quorum keyspace as far as the replica knew that
-    /// took the change.
+pub struct UpdateSetResult {
+    /// The number of elements after the update. In a quorum keyspace, this is the view of the
+    /// replica that applied the update.
     pub size: u64,
-    /// Which guarantee held.
+    /// The version that the write created, the replicas involved, and the consistency guarantee
+    /// that held.
     pub receipt: Receipt,
 }
 
-/// The result of an append.
+/// The result of [`Keyspace::append`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Appended {
-    /// Bytes of the value now.
+pub struct AppendResult {
+    /// The length of the value after the append, in bytes.
     pub value_bytes: u64,
-    /// Which guarantee held.
+    /// The version that the write created, the replicas involved, and the consistency guarantee
+    /// that held.
     pub receipt: Receipt,
 }
 
-/// The result of a transaction.
+/// The result of a [`Transaction`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Transacted {
-    /// The result of each step; empty in a repeated answer that was too large to be remembered
-    /// whole.
-    pub results: Vec<StepResult>,
-    /// Which guarantee held.
+pub struct TransactionResult {
+    /// The result of each operation, in order.
+    ///
+    /// The cluster stores a transaction's response so that it can return it again to a retry,
+    /// unless the response is too large. In that case, a retried transaction succeeds, but this
+    /// list is empty.
+    pub results: Vec<OperationResult>,
+    /// The version of the transaction, the replicas involved, and the consistency guarantee that
+    /// held.
     pub receipt: Receipt,
 }
 
-/// The result of a write that tells the former value.
+/// The result of [`Keyspace::get_and_set`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Replaced {
+pub struct GetAndSetResult {
     /// Whether the key had a value.
     pub existed: bool,
-    /// That value. `None`, although it existed, where a value of more than 4000 bytes was replaced
-    /// and the answer got lost on its way: the cluster does not remember it for the repetition.
-    pub former: Option<Bytes>,
-    /// Which guarantee held.
+    /// The previous value.
+    ///
+    /// This can be `None` even if `existed` is true, when the request was retried and the value was
+    /// larger than 4000 bytes. The cluster does not keep such values for retries.
+    pub previous: Option<Bytes>,
+    /// The version that the write created, the replicas involved, and the consistency guarantee
+    /// that held.
     pub receipt: Receipt,
 }
 
 impl UpdateSet {
-    /// Has elements in the set afterwards.
+    /// Adds elements to the set.
     pub fn insert(mut self, elements: impl IntoIterator<Item = impl Into<String>>) -> Self {
-        extend(&mut self.call.request.add, elements);
+        extend_unique(&mut self.call.request.add, elements);
         self
     }
 
-    /// Takes elements out; in a quorum keyspace as far as they had been seen: when the
-    /// [context](Self::context) was read, or without one by a read quorum just before. There an
-    /// addition that was not seen stands.
+    /// Removes elements from the set.
+    ///
+    /// In a quorum keyspace, a removal cancels only the additions that the client has seen. With a
+    /// [context](Self::context), those are the additions seen by the read that returned the
+    /// context. Without a context, they are the additions seen by a quorum read just before the
+    /// write. If an element is added concurrently, it stays in the set.
     pub fn remove(mut self, elements: impl IntoIterator<Item = impl Into<String>>) -> Self {
-        extend(&mut self.call.request.remove, elements);
+        extend_unique(&mut self.call.request.remove, elements);
         self
     }
 }
 
-/// Adds elements, each of which is sent once.
-fn extend(named: &mut Vec<String>, elements: impl IntoIterator<Item = impl Into<String>>) {
-    named.extend(elements.into_iter().map(Into::into));
-    named.sort_unstable();
-    named.dedup();
+/// Appends elements to `list` and removes duplicates.
+fn extend_unique(list: &mut Vec<String>, elements: impl IntoIterator<Item = impl Into<String>>) {
+    list.extend(elements.into_iter().map(Into::into));
+    list.sort_unstable();
+    list.dedup();
 }
 
-/// A comparison; see [`Keyspace::compare_and_set`].
+/// An incomplete compare-and-set request, returned by [`Keyspace::compare_and_set`]. It holds the
+/// condition; call [`put`](Self::put) or [`delete`](Self::delete) to choose the write.
 #[derive(Clone, Debug)]
-#[must_use = "nothing is sent until it is awaited"]
+#[must_use = "a request does nothing until it is awaited"]
 pub struct CompareAndSet {
     write: ConditionalWrite,
 }
 
 impl CompareAndSet {
-    /// It gets this value.
+    /// Sets the key to `value` if the condition holds.
     pub fn put(self, value: impl Into<Bytes>) -> ConditionalWrite {
         let mut write = self.write;
         write.call.request.data = Some(v1::compare_and_set_request::Data::ValueBytes(value.into()));
         write
     }
 
-    /// It is deleted.
+    /// Deletes the key if the condition holds.
     pub fn delete(self) -> ConditionalWrite {
         self.write
     }
 }
 
 impl Transaction {
-    /// Writes a value.
+    /// Sets the value of a key.
     pub fn put(self, key: impl Into<String>, value: impl Into<Bytes>) -> Self {
-        self.step(key, Action::Put(value.into()))
+        self.push_operation(key, Action::Put(value.into()))
     }
 
-    /// Adds to the end of a value.
+    /// Appends to the value of a key.
     pub fn append(self, key: impl Into<String>, value: impl Into<Bytes>) -> Self {
-        self.step(key, Action::Append(value.into()))
+        self.push_operation(key, Action::Append(value.into()))
     }
 
     /// Deletes a key.
     pub fn delete(self, key: impl Into<String>) -> Self {
-        self.step(key, Action::Delete(true))
+        self.push_operation(key, Action::Delete(true))
     }
 
-    /// Refuses the whole transaction unless the key is so when this step's turn comes.
+    /// Aborts the transaction unless `condition` holds after the preceding operations.
     pub fn check(self, key: impl Into<String>, condition: Condition) -> Self {
-        self.step(key, Action::Check(condition.into()))
+        self.push_operation(key, Action::Check(condition.into()))
     }
 
-    /// Tells a key's value, and leaves it.
+    /// Adds an operation that reads a key. The value is returned in that operation's entry of
+    /// [`TransactionResult::results`].
     pub fn read(self, key: impl Into<String>) -> Self {
-        self.step(key, Action::Read(true))
+        self.push_operation(key, Action::Read(true))
     }
 
-    /// Tells a key's value, and deletes it.
+    /// Adds an operation that deletes a key. The deleted value is returned in that operation's
+    /// entry of [`TransactionResult::results`].
     pub fn get_and_delete(self, key: impl Into<String>) -> Self {
-        self.step(key, Action::GetAndDelete(true))
+        self.push_operation(key, Action::GetAndDelete(true))
     }
 
-    /// Writes a value, and leaves its end as it is.
+    /// Sets the value of a key and keeps its expiry time.
     pub fn replace(self, key: impl Into<String>, value: impl Into<Bytes>) -> Self {
-        self.step(key, Action::Replace(value.into()))
+        self.push_operation(key, Action::Replace(value.into()))
     }
 
-    /// Adds to a number; no value counts as 0.
+    /// Adds `by` to an integer value. A missing value counts as 0.
     pub fn increment(self, key: impl Into<String>, by: i64) -> Self {
-        self.step(key, Action::Add(by))
+        self.push_operation(key, Action::Add(by))
     }
 
-    /// Puts elements into a set.
+    /// Adds elements to a set.
     pub fn insert<E: Into<String>>(
         self,
         key: impl Into<String>,
         elements: impl IntoIterator<Item = E>,
     ) -> Self {
         let add = elements.into_iter().map(Into::into).collect();
-        self.step(key, Action::ChangeSet(v1::SetChange { add, ..Default::default() }))
+        self.push_operation(key, Action::ChangeSet(v1::SetChange { add, ..Default::default() }))
     }
 
-    /// Takes elements out of a set.
+    /// Removes elements from a set.
     pub fn remove<E: Into<String>>(
         self,
         key: impl Into<String>,
         elements: impl IntoIterator<Item = E>,
     ) -> Self {
         let remove = elements.into_iter().map(Into::into).collect();
-        self.step(key, Action::ChangeSet(v1::SetChange { remove, ..Default::default() }))
+        self.push_operation(key, Action::ChangeSet(v1::SetChange { remove, ..Default::default() }))
     }
 
-    /// Says when a key's value ends by itself, in Unix milliseconds; `None` for never.
-    pub fn expires_at_ms(self, key: impl Into<String>, end: impl Into<Option<u64>>) -> Self {
-        self.step(key, Action::ExpiresAtMs(end.into().unwrap_or_default()))
+    /// Sets the expiry time of a key in Unix milliseconds. If `expires_at_ms` is `None`, the key no
+    /// longer expires.
+    pub fn expires_at_ms(
+        self,
+        key: impl Into<String>,
+        expires_at_ms: impl Into<Option<u64>>,
+    ) -> Self {
+        self.push_operation(key, Action::ExpiresAtMs(expires_at_ms.into().unwrap_or_default()))
     }
 
-    fn step(mut self, key: impl Into<String>, action: Action) -> Self {
-        self.call.request.steps.push(v1::Step { key: key.into(), action: Some(action) });
+    fn push_operation(mut self, key: impl Into<String>, action: Action) -> Self {
+        self.call.request.operations.push(v1::Operation { key: key.into(), action: Some(action) });
         self
     }
 
-    /// Sends it.
+    /// Sends the transaction.
     ///
     /// # Errors
-    /// [`ClientError::ConditionFailed`] with the step and what its key holds, when a check fails;
-    /// any other [`ClientError`], whose outcome says what is known of the effect.
-    pub async fn send(self) -> Result<Transacted, ClientError> {
-        if self.call.request.steps.is_empty() {
-            return Err(ClientError::invalid("steps", "a transaction has at least one step"));
+    /// Returns [`ClientError::ConditionFailed`], with the operation's index and the state of its
+    /// key, if a check fails. For other errors, [`ClientError::outcome`] reports whether the
+    /// transaction may have been applied.
+    pub async fn send(self) -> Result<TransactionResult, ClientError> {
+        if self.call.request.operations.is_empty() {
+            return Err(ClientError::invalid_argument(
+                "operations",
+                "a transaction must have at least one operation",
+            ));
         }
-        let answer = self.call.send().await?;
-        let receipt = answer.receipt.unwrap_or_default();
-        Ok(Transacted { results: answer.results, receipt })
+        let response = self.call.send().await?;
+        let receipt = response.receipt.unwrap_or_default();
+        Ok(TransactionResult { results: response.results, receipt })
     }
 }

@@ -1,10 +1,10 @@
-//! The settings that can change while a node runs, each in an atomic number.
+//! Dynamic settings, which can change while a node runs. Each is stored in an atomic integer.
 //!
-//! Code reads such a setting from [`LiveSettings`] each time that it needs the value, which costs
-//! one load and no lock. The field of the same meaning in [`Config`] keeps the value from the
-//! start.
+//! Code reads a dynamic setting from [`LiveSettings`] on every use, at the cost of one atomic load.
+//! The corresponding field in [`Config`] keeps the startup value.
 //!
-//! To make another setting changeable, add a line to the table below and read the value from here.
+//! To make another setting dynamic, add it to the `live_settings!` invocation in this file, and
+//! change its users to read it from [`LiveSettings`].
 
 use std::marker::PhantomData;
 use std::sync::Arc;
@@ -13,11 +13,12 @@ use std::time::Duration;
 
 use crate::config::Config;
 
-/// The present value of one setting. Clones share the value.
+/// The current value of one dynamic setting, which an operator can change while the node runs.
+/// Clones share the value.
 #[derive(Clone, Debug)]
 pub(crate) struct Live<T>(Arc<AtomicU64>, PhantomData<T>);
 
-impl<T: Packed> Live<T> {
+impl<T: PackIntoU64> Live<T> {
     pub(crate) fn new(value: T) -> Live<T> {
         Live(Arc::new(AtomicU64::new(value.pack())), PhantomData)
     }
@@ -31,11 +32,11 @@ impl<T: Packed> Live<T> {
     }
 }
 
-/// Declares [`LiveSettings`]: for each setting its name, its field there, and its place in a
-/// [`Config`].
+/// Declares [`LiveSettings`]. Each entry gives the setting's name, its field and type, and its path
+/// in [`Config`].
 macro_rules! live_settings {
-    ($($name:literal $field:ident: $type:ty = $($place:ident).+;)*) => {
-        /// The present values of the settings that can change, but for the log level.
+    ($($name:literal $field:ident: $type:ty = $($path:ident).+;)*) => {
+        /// The current values of all dynamic settings except the log level.
         #[derive(Debug)]
         pub(crate) struct LiveSettings {
             $(pub(crate) $field: Live<$type>,)*
@@ -44,13 +45,14 @@ macro_rules! live_settings {
         impl LiveSettings {
             pub(super) const NAMES: &[&str] = &[$($name),*];
 
-            pub(crate) fn of(config: &Config) -> LiveSettings {
-                LiveSettings { $($field: Live::new(config.$($place).+),)* }
+            pub(crate) fn from_config(config: &Config) -> LiveSettings {
+                LiveSettings { $($field: Live::new(config.$($path).+),)* }
             }
 
-            /// Takes over the values of a configuration that has passed validation.
+            /// Replaces the current value of every dynamic setting with its value in `config`,
+            /// which must have been validated.
             pub(super) fn update(&self, config: &Config) {
-                $(self.$field.set(config.$($place).+);)*
+                $(self.$field.set(config.$($path).+);)*
             }
         }
     };
@@ -65,23 +67,24 @@ live_settings! {
         anti_entropy_read_bytes_per_second: u64 = anti_entropy.read_bytes_per_second;
     "scrub-interval" scrub_interval: Duration = anti_entropy.scrub_interval;
     "hint-window" hint_window: Duration = hints.window;
-    "hint-bytes-per-target-max" hint_bytes_per_target_max: u64 = hints.bytes_per_target_max;
+    "max-hint-size-per-node" max_hint_bytes_per_target: u64 = hints.max_bytes_per_target;
     "hint-replay-bytes-per-second"
         hint_replay_bytes_per_second: u64 = hints.replay_bytes_per_second;
-    "value-bytes-warn" value_bytes_warn: usize = limits.value_bytes_warn;
-    "requests-in-flight-max" requests_in_flight_max: usize = limits.requests_in_flight_max;
+    "warn-value-size" warn_value_bytes: usize = limits.warn_value_bytes;
+    "max-requests-in-flight" max_requests_in_flight: usize = limits.max_requests_in_flight;
     "request-timeout" request_timeout: Duration = limits.request_timeout;
-    "watches-max" watches_max: usize = limits.watches_max;
-    "disk-reserve-bytes" disk_reserve_bytes: u64 = storage.disk_reserve_bytes;
+    "max-watches" max_watches: usize = limits.max_watches;
+    "disk-reserve" disk_reserve_bytes: u64 = storage.disk_reserve_bytes;
 }
 
-/// A value that fits into 64 bits.
-pub(crate) trait Packed {
+/// A setting value that can be converted to and from a `u64`, so that it can be stored in an atomic
+/// integer.
+pub(crate) trait PackIntoU64 {
     fn pack(self) -> u64;
     fn unpack(bits: u64) -> Self;
 }
 
-impl Packed for u64 {
+impl PackIntoU64 for u64 {
     fn pack(self) -> u64 {
         self
     }
@@ -91,7 +94,7 @@ impl Packed for u64 {
     }
 }
 
-impl Packed for usize {
+impl PackIntoU64 for usize {
     fn pack(self) -> u64 {
         self as u64
     }
@@ -101,8 +104,8 @@ impl Packed for usize {
     }
 }
 
-/// In nanoseconds, which reach 584 years.
-impl Packed for Duration {
+/// A duration is stored as a `u64` count of nanoseconds, which can represent up to 584 years.
+impl PackIntoU64 for Duration {
     fn pack(self) -> u64 {
         u64::try_from(self.as_nanos()).unwrap_or(u64::MAX)
     }

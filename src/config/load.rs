@@ -1,94 +1,105 @@
-//! Merges what flags, environment and a TOML file say into one [`Config`].
+//! Merges flags, environment variables and a TOML file into a [`Config`].
 //!
-//! Precedence: flag, then environment, then file, then default. A key that does not exist or a
-//! value that cannot be used is an error that names where it stands, what it is and what is right.
+//! The order of precedence, from highest to lowest, is: flags, environment variables, the file,
+//! defaults. An error for an unknown key or an invalid value states where the value came from, the
+//! value itself, and what was expected.
 
 use std::path::Path;
 
-use crate::config::memory::{SHARES, more_than_the_machine_has, share_of_memory};
-use crate::config::settings::{self, Draft, Setting};
+use crate::config::memory::{DERIVED_SETTINGS, memory_per_node, warning_if_exceeds_machine_memory};
+use crate::config::settings::{self, ConfigDraft, Setting};
 use crate::config::{Config, LogOptions, Replication, validate};
-use crate::protocol::quorum::level::majority;
+use crate::protocol::quorum::level::majority_size;
 
-/// The end of what is said of a setting that does not exist or cannot be used.
-const SEE: &str = " (see `coterie serve --help`)";
+/// The suffix of errors about unknown or invalid settings.
+const HELP_HINT: &str = " (see `coterie serve --help`)";
 
-/// The place that the value of a setting comes from.
+/// The source of a setting's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Source {
+pub(crate) enum SettingSource {
     Default,
     File,
     Environment,
     Flag,
-    /// An operator has set it while the node runs.
-    Changed,
+    /// Set by an operator at runtime.
+    ChangedAtRuntime,
 }
 
-impl Source {
-    /// The name at the interfaces.
+impl SettingSource {
+    /// Returns the name used in the API and the CLI.
     pub(crate) fn name(self) -> &'static str {
         match self {
-            Source::Default => "default",
-            Source::File => "file",
-            Source::Environment => "environment",
-            Source::Flag => "flag",
-            Source::Changed => "changed",
+            SettingSource::Default => "default",
+            SettingSource::File => "file",
+            SettingSource::Environment => "environment",
+            SettingSource::Flag => "flag",
+            SettingSource::ChangedAtRuntime => "changed",
         }
     }
 }
 
-/// One setting as a source gives it.
+/// An unparsed value of a setting, with its source.
 #[derive(Clone, Debug)]
-pub(crate) struct Given {
+pub(crate) struct SettingValue {
     pub(crate) setting: &'static Setting,
     pub(crate) value: String,
-    pub(crate) source: Source,
-    /// A flag, a variable, or a key of a file.
+    pub(crate) source: SettingSource,
+    /// The flag, environment variable or file key that supplied the value.
     pub(crate) origin: String,
 }
 
-/// A configuration ready for use.
+/// A validated node configuration, together with the options that apply to the whole process, such
+/// as logging and the number of threads.
 #[derive(Clone, Debug)]
-pub(crate) struct Loaded {
+pub(crate) struct LoadedConfig {
     pub(crate) config: Config,
     pub(crate) log: LogOptions,
-    /// Threads that serve requests; one per core when not said.
+    /// The number of runtime worker threads. `None` means one per core.
     pub(crate) worker_threads: Option<usize>,
-    /// The settings that the sources gave, the weakest source first.
-    pub(crate) given: Vec<Given>,
-    /// Sentences for the operator about settings that are allowed and risky.
+    /// All explicitly set values, from lowest to highest precedence.
+    pub(crate) values: Vec<SettingValue>,
+    /// Warnings about settings that are valid but risky.
     pub(crate) warnings: Vec<String>,
 }
 
-/// Merges a file, if any, with what flags and environment give.
-pub(crate) fn load(file: Option<&Path>, given: &[Given]) -> Result<Loaded, String> {
-    let mut draft = Draft::default();
-    let in_file = file.map(read_file).transpose()?.unwrap_or_default();
-    let given = [&in_file, given].concat();
-    for Given { setting, value, origin, .. } in &given {
-        (setting.set)(&mut draft, value).map_err(|problem| unusable(origin, value, &problem))?;
+/// Loads `file`, if any, applies `values` from flags and the environment over it, and validates the
+/// result.
+pub(crate) fn load(file: Option<&Path>, values: &[SettingValue]) -> Result<LoadedConfig, String> {
+    let mut draft = ConfigDraft::default();
+    let file_values = file.map(read_config_file).transpose()?.unwrap_or_default();
+    // Later values overwrite earlier ones. The file's values are applied first, so that flags and
+    // environment variables override them.
+    let values = [&file_values, values].concat();
+    for SettingValue { setting, value, origin, .. } in &values {
+        (setting.set)(&mut draft, value)
+            .map_err(|reason| invalid_value_error(origin, value, &reason))?;
     }
-    let replication = replication(&draft);
-    let Draft { mut config, name, log, worker_threads, .. } = draft;
+    let replication = user_specified_replication(&draft);
+    let ConfigDraft { mut config, name, log, worker_threads, .. } = draft;
     config.replication = replication;
     config.name = name.unwrap_or_else(|| format!("node-{}", config.peer_listen.port()));
-    let memory = *config.memory.get_or_insert_with(|| share_of_memory(1));
-    let not_given = SHARES.iter().filter(|it| given.iter().all(|g| g.setting.name != it.setting));
-    not_given.for_each(|share| (share.set)(&mut config, memory));
-    let mut warnings = validate::check(&config).map_err(|problem| problem + SEE)?;
-    warnings.extend(more_than_the_machine_has(memory));
-    Ok(Loaded { config, log, worker_threads, given, warnings })
+    let memory = *config.memory.get_or_insert_with(|| memory_per_node(1));
+    // Derive the sizes that were not set explicitly from the memory limit.
+    let derived = DERIVED_SETTINGS
+        .iter()
+        .filter(|share| values.iter().all(|value| value.setting.name != share.setting));
+    derived.for_each(|share| (share.set)(&mut config, memory));
+    let mut warnings = validate::check_config(&config).map_err(|reason| reason + HELP_HINT)?;
+    warnings.extend(warning_if_exceeds_machine_memory(memory));
+    Ok(LoadedConfig { config, log, worker_threads, values, warnings })
 }
 
-fn unusable(origin: &str, value: &str, problem: &str) -> String {
-    format!("{origin} is {value:?}: {problem}{SEE}")
+fn invalid_value_error(origin: &str, value: &str, reason: &str) -> String {
+    format!("{origin} is {value:?}: {reason}{HELP_HINT}")
 }
 
-/// N, R and W when any of them is given: N by default as always, R and W by default majorities.
-fn replication(draft: &Draft) -> Option<Replication> {
-    draft.factor.or(draft.read_quorum).or(draft.write_quorum)?;
-    let factor = draft.factor.unwrap_or(Replication::default().factor);
-    let quorum = |given: Option<u32>| given.unwrap_or(majority(factor));
+/// Returns the replication factor (N) and the read and write quorums (R and W), or `None` if the
+/// user set none of them. If N is unset, it takes its default. If R or W is unset, it is a majority
+/// of N.
+fn user_specified_replication(draft: &ConfigDraft) -> Option<Replication> {
+    draft.replication_factor.or(draft.read_quorum).or(draft.write_quorum)?;
+    let factor = draft.replication_factor.unwrap_or(Replication::default().factor);
+    let quorum = |value: Option<u32>| value.unwrap_or(majority_size(factor));
     Some(Replication {
         factor,
         read_quorum: quorum(draft.read_quorum),
@@ -96,91 +107,102 @@ fn replication(draft: &Draft) -> Option<Replication> {
     })
 }
 
-fn read_file(path: &Path) -> Result<Vec<Given>, String> {
-    let shown = path.display();
+fn read_config_file(path: &Path) -> Result<Vec<SettingValue>, String> {
+    let file = path.display();
     let text = std::fs::read_to_string(path)
-        .map_err(|error| format!("cannot read the configuration file {shown}: {error}"))?;
+        .map_err(|error| format!("cannot read the configuration file {file}: {error}"))?;
     let table: toml::Table = toml::from_str(&text).map_err(|error: toml::de::Error| {
         let line = error.span().map_or(1, |span| 1 + text[..span.start].matches('\n').count());
-        format!("{shown}, line {line}: not valid TOML: {}", error.message())
+        format!("{file}, line {line}: invalid TOML: {}", error.message())
     })?;
-    let mut given = Vec::new();
-    gather(path, "", &table, &mut given)?;
-    Ok(given)
+    let mut values = Vec::new();
+    collect_settings(path, "", &table, &mut values)?;
+    Ok(values)
 }
 
-/// Collects the settings of one table, and of the tables of sections in it.
-fn gather(
+/// Appends the settings found in the TOML `table` to `values`. At the top level (`section` is
+/// empty), also collects the settings of each section table, such as `[ring]`.
+fn collect_settings(
     path: &Path,
     section: &str,
     table: &toml::Table,
-    given: &mut Vec<Given>,
+    values: &mut Vec<SettingValue>,
 ) -> Result<(), String> {
     let is_section = |name: &str| settings::all().any(|setting| setting.section == name);
     for (key, value) in table {
         let name = key.replace('_', "-");
         let found = settings::all().find(|s| s.section == section && s.name == name);
         match (found, value) {
-            (Some(setting), value) => given.push(from_file(path, setting, value)?),
+            (Some(setting), value) => values.push(setting_value_from_toml(path, setting, value)?),
             (None, toml::Value::Table(inner)) if section.is_empty() && is_section(&name) => {
-                gather(path, &name, inner, given)?;
+                collect_settings(path, &name, inner, values)?;
             }
-            (None, _) => return Err(unknown(path, section, key)),
+            (None, _) => return Err(unknown_key_error(path, section, key)),
         }
     }
     Ok(())
 }
 
-fn from_file(path: &Path, setting: &'static Setting, value: &toml::Value) -> Result<Given, String> {
-    let origin = format!("{}: {}", path.display(), setting.path());
-    match plain_text(value, setting.is_list()) {
-        Some(value) => Ok(Given { setting, value, source: Source::File, origin }),
+fn setting_value_from_toml(
+    path: &Path,
+    setting: &'static Setting,
+    value: &toml::Value,
+) -> Result<SettingValue, String> {
+    let origin = format!("{}: {}", path.display(), setting.toml_path());
+    match to_flag_syntax(value, setting.is_list()) {
+        Some(value) => Ok(SettingValue { setting, value, source: SettingSource::File, origin }),
         None => {
-            let problem = format!("give one value: {}", setting.placeholder);
-            Err(unusable(&origin, &format!("a TOML {}", value.type_str()), &problem))
+            let kind = value.type_str();
+            let placeholder = setting.placeholder;
+            Err(format!("{origin} is a TOML {kind}; expected a single value ({placeholder})"))
         }
     }
 }
 
-/// A TOML value as a flag would have it.
-fn plain_text(value: &toml::Value, is_list: bool) -> Option<String> {
+/// Converts a TOML value to the string that would be passed to the equivalent command-line flag.
+/// Returns `None` for TOML types that no flag can express.
+fn to_flag_syntax(value: &toml::Value, is_list: bool) -> Option<String> {
     match value {
         toml::Value::String(text) => Some(text.clone()),
         toml::Value::Integer(number) => Some(number.to_string()),
         toml::Value::Float(number) => Some(number.to_string()),
-        toml::Value::Boolean(switch) => Some(switch.to_string()),
+        toml::Value::Boolean(flag) => Some(flag.to_string()),
         toml::Value::Array(items) if is_list => {
             let items: Option<Vec<String>> =
-                items.iter().map(|item| plain_text(item, false)).collect();
+                items.iter().map(|item| to_flag_syntax(item, false)).collect();
             items.map(|items| items.join(","))
         }
         _ => None,
     }
 }
 
-fn unknown(path: &Path, section: &str, key: &str) -> String {
+/// Builds the error message for an unknown key in the configuration file. If the key is a setting
+/// from another section, the message names that section. Otherwise it lists the valid keys.
+fn unknown_key_error(path: &Path, section: &str, key: &str) -> String {
     let name = key.replace('_', "-");
-    let advice = match settings::all().find(|setting| setting.name == name) {
+    let hint = match settings::all().find(|setting| setting.name == name) {
         Some(setting) if setting.section.is_empty() => {
-            format!("{name} stands at the top, before any table")
+            format!("{name} belongs at the top level, before any table")
         }
-        Some(setting) => format!("{name} stands in the table [{}]", setting.section),
-        None => nearby(section),
+        Some(setting) => format!("{name} belongs in the table [{}]", setting.section),
+        None => describe_valid_keys(section),
     };
     let key = if section.is_empty() { key.to_owned() } else { format!("{section}.{key}") };
-    format!("{}: there is no setting {key:?}; {advice}{SEE}", path.display())
+    format!("{}: unknown setting {key:?}; {hint}{HELP_HINT}", path.display())
 }
 
-/// The names that a table may hold, in words.
-fn nearby(section: &str) -> String {
+/// Returns a sentence that lists the valid keys of the TOML table `section`, for use in an error
+/// message.
+fn describe_valid_keys(section: &str) -> String {
     let in_section = settings::all().filter(|setting| setting.section == section);
     let mut names: Vec<String> = in_section.map(|setting| setting.name.to_owned()).collect();
     let tables =
         settings::all().filter(|setting| section.is_empty() && !setting.section.is_empty());
     names.extend(tables.map(|setting| format!("[{}]", setting.section)));
     names.dedup();
-    let place = if section.is_empty() { "at the top" } else { "here" };
-    format!("{place} are: {}", names.join(", "))
+    let label =
+        if section.is_empty() { "valid top-level keys" } else { "valid keys in this table" };
+    format!("{label} are: {}", names.join(", "))
 }
 
 #[cfg(test)]

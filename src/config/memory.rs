@@ -1,64 +1,75 @@
-//! One number for a node's memory, and the share that each table, queue and cache gets of it.
+//! Derives the sizes of memtables, queues and caches from the single `--memory` limit.
 //!
-//! The shares are smaller than the whole, because the settings count bytes of rows: a small row
-//! takes up to three times that in memory, and four tables may wait for the engine. Decision 0034
-//! says how far this holds.
+//! The derived sizes add up to well under the limit, for two reasons. First, the sizes count only
+//! the bytes of rows, but a small row takes up to three times its size in memory. Second, up to
+//! four memtables can be waiting for a flush at once. See
+//! `docs/decisions/0034-single-memory-budget.md` for the limits of this model.
 
 use std::fs;
 use std::path::Path;
 
 use crate::config::Config;
-use crate::config::units::about_size;
+use crate::config::units::human_size;
 
 const MIB: u64 = 1 << 20;
 
-/// The least memory with which a node works.
-pub(super) const MEMORY_BYTES_MIN: u64 = 256 * MIB;
+/// The minimum memory limit of a node.
+pub(super) const MIN_MEMORY_BYTES: u64 = 256 * MIB;
 
-/// The memory of a machine that does not tell how much it has.
-const MACHINE_BYTES_UNKNOWN: u64 = 4096 * MIB;
+/// The assumed machine memory if it cannot be determined.
+const FALLBACK_MACHINE_BYTES: u64 = 4096 * MIB;
 
-/// A setting that follows `--memory`, unless it is given.
-pub(super) struct Share {
+/// A setting whose default is derived from `--memory`.
+pub(super) struct DerivedSetting {
     pub(super) setting: &'static str,
-    /// Sets it by the node's memory.
+    /// Sets this setting in the configuration to the value derived from the given memory limit, in
+    /// bytes.
     pub(super) set: fn(&mut Config, u64),
 }
 
-/// The defaults are the most that each gets, as more makes no node faster. Only the cache grows on.
-pub(super) const SHARES: [Share; 7] = [
-    Share {
-        setting: "memtable-bytes-max",
-        set: |config, memory| lower(&mut config.storage.memtable_bytes_max, memory / 32),
+/// The settings whose defaults are derived from `--memory`.
+///
+/// Each derived value is capped at the setting's fixed default in [`Config`], because larger values
+/// do not improve performance. The exception is the engine cache, which keeps growing with the
+/// memory limit.
+pub(super) const DERIVED_SETTINGS: [DerivedSetting; 7] = [
+    DerivedSetting {
+        setting: "max-memtable-size",
+        set: |config, memory| lower_limit_to(&mut config.storage.max_memtable_bytes, memory / 32),
     },
-    Share {
-        setting: "wal-queue-bytes-max",
+    DerivedSetting {
+        setting: "max-wal-queue-size",
         set: |config, memory| {
-            let row = config.limits.value_bytes_max.saturating_add(config.limits.key_bytes_max);
+            // The WAL queue must be able to hold at least two rows of the maximum size.
+            let row = config.limits.max_value_bytes.saturating_add(config.limits.max_key_bytes);
             let bytes = (memory / 32).max((row as u64).saturating_mul(2));
-            lower(&mut config.storage.wal_queue_bytes_max, bytes);
+            lower_limit_to(&mut config.storage.max_wal_queue_bytes, bytes);
         },
     },
-    Share {
-        setting: "pending-bytes-max",
-        set: |config, memory| lower(&mut config.limits.pending_bytes_max, memory / 16),
+    DerivedSetting {
+        setting: "max-pending-bytes",
+        set: |config, memory| lower_limit_to(&mut config.limits.max_pending_bytes, memory / 16),
     },
-    Share {
-        setting: "watch-history-bytes-max",
-        set: |config, memory| lower(&mut config.groups.watch_history.bytes_max, memory / 64),
-    },
-    Share {
-        setting: "connections-max",
-        set: |config, memory| lower(&mut config.limits.connections_max, memory / (256 << 10)),
-    },
-    Share {
-        setting: "requests-in-flight-max",
+    DerivedSetting {
+        setting: "max-watch-history-size",
         set: |config, memory| {
-            lower(&mut config.limits.requests_in_flight_max, memory / (256 << 10))
+            lower_limit_to(&mut config.groups.watch_history.max_bytes, memory / 64)
         },
     },
-    Share {
-        setting: "engine-cache-bytes",
+    DerivedSetting {
+        setting: "max-connections",
+        set: |config, memory| {
+            lower_limit_to(&mut config.limits.max_connections, memory / (256 << 10))
+        },
+    },
+    DerivedSetting {
+        setting: "max-requests-in-flight",
+        set: |config, memory| {
+            lower_limit_to(&mut config.limits.max_requests_in_flight, memory / (256 << 10))
+        },
+    },
+    DerivedSetting {
+        setting: "engine-cache-size",
         set: |config, memory| {
             let bytes = (memory / 8).max(memory.saturating_sub(512 * MIB) / 2);
             config.storage.engine_cache_bytes = bytes / MIB * MIB;
@@ -66,39 +77,47 @@ pub(super) const SHARES: [Share; 7] = [
     },
 ];
 
-fn lower(limit: &mut usize, to: u64) {
-    *limit = (*limit).min(usize::try_from(to).unwrap_or(usize::MAX));
+fn lower_limit_to(limit: &mut usize, max: u64) {
+    *limit = (*limit).min(usize::try_from(max).unwrap_or(usize::MAX));
 }
 
-/// The memory of each of so many nodes on this machine: together they take a quarter of it.
-pub(crate) fn share_of_memory(nodes: u64) -> u64 {
-    let machine = machine_bytes(Path::new("/")).unwrap_or(MACHINE_BYTES_UNKNOWN);
-    // Whole steps of the least memory keep all shares round.
-    (machine / 4 / nodes.max(1) / MEMORY_BYTES_MIN).max(1) * MEMORY_BYTES_MIN
+/// Returns the default memory limit per node when `nodes` nodes share this machine. Together, the
+/// nodes use about a quarter of the machine's memory.
+pub(crate) fn memory_per_node(nodes: u64) -> u64 {
+    let machine = machine_memory_bytes(Path::new("/")).unwrap_or(FALLBACK_MACHINE_BYTES);
+    // Round down to a multiple of `MIN_MEMORY_BYTES`, so that the sizes derived from the limit are
+    // round numbers.
+    (machine / 4 / nodes.max(1) / MIN_MEMORY_BYTES).max(1) * MIN_MEMORY_BYTES
 }
 
-/// A warning if the caches of a node with so much memory would outgrow this machine.
-pub(super) fn more_than_the_machine_has(memory: u64) -> Option<String> {
-    let machine = machine_bytes(Path::new("/")).filter(|machine| memory > *machine)?;
-    let memory = about_size(memory);
-    let machine = about_size(machine);
-    Some(format!("memory is {memory}, but this process can have {machine}: it may be killed"))
+/// Returns a warning if `memory` exceeds what the machine or cgroup provides.
+pub(super) fn warning_if_exceeds_machine_memory(memory: u64) -> Option<String> {
+    let machine = machine_memory_bytes(Path::new("/")).filter(|machine| memory > *machine)?;
+    let memory = human_size(memory);
+    let machine = human_size(machine);
+    Some(format!(
+        "memory is {memory}, but this process is limited to {machine} and may be killed; lower \
+         --memory"
+    ))
 }
 
-/// The machine's memory, or the lowest limit of this process's control groups.
-fn machine_bytes(root: &Path) -> Option<u64> {
+/// Returns the machine's memory, or the lowest cgroup limit of this process if that is smaller.
+fn machine_memory_bytes(root: &Path) -> Option<u64> {
     let read = |path: &Path| fs::read_to_string(root.join(path)).unwrap_or_default();
     let first_number = |text: &str| text.split_whitespace().next()?.parse::<u64>().ok();
     let memory = read(Path::new("proc/meminfo"));
     let total = first_number(memory.split_once("MemTotal:")?.1)?.saturating_mul(1024);
     let groups = read(Path::new("proc/self/cgroup"));
     let limits = groups.lines().filter_map(|line| {
-        let (folder, file, group) = match line.split_once(':')?.1.split_once(":/")? {
+        // Lines have the form `ID:CONTROLLER:/PATH`. The controller is empty in cgroup v2.
+        let (dir, file, group) = match line.split_once(':')?.1.split_once(":/")? {
             ("", group) => ("sys/fs/cgroup", "memory.max", group),
             ("memory", group) => ("sys/fs/cgroup/memory", "memory.limit_in_bytes", group),
             _ => return None,
         };
-        let files = Path::new(group).ancestors().map(|it| Path::new(folder).join(it).join(file));
+        // The limit of any ancestor cgroup also applies.
+        let files =
+            Path::new(group).ancestors().map(|ancestor| Path::new(dir).join(ancestor).join(file));
         files.filter_map(|file| first_number(&read(&file))).min()
     });
     limits.chain([total]).min()
@@ -110,7 +129,7 @@ mod tests {
     use crate::config::{settings, validate};
 
     #[test]
-    fn the_machine_has_the_least_of_its_memory_and_the_limits_above_the_process() {
+    fn machine_memory_respects_cgroup_limits() {
         let v2 = "0::/a/b\n";
         let v1 = "5:cpu:/c\n4:memory:/a\n";
         let cases = [
@@ -123,27 +142,27 @@ mod tests {
         ];
         for (groups, file, limit, expected) in cases {
             let root = tempfile::tempdir().unwrap();
-            assert_eq!(machine_bytes(root.path()), None);
+            assert_eq!(machine_memory_bytes(root.path()), None);
             let total = ("proc/meminfo", "MemTotal:  8388608 kB\nMemFree: 1 kB\n");
             for (path, text) in [total, ("proc/self/cgroup", groups), (file, limit)] {
                 let path = root.path().join(path);
                 fs::create_dir_all(path.parent().unwrap()).unwrap();
                 fs::write(path, text).unwrap();
             }
-            assert_eq!(machine_bytes(root.path()), Some(expected), "{file}");
+            assert_eq!(machine_memory_bytes(root.path()), Some(expected), "{file}");
         }
     }
 
     #[test]
-    fn the_shares_of_any_memory_are_settings_that_fit_together() {
-        for memory in [MEMORY_BYTES_MIN, 1_000_000_007, 1 << 40, u64::MAX] {
+    fn settings_derived_from_memory_limit_are_always_valid() {
+        for memory in [MIN_MEMORY_BYTES, 1_000_000_007, 1 << 40, u64::MAX] {
             let mut config = Config { name: "n".into(), memory: Some(memory), ..Config::default() };
-            config.limits.value_bytes_max = 16 << 20;
-            for Share { setting, set } in &SHARES {
+            config.limits.max_value_bytes = 16 << 20;
+            for DerivedSetting { setting, set } in &DERIVED_SETTINGS {
                 assert!(settings::all().any(|known| known.name == *setting), "{setting}");
                 set(&mut config, memory);
             }
-            assert_eq!(validate::check(&config), Ok(Vec::new()), "{memory}");
+            assert_eq!(validate::check_config(&config), Ok(Vec::new()), "{memory}");
         }
     }
 }

@@ -1,199 +1,231 @@
-//! The settings of a running node: their values, their sources, and changes by operators.
+//! Shows and changes the settings of a running node.
 //!
-//! A change is parsed and validated like a flag, together with all other settings. It stays in
-//! memory and ends with the process (docs/decisions/0030).
+//! A new value is parsed like a command-line flag and validated together with all other settings.
+//! The change is kept only in memory, so it is lost on restart (see `docs/decisions/`, record
+//! 0030).
 
 use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
 
 use crate::config::live::LiveSettings;
-use crate::config::load::{Given, Loaded, Source};
-use crate::config::settings::{self, Draft, LOG_LEVEL_NAME, Setting};
-use crate::config::{ALIKE, Config, validate};
+use crate::config::load::{LoadedConfig, SettingSource, SettingValue};
+use crate::config::settings::{self, ConfigDraft, LOG_LEVEL_NAME, Setting};
+use crate::config::{CLUSTER_WIDE_SETTINGS, Config, validate};
 
-/// Bytes of a setting's name or value in a change. Errors and logs repeat both.
-const TEXT_BYTES_MAX: usize = 256;
+/// Maximum length of a setting's name or value in a request. Both are echoed in errors and logs.
+const MAX_TEXT_BYTES: usize = 256;
 
-/// Replaces the filter of the process's log; `None` restores the filter from the start.
-pub(crate) type SetLogLevel = Box<dyn Fn(Option<&str>) -> Result<(), String> + Send + Sync>;
+/// A callback that replaces the log filter of the process. Passing `None` restores the filter that
+/// was in effect at startup.
+pub(crate) type LogLevelSetter = Box<dyn Fn(Option<&str>) -> Result<(), String> + Send + Sync>;
 
-/// One setting as operators see it.
+/// A setting's current state, as shown to operators.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct SettingView {
     pub(crate) name: &'static str,
-    /// Empty when the setting has no value. Never a secret.
+    /// The current value as text, with secrets masked. Empty if the setting has no value.
     pub(crate) value: String,
-    pub(crate) source: Source,
-    /// The flag, the variable, or the file and its key; empty for other sources.
+    pub(crate) source: SettingSource,
+    /// The flag, environment variable or file key that supplied the value. Empty if the value is
+    /// the default or was changed at runtime.
     pub(crate) origin: String,
-    /// The value with which the node started.
+    /// The value at startup.
     pub(crate) start_value: String,
     pub(crate) can_change: bool,
 }
 
-/// The reason why a change is refused.
+/// The reason why a settings request was rejected.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Refused {
-    /// The part of the request that is at fault: `name` or `value`.
+pub(crate) struct SettingError {
+    /// The invalid request field: `name` or `value`.
     pub(crate) field: &'static str,
-    pub(crate) problem: String,
+    pub(crate) reason: String,
 }
 
-/// Values that operators have set, by the name of their setting.
-type Changes = BTreeMap<&'static str, String>;
+/// Values set at runtime, by setting name.
+type RuntimeChanges = BTreeMap<&'static str, String>;
 
+/// A node's startup settings, with the changes made to them at runtime.
 pub(crate) struct RunningSettings {
-    start: Draft,
-    /// The settings that were given at the start; of two for one setting the later one holds.
-    given: Vec<Given>,
-    changes: Mutex<Changes>,
-    set_log_level: SetLogLevel,
+    startup_config: ConfigDraft,
+    /// The values that were set explicitly at startup. If a setting appears more than once, its
+    /// last value takes precedence.
+    values: Vec<SettingValue>,
+    changes: Mutex<RuntimeChanges>,
+    set_log_level: LogLevelSetter,
 }
 
 impl RunningSettings {
-    /// The settings of a node that has started with `config`, which was made from `loaded`.
-    pub(crate) fn new(loaded: Loaded, config: &Config, set_log_level: SetLogLevel) -> Self {
-        let Loaded { config: mut start, log, worker_threads, given, .. } = loaded;
-        // A node lowers connections-max where it may open few files.
-        start.limits.connections_max = config.limits.connections_max;
-        let start = Draft {
+    /// Creates the settings of a running node. `loaded` is the configuration as the operator gave
+    /// it, and `config` is the same configuration after the adjustments that the node makes at
+    /// startup.
+    pub(crate) fn new(
+        loaded: LoadedConfig,
+        config: &Config,
+        set_log_level: LogLevelSetter,
+    ) -> Self {
+        let LoadedConfig { config: mut start, log, worker_threads, values, .. } = loaded;
+        // The node lowers max-connections at startup if its open file limit is too low.
+        start.limits.max_connections = config.limits.max_connections;
+        let startup_config = ConfigDraft {
             name: Some(start.name.clone()),
-            factor: start.replication.map(|it| it.factor),
-            read_quorum: start.replication.map(|it| it.read_quorum),
-            write_quorum: start.replication.map(|it| it.write_quorum),
+            replication_factor: start.replication.map(|replication| replication.factor),
+            read_quorum: start.replication.map(|replication| replication.read_quorum),
+            write_quorum: start.replication.map(|replication| replication.write_quorum),
             config: start,
             log,
             worker_threads,
         };
-        RunningSettings { start, given, changes: Mutex::default(), set_log_level }
+        RunningSettings { startup_config, values, changes: Mutex::default(), set_log_level }
     }
 
-    /// The setting of this name, or all settings.
-    pub(crate) fn show(&self, name: Option<&str>) -> Result<Vec<SettingView>, Refused> {
-        let shown = match name {
-            Some(name) => vec![named(name)?],
+    /// Returns the setting called `name`, or all settings if `name` is `None`.
+    pub(crate) fn setting_views(
+        &self,
+        name: Option<&str>,
+    ) -> Result<Vec<SettingView>, SettingError> {
+        let selected = match name {
+            Some(name) => vec![find_setting(name)?],
             None => settings::all().collect(),
         };
         let changes = self.changes.lock();
-        let draft = self.draft(&changes)?;
-        Ok(shown.into_iter().map(|setting| self.view(setting, &draft, &changes)).collect())
+        let draft = self.config_with_changes(&changes)?;
+        Ok(selected
+            .into_iter()
+            .map(|setting| self.setting_view(setting, &draft, &changes))
+            .collect())
     }
 
-    /// Gives a setting a value, or without one its value from the start. Returns the setting as it
-    /// is now, and its value before. A refused change has no effect.
-    pub(crate) fn change(
+    /// Sets a setting, or resets it to its startup value if `value` is `None`.
+    ///
+    /// Returns the updated setting and its previous value. A rejected change has no effect.
+    pub(crate) fn set_or_reset(
         &self,
         name: &str,
         value: Option<&str>,
         live: &LiveSettings,
-    ) -> Result<(SettingView, String), Refused> {
-        let setting = changeable(name)?;
+    ) -> Result<(SettingView, String), SettingError> {
+        let setting = find_dynamic_setting(name)?;
         let mut changes = self.changes.lock();
-        let before = (setting.show)(&self.draft(&changes)?);
-        let mut wanted = changes.clone();
+        let previous = (setting.show)(&self.config_with_changes(&changes)?);
+        // Work on a copy of the map of runtime changes. The copy replaces the original only after
+        // every fallible step has succeeded, so that a rejected change has no effect.
+        let mut proposed = changes.clone();
         match value {
-            Some(value) => wanted.insert(setting.name, bounded("value", value)?.to_owned()),
-            None => wanted.remove(setting.name),
+            Some(value) => proposed.insert(setting.name, check_length("value", value)?.to_owned()),
+            None => proposed.remove(setting.name),
         };
-        let draft = self.draft(&wanted)?;
-        validate::check(&draft.config).map_err(bad_value)?;
+        let draft = self.config_with_changes(&proposed)?;
+        validate::check_config(&draft.config).map_err(invalid_value_error)?;
         if setting.name == LOG_LEVEL_NAME {
-            (self.set_log_level)(value).map_err(bad_value)?;
+            (self.set_log_level)(value).map_err(invalid_value_error)?;
         }
         live.update(&draft.config);
-        *changes = wanted;
-        Ok((self.view(setting, &draft, &changes), before))
+        *changes = proposed;
+        Ok((self.setting_view(setting, &draft, &changes), previous))
     }
 
-    /// The configuration from the start, with these changes.
-    fn draft(&self, changes: &Changes) -> Result<Draft, Refused> {
-        let mut draft = self.start.clone();
+    /// Returns the startup configuration with `changes` applied.
+    fn config_with_changes(&self, changes: &RuntimeChanges) -> Result<ConfigDraft, SettingError> {
+        let mut draft = self.startup_config.clone();
         for (name, value) in changes {
-            let unreadable = |problem| bad_value(format!("{name} is {value:?}: {problem}"));
-            (named(name)?.set)(&mut draft, value).map_err(unreadable)?;
+            let invalid = |reason| invalid_value_error(format!("{name} is {value:?}: {reason}"));
+            (find_setting(name)?.set)(&mut draft, value).map_err(invalid)?;
         }
         Ok(draft)
     }
 
-    fn view(&self, setting: &'static Setting, draft: &Draft, changes: &Changes) -> SettingView {
-        let given = self.given.iter().rfind(|given| given.setting.name == setting.name);
-        let (source, origin) = match given {
-            _ if changes.contains_key(setting.name) => (Source::Changed, String::new()),
-            Some(given) => (given.source, given.origin.clone()),
-            None => (Source::Default, String::new()),
+    fn setting_view(
+        &self,
+        setting: &'static Setting,
+        draft: &ConfigDraft,
+        changes: &RuntimeChanges,
+    ) -> SettingView {
+        let value = self.values.iter().rfind(|value| value.setting.name == setting.name);
+        let (source, origin) = match value {
+            _ if changes.contains_key(setting.name) => {
+                (SettingSource::ChangedAtRuntime, String::new())
+            }
+            Some(value) => (value.source, value.origin.clone()),
+            None => (SettingSource::Default, String::new()),
         };
         SettingView {
             name: setting.name,
             value: (setting.show)(draft),
             source,
             origin,
-            start_value: (setting.show)(&self.start),
+            start_value: (setting.show)(&self.startup_config),
             can_change: setting.can_change(),
         }
     }
 }
 
-/// Whether this names a setting that can change.
-pub(crate) fn can_change(name: &str) -> bool {
-    changeable(name).is_ok()
+/// Returns whether `name` is a setting that can be changed while the node is running.
+pub(crate) fn is_changeable_at_runtime(name: &str) -> bool {
+    find_dynamic_setting(name).is_ok()
 }
 
-/// The setting of a name, which may be written as in a file: with its table, and with `_`.
-fn named(name: &str) -> Result<&'static Setting, Refused> {
-    let dashed = bounded("name", name)?.replace('_', "-");
-    let found = settings::all().find(|it| it.name == dashed || it.path() == dashed);
-    let problem = || format!("there is no setting {name:?}; `coterie config show` lists them all");
-    found.ok_or_else(|| Refused { field: "name", problem: problem() })
+/// Looks up a setting. Also accepts the TOML spelling, with a section prefix or underscores.
+fn find_setting(name: &str) -> Result<&'static Setting, SettingError> {
+    let dashed = check_length("name", name)?.replace('_', "-");
+    let found =
+        settings::all().find(|setting| setting.name == dashed || setting.toml_path() == dashed);
+    let reason =
+        || format!("unknown setting {name:?}; run `coterie config show` to list the settings");
+    found.ok_or_else(|| SettingError { field: "name", reason: reason() })
 }
 
-fn changeable(name: &str) -> Result<&'static Setting, Refused> {
-    let setting = named(name)?;
+/// Looks up a setting and checks that it can be changed at runtime.
+fn find_dynamic_setting(name: &str) -> Result<&'static Setting, SettingError> {
+    let setting = find_setting(name)?;
     if setting.can_change() {
         return Ok(setting);
     }
-    let others: Vec<&str> =
+    let dynamic: Vec<&str> =
         settings::all().filter(|it| it.can_change()).map(|it| it.name).collect();
     let name = setting.name;
-    let reason = why_fixed(setting);
-    let others = others.join(", ");
-    let problem =
-        format!("{name} cannot change while the node runs: {reason}. These can: {others}");
-    Err(Refused { field: "name", problem })
+    let explanation = reason_not_changeable(setting);
+    let dynamic = dynamic.join(", ");
+    let reason =
+        format!("{name} cannot be changed at runtime: {explanation}. Dynamic settings: {dynamic}");
+    Err(SettingError { field: "name", reason })
 }
 
-/// The reason why a setting cannot change, and the way to another value.
-fn why_fixed(setting: &Setting) -> &'static str {
+/// Returns the part of an error message that explains why `setting` cannot be changed at runtime,
+/// and how to change it instead.
+fn reason_not_changeable(setting: &Setting) -> &'static str {
     match setting.name {
-        "partitions" => "it is fixed for good when the cluster is founded",
+        "partitions" => "it is fixed permanently when the cluster is bootstrapped",
         "replication-factor" | "read-quorum" | "write-quorum" => {
-            "it belongs to a keyspace, so use `coterie keyspace alter`"
+            "it is a keyspace property; use `coterie keyspace alter`"
         }
-        name if ALIKE.contains(&name) => {
-            "all nodes must agree on it, so restart each with the new value"
+        name if CLUSTER_WIDE_SETTINGS.contains(&name) => {
+            "it must match on all nodes; restart each node with the new value"
         }
         name if setting.section == "tls"
             || name.starts_with("audit-")
             || name.contains("key-file") =>
         {
-            "it guards the node, so it takes a restart with the new value"
+            "it is a security setting; restart the node with the new value"
         }
-        _ => "the node reads it once at its start, so restart the node with the new value",
+        _ => "it is read only at startup; restart the node with the new value",
     }
 }
 
-fn bounded<'a>(field: &'static str, text: &'a str) -> Result<&'a str, Refused> {
+/// Returns `text`, or an error for `field` if the text is longer than `MAX_TEXT_BYTES`.
+fn check_length<'a>(field: &'static str, text: &'a str) -> Result<&'a str, SettingError> {
     match text.len() {
-        0..=TEXT_BYTES_MAX => Ok(text),
-        got => {
-            let problem = format!("has {got} bytes; give at most {TEXT_BYTES_MAX}");
-            Err(Refused { field, problem })
+        0..=MAX_TEXT_BYTES => Ok(text),
+        len => {
+            let reason = format!("is {len} bytes long, but the maximum is {MAX_TEXT_BYTES}");
+            Err(SettingError { field, reason })
         }
     }
 }
 
-fn bad_value(problem: String) -> Refused {
-    Refused { field: "value", problem }
+fn invalid_value_error(reason: String) -> SettingError {
+    SettingError { field: "value", reason }
 }
 
 #[cfg(test)]
@@ -203,78 +235,99 @@ mod tests {
     use super::*;
     use crate::config::load::load;
 
-    fn started(flags: &[(&str, &str)]) -> (RunningSettings, LiveSettings) {
-        let flag = |(name, value): &(&str, &str)| Given {
-            setting: named(name).expect("a setting"),
+    fn settings_from_flags(flags: &[(&str, &str)]) -> (RunningSettings, LiveSettings) {
+        let flag = |(name, value): &(&str, &str)| SettingValue {
+            setting: find_setting(name).expect("a setting"),
             value: (*value).to_owned(),
-            source: Source::Flag,
+            source: SettingSource::Flag,
             origin: format!("--{name}"),
         };
         let loaded = load(None, &flags.iter().map(flag).collect::<Vec<_>>()).expect("loads");
         let config = loaded.config.clone();
-        (RunningSettings::new(loaded, &config, Box::new(|_| Ok(()))), LiveSettings::of(&config))
+        (
+            RunningSettings::new(loaded, &config, Box::new(|_| Ok(()))),
+            LiveSettings::from_config(&config),
+        )
     }
 
-    fn shown(settings: &RunningSettings, name: &str) -> (String, Source) {
-        let view = settings.show(Some(name)).expect("a setting").remove(0);
+    fn value_and_source(settings: &RunningSettings, name: &str) -> (String, SettingSource) {
+        let view = settings.setting_views(Some(name)).expect("a setting").remove(0);
         (view.value, view.source)
     }
 
     #[test]
-    fn a_change_holds_until_it_is_reset_to_the_value_from_the_start() {
-        let (settings, live) = started(&[("hint-window", "1h")]);
-        let (_, before) = settings.change("hints.hint_window", Some("120m"), &live).unwrap();
-        settings.change("watches-max", Some("3"), &live).unwrap();
-        assert_eq!((before.as_str(), live.hint_window.get().as_secs()), ("1h", 7200));
-        assert_eq!(shown(&settings, "hint-window"), ("2h".to_owned(), Source::Changed));
-        settings.change("hint-window", None, &live).unwrap();
-        assert_eq!(shown(&settings, "hint-window"), ("1h".to_owned(), Source::Flag));
-        assert_eq!((live.hint_window.get().as_secs(), live.watches_max.get()), (3600, 3));
+    fn changed_setting_applies_until_it_is_reset() {
+        let (settings, live) = settings_from_flags(&[("hint-window", "1h")]);
+        let (_, previous) =
+            settings.set_or_reset("hints.hint_window", Some("120m"), &live).unwrap();
+        settings.set_or_reset("max-watches", Some("3"), &live).unwrap();
+        assert_eq!((previous.as_str(), live.hint_window.get().as_secs()), ("1h", 7200));
+        assert_eq!(
+            value_and_source(&settings, "hint-window"),
+            ("2h".to_owned(), SettingSource::ChangedAtRuntime)
+        );
+        settings.set_or_reset("hint-window", None, &live).unwrap();
+        assert_eq!(
+            value_and_source(&settings, "hint-window"),
+            ("1h".to_owned(), SettingSource::Flag)
+        );
+        assert_eq!((live.hint_window.get().as_secs(), live.max_watches.get()), (3600, 3));
     }
 
     #[test]
-    fn each_setting_that_can_change_reaches_one_live_value() {
+    fn each_dynamic_setting_updates_one_live_value() {
         for name in LiveSettings::NAMES {
-            let (settings, live) = started(&[]);
-            let value = if named(name).unwrap().placeholder == "DURATION" { "7s" } else { "7" };
-            let before = format!("{live:#?}");
-            settings.change(name, Some(value), &live).unwrap();
+            let (settings, live) = settings_from_flags(&[]);
+            let value =
+                if find_setting(name).unwrap().placeholder == "DURATION" { "7s" } else { "7" };
+            let previous = format!("{live:#?}");
+            settings.set_or_reset(name, Some(value), &live).unwrap();
             let after = format!("{live:#?}");
-            let differing = before.lines().zip(after.lines()).filter(|(a, b)| a != b);
+            let differing = previous.lines().zip(after.lines()).filter(|(a, b)| a != b);
             assert_eq!(differing.count(), 1, "{name}");
         }
     }
 
     #[test]
-    fn a_refused_change_says_why_and_changes_nothing() {
-        let (settings, live) = started(&[]);
-        let before = settings.show(None);
+    fn rejected_change_has_reason_and_no_effect() {
+        let (settings, live) = settings_from_flags(&[]);
+        let previous = settings.setting_views(None);
         let long = "9".repeat(300);
-        for (name, value, told) in [
-            ("hint-window", "soon", "hint-window is \"soon\": a duration is"),
-            ("hint-window", "7h", "give more than hint-window (7h)"),
-            ("hint-window", &long, "has 300 bytes; give at most 256"),
-            ("request-timeout", "2m", "at most request-timeout-max (1m)"),
-            ("requests-in-flight-max", "0", "give at least 1"),
-            ("read-quorum", "1", "use `coterie keyspace alter`. These can: log-level, transfer-"),
-            ("audit-log", "stderr", "it guards the node"),
-            ("window", "1h", "there is no setting \"window\""),
+        for (name, value, expected) in [
+            ("hint-window", "soon", "hint-window is \"soon\": expected a duration"),
+            ("hint-window", "7h", "must be greater than hint-window (7h)"),
+            ("hint-window", &long, "is 300 bytes long, but the maximum is 256"),
+            ("request-timeout", "2m", "at most max-request-timeout (1m)"),
+            ("max-requests-in-flight", "0", "must be at least 1"),
+            (
+                "read-quorum",
+                "1",
+                "use `coterie keyspace alter`. Dynamic settings: log-level, transfer-",
+            ),
+            ("audit-log", "stderr", "it is a security setting"),
+            ("window", "1h", "unknown setting \"window\""),
         ] {
-            let problem = settings.change(name, Some(value), &live).unwrap_err().problem;
-            assert!(problem.contains(told), "{problem}");
+            let reason = settings.set_or_reset(name, Some(value), &live).unwrap_err().reason;
+            assert!(reason.contains(expected), "{reason}");
         }
-        assert_eq!(settings.show(None), before);
+        assert_eq!(settings.setting_views(None), previous);
         assert_eq!(live.request_timeout.get(), Duration::from_secs(2));
     }
 
     #[test]
-    fn values_are_shown_as_they_hold_but_for_secrets() {
-        let given = [("seeds", "a:1,b:2"), ("replication-factor", "5"), ("join-token", "s3cret")];
-        let (settings, _) = started(&given);
-        assert_eq!(shown(&settings, "seeds"), ("a:1,b:2".to_owned(), Source::Flag));
-        assert_eq!(shown(&settings, "read-quorum"), ("3".to_owned(), Source::Default));
-        assert_eq!(shown(&settings, "name").0, "node-7401");
-        assert_eq!(shown(&settings, "join-token").0, "(hidden)");
-        assert!(!format!("{:?}", settings.show(None)).contains("s3cret"));
+    fn effective_values_are_shown_and_secrets_masked() {
+        let values = [("seeds", "a:1,b:2"), ("replication-factor", "5"), ("join-token", "s3cret")];
+        let (settings, _) = settings_from_flags(&values);
+        assert_eq!(
+            value_and_source(&settings, "seeds"),
+            ("a:1,b:2".to_owned(), SettingSource::Flag)
+        );
+        assert_eq!(
+            value_and_source(&settings, "read-quorum"),
+            ("3".to_owned(), SettingSource::Default)
+        );
+        assert_eq!(value_and_source(&settings, "name").0, "node-7401");
+        assert_eq!(value_and_source(&settings, "join-token").0, "(hidden)");
+        assert!(!format!("{:?}", settings.setting_views(None)).contains("s3cret"));
     }
 }

@@ -1,4 +1,7 @@
-//! Sizes and durations as people write them: `64MiB`, `500ms`, `3h`.
+//! Parsing and formatting of sizes and durations, such as `64MiB`, `500ms` and `3h`.
+//!
+//! The `format_*` functions are exact and round-trip through the parsers. The `human_*` functions
+//! round for display.
 
 use std::time::Duration;
 
@@ -8,29 +11,31 @@ const SIZE_UNITS: [(&str, u64); 5] =
 const DURATION_UNITS_MS: [(&str, u64); 5] =
     [("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1000), ("ms", 1)];
 
-/// Bytes of a size: a plain number, or one with `B`, `KiB`, `MiB`, `GiB` or `TiB`.
+/// Parses a size in bytes: an integer with an optional unit of `B`, `KiB`, `MiB`, `GiB` or `TiB`.
 pub(crate) fn parse_size(text: &str) -> Result<u64, String> {
-    const RIGHT: &str = "a size is bytes, or a whole number with KiB, MiB, GiB or TiB, as in 64MiB";
-    let is_named = |unit: &str, name: &str| {
+    const EXPECTED: &str =
+        "expected a size: an integer with optional KiB, MiB, GiB or TiB, such as 64MiB";
+    let unit_matches = |unit: &str, name: &str| {
         unit.eq_ignore_ascii_case(name) || (unit.is_empty() && name == "B")
     };
-    parse(text, &SIZE_UNITS, is_named).ok_or_else(|| RIGHT.to_owned())
+    parse_with_unit(text, &SIZE_UNITS, unit_matches).ok_or_else(|| EXPECTED.to_owned())
 }
 
-/// A duration: a whole number with `ms`, `s`, `m`, `h` or `d`.
+/// Parses a duration: an integer with a unit of `ms`, `s`, `m`, `h` or `d`.
 pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
-    const RIGHT: &str = "a duration is a whole number with ms, s, m, h or d, as in 500ms or 3h";
-    let ms = parse(text, &DURATION_UNITS_MS, |unit, name| unit == name);
-    ms.map(Duration::from_millis).ok_or_else(|| RIGHT.to_owned())
+    const EXPECTED: &str =
+        "expected a duration: an integer with ms, s, m, h or d, such as 500ms or 3h";
+    let ms = parse_with_unit(text, &DURATION_UNITS_MS, |unit, name| unit == name);
+    ms.map(Duration::from_millis).ok_or_else(|| EXPECTED.to_owned())
 }
 
-/// A size in the largest unit that divides it.
-pub(crate) fn show_size(bytes: u64) -> String {
-    show(bytes, &SIZE_UNITS)
+/// Formats a size in the largest unit that divides it exactly, such as `64MiB`.
+pub(crate) fn format_size(bytes: u64) -> String {
+    format_with_exact_unit(bytes, &SIZE_UNITS)
 }
 
-/// A size for people: rounded to one decimal of the largest unit that is not above it.
-pub(crate) fn about_size(bytes: u64) -> String {
+/// Formats a size in the largest unit that fits, rounded to one decimal: `1.5 KiB`.
+pub(crate) fn human_size(bytes: u64) -> String {
     let (name, factor) =
         SIZE_UNITS.iter().find(|(_, factor)| bytes >= *factor).unwrap_or(&("B", 1));
     if *factor == 1 {
@@ -39,25 +44,28 @@ pub(crate) fn about_size(bytes: u64) -> String {
     format!("{:.1} {name}", bytes as f64 / *factor as f64)
 }
 
-/// A duration in the largest unit that divides it.
-pub(crate) fn show_duration(duration: Duration) -> String {
-    show(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX), &DURATION_UNITS_MS)
+/// Formats a duration in the largest unit that divides it exactly, such as `90s`.
+pub(crate) fn format_duration(duration: Duration) -> String {
+    format_with_exact_unit(
+        u64::try_from(duration.as_millis()).unwrap_or(u64::MAX),
+        &DURATION_UNITS_MS,
+    )
 }
 
-/// A duration for people, in whole units of the largest unit that fits: `350 ms`, `5 min`.
-pub(crate) fn about_duration(duration: Duration) -> String {
-    about_time(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX))
+/// Formats a duration in the largest unit that fits, rounded down: `350 ms`, `5 min`.
+pub(crate) fn human_duration(duration: Duration) -> String {
+    human_millis(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX))
 }
 
-/// Milliseconds for people, as [`about_duration`] shows them.
-pub(crate) fn about_time(ms: u64) -> String {
+/// Formats milliseconds like [`human_duration`].
+pub(crate) fn human_millis(ms: u64) -> String {
     let unit = DURATION_UNITS_MS.iter().find(|(_, unit_ms)| ms >= *unit_ms);
     let (name, unit_ms) = unit.unwrap_or(&("ms", 1));
     format!("{} {}", ms / unit_ms, if *name == "m" { "min" } else { name })
 }
 
-/// A latency for people: `420 µs`, `3.5 ms`, `120 ms`, `1.2 s`.
-pub(crate) fn about_latency(us: u64) -> String {
+/// Formats a latency given in microseconds: `420 µs`, `3.5 ms`, `120 ms`, `1.2 s`.
+pub(crate) fn human_latency(us: u64) -> String {
     match us {
         ..1_000 => format!("{us} µs"),
         1_000..10_000 => format!("{:.1} ms", us as f64 / 1e3),
@@ -66,8 +74,8 @@ pub(crate) fn about_latency(us: u64) -> String {
     }
 }
 
-/// A count for people: `950`, `12.3k`, `4.0M`.
-pub(crate) fn about_count(count: f64) -> String {
+/// Formats an approximate count: `950`, `12.3k`, `4.0M`.
+pub(crate) fn human_count(count: f64) -> String {
     match count {
         _ if count < 9_999.5 => format!("{:.0}", count.ceil()),
         _ if count < 999_950.0 => format!("{:.1}k", count / 1e3),
@@ -75,19 +83,24 @@ pub(crate) fn about_count(count: f64) -> String {
     }
 }
 
-/// A whole number with one of these units, in the smallest of them.
-fn parse(text: &str, units: &[(&str, u64)], is_named: impl Fn(&str, &str) -> bool) -> Option<u64> {
+/// Parses an integer followed by one of `units`, and returns the quantity in the smallest unit.
+/// Returns `None` if the text is malformed or the result overflows.
+fn parse_with_unit(
+    text: &str,
+    units: &[(&str, u64)],
+    unit_matches: impl Fn(&str, &str) -> bool,
+) -> Option<u64> {
     let text = text.trim();
     let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
     let (number, unit) = text.split_at(digits);
-    let (_, factor) = units.iter().find(|(name, _)| is_named(unit.trim(), name))?;
+    let (_, factor) = units.iter().find(|(name, _)| unit_matches(unit.trim(), name))?;
     number.parse::<u64>().ok()?.checked_mul(*factor)
 }
 
-/// A number in the largest unit that divides it.
-fn show(number: u64, units: &[(&str, u64)]) -> String {
-    let fits = |(_, factor): &&(&str, u64)| number > 0 && number.is_multiple_of(*factor);
-    let (name, factor) = units.iter().find(fits).unwrap_or(&units[units.len() - 1]);
+/// Formats a number in the largest of `units` that divides it exactly.
+fn format_with_exact_unit(number: u64, units: &[(&str, u64)]) -> String {
+    let divides = |(_, factor): &&(&str, u64)| number > 0 && number.is_multiple_of(*factor);
+    let (name, factor) = units.iter().find(divides).unwrap_or(&units[units.len() - 1]);
     format!("{}{name}", number / factor)
 }
 
@@ -96,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes_are_read_with_and_without_units() {
+    fn sizes_parse_with_and_without_units() {
         let cases = [
             ("0", Some(0)),
             ("512", Some(512)),
@@ -135,27 +148,27 @@ mod tests {
     }
 
     #[test]
-    fn what_is_shown_reads_back_as_the_same() {
+    fn formatted_sizes_and_durations_parse_back_exactly() {
         for bytes in [0, 1, 1000, 1024, 1 << 20, 3 << 30, (1 << 40) + 1] {
-            assert_eq!(parse_size(&show_size(bytes)), Ok(bytes));
+            assert_eq!(parse_size(&format_size(bytes)), Ok(bytes));
         }
         for ms in [0, 1, 999, 1000, 60_000, 90_000, 10_800_000] {
             let duration = Duration::from_millis(ms);
-            assert_eq!(parse_duration(&show_duration(duration)), Ok(duration));
+            assert_eq!(parse_duration(&format_duration(duration)), Ok(duration));
         }
     }
 
     #[test]
-    fn what_people_read_is_rounded() {
-        let times = [0, 1999, 60_000, 90_000_000].map(Duration::from_millis).map(about_duration);
+    fn human_readable_formats_round_their_values() {
+        let times = [0, 1999, 60_000, 90_000_000].map(Duration::from_millis).map(human_duration);
         assert_eq!(times, ["0 ms", "1 s", "1 min", "1 d"]);
-        let latencies = [420, 3_540, 120_900, 1_240_000].map(about_latency);
+        let latencies = [420, 3_540, 120_900, 1_240_000].map(human_latency);
         assert_eq!(latencies, ["420 µs", "3.5 ms", "120 ms", "1.2 s"]);
-        let counts = [0.0, 0.5, 950.0, 12_340.0, 999_999.0].map(about_count);
+        let counts = [0.0, 0.5, 950.0, 12_340.0, 999_999.0].map(human_count);
         assert_eq!(counts, ["0", "1", "950", "12.3k", "1.0M"]);
-        assert_eq!(about_size(0), "0 B");
-        assert_eq!(about_size(1023), "1023 B");
-        assert_eq!(about_size(1536), "1.5 KiB");
-        assert_eq!(about_size(5 << 30), "5.0 GiB");
+        assert_eq!(human_size(0), "0 B");
+        assert_eq!(human_size(1023), "1023 B");
+        assert_eq!(human_size(1536), "1.5 KiB");
+        assert_eq!(human_size(5 << 30), "5.0 GiB");
     }
 }

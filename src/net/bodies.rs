@@ -1,4 +1,4 @@
-//! The bodies of requests and answers, counted while this node holds them.
+//! HTTP request and response bodies that count against the node's memory budget while buffered.
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -15,26 +15,28 @@ use hyper::{Request, Response, Version};
 use tokio::time::Sleep;
 use tonic::Status;
 
-use crate::net::budget::{ByteBudget, ByteShare};
-use crate::net::connections::{ConnectionState, OpenRequest};
+use crate::net::budget::{ByteBudget, ByteReservation};
+use crate::net::connections::{ConnectionState, RequestGuard};
 
-/// Limits for the request bodies of a port, and the refusal of bodies that exceed them.
+/// The limits on the HTTP request bodies that are received on one listening port.
 pub(crate) struct BodyLimits {
-    /// The budget that all bodies share.
+    /// The memory budget that all buffered bodies on this port share.
     pub(crate) budget: Arc<ByteBudget>,
-    pub(crate) request_bytes_max: usize,
-    /// How long a request may take to come whole.
-    pub(crate) request_time_max: Duration,
-    pub(crate) refuse: fn(Excess) -> Status,
+    pub(crate) max_request_bytes: usize,
+    /// How long it may take to receive a complete request.
+    pub(crate) max_request_time: Duration,
+    /// Converts an exceeded limit into the error returned to the client.
+    pub(crate) reject: fn(LimitExceeded) -> Status,
 }
 
+/// A limit that a request body exceeded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Excess {
-    #[error("overloaded: pending_bytes_max is {max}")]
+pub(crate) enum LimitExceeded {
+    #[error("node is overloaded: --max-pending-bytes ({max}) reached; retry later")]
     Budget { max: usize },
-    #[error("the request has more than {max} bytes")]
+    #[error("request exceeds {max} bytes")]
     Size { max: usize },
-    #[error("the request did not come whole within {} ms", max.as_millis())]
+    #[error("request body was not received within {} ms", max.as_millis())]
     Time { max: Duration },
 }
 
@@ -43,124 +45,146 @@ pub(crate) fn is_grpc(headers: &HeaderMap) -> bool {
     content_type.is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"))
 }
 
-/// Lifts the limits of a request's body once its sender is known.
+/// A handle that lifts the limits on a request body once the sender is authenticated.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Trust(Arc<AtomicBool>);
+pub(crate) struct LimitExemption(Arc<AtomicBool>);
 
-impl Trust {
+impl LimitExemption {
+    /// Lifts the limits on the request body.
     pub(crate) fn grant(&self) {
         self.0.store(true, Ordering::Relaxed);
     }
 }
 
-/// Has a body of many messages counted anew when one was taken: only the next one is held then. It
-/// is among the extensions of a request with such a body.
+/// Lets a request handler signal that it has consumed one message of a streaming request body. The
+/// signal resets the body's size and time limits, so that the limits apply to each message
+/// separately. A streaming request carries this handle in its extensions.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Taken(Arc<AtomicBool>);
+pub(crate) struct MessageConsumedSignal(Arc<AtomicBool>);
 
-impl Taken {
-    pub(crate) fn note(&self) {
+impl MessageConsumedSignal {
+    pub(crate) fn mark_consumed(&self) {
         self.0.store(true, Ordering::Relaxed);
     }
 }
 
-/// The body of a request on its way in. After an [`Excess`] what follows is no longer counted: it
-/// is for readers that throw it away.
-pub(crate) struct Upload {
+/// A request body with limits on its size, its transfer time and its use of the shared memory
+/// budget.
+///
+/// Once the body has returned a [`LimitExceeded`] error, the limits no longer apply, so that the
+/// caller can read and discard the rest of the body.
+pub(crate) struct LimitedBody {
     body: Incoming,
     is_http_2: bool,
     limits: Arc<BodyLimits>,
-    share: ByteShare,
-    /// Runs from when the body was first waited for.
+    reservation: ByteReservation,
+    /// The timer for receiving the whole request. It starts the first time that a read of the body
+    /// has to wait for data.
     deadline: Option<Pin<Box<Sleep>>>,
-    trust: Option<Trust>,
-    taken: Option<Taken>,
+    exemption: Option<LimitExemption>,
+    consumed: Option<MessageConsumedSignal>,
     unlimited: bool,
 }
 
-impl Upload {
-    /// A request with a body that is limited until it has come whole, or until its sender is
-    /// trusted.
-    pub(crate) fn of(
+impl LimitedBody {
+    /// Wraps the body of `request`. The limits apply until the body is complete or `exemption` is
+    /// granted.
+    pub(crate) fn wrap(
         request: Request<Incoming>,
         limits: &Arc<BodyLimits>,
-        trust: Option<Trust>,
-    ) -> Request<Upload> {
+        exemption: Option<LimitExemption>,
+    ) -> Request<LimitedBody> {
         let is_http_2 = request.version() == Version::HTTP_2;
-        let (limits, share) = (Arc::clone(limits), limits.budget.share());
-        let taken = request.extensions().get().cloned();
-        request.map(|body| Upload {
+        let reservation = limits.budget.new_reservation();
+        let limits = Arc::clone(limits);
+        let consumed = request.extensions().get().cloned();
+        request.map(|body| LimitedBody {
             body,
             is_http_2,
             limits,
-            share,
+            reservation,
             deadline: None,
-            trust,
-            taken,
+            exemption,
+            consumed,
             unlimited: false,
         })
     }
 
-    /// Whether a body after which nothing more comes has come whole. With HTTP/2, hyper shows the
-    /// same end when the client resets the stream without an error, and when the node closes the
-    /// connection of a client that is silent. Only the end that the client has marked counts.
-    fn is_whole(&self) -> bool {
-        // In HTTP/1 a body without a length is in chunks, and fails unless the last one came.
+    /// Returns whether the client sent the whole body. Call this after hyper has reported the end
+    /// of the body.
+    ///
+    /// With HTTP/2, hyper also reports the end of the body when the client resets the stream
+    /// without an error, or when the node closes an unresponsive connection. The body is complete
+    /// only if the client sent the END_STREAM flag.
+    fn is_complete(&self) -> bool {
+        // An HTTP/1 body without a length uses chunked encoding. Hyper returns an error if the last
+        // chunk is missing, so a chunked body that ended without an error is complete.
         let is_chunked = !self.is_http_2 && self.body.size_hint().exact().is_none();
         is_chunked || self.body.is_end_stream()
     }
 
-    /// Whether it is between two messages, where a client may take its time.
+    /// Returns whether a streaming request is idle: the handler has consumed all received data, and
+    /// the next message has not started to arrive. The time limit for receiving a request does not
+    /// apply while the stream is idle.
     fn is_between_messages(&mut self) -> bool {
-        let Some(taken) = &self.taken else { return false };
-        if taken.0.swap(false, Ordering::Relaxed) {
-            self.share.clear();
+        let Some(consumed) = &self.consumed else { return false };
+        if consumed.0.swap(false, Ordering::Relaxed) {
+            self.reservation.release_all();
             self.deadline = None;
         }
-        self.share.bytes() == 0
+        self.reservation.bytes() == 0
     }
 
-    fn is_unlimited(&mut self) -> bool {
+    /// Lifts the limits if the exemption has been granted. Returns whether the body is now
+    /// unlimited.
+    fn lift_limits_if_exempt(&mut self) -> bool {
         if !self.unlimited
-            && self.trust.as_ref().is_some_and(|trust| trust.0.load(Ordering::Relaxed))
+            && self.exemption.as_ref().is_some_and(|exemption| exemption.0.load(Ordering::Relaxed))
         {
-            self.lift();
+            self.lift_limits();
         }
         self.unlimited
     }
 
-    fn lift(&mut self) {
+    /// Stops enforcing limits on this body: releases its reserved memory and cancels its deadline.
+    fn lift_limits(&mut self) {
         self.unlimited = true;
-        self.share.clear();
+        self.reservation.release_all();
         self.deadline = None;
     }
 
-    fn refuse(&mut self, excess: Excess) -> Status {
-        self.lift();
-        (self.limits.refuse)(excess)
+    /// Releases the body's memory and deadline, and returns the error status for the exceeded
+    /// limit.
+    fn reject_request(&mut self, exceeded: LimitExceeded) -> Status {
+        self.lift_limits();
+        (self.limits.reject)(exceeded)
     }
 
-    fn count(&mut self, bytes: usize) -> Result<(), Status> {
-        let size_max = self.limits.request_bytes_max;
-        let budget_max = self.limits.budget.bytes_max;
-        if self.share.bytes().saturating_add(bytes) > size_max {
-            Err(self.refuse(Excess::Size { max: size_max }))
-        } else if !self.share.grow(bytes) {
-            Err(self.refuse(Excess::Budget { max: budget_max }))
+    /// Reserves memory for `bytes` more bytes of the body. Fails if the request size limit or the
+    /// shared budget would be exceeded.
+    fn reserve_budget(&mut self, bytes: usize) -> Result<(), Status> {
+        let max_size = self.limits.max_request_bytes;
+        let max_budget = self.limits.budget.max_bytes;
+        if self.reservation.bytes().saturating_add(bytes) > max_size {
+            Err(self.reject_request(LimitExceeded::Size { max: max_size }))
+        } else if !self.reservation.try_grow(bytes) {
+            Err(self.reject_request(LimitExceeded::Budget { max: max_budget }))
         } else {
             Ok(())
         }
     }
 
+    /// Polls the request timeout, which starts at the first call. Resolves to the error status once
+    /// it expires.
     fn poll_deadline(&mut self, context: &mut Context<'_>) -> Poll<Status> {
-        let max = self.limits.request_time_max;
+        let max = self.limits.max_request_time;
         let deadline = self.deadline.get_or_insert_with(|| Box::pin(tokio::time::sleep(max)));
         ready!(deadline.as_mut().poll(context));
-        Poll::Ready(self.refuse(Excess::Time { max }))
+        Poll::Ready(self.reject_request(LimitExceeded::Time { max }))
     }
 }
 
-impl Body for Upload {
+impl Body for LimitedBody {
     type Data = Bytes;
     type Error = Status;
 
@@ -168,18 +192,18 @@ impl Body for Upload {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let unlimited = self.is_unlimited();
-        let may_rest = self.is_between_messages() || unlimited;
+        let unlimited = self.lift_limits_if_exempt();
+        let may_idle = self.is_between_messages() || unlimited;
         match Pin::new(&mut self.body).poll_frame(context) {
-            Poll::Pending if may_rest => Poll::Pending,
+            Poll::Pending if may_idle => Poll::Pending,
             Poll::Pending => self.poll_deadline(context).map(|status| Some(Err(status))),
-            Poll::Ready(None) if !self.is_whole() => {
-                Poll::Ready(Some(Err(Status::invalid_argument("the request was not sent whole"))))
+            Poll::Ready(None) if !self.is_complete() => {
+                Poll::Ready(Some(Err(Status::invalid_argument("request body is incomplete"))))
             }
             Poll::Ready(frame) => Poll::Ready(frame.map(|frame| {
                 let frame = frame.map_err(|error| Status::from_error(Box::new(error)))?;
                 if !unlimited {
-                    self.count(frame.data_ref().map_or(0, Bytes::len))?;
+                    self.reserve_budget(frame.data_ref().map_or(0, Bytes::len))?;
                 }
                 Ok(frame)
             })),
@@ -195,55 +219,65 @@ impl Body for Upload {
     }
 }
 
-pub(crate) type Reply =
+/// The boxed future of a response that an HTTP or gRPC service returns.
+pub(crate) type ServiceFuture =
     Pin<Box<dyn Future<Output = Result<Response<tonic::body::Body>, Infallible>> + Send>>;
 
-/// The budget of an answer, and the refusal of one for which there is no room, by the size of the
-/// budget. Only calls of gRPC are refused so late, and none without a refusal.
-pub(crate) type AnswerLimits = (Arc<ByteBudget>, Option<fn(usize) -> Status>);
+/// The limits on a response body. The first element is the memory budget that the body counts
+/// against. The second is an optional function that takes the budget's size and builds an overload
+/// error. If the function is set, a gRPC response that does not fit in the budget ends with that
+/// error.
+pub(crate) type ResponseLimits = (Arc<ByteBudget>, Option<fn(usize) -> Status>);
 
-pub(crate) struct Answering {
-    reply: Reply,
-    /// `None` once it is answered.
-    request: Option<OpenRequest>,
-    limits: Option<AnswerLimits>,
+/// A future that resolves to the response to a request, and marks the request's connection as busy
+/// in the meantime.
+pub(crate) struct ResponseFuture {
+    reply: ServiceFuture,
+    /// A guard that marks the connection as busy. When the response is ready, the guard is moved
+    /// into the response body and this field becomes `None`.
+    request: Option<RequestGuard>,
+    limits: Option<ResponseLimits>,
 }
 
-impl Answering {
-    /// Answers by what the service replies; without limits its body is not counted.
+impl ResponseFuture {
+    /// Wraps the service's response future. If `limits` is `None`, the response body does not count
+    /// against any memory budget.
     pub(crate) fn new(
-        reply: Reply,
-        from: &Arc<ConnectionState>,
-        limits: Option<AnswerLimits>,
-    ) -> Answering {
-        Answering { reply, request: Some(OpenRequest::new(from)), limits }
+        reply: ServiceFuture,
+        connection: &Arc<ConnectionState>,
+        limits: Option<ResponseLimits>,
+    ) -> ResponseFuture {
+        ResponseFuture { reply, request: Some(RequestGuard::new(connection)), limits }
     }
 }
 
-impl Future for Answering {
-    type Output = Result<Response<Answer>, Infallible>;
+impl Future for ResponseFuture {
+    type Output = Result<Response<ResponseBody>, Infallible>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let Ok(response) = ready!(self.reply.as_mut().poll(context));
-        let request = self.request.take().expect("invariant: a future is not polled once it ended");
+        let request =
+            self.request.take().expect("invariant: a future is not polled after completion");
         let is_grpc = is_grpc(response.headers());
         let limits = self.limits.take();
-        Poll::Ready(Ok(response.map(|body| Answer { body, request, limits, is_grpc })))
+        Poll::Ready(Ok(response.map(|body| ResponseBody { body, request, limits, is_grpc })))
     }
 }
 
-/// The body of an answer on its way out: each piece is counted until it is written.
+/// A response body whose chunks count against the memory budget until they are written to the
+/// socket.
 ///
-/// A call of gRPC whose answer is too much ends with the refusal in its trailers. Other answers
-/// have told their status by then: they are judged before, by their size.
-pub(crate) struct Answer {
+/// A gRPC response that does not fit in the budget ends with an error in its trailers. A plain HTTP
+/// response sends its status before its body and so cannot report an error later. The size of such
+/// a response is checked before the handler returns it.
+pub(crate) struct ResponseBody {
     body: tonic::body::Body,
-    request: OpenRequest,
-    limits: Option<AnswerLimits>,
+    request: RequestGuard,
+    limits: Option<ResponseLimits>,
     is_grpc: bool,
 }
 
-impl Body for Answer {
+impl Body for ResponseBody {
     type Data = Bytes;
     type Error = Status;
 
@@ -252,23 +286,23 @@ impl Body for Answer {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
-        let Some((budget, refuse)) = &self.limits else { return Poll::Ready(frame) };
+        let Some((budget, reject)) = &self.limits else { return Poll::Ready(frame) };
         let data = match frame.map(|frame| frame.map(Frame::into_data)) {
             Some(Ok(Ok(data))) => data,
             Some(Ok(Err(other))) => return Poll::Ready(Some(Ok(other))),
             Some(Err(error)) => return Poll::Ready(Some(Err(error))),
             None => return Poll::Ready(None),
         };
-        if let Some(refuse) = refuse.filter(|_| self.is_grpc)
-            && !budget.admits(data.len())
+        if let Some(reject) = reject.filter(|_| self.is_grpc)
+            && !budget.admit_message(data.len())
         {
-            let refusal = refuse(budget.bytes_max);
+            let rejection = reject(budget.max_bytes);
             self.body = tonic::body::Body::empty();
             let mut trailers = HeaderMap::new();
-            let told = refusal.add_header(&mut trailers);
-            return Poll::Ready(Some(told.map(|()| Frame::trailers(trailers))));
+            let encoded = rejection.add_header(&mut trailers);
+            return Poll::Ready(Some(encoded.map(|()| Frame::trailers(trailers))));
         }
-        Poll::Ready(Some(Ok(Frame::data(self.request.unread(data, budget)))))
+        Poll::Ready(Some(Ok(Frame::data(self.request.track_response_chunk(data, budget)))))
     }
 
     fn is_end_stream(&self) -> bool {

@@ -1,97 +1,109 @@
-//! Bytes that others make this node hold: requests that have not come whole, answers that nobody
-//! has read, messages that came too early. They share one budget; beyond it they are refused.
+//! A shared limit on the memory that clients and peers can make this node buffer.
+//!
+//! The limit covers partially received requests, responses that clients have not read yet, and peer
+//! requests whose processing has been deferred. A message is rejected if buffering it would exceed
+//! the limit.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
-/// Messages up to this size may use a quarter more than the budget: so they pass while large ones
-/// are refused, and a write that was done can say so.
-const SMALL_BYTES: usize = 16 << 10;
+/// The largest message that counts as small. Small messages may exceed the byte budget by up to
+/// 25%, so that a completed write can still be acknowledged while large messages are being
+/// rejected.
+const MAX_SMALL_MESSAGE_BYTES: usize = 16 << 10;
 
-/// The bytes that may be held at once.
+/// A limit on the total number of buffered bytes.
 #[derive(Debug)]
 pub(crate) struct ByteBudget {
-    /// The bytes that large messages may take together.
-    pub(crate) bytes_max: usize,
+    /// The maximum number of buffered bytes. Only small messages may raise the total above it, by
+    /// up to 25%.
+    pub(crate) max_bytes: usize,
     used: AtomicUsize,
-    refused: AtomicU64,
+    rejected: AtomicU64,
 }
 
-/// Bytes that one message takes of a budget; dropping it gives them back.
+/// The share of a [`ByteBudget`] that is reserved for one buffered message. Dropping the
+/// reservation returns its bytes to the budget.
 #[derive(Debug)]
-pub(crate) struct ByteShare {
+pub(crate) struct ByteReservation {
     budget: Arc<ByteBudget>,
     bytes: usize,
 }
 
 impl ByteBudget {
-    pub(crate) fn new(bytes_max: usize) -> Arc<ByteBudget> {
-        Arc::new(ByteBudget { bytes_max, used: AtomicUsize::new(0), refused: AtomicU64::new(0) })
+    pub(crate) fn new(max_bytes: usize) -> Arc<ByteBudget> {
+        Arc::new(ByteBudget { max_bytes, used: AtomicUsize::new(0), rejected: AtomicU64::new(0) })
     }
 
-    pub(crate) fn used(&self) -> usize {
+    pub(crate) fn used_bytes(&self) -> usize {
         self.used.load(Ordering::Relaxed)
     }
 
-    /// Messages refused since the start.
-    pub(crate) fn refused(&self) -> u64 {
-        self.refused.load(Ordering::Relaxed)
+    /// Returns the number of messages rejected since startup because they did not fit in the
+    /// budget.
+    pub(crate) fn rejected_count(&self) -> u64 {
+        self.rejected.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn share(self: &Arc<Self>) -> ByteShare {
-        ByteShare { budget: Arc::clone(self), bytes: 0 }
+    /// Creates a reservation of zero bytes in this budget. It grows as a message is buffered.
+    pub(crate) fn new_reservation(self: &Arc<Self>) -> ByteReservation {
+        ByteReservation { budget: Arc::clone(self), bytes: 0 }
     }
 
-    /// Whether a message of that size fits besides what is in use; counts it as refused if not.
-    pub(crate) fn admits(&self, bytes: usize) -> bool {
-        self.fits(self.used().saturating_add(bytes), bytes)
+    /// Returns whether a message of `bytes` bytes fits in the remaining budget. If it does not, the
+    /// count of rejected messages is incremented.
+    pub(crate) fn admit_message(&self, bytes: usize) -> bool {
+        self.check_usage_within_limit(self.used_bytes().saturating_add(bytes), bytes)
     }
 
-    fn fits(&self, used: usize, message_bytes: usize) -> bool {
-        let extra = if message_bytes <= SMALL_BYTES { self.bytes_max / 4 } else { 0 };
-        let fits = used <= self.bytes_max.saturating_add(extra);
+    /// Returns whether a total of `used` bytes is within the budget, and counts a rejection if not.
+    /// A small message may exceed the budget by a quarter.
+    fn check_usage_within_limit(&self, used: usize, message_bytes: usize) -> bool {
+        let extra = if message_bytes <= MAX_SMALL_MESSAGE_BYTES { self.max_bytes / 4 } else { 0 };
+        let fits = used <= self.max_bytes.saturating_add(extra);
         if !fits {
-            self.refused.fetch_add(1, Ordering::Relaxed);
+            self.rejected.fetch_add(1, Ordering::Relaxed);
         }
         fits
     }
 }
 
-impl ByteShare {
-    /// Takes more bytes, if they fit.
-    pub(crate) fn grow(&mut self, bytes: usize) -> bool {
-        self.take(bytes);
-        let fits = self.budget.fits(self.budget.used(), self.bytes);
+impl ByteReservation {
+    /// Reserves `bytes` more bytes. Returns false, and leaves the reservation unchanged, if the
+    /// budget would be exceeded.
+    pub(crate) fn try_grow(&mut self, bytes: usize) -> bool {
+        self.force_grow(bytes);
+        let fits = self.budget.check_usage_within_limit(self.budget.used_bytes(), self.bytes);
         if !fits {
-            self.give_back(bytes);
+            self.release(bytes);
         }
         fits
     }
 
-    /// Takes more bytes, whether they fit or not.
-    pub(crate) fn take(&mut self, bytes: usize) {
+    /// Reserves more bytes, even if they exceed the budget.
+    pub(crate) fn force_grow(&mut self, bytes: usize) {
         self.budget.used.fetch_add(bytes, Ordering::Relaxed);
         self.bytes += bytes;
     }
 
-    pub(crate) fn clear(&mut self) {
-        self.give_back(self.bytes);
+    pub(crate) fn release_all(&mut self) {
+        self.release(self.bytes);
     }
 
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Gives back some of the bytes that it has taken.
-    pub(crate) fn give_back(&mut self, bytes: usize) {
+    /// Returns `bytes` of the reserved bytes to the budget.
+    pub(crate) fn release(&mut self, bytes: usize) {
         self.budget.used.fetch_sub(bytes, Ordering::Relaxed);
         self.bytes -= bytes;
     }
 }
 
-impl Drop for ByteShare {
+impl Drop for ByteReservation {
     fn drop(&mut self) {
-        self.clear();
+        self.release_all();
     }
 }
 
@@ -100,18 +112,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn small_messages_pass_while_large_ones_are_refused() {
-        let budget = ByteBudget::new(100 * SMALL_BYTES);
-        let mut large = budget.share();
-        let mut small = budget.share();
-        assert!(large.grow(100 * SMALL_BYTES));
-        assert!(!large.grow(1) && !budget.admits(SMALL_BYTES + 1));
-        assert!(small.grow(SMALL_BYTES) && budget.admits(SMALL_BYTES));
-        assert_eq!((budget.used(), budget.refused()), (101 * SMALL_BYTES, 2));
-        let mut more: Vec<ByteShare> = (0..24).map(|_| budget.share()).collect();
-        assert!(more.iter_mut().all(|share| share.grow(SMALL_BYTES)));
-        assert!(!budget.share().grow(SMALL_BYTES), "there is an end to it for all");
+    fn full_budget_rejects_large_messages_but_accepts_small_ones() {
+        let budget = ByteBudget::new(100 * MAX_SMALL_MESSAGE_BYTES);
+        let mut large = budget.new_reservation();
+        let mut small = budget.new_reservation();
+        assert!(large.try_grow(100 * MAX_SMALL_MESSAGE_BYTES));
+        assert!(!large.try_grow(1) && !budget.admit_message(MAX_SMALL_MESSAGE_BYTES + 1));
+        assert!(
+            small.try_grow(MAX_SMALL_MESSAGE_BYTES)
+                && budget.admit_message(MAX_SMALL_MESSAGE_BYTES)
+        );
+        assert_eq!(
+            (budget.used_bytes(), budget.rejected_count()),
+            (101 * MAX_SMALL_MESSAGE_BYTES, 2)
+        );
+        let mut more: Vec<ByteReservation> = (0..24).map(|_| budget.new_reservation()).collect();
+        assert!(more.iter_mut().all(|reservation| reservation.try_grow(MAX_SMALL_MESSAGE_BYTES)));
+        assert!(
+            !budget.new_reservation().try_grow(MAX_SMALL_MESSAGE_BYTES),
+            "small messages should be limited too"
+        );
         drop((large, small, more));
-        assert_eq!(budget.used(), 0);
+        assert_eq!(budget.used_bytes(), 0);
     }
 }

@@ -1,14 +1,17 @@
-//! The accept loop of both ports, and which connections may stay.
+//! Connection tracking, limits and eviction for the client and peer ports.
 //!
-//! * A connection that sends nothing is closed after seconds, one without a request after minutes,
-//!   and one that does not read its answers within a minute.
-//! * Where more come than a port may have, the oldest idle ones go, silent ones first.
-//! * Where none is idle, a few more are accepted, for operators and health checks: the service asks
-//!   [`ConnectionState::is_admitted`] before it does anything else for them.
-//! * Where clients are to go to other nodes, a connection that has had a request goes once it is
+//! * A connection is closed if it sends nothing for 10 seconds after connecting, has no request for
+//!   5 minutes, or leaves a response unread for 30 to 60 seconds.
+//! * At the connection limit, the oldest idle connections are evicted, starting with those that
+//!   never sent a request.
+//! * If no connection is idle, a few spare connections are accepted above the limit, for operators
+//!   and health checks. Before serving any other kind of request, the request handler checks with
+//!   [`ConnectionState::is_within_connection_limit`] that the connection is within the limit.
+//! * While the node is draining, a connection that has had a request is closed as soon as it is
 //!   idle.
 //!
-//! Ages are counted in seconds by the loop itself, so that no request asks for the time.
+//! Timeouts are measured with a counter that the accept loop increments once per second, so that
+//! requests never have to read the system clock.
 
 pub(crate) mod port;
 
@@ -21,86 +24,100 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::net::budget::{ByteBudget, ByteShare};
-use crate::tls::shown::Shown;
+use crate::net::budget::{ByteBudget, ByteReservation};
+use crate::tls::peer_certificate::PeerCertificate;
 
-/// How long a connection may be without a request, in seconds.
-const IDLE_SECONDS_MAX: u64 = 300;
-/// An answer that was not read for this long, and for twice as long at most, ends its connection.
-const UNREAD_SECONDS_MAX: u64 = 30;
-/// Where room is short, one in so many goes at once, so that a flood does not have all looked at
-/// for each that comes.
-const CROWD_PART: usize = 64;
+/// How long a connection may be idle, in seconds.
+const MAX_IDLE_SECONDS: u64 = 300;
+/// How long a client may leave a response unread, in seconds. The check runs only once per period
+/// of this length, so the connection is closed after between one and two such periods.
+const MAX_UNREAD_SECONDS: u64 = 30;
+/// Determines how many extra idle connections are evicted when a port reaches its connection limit:
+/// `limit / EVICTION_BATCH_DIVISOR`. Each eviction scans all connections, so evicting in batches
+/// avoids one scan per new connection during a flood.
+const EVICTION_BATCH_DIVISOR: usize = 64;
 
+/// Tracks the open connections of one listening port, and enforces its connection limit and
+/// timeouts.
 #[derive(Debug)]
-pub(crate) struct Connections {
-    /// How many there may be.
+pub(crate) struct PortConnections {
+    /// The maximum number of connections on this port, not counting the spare ones for operators
+    /// and health checks.
     pub(crate) max: usize,
-    /// The budget for requests that have not come whole and for answers that nobody has read.
+    /// The limit on the memory used by partially received requests and by responses that clients
+    /// have not read yet.
     pub(crate) pending: Arc<ByteBudget>,
-    /// Those that may stay.
-    open: Mutex<Open>,
+    /// The port's open connections, by sequence number. A connection is removed as soon as it is
+    /// evicted, even if its socket has not closed yet.
+    open: Mutex<ConnectionMap>,
     accepted: AtomicU64,
-    /// Those that this node has told to go.
-    ended: AtomicU64,
+    /// The number of connections that this node has closed because of eviction, a timeout or
+    /// draining.
+    closed: AtomicU64,
     /// Seconds since the port was opened.
     seconds: AtomicU64,
-    /// Whether clients are to go to other nodes.
-    pub(crate) turned_away: AtomicBool,
+    /// Whether the node is draining. If it is, connections are closed once they are idle, so that
+    /// clients move to other nodes.
+    pub(crate) draining: AtomicBool,
 }
 
-type Open = BTreeMap<u64, Arc<ConnectionState>>;
+/// The open connections of a port, by connection ID.
+type ConnectionMap = BTreeMap<u64, Arc<ConnectionState>>;
 
+/// The state of one connection, shared between its task and the accept loop.
 #[derive(Debug)]
 pub(crate) struct ConnectionState {
-    /// Which one it is of all that the port has accepted.
+    /// The connection's sequence number on its port.
     pub(crate) number: u64,
-    connections: Arc<Connections>,
+    connections: Arc<PortConnections>,
     admitted: AtomicBool,
-    /// Whether it ever had a request.
-    asked: AtomicBool,
+    /// Whether the connection has ever had a request.
+    had_request: AtomicBool,
     requests: AtomicUsize,
-    /// When its last request began or ended, in the port's seconds.
-    active: AtomicU64,
-    /// Pieces of answers that are not written yet, by the period in which they were made.
+    /// When a request last started or finished on this connection, in seconds since the port was
+    /// opened.
+    last_active: AtomicU64,
+    /// The number of response chunks that have not been written to the socket yet. Time is divided
+    /// into periods of `MAX_UNREAD_SECONDS`: index 0 counts the chunks produced in even periods,
+    /// and index 1 those produced in odd periods.
     unread: [AtomicUsize; 2],
-    leave: Notify,
-    is_leaving: AtomicBool,
-    peer: OnceLock<Peer>,
+    close_requested: Notify,
+    is_closing: AtomicBool,
+    peer: OnceLock<RemoteIdentity>,
 }
 
-/// The other side of a connection: its address, and its certificate.
-pub(crate) type Peer = (Option<SocketAddr>, Shown);
+/// The address and certificate of the remote end of a connection.
+pub(crate) type RemoteIdentity = (Option<SocketAddr>, PeerCertificate);
 
-impl Connections {
-    pub(crate) fn new(max: usize, pending: Arc<ByteBudget>) -> Arc<Connections> {
-        Arc::new(Connections {
+impl PortConnections {
+    pub(crate) fn new(max: usize, pending: Arc<ByteBudget>) -> Arc<PortConnections> {
+        Arc::new(PortConnections {
             max,
             pending,
             open: Mutex::default(),
             accepted: AtomicU64::new(0),
-            ended: AtomicU64::new(0),
+            closed: AtomicU64::new(0),
             seconds: AtomicU64::new(0),
-            turned_away: AtomicBool::new(false),
+            draining: AtomicBool::new(false),
         })
     }
 
-    /// How many there are, and how many of them are idle.
-    pub(crate) fn count(&self) -> (usize, usize) {
+    /// Returns the number of open connections and the number of idle ones.
+    pub(crate) fn open_and_idle_counts(&self) -> (usize, usize) {
         let open = self.open.lock();
         (open.len(), open.values().filter(|state| state.is_idle()).count())
     }
 
-    pub(crate) fn ended(&self) -> u64 {
-        self.ended.load(Ordering::Relaxed)
+    pub(crate) fn closed_connection_count(&self) -> u64 {
+        self.closed.load(Ordering::Relaxed)
     }
 
-    /// Lists a new connection, making room for it if need be.
-    fn enter(self: &Arc<Self>) -> Listed {
+    /// Registers a new connection, evicting idle ones if the port is at its limit.
+    fn register(self: &Arc<Self>) -> ConnectionGuard {
         let mut open = self.open.lock();
         if open.len() >= self.max {
             let excess = open.len() - self.max;
-            self.make_room(&mut open, excess + 1 + self.max / CROWD_PART);
+            self.evict_idle(&mut open, excess + 1 + self.max / EVICTION_BATCH_DIVISOR);
         }
         let admitted = open.len() < self.max;
         let number = self.accepted.fetch_add(1, Ordering::Relaxed);
@@ -108,83 +125,93 @@ impl Connections {
             number,
             connections: Arc::clone(self),
             admitted: AtomicBool::new(admitted),
-            asked: AtomicBool::new(false),
+            had_request: AtomicBool::new(false),
             requests: AtomicUsize::new(0),
-            active: AtomicU64::new(self.seconds.load(Ordering::Relaxed)),
+            last_active: AtomicU64::new(self.seconds.load(Ordering::Relaxed)),
             unread: Default::default(),
-            leave: Notify::new(),
-            is_leaving: AtomicBool::new(false),
+            close_requested: Notify::new(),
+            is_closing: AtomicBool::new(false),
             peer: OnceLock::new(),
         });
         open.insert(number, Arc::clone(&state));
-        Listed(state)
+        ConnectionGuard(state)
     }
 
-    /// Tells the oldest idle connections to go, silent ones first.
-    fn make_room(&self, open: &mut Open, count: usize) {
+    /// Closes up to `count` of the oldest idle connections, starting with those that never sent a
+    /// request.
+    fn evict_idle(&self, open: &mut ConnectionMap, count: usize) {
         let age = |state: &Arc<ConnectionState>| {
-            let asked = state.asked.load(Ordering::Relaxed);
-            (asked, state.active.load(Ordering::Relaxed), state.number)
+            let had_request = state.had_request.load(Ordering::Relaxed);
+            (had_request, state.last_active.load(Ordering::Relaxed), state.number)
         };
         let mut idle: Vec<_> = open.values().filter(|state| state.is_idle()).map(age).collect();
         if count < idle.len() {
             idle.select_nth_unstable(count);
         }
         let oldest = idle.iter().take(count);
-        oldest.filter_map(|(.., number)| open.remove(number)).for_each(|state| state.end());
+        oldest.filter_map(|(.., number)| open.remove(number)).for_each(|state| state.close());
     }
 
-    /// Another second has passed: whoever stayed too long must go.
-    fn on_second(&self) {
+    /// Advances the port's count of elapsed seconds by one, and closes the connections that have
+    /// timed out.
+    fn tick(&self) {
         let mut open = self.open.lock();
         let now = self.seconds.load(Ordering::Relaxed) + 1;
-        let period_begins = now.is_multiple_of(UNREAD_SECONDS_MAX);
-        let turned_away = self.turned_away.load(Ordering::Relaxed);
+        let period_starts = now.is_multiple_of(MAX_UNREAD_SECONDS);
+        let draining = self.draining.load(Ordering::Relaxed);
         open.retain(|_, state| {
-            let idle_since = state.active.load(Ordering::Relaxed);
-            // One that has just been made is about to ask, and must hear an answer.
-            let is_over = now.saturating_sub(idle_since) >= IDLE_SECONDS_MAX
-                || (turned_away && state.asked.load(Ordering::Relaxed));
-            let idle = state.is_idle() && is_over;
-            // What is counted there was made in the period before the last one.
-            let unread = state.unread[period(now)].load(Ordering::Relaxed) > 0;
-            let must_go = idle || (period_begins && unread);
-            if must_go {
-                state.end();
+            let idle_since = state.last_active.load(Ordering::Relaxed);
+            // While the node is draining, close an idle connection only if it has already had a
+            // request. A new connection stays open, because its first request must get a response.
+            let is_expired = now.saturating_sub(idle_since) >= MAX_IDLE_SECONDS
+                || (draining && state.had_request.load(Ordering::Relaxed));
+            let idle = state.is_idle() && is_expired;
+            // Detect clients that do not read their responses. Time is divided into periods of
+            // `MAX_UNREAD_SECONDS`, which use two counters in turn. A response chunk increments
+            // the current counter when it is queued, and decrements the same counter when the
+            // client reads it. If a counter is not zero when its next period starts, a chunk has
+            // been unread for at least one full period.
+            let unread = state.unread[unread_counter_index(now)].load(Ordering::Relaxed) > 0;
+            let should_close = idle || (period_starts && unread);
+            if should_close {
+                state.close();
             }
-            !must_go
+            !should_close
         });
         let excess = open.len().saturating_sub(self.max);
         if excess > 0 {
-            self.make_room(&mut open, excess);
+            self.evict_idle(&mut open, excess);
         }
         self.seconds.store(now, Ordering::Relaxed);
     }
 }
 
-fn period(second: u64) -> usize {
-    usize::from(!(second / UNREAD_SECONDS_MAX).is_multiple_of(2))
+/// Returns which of the two counters in [`ConnectionState::unread`] counts the response chunks
+/// produced at `second`. The counters alternate every [`MAX_UNREAD_SECONDS`].
+fn unread_counter_index(second: u64) -> usize {
+    usize::from(!(second / MAX_UNREAD_SECONDS).is_multiple_of(2))
 }
 
 impl ConnectionState {
-    /// Whether the port has room for it. One without is served what operators ask for, and may
-    /// find room later.
-    pub(crate) fn is_admitted(&self) -> bool {
+    /// Returns whether this connection is within the port's connection limit. A connection above
+    /// the limit serves only operator requests, and is admitted once enough other connections have
+    /// closed.
+    pub(crate) fn is_within_connection_limit(&self) -> bool {
         if !self.admitted.load(Ordering::Relaxed) {
-            let has_room = self.connections.open.lock().len() <= self.connections.max;
-            self.admitted.store(has_room, Ordering::Relaxed);
+            let has_capacity = self.connections.open.lock().len() <= self.connections.max;
+            self.admitted.store(has_capacity, Ordering::Relaxed);
         }
         self.admitted.load(Ordering::Relaxed)
     }
 
-    /// The other side, as far as it has shown itself.
-    pub(crate) fn peer(&self) -> Peer {
+    /// Returns the remote address and certificate, if known.
+    pub(crate) fn remote_identity(&self) -> RemoteIdentity {
         self.peer.get().cloned().unwrap_or_default()
     }
 
-    /// Whether it was told to go, and will be closed soon.
-    pub(crate) fn is_leaving(&self) -> bool {
-        self.is_leaving.load(Ordering::Relaxed)
+    /// Returns whether the connection has been asked to close.
+    pub(crate) fn is_closing(&self) -> bool {
+        self.is_closing.load(Ordering::Relaxed)
     }
 
     fn is_idle(&self) -> bool {
@@ -192,70 +219,78 @@ impl ConnectionState {
         counts.iter().all(|count| count.load(Ordering::Relaxed) == 0)
     }
 
-    fn end(&self) {
-        self.connections.ended.fetch_add(1, Ordering::Relaxed);
-        self.is_leaving.store(true, Ordering::Relaxed);
-        self.leave.notify_one();
+    fn close(&self) {
+        self.connections.closed.fetch_add(1, Ordering::Relaxed);
+        self.is_closing.store(true, Ordering::Relaxed);
+        self.close_requested.notify_one();
     }
 
-    fn note_activity(&self) {
-        self.active.store(self.connections.seconds.load(Ordering::Relaxed), Ordering::Relaxed);
+    fn record_activity(&self) {
+        self.last_active.store(self.connections.seconds.load(Ordering::Relaxed), Ordering::Relaxed);
     }
 }
 
-/// A connection's place in the list.
-struct Listed(Arc<ConnectionState>);
+/// A guard that unregisters a connection on drop.
+struct ConnectionGuard(Arc<ConnectionState>);
 
-impl Drop for Listed {
+impl Drop for ConnectionGuard {
     fn drop(&mut self) {
         self.0.connections.open.lock().remove(&self.0.number);
     }
 }
 
-/// A request under way: its connection is not idle as long as this lives.
+/// A guard for an in-flight request. The connection is not idle while it exists.
 #[derive(Debug)]
-pub(crate) struct OpenRequest(Arc<ConnectionState>);
+pub(crate) struct RequestGuard(Arc<ConnectionState>);
 
-impl OpenRequest {
-    pub(crate) fn new(connection: &Arc<ConnectionState>) -> OpenRequest {
-        connection.asked.store(true, Ordering::Relaxed);
+impl RequestGuard {
+    pub(crate) fn new(connection: &Arc<ConnectionState>) -> RequestGuard {
+        connection.had_request.store(true, Ordering::Relaxed);
         connection.requests.fetch_add(1, Ordering::Relaxed);
-        connection.note_activity();
-        OpenRequest(Arc::clone(connection))
+        connection.record_activity();
+        RequestGuard(Arc::clone(connection))
     }
 
-    /// Counts a piece of an answer until hyper has written it, or given it up.
-    pub(crate) fn unread(&self, piece: Bytes, budget: &Arc<ByteBudget>) -> Bytes {
+    /// Wraps a chunk of a response body to track it. The chunk is charged to `budget` and counts as
+    /// unread on this connection until hyper has written or dropped it.
+    pub(crate) fn track_response_chunk(&self, chunk: Bytes, budget: &Arc<ByteBudget>) -> Bytes {
         let connection = Arc::clone(&self.0);
-        let period = period(connection.connections.seconds.load(Ordering::Relaxed));
+        let period = unread_counter_index(connection.connections.seconds.load(Ordering::Relaxed));
         connection.unread[period].fetch_add(1, Ordering::Relaxed);
-        let mut share = budget.share();
-        share.take(piece.len());
-        Bytes::from_owner(Unread { piece, connection, period, _share: share })
+        let mut reservation = budget.new_reservation();
+        reservation.force_grow(chunk.len());
+        Bytes::from_owner(UnreadResponseChunk {
+            chunk,
+            connection,
+            period,
+            _reservation: reservation,
+        })
     }
 }
 
-impl Drop for OpenRequest {
+impl Drop for RequestGuard {
     fn drop(&mut self) {
-        self.0.note_activity();
+        self.0.record_activity();
         self.0.requests.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
-struct Unread {
-    piece: Bytes,
+/// A chunk of a response body that has not been written to the socket yet. It counts against the
+/// memory budget and keeps its connection from being idle.
+struct UnreadResponseChunk {
+    chunk: Bytes,
     connection: Arc<ConnectionState>,
     period: usize,
-    _share: ByteShare,
+    _reservation: ByteReservation,
 }
 
-impl AsRef<[u8]> for Unread {
+impl AsRef<[u8]> for UnreadResponseChunk {
     fn as_ref(&self) -> &[u8] {
-        &self.piece
+        &self.chunk
     }
 }
 
-impl Drop for Unread {
+impl Drop for UnreadResponseChunk {
     fn drop(&mut self) {
         self.connection.unread[self.period].fetch_sub(1, Ordering::Relaxed);
     }

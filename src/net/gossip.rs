@@ -1,16 +1,21 @@
-//! Node discovery by gossip: chitchat's scuttlebutt and phi-accrual detector behind [`Discovery`].
+//! [`Discovery`] by gossip, using the Scuttlebutt protocol and phi accrual failure detector of the
+//! `chitchat` crate.
 //!
-//! Each node publishes its facts as one small JSON value under its id. A restart counts as a new
-//! generation; of several generations of one node only the highest counts. A node that stops in
-//! order says so first, so that nobody has to wait for the failure detector.
+//! Each node publishes its metadata as one small JSON value under its ID. As in Cassandra, a
+//! generation number distinguishes the runs of a node: it increases with each restart, and peers
+//! use only the state with the highest generation. A node announces a clean shutdown, so that peers
+//! need not wait for the failure detector.
 //!
-//! Some datagrams end chitchat's server, and some change what it says of this very node. Then it is
-//! started anew, in a new generation, which others take for the truth.
+//! A malformed or forged datagram can crash chitchat's server or overwrite the local node's own
+//! gossip state. In both cases the server is restarted with a new generation, which supersedes the
+//! old state on all peers.
 //!
-//! Caveats: gossip is neither encrypted nor authenticated in a cluster that checks no rights, and a
-//! node is forgotten by it some minutes after its death; so nothing about ownership is derived from
-//! it (`docs/design/membership.md`, "Gossip"). A node that restarts under the same generation stays
-//! invisible.
+//! Limitations:
+//!
+//! * Gossip is neither encrypted nor authenticated while authentication is disabled, and it forgets
+//!   a node some minutes after the node dies. Partition ownership is therefore never derived from
+//!   gossip (see "Gossip" in `docs/internals/membership.md`).
+//! * If a node restarts without increasing its generation, peers do not see it.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -25,148 +30,162 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use self::driver::Driver;
-pub(crate) use self::sealer::Sealer;
-use self::sightings::Doubts;
-use self::socket::SealedTransport;
-use crate::net::transport::{Condition, Discovery, NodeFacts, Sighting};
+use self::driver::GossipDriver;
+use self::liveness::SuspectedNodes;
+pub(crate) use self::sealer::GossipSealer;
+use self::socket::EncryptedGossipTransport;
+use crate::net::transport::{DiscoveredNode, Discovery, DiscoveryHealth, NodeMetadata};
 use crate::types::ClusterId;
 
+mod decompression;
 mod driver;
+mod liveness;
 mod sealer;
-mod sightings;
 mod socket;
 #[cfg(test)]
 pub(crate) mod tests;
-mod unpacking;
 
-/// How often a node gossips, to up to three others at once. Measured at 1 to 2 ms of CPU per
-/// second and node in a cluster of three.
+/// The interval between gossip rounds. In each round, a node exchanges state with up to three
+/// peers. In a three-node cluster, this was measured to use 0.1 to 0.2% of a CPU core per node.
 const GOSSIP_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Silence, in mean intervals between heartbeats, from which on a node is doubted. Heartbeats also
-/// come by way of others: measured every 110 ms among three nodes, so after 1.6 s.
-const PHI_DOUBTED: f64 = 14.0;
+/// The failure detector suspects a node once its heartbeats have been absent for this many times
+/// the mean heartbeat interval.
+///
+/// That mean is shorter than [`GOSSIP_INTERVAL`], because other nodes also relay heartbeats. With
+/// three nodes it was measured at 110 ms, so a node is suspected after 1.6 s.
+const PHI_THRESHOLD: f64 = 14.0;
 
-/// The mean interval that the detector assumes before it has seen many (it weighs this as five
-/// samples). With it a node that dies right after it appeared is doubted after 3 s, dead after 4.
-const INITIAL_INTERVAL: Duration = Duration::from_millis(200);
+/// The heartbeat interval that the failure detector assumes for a newly discovered node, before it
+/// has measured any. In the mean interval, this value has the weight of five measurements.
+///
+/// As a result, a node that dies right after it is discovered is suspected after 3 s and declared
+/// dead after 4 s.
+const INITIAL_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Longer pauses between heartbeats are not averaged in: a machine that was busy for a while must
-/// not make the detector slow for the next minute.
-const COUNTED_INTERVAL_MAX: Duration = Duration::from_millis(500);
+/// The longest gap between heartbeats that counts toward the failure detector's mean interval.
+/// Longer gaps are excluded, so that a temporary stall does not slow down detection for the next
+/// minute.
+const MAX_SAMPLED_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Heartbeats that the mean is taken over: about a minute.
-const SAMPLES: usize = 500;
+/// The number of recent heartbeat intervals that the failure detector averages, about one minute's
+/// worth.
+const SAMPLING_WINDOW: usize = 500;
 
-/// How long gossip remembers a dead node. Short, since dead generations grow every datagram.
+/// How long gossip remembers a dead node. This is kept short because gossip datagrams list every
+/// remembered node, with a separate entry for each time that the node was restarted.
 const DEAD_NODE_GRACE: Duration = Duration::from_secs(15 * 60);
 
-/// How long a deleted key is remembered. Nothing is ever deleted.
+/// How long chitchat keeps the tombstone of a key deleted from a node's gossip state. The value has
+/// no effect, because Coterie never deletes a gossip key.
 const DELETED_KEY_GRACE: Duration = Duration::from_secs(3600);
 
-const FACTS_KEY: &str = "facts";
+const METADATA_KEY: &str = "facts";
 
-/// The key that a node sets when it stops in order.
+/// The key that a node sets in its gossip state to announce that it is shutting down cleanly.
 const LEAVING_KEY: &str = "leaving";
 
+/// The settings and shared state needed to start gossip.
 #[derive(Clone, Debug)]
 pub(crate) struct GossipOptions {
-    /// Datagrams of other clusters are ignored.
+    /// The ID of this node's cluster. Datagrams from other clusters are ignored.
     pub(crate) cluster_id: ClusterId,
-    /// The facts that this node first tells about itself.
-    pub(crate) facts: NodeFacts,
-    /// Must be higher at each start of the node: keep it on disk. Gossip that is started anew
-    /// takes the next one.
+    /// This node's initial metadata.
+    pub(crate) metadata: NodeMetadata,
+    /// The gossip generation, which distinguishes this run of the node from earlier ones. It must
+    /// increase with every start of the node, so it has to be persisted. Each restart of the gossip
+    /// server increments it further.
     pub(crate) generation: u64,
-    /// Where to listen, UDP. The port must be given: it is the one that peers dial.
+    /// The UDP address to listen on. The port must be explicit, because peers dial it.
     pub(crate) listen: SocketAddr,
-    /// Where others reach this node.
+    /// The address advertised to other nodes.
     pub(crate) advertise: SocketAddr,
-    /// `host:port` of nodes to gossip with at first: seeds, and members known from before. Names
-    /// are resolved again and again while this node is alone.
+    /// The nodes to gossip with first, as `host:port`: the configured seeds and previously known
+    /// members. Host names are resolved again every second while this node sees no other live node.
     pub(crate) seeds: Vec<String>,
-    /// Keeps others out. It outlives gossip that is started anew.
-    pub(crate) sealer: Arc<Sealer>,
+    /// Encrypts and authenticates datagrams. Shared across restarts of the gossip server.
+    pub(crate) sealer: Arc<GossipSealer>,
 }
 
 /// [`Discovery`] over UDP gossip.
 pub(crate) struct ChitchatDiscovery {
-    facts: watch::Sender<NodeFacts>,
-    sightings: watch::Receiver<Arc<Vec<Sighting>>>,
-    condition: watch::Receiver<Condition>,
+    metadata: watch::Sender<NodeMetadata>,
+    discovered: watch::Receiver<Arc<Vec<DiscoveredNode>>>,
+    health: watch::Receiver<DiscoveryHealth>,
     stop: watch::Sender<bool>,
-    sealer: Arc<Sealer>,
+    sealer: Arc<GossipSealer>,
     driver: Mutex<Option<JoinHandle<()>>>,
 }
 
 impl ChitchatDiscovery {
+    /// Starts the gossip server and its driver task.
+    ///
     /// # Errors
-    /// Says on which address it cannot listen, and why.
+    /// Fails if the UDP socket cannot be bound. The message includes the address.
     pub(crate) async fn start(options: GossipOptions) -> Result<ChitchatDiscovery, String> {
-        let handle = spawn(&options).await?;
-        let alone = Sighting { facts: options.facts.clone(), alive: true };
-        let (publish, facts) = watch::channel(options.facts.clone());
-        let (sightings, seen) = watch::channel(Arc::new(vec![alone]));
-        let (condition, told) = watch::channel(Condition::default());
+        let handle = spawn_gossip_server(&options).await?;
+        let local = DiscoveredNode { metadata: options.metadata.clone(), alive: true };
+        let (metadata_tx, metadata) = watch::channel(options.metadata.clone());
+        let (discovered, discovered_rx) = watch::channel(Arc::new(vec![local]));
+        let (health, health_rx) = watch::channel(DiscoveryHealth::default());
         let stop = watch::Sender::new(false);
         let sealer = Arc::clone(&options.sealer);
-        let driver = Driver {
+        let driver = GossipDriver {
             handle,
-            told: written(&options.facts),
+            published: serialize_metadata(&options.metadata),
             options,
-            facts,
-            sightings,
-            condition,
+            metadata,
+            discovered,
+            health,
             failures: 0,
-            doubts: Doubts::default(),
+            suspicions: SuspectedNodes::default(),
             reported: BTreeSet::new(),
         };
         let driver = Mutex::new(Some(tokio::spawn(driver.run(stop.subscribe()))));
-        let facts = publish;
-        let sightings = seen;
-        let condition = told;
-        Ok(ChitchatDiscovery { facts, sightings, condition, stop, sealer, driver })
+        let metadata = metadata_tx;
+        let discovered = discovered_rx;
+        let health = health_rx;
+        Ok(ChitchatDiscovery { metadata, discovered, health, stop, sealer, driver })
     }
 
-    /// Tells the others, then stops. Idempotent.
+    /// Announces to peers that this node is shutting down, then stops gossip. Idempotent.
     pub(crate) async fn stop(&self) {
         self.stop.send_replace(true);
         let driver = self.driver.lock().take();
         if let Some(driver) = driver
             && let Err(error) = driver.await
         {
-            tracing::error!(%error, "the gossip driver ended abnormally");
+            tracing::error!(%error, "the gossip task ended unexpectedly");
         }
     }
 }
 
 impl Discovery for ChitchatDiscovery {
-    fn sightings(&self) -> watch::Receiver<Arc<Vec<Sighting>>> {
-        self.sightings.clone()
+    fn watch_discovered_nodes(&self) -> watch::Receiver<Arc<Vec<DiscoveredNode>>> {
+        self.discovered.clone()
     }
 
-    fn publish(&self, facts: NodeFacts) {
-        self.facts.send_if_modified(|current| {
-            let changed = *current != facts;
-            *current = facts;
+    fn publish_metadata(&self, metadata: NodeMetadata) {
+        self.metadata.send_if_modified(|current| {
+            let changed = *current != metadata;
+            *current = metadata;
             changed
         });
     }
 
-    fn condition(&self) -> Condition {
-        let mut condition = self.condition.borrow().clone();
-        let (refused, trouble) = self.sealer.refusals();
-        condition.refused = refused;
-        condition.trouble = condition.trouble.or(trouble);
-        condition
+    fn health(&self) -> DiscoveryHealth {
+        let mut health = self.health.borrow().clone();
+        let (rejected, problem) = self.sealer.rejected_datagram_count_and_warning();
+        health.rejected = rejected;
+        health.problem = health.problem.or(problem);
+        health
     }
 }
 
-/// Binds the socket and has chitchat gossip.
-async fn spawn(options: &GossipOptions) -> Result<ChitchatHandle, String> {
-    let (literal, _names) = split_seeds(&options.seeds);
-    let node_id = options.facts.node_id.to_string();
+/// Binds the socket and starts the chitchat server.
+async fn spawn_gossip_server(options: &GossipOptions) -> Result<ChitchatHandle, String> {
+    let (literal, _names) = split_seeds_into_ips_and_host_names(&options.seeds);
+    let node_id = options.metadata.node_id.to_string();
     let listen = options.listen;
     let config = ChitchatConfig {
         chitchat_id: ChitchatId::new(node_id, options.generation, options.advertise),
@@ -175,10 +194,10 @@ async fn spawn(options: &GossipOptions) -> Result<ChitchatHandle, String> {
         listen_addr: listen,
         seed_nodes: literal,
         failure_detector_config: FailureDetectorConfig {
-            phi_threshold: PHI_DOUBTED,
-            sampling_window_size: SAMPLES,
-            max_interval: COUNTED_INTERVAL_MAX,
-            initial_interval: INITIAL_INTERVAL,
+            phi_threshold: PHI_THRESHOLD,
+            sampling_window_size: SAMPLING_WINDOW,
+            max_interval: MAX_SAMPLED_INTERVAL,
+            initial_interval: INITIAL_HEARTBEAT_INTERVAL,
             dead_node_grace_period: DEAD_NODE_GRACE,
         },
         marked_for_deletion_grace_period: DELETED_KEY_GRACE,
@@ -186,19 +205,24 @@ async fn spawn(options: &GossipOptions) -> Result<ChitchatHandle, String> {
         extra_liveness_predicate: None,
         protocol_version: ProtocolVersion::V0,
     };
-    let first = vec![(FACTS_KEY.to_owned(), written(&options.facts))];
-    let spawned =
-        spawn_chitchat(config, first, &SealedTransport(Arc::clone(&options.sealer))).await;
+    let initial_state = vec![(METADATA_KEY.to_owned(), serialize_metadata(&options.metadata))];
+    let spawned = spawn_chitchat(
+        config,
+        initial_state,
+        &EncryptedGossipTransport(Arc::clone(&options.sealer)),
+    )
+    .await;
     spawned.map_err(|error| format!("cannot listen for gossip on {listen}/UDP: {error:#}"))
 }
 
-/// A node's facts as gossip carries them.
-fn written(facts: &NodeFacts) -> String {
-    serde_json::to_string(facts).expect("invariant: facts are plain values under fixed names")
+/// Serializes a node's metadata for gossip.
+fn serialize_metadata(metadata: &NodeMetadata) -> String {
+    serde_json::to_string(metadata).expect("invariant: node metadata is serializable")
 }
 
-/// Literal addresses, which chitchat keeps, and names, which the driver resolves: chitchat would
-/// look a name up once a minute only, too late for one that a starting machine registers.
-fn split_seeds(seeds: &[String]) -> (Vec<String>, Vec<String>) {
+/// Splits seeds into IP addresses and host names. Chitchat handles the IP addresses. The driver
+/// resolves the host names, because chitchat does so only once a minute, which is too slow for a
+/// host that is just starting.
+fn split_seeds_into_ips_and_host_names(seeds: &[String]) -> (Vec<String>, Vec<String>) {
     seeds.iter().cloned().partition(|seed| seed.parse::<SocketAddr>().is_ok())
 }

@@ -1,7 +1,8 @@
-//! How messages and facts travel between nodes.
+//! Networking: the peer transport, gossip, and connection handling.
 //!
-//! Nothing here decides anything: the transport carries [`crate::protocol::message::Message`]s in
-//! order of class, and gossip reports who is there. Protobuf types of the peer protocol stop here.
+//! This layer makes no protocol decisions. The transport delivers
+//! [`crate::protocol::message::Message`]s by priority class, and gossip reports which nodes are
+//! alive. The protobuf types of the peer protocol do not leave this module.
 
 pub(crate) mod bodies;
 pub(crate) mod budget;

@@ -1,75 +1,87 @@
-//! Messages that wait to be sent on one stream: five bounded queues, drained in order of class.
+//! The send queue of a peer stream: five bounded queues, drained in order of priority class.
 //!
-//! Many threads push, one stream drains. A push takes one short lock and wakes the stream only
-//! when it sleeps. An outbox belongs to one connection: it opens with it and its contents go with
-//! it, so nothing queued for one life of a peer is ever sent to the next.
+//! Many threads push and one stream drains. A push takes one short lock, and wakes the stream only
+//! if it is waiting. An outbox is created and dropped with its connection, so a message queued for
+//! one incarnation of a peer is never sent to the next.
 
 use std::collections::VecDeque;
 use std::task::{Context, Poll, Waker};
 
 use parking_lot::Mutex;
 
-use crate::net::outbox::cost::cost_bytes;
+use crate::net::outbox::cost::estimated_message_bytes;
 use crate::net::transport::SendError;
-use crate::protocol::message::{Class, Message};
+use crate::protocol::message::{Message, TrafficClass};
 use crate::types::NodeId;
 
 pub(crate) mod cost;
 #[cfg(test)]
 mod tests;
 
-/// Messages of one frame. A frame is what a receiver handles in one go: at some 1 µs per message,
-/// this bounds how long others wait for that.
-pub(crate) const FRAME_MESSAGES_MAX: usize = 1024;
+/// Maximum number of messages per frame. A receiver handles a frame without yielding, at about 1 µs
+/// per message, so this bounds the delay for other tasks.
+pub(crate) const MAX_FRAME_MESSAGES: usize = 1024;
 
-/// Estimated bytes of one frame, unless a single message is larger.
-pub(crate) const FRAME_BYTES_MAX: usize = 256 * 1024;
+/// Maximum estimated size of a frame. A larger message is sent in a frame of its own.
+pub(crate) const MAX_FRAME_BYTES: usize = 256 * 1024;
 
-/// Bounds of one class's queue. A message larger than `bytes_max` is admitted when it is alone.
+/// The limits of the send queue for one traffic class. As an exception, an empty queue accepts a
+/// message larger than `max_bytes`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct QueueLimits {
-    pub(crate) messages_max: usize,
-    pub(crate) bytes_max: usize,
+    pub(crate) max_messages: usize,
+    pub(crate) max_bytes: usize,
 }
 
 const MIB: usize = 1024 * 1024;
 
-/// The bounds of each class, in order of [`Class::ALL`]. Clients' work may fill what a slow peer
-/// takes in a second; background work is produced on demand and needs only to cover a round trip.
-pub(crate) const LIMITS: [QueueLimits; Class::ALL.len()] = [
-    QueueLimits { messages_max: 16 * 1024, bytes_max: 32 * MIB },
-    QueueLimits { messages_max: 4 * 1024, bytes_max: 8 * MIB },
-    QueueLimits { messages_max: 4 * 1024, bytes_max: 8 * MIB },
-    QueueLimits { messages_max: 1024, bytes_max: 16 * MIB },
-    QueueLimits { messages_max: 1024, bytes_max: 8 * MIB },
+/// The send queue limits of each traffic class, in the order of [`TrafficClass::ALL`].
+///
+/// The queue for client requests can absorb about one second of traffic while the peer is slow.
+/// Background tasks send more only after the peer has responded, so their queues only need to hold
+/// one round trip's worth of messages.
+pub(crate) const QUEUE_LIMITS: [QueueLimits; TrafficClass::ALL.len()] = [
+    QueueLimits { max_messages: 16 * 1024, max_bytes: 32 * MIB },
+    QueueLimits { max_messages: 4 * 1024, max_bytes: 8 * MIB },
+    QueueLimits { max_messages: 4 * 1024, max_bytes: 8 * MIB },
+    QueueLimits { max_messages: 1024, max_bytes: 16 * MIB },
+    QueueLimits { max_messages: 1024, max_bytes: 8 * MIB },
 ];
 
+/// The messages waiting to be sent to one peer, in one bounded queue per traffic class.
 #[derive(Debug, Default)]
 pub(crate) struct Outbox {
-    state: Mutex<State>,
+    state: Mutex<OutboxState>,
 }
 
 impl Outbox {
-    /// Queues a message for `to`, the peer of the connection.
-    pub(crate) fn push(&self, to: NodeId, class: Class, message: Message) -> Result<(), SendError> {
-        let bytes = cost_bytes(&message);
-        self.change(|state| {
+    /// Queues a message for sending. `to` is the ID of the destination node, which is only used in
+    /// errors.
+    pub(crate) fn push(
+        &self,
+        to: NodeId,
+        class: TrafficClass,
+        message: Message,
+    ) -> Result<(), SendError> {
+        let bytes = estimated_message_bytes(&message);
+        self.modify_and_wake(|state| {
             if state.closed {
                 return Err(SendError::NotConnected { to });
             }
             let queue = &mut state.queues[class as usize];
-            let is_queued = queue.push(Waiting { message, bytes }, LIMITS[class as usize]);
+            let is_queued =
+                queue.push(QueuedMessage { message, bytes }, QUEUE_LIMITS[class as usize]);
             if is_queued { Ok(()) } else { Err(SendError::QueueFull { to, class }) }
         })
     }
 
-    /// Moves the next frame's messages to `batch`, which must be empty, in order of class.
-    pub(crate) fn drain(&self, batch: &mut Vec<Message>) {
+    /// Moves one frame's worth of messages into the empty `batch`, highest priority first.
+    pub(crate) fn drain_one_frame(&self, batch: &mut Vec<Message>) {
         let mut bytes = 0;
         for queue in &mut self.state.lock().queues {
-            while let Some(front) = queue.waiting.front() {
+            while let Some(front) = queue.messages.front() {
                 let fits =
-                    batch.len() < FRAME_MESSAGES_MAX && bytes + front.bytes <= FRAME_BYTES_MAX;
+                    batch.len() < MAX_FRAME_MESSAGES && bytes + front.bytes <= MAX_FRAME_BYTES;
                 if !fits && !batch.is_empty() {
                     return;
                 }
@@ -79,10 +91,10 @@ impl Outbox {
         }
     }
 
-    /// Ready when something is queued, or nothing ever will be; else remembers whom to wake.
+    /// Polls until a message is queued or the outbox is closed.
     pub(crate) fn poll_ready(&self, context: &mut Context<'_>) -> Poll<()> {
         let mut state = self.state.lock();
-        let empty = state.queues.iter().all(|queue| queue.waiting.is_empty());
+        let empty = state.queues.iter().all(|queue| queue.messages.is_empty());
         if !empty || state.closed {
             return Poll::Ready(());
         }
@@ -90,69 +102,76 @@ impl Outbox {
         Poll::Pending
     }
 
-    /// Takes no more messages; what is queued is still sent.
-    pub(crate) fn finish(&self) {
-        self.change(|state| state.closed = true);
+    /// Closes the outbox. Queued messages are still sent.
+    pub(crate) fn close_gracefully(&self) {
+        self.modify_and_wake(|state| state.closed = true);
     }
 
-    /// Takes no more messages and drops what is queued.
+    /// Closes the outbox and drops the queued messages.
     pub(crate) fn abort(&self) {
-        self.change(|state| (state.closed, state.queues) = (true, Default::default()));
+        self.modify_and_wake(|state| {
+            state.closed = true;
+            state.queues = Default::default();
+        });
     }
 
-    pub(crate) fn depths(&self) -> [usize; Class::ALL.len()] {
+    pub(crate) fn queue_depths(&self) -> [usize; TrafficClass::ALL.len()] {
         let state = self.state.lock();
-        std::array::from_fn(|class| state.queues[class].waiting.len())
+        std::array::from_fn(|class| state.queues[class].messages.len())
     }
 
-    /// Changes the state, and wakes the stream if it sleeps.
-    fn change<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
-        let (outcome, sleeper) = {
+    /// Applies `f` to the outbox state under the lock, then wakes the sending task if it is waiting
+    /// for messages.
+    fn modify_and_wake<T>(&self, f: impl FnOnce(&mut OutboxState) -> T) -> T {
+        let (outcome, waker) = {
             let mut state = self.state.lock();
-            (change(&mut state), state.waker.take())
+            (f(&mut state), state.waker.take())
         };
-        if let Some(sleeper) = sleeper {
-            sleeper.wake();
+        if let Some(waker) = waker {
+            waker.wake();
         }
         outcome
     }
 }
 
+/// The part of an `Outbox` that its lock protects.
 #[derive(Debug, Default)]
-struct State {
-    queues: [Queue; Class::ALL.len()],
+struct OutboxState {
+    queues: [TrafficClassQueue; TrafficClass::ALL.len()],
     waker: Option<Waker>,
     closed: bool,
 }
 
+/// The FIFO queue of messages of one traffic class, with their total size.
 #[derive(Debug, Default)]
-struct Queue {
-    waiting: VecDeque<Waiting>,
+struct TrafficClassQueue {
+    messages: VecDeque<QueuedMessage>,
     bytes: usize,
 }
 
 #[derive(Debug)]
-struct Waiting {
+struct QueuedMessage {
     message: Message,
     bytes: usize,
 }
 
-impl Queue {
-    /// False when the message does not fit.
-    fn push(&mut self, waiting: Waiting, limits: QueueLimits) -> bool {
-        let fits = self.waiting.len() < limits.messages_max
-            && self.bytes + waiting.bytes <= limits.bytes_max;
-        if !fits && !self.waiting.is_empty() {
+impl TrafficClassQueue {
+    /// Appends a message to the queue. Returns false if the queue is not empty and the message
+    /// would exceed its limits.
+    fn push(&mut self, queued: QueuedMessage, limits: QueueLimits) -> bool {
+        let fits = self.messages.len() < limits.max_messages
+            && self.bytes + queued.bytes <= limits.max_bytes;
+        if !fits && !self.messages.is_empty() {
             return false;
         }
-        self.bytes += waiting.bytes;
-        self.waiting.push_back(waiting);
+        self.bytes += queued.bytes;
+        self.messages.push_back(queued);
         true
     }
 
     fn pop(&mut self) -> Option<Message> {
-        let waiting = self.waiting.pop_front()?;
-        self.bytes -= waiting.bytes;
-        Some(waiting.message)
+        let queued = self.messages.pop_front()?;
+        self.bytes -= queued.bytes;
+        Some(queued.message)
     }
 }

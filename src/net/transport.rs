@@ -1,4 +1,5 @@
-//! The two seams to other nodes: messages ([`Transport`], [`Inbox`]) and facts ([`Discovery`]).
+//! The interfaces to other nodes: messaging ([`Transport`], [`Inbox`]) and node discovery
+//! ([`Discovery`]).
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -8,76 +9,83 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use crate::protocol::compatibility::ProtocolVersion;
-use crate::protocol::message::{Class, Message};
+use crate::protocol::message::{Message, TrafficClass};
 use crate::types::{Epoch, Incarnation, NodeId};
 
-/// Why a message was not queued. It was certainly not sent.
+/// An error queuing a message. The message was definitely not sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SendError {
-    /// No stream to that node stands.
-    #[error("not connected to node {to}")]
+    /// There is no open stream to the node.
+    #[error("cannot send to node {to}: this node is not connected to it")]
     NotConnected {
-        /// The addressee.
+        /// The destination node.
         to: NodeId,
     },
-    /// The queue of the message's class is at its limit.
-    #[error("the {class:?} queue to node {to} is full")]
+    /// The send queue for the message's traffic class is full.
+    #[error("cannot send to node {to}: the send queue for {class:?} traffic is full")]
     QueueFull {
-        /// The addressee.
+        /// The destination node.
         to: NodeId,
-        /// The full queue.
-        class: Class,
+        /// The class whose queue is full.
+        class: TrafficClass,
     },
 }
 
-/// Carries messages to peers. Never blocks, never waits.
+/// Sends messages to peers. No method blocks.
 pub trait Transport: Send + Sync {
-    /// Queues a message; it may still be lost with the connection.
+    /// Queues a message. It may still be lost if the connection fails.
     ///
     /// # Errors
-    /// [`SendError`] when the message was certainly not sent.
-    fn send(&self, to: NodeId, class: Class, message: Message) -> Result<(), SendError>;
+    /// Returns [`SendError`] if the message was definitely not sent.
+    fn send(&self, to: NodeId, class: TrafficClass, message: Message) -> Result<(), SendError>;
 
-    /// True while a stream to the node stands.
+    /// Returns whether there is an open stream to the node.
     fn is_connected(&self, to: NodeId) -> bool;
 
-    /// Whether the certificate that a connected node has shown bears a key that the cluster has
-    /// recorded for it. Where the cluster records no keys, it has no need to.
-    fn is_known(&self, _node: NodeId) -> bool {
+    /// Returns whether the cluster has registered a connected node's public key for that node. The
+    /// key comes from the node's TLS certificate. Always true if the cluster does not register node
+    /// keys.
+    fn has_registered_key(&self, _node: NodeId) -> bool {
         true
     }
 
-    /// The peers that ought to be connected, with their peer addresses; connections to those that
-    /// were listed before and no longer are, are closed. (One never listed may be joining.)
-    /// Called whenever membership, an address or the liveness of a peer changes.
+    /// Sets the peers to connect to, with their addresses. Called whenever membership, an address
+    /// or a peer's liveness changes.
+    ///
+    /// Connections to peers that were dropped from the list are closed. Connections from nodes that
+    /// were never listed stay open, because those nodes may be joining.
     fn set_peers(&self, peers: &[(NodeId, SocketAddr)]);
 
-    /// The nodes to refuse, each with the reason: their connections are closed, and new ones are
-    /// not let in.
-    fn set_refused(&self, _nodes: &BTreeMap<NodeId, &'static str>) {}
+    /// Sets the nodes to reject, each with a reason. Closes their connections and rejects new ones.
+    fn set_reject_list(&self, _nodes: &BTreeMap<NodeId, &'static str>) {}
 
-    /// The cluster's active protocol version, told to peers that shake hands from now on.
-    fn set_active_version(&self, _version: ProtocolVersion) {}
+    /// Sets the protocol version that the cluster currently uses. This node announces it in future
+    /// handshakes.
+    fn set_active_protocol_version(&self, _version: ProtocolVersion) {}
 
-    /// Counts for metrics, by peer.
-    fn traffic(&self) -> Vec<(NodeId, PeerStats)> {
+    /// Returns the traffic counters of each peer.
+    fn peer_stats(&self) -> Vec<(NodeId, PeerStats)> {
         Vec::new()
     }
 
-    /// Peers that refuse this node or were refused by it, with the reason.
-    fn refusals(&self) -> Vec<(NodeId, String)> {
+    /// Returns the peers that rejected this node or were rejected by it, with the reason.
+    fn connection_rejections(&self) -> Vec<(NodeId, String)> {
         Vec::new()
     }
 
-    /// Connected peers that have other settings than this node where all should be alike, in words.
-    fn unlike(&self) -> Vec<String> {
+    /// Returns a warning for each connected peer whose cluster-wide settings differ from this
+    /// node's.
+    fn settings_mismatch_warnings(&self) -> Vec<String> {
         Vec::new()
     }
 }
 
-/// Sees each message before it is queued, and may send others with it. Traces are made so.
-pub(crate) trait Tap: Send + Sync {
-    /// Sends a message by `queue`.
+/// Intercepts each outgoing message before it is queued, and may send additional ones. Used for
+/// tracing.
+pub(crate) trait SendInterceptor: Send + Sync {
+    /// Handles an outgoing `message` for node `to`. The implementation must pass it to `queue`,
+    /// which adds a message to the send queue. It may call `queue` again to send additional
+    /// messages.
     fn send(
         &self,
         to: NodeId,
@@ -86,112 +94,126 @@ pub(crate) trait Tap: Send + Sync {
     ) -> Result<(), SendError>;
 }
 
-/// Counts of one peer since this node started; they outlive its connections.
+/// Traffic counters for one peer since this node started, across reconnects.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PeerStats {
-    /// Whether a stream to it stands.
+    /// Whether a stream to the peer is open.
     pub connected: bool,
-    /// Streams to it that stood; all but the first are reconnects.
+    /// The number of streams that have been established with this peer. All but the first are
+    /// reconnects.
     pub connects: u64,
-    /// Frames handed to the stream.
+    /// The number of frames sent.
     pub frames_sent: u64,
-    /// Messages in them.
+    /// The number of messages sent.
     pub messages_sent: u64,
-    /// Messages that arrived.
+    /// The number of messages received.
     pub messages_received: u64,
-    /// Messages that wait now, in order of [`Class::ALL`].
-    pub queued: [usize; Class::ALL.len()],
+    /// The number of messages waiting to be sent in each traffic class, in the order of
+    /// [`TrafficClass::ALL`].
+    pub queued: [usize; TrafficClass::ALL.len()],
 }
 
-/// The receiver of the messages that arrive. Must not block.
+/// Receives messages and connection events from the transport. Methods must not block.
 pub trait Inbox: Send + Sync {
-    /// Messages of one frame from one peer; those of one kind and class in the order in which they
-    /// were sent.
+    /// Handles the messages that arrived in one frame. Messages of the same type and traffic class
+    /// are in the order in which they were sent.
     fn on_messages(&self, from: NodeId, messages: Vec<Message>);
 
-    /// A stream to the peer stands.
+    /// Called when a stream to the peer opens.
     fn on_connected(&self, peer: NodeId);
 
-    /// The stream to the peer is gone; what was in flight may or may not have arrived.
+    /// Called when the stream to the peer closes. In-flight messages may or may not have been
+    /// delivered.
     fn on_disconnected(&self, peer: NodeId);
 }
 
-/// Facts about one node that gossip carries. Small: all of them must fit a datagram.
+/// The metadata that a node gossips about itself. Kept small, because it must fit in a datagram.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NodeFacts {
-    /// The node.
+pub struct NodeMetadata {
+    /// The node's ID.
     pub node_id: NodeId,
-    /// The life of its data directory.
+    /// Identifies the node's current data directory. A node that starts again with an empty
+    /// directory has a different incarnation.
     pub incarnation: Incarnation,
-    /// Its human name.
+    /// The node's human-readable name.
     pub name: String,
-    /// Where peers reach it.
+    /// The address for peer connections.
     pub peer_address: SocketAddr,
-    /// Where clients reach it.
+    /// The address for client connections.
     pub client_address: SocketAddr,
-    /// Grows each time the node starts: newer words replace older ones.
+    /// The version number of this metadata, which increases with each start of the node. When
+    /// gossip sees two versions for the same node, the higher one wins.
     pub revision: u64,
-    /// Its failure domain; empty when none was given.
+    /// The node's failure domain, or empty if none is configured.
     pub zone: String,
-    /// Its virtual nodes on the ring, already scaled by capacity.
+    /// The node's vnode count, already scaled by its capacity.
     pub vnodes: u32,
-    /// A digest of its member set; nodes that differ exchange their sets.
+    /// A hash of the member list as this node knows it. Nodes compare digests to detect that their
+    /// member lists differ.
     pub members_digest: u64,
-    /// The version of the ring by which it serves requests.
+    /// The version of the ring (ring epoch) that the node currently uses to serve requests.
     #[serde(default)]
     pub epoch: Epoch,
-    /// The earliest epoch in which a request of a client began that it still serves, or an earlier
-    /// one; 0 of nodes that do not tell.
+    /// The oldest ring version (ring epoch) that a client request in flight on the node may still
+    /// be using. 0 if the node does not report it.
     #[serde(default)]
-    pub requests_since: Epoch,
-    /// Client requests per second that it lately served; for status pages.
+    #[serde(rename = "requests_since")]
+    pub oldest_request_epoch: Epoch,
+    /// The recent rate of client requests per second, for status output.
     pub load_per_second: u64,
-    /// False while it refills after a loss.
+    /// Whether the node holds all of its data. False while it is copying its partitions back from
+    /// other nodes after data loss.
     pub complete: bool,
-    /// The newest protocol version that it speaks.
+    /// The newest protocol version that the node supports.
     #[serde(default)]
-    pub speaks: ProtocolVersion,
-    /// Whether it takes encrypted connections only.
+    #[serde(rename = "speaks")]
+    pub max_protocol_version: ProtocolVersion,
+    /// Whether the node accepts only TLS connections.
     #[serde(default)]
-    pub encrypts: bool,
-    /// The last change of the cluster's own authorities that it goes by; 0 where it does not tell.
+    #[serde(rename = "encrypts")]
+    pub requires_tls: bool,
+    /// The version number of the cluster's list of built-in CAs that the node currently uses. 0 if
+    /// the node does not report it.
     #[serde(default)]
-    pub authorities: u64,
-    /// Whether it is drained: it wants neither clients nor leaders.
+    #[serde(rename = "authorities")]
+    pub ca_version: u64,
+    /// Whether the node has been drained for maintenance. A drained node should not serve clients
+    /// or lead Raft groups.
     #[serde(default)]
     pub drained: bool,
 }
 
-/// One node as gossip sees it.
+/// A node as seen by gossip.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Sighting {
-    /// The facts that the node last told about itself.
-    pub facts: NodeFacts,
-    /// Whether the failure detector holds it to be alive.
+pub struct DiscoveredNode {
+    /// The node's latest metadata.
+    pub metadata: NodeMetadata,
+    /// Whether the failure detector considers the node alive.
     pub alive: bool,
 }
 
-/// How discovery itself fares.
+/// The health of the discovery mechanism itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Condition {
-    /// How often it had ended and was started anew.
+pub struct DiscoveryHealth {
+    /// The number of times that discovery was restarted after a failure.
     pub restarts: u64,
-    /// Why it has been away for long, ends again and again, or hears nobody.
-    pub trouble: Option<String>,
-    /// How often somebody said something that no member can have said.
-    pub refused: u64,
+    /// A persistent problem, such as repeated crashes or receiving no valid messages.
+    pub problem: Option<String>,
+    /// The number of gossip messages that were rejected because they did not come from a cluster
+    /// member.
+    pub rejected: u64,
 }
 
-/// Facts about other nodes of the cluster, and this node's own for them.
+/// Discovers the other nodes of the cluster, and publishes this node's metadata to them.
 pub trait Discovery: Send + Sync {
-    /// The latest sightings, this node's own among them, by node id; changes wake the receiver.
-    fn sightings(&self) -> watch::Receiver<Arc<Vec<Sighting>>>;
+    /// Subscribes to the list of discovered nodes, which includes this node and is sorted by ID.
+    fn watch_discovered_nodes(&self) -> watch::Receiver<Arc<Vec<DiscoveredNode>>>;
 
-    /// Replaces what this node says of itself.
-    fn publish(&self, facts: NodeFacts);
+    /// Replaces this node's published metadata.
+    fn publish_metadata(&self, metadata: NodeMetadata);
 
-    /// How discovery itself fares.
-    fn condition(&self) -> Condition {
-        Condition::default()
+    /// Returns the health of the discovery mechanism.
+    fn health(&self) -> DiscoveryHealth {
+        DiscoveryHealth::default()
     }
 }

@@ -1,113 +1,129 @@
-//! Routes what arrives, from peers and from the log, to whom it concerns.
+//! Routes peer messages and WAL commit results to the components that handle them.
 
-pub(crate) mod strangers;
+pub(crate) mod non_members;
 
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use crate::net::transport::{Inbox, SendError, Transport};
-use crate::node::backups::Backups;
-use crate::node::dispatcher::strangers::{Strangers, Taken, shows_leader, when_taken};
+use crate::node::backups::BackupWorker;
+use crate::node::dispatcher::non_members::{
+    MemberFilter, NonMemberAcceptPolicy, accept_policy_for_message, is_from_system_leader,
+};
 use crate::node::hints::HintedHandoff;
-use crate::node::partitions::anti_entropy::{AntiEntropy, answering};
-use crate::node::partitions::copying::Copier;
-use crate::node::partitions::scans::{self, Scans};
+use crate::node::partitions::anti_entropy::{AntiEntropy, serving};
+use crate::node::partitions::copying::PartitionCopier;
+use crate::node::partitions::scans::{self, ScanService};
 use crate::node::partitions::tombstone_gc::TombstoneGc;
-use crate::node::partitions::transfers::Transfers;
+use crate::node::partitions::transfers::TransferReceiver;
 use crate::node::peers::calls::PeerCalls;
 use crate::node::peers::deferred_requests::DeferredRequests;
-use crate::node::peers::pending::Owner;
+use crate::node::peers::pending::RequestKind;
 use crate::node::quorum::Coordinator;
-use crate::node::quorum::lists::Lists;
-use crate::node::raft::begin::GroupHandles;
-use crate::node::raft::gateway::Event;
-use crate::node::raft::machine::refuse_command;
-use crate::node::replica::Lookup;
-use crate::node::replica::committer::{Committed, Completions, ReplyTo};
-use crate::node::replica::ownership_check::{OwnershipCheck, Turned};
-use crate::node::topology::members::Members;
+use crate::node::quorum::lists::ListService;
+use crate::node::raft::gateway::DriverEvent;
+use crate::node::raft::machine::validate_command;
+use crate::node::raft::startup::GroupHandles;
+use crate::node::replica::KeyLookup;
+use crate::node::replica::committer::{CommitListener, CommittedWrite, ReplyTo};
+use crate::node::replica::ownership_check::{OwnershipCheckedReplica, RejectReason};
+use crate::node::topology::members::MembershipTracker;
 use crate::node::topology::{Topology, TopologyCell};
 use crate::protocol::message::{
-    Ask, Chore, Class, Forward, ForwardRefusal, ForwardReply, Found, List, ListReply, Message,
-    Mint, MintReply, Read, ReadReply, Refusal, RequestId, Stored, Told, Write, WriteReply,
+    CrdtUpdate, CrdtUpdateReply, Forward, ForwardRejection, ForwardReply, GroupRequest,
+    GroupResponse, List, ListReply, Message, OpaqueMessage, Read, ReadReply, ReplicaReadResult,
+    ReplicaRejection, RequestId, TrafficClass, Write, WriteAck, WriteReply,
 };
-use crate::protocol::version::merging::is_sound;
+use crate::protocol::version::merging::is_valid_record;
 use crate::types::{Key, Moment, NodeId, Record};
 
-/// How often requests that wait for news are looked at, whether somebody waits for them still.
+/// How often the node checks whether requests that are waiting for a newer topology have timed out.
 const EXPIRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How often a node that hears no leader of the system group asks who is a member.
-const QUESTION_INTERVAL: Duration = Duration::from_secs(2);
+/// How often a node that has no contact with the leader of the system Raft group fetches the member
+/// list from other members.
+const MEMBER_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// How long a result waits before it is sent again that found no room.
-const RETRY: Duration = Duration::from_millis(100);
+/// Delay before retrying a backup task reply when the send queue is full.
+const SEND_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The parts of a node that belongs to a cluster. The dispatcher hands them their messages.
-pub(crate) struct Attached {
-    pub(crate) since: Moment,
-    /// Whether the node has just joined, and has never been ready.
-    pub(crate) joins: AtomicBool,
-    /// Whether the node goes by all rights that were decided before it started.
-    pub(crate) knows_rights: AtomicBool,
+/// The components of a node that are created only after it has bootstrapped or joined a cluster.
+pub(crate) struct ClusterComponents {
+    pub(crate) attached_at: Moment,
+    /// Whether the node is joining its cluster for the first time. Cleared once it has been
+    /// admitted and the partition moves for its join have finished.
+    pub(crate) is_joining: AtomicBool,
+    /// Whether the node has caught up with all changes to user permissions that were committed
+    /// before it started. Until then, its copy of the permissions may be stale.
+    pub(crate) permissions_current: AtomicBool,
     pub(crate) transport: Arc<dyn Transport>,
     pub(crate) topology: Arc<TopologyCell>,
-    pub(crate) members: Arc<Members>,
-    pub(crate) strangers: Strangers,
-    pub(crate) gate: Arc<OwnershipCheck>,
+    pub(crate) members: Arc<MembershipTracker>,
+    pub(crate) member_filter: MemberFilter,
+    pub(crate) ownership: Arc<OwnershipCheckedReplica>,
     pub(crate) calls: Arc<PeerCalls>,
-    pub(crate) early: DeferredRequests,
+    /// Requests that are waiting for a newer topology.
+    pub(crate) deferred: DeferredRequests,
     pub(crate) coordinator: Arc<Coordinator>,
-    pub(crate) lists: Arc<Lists>,
+    pub(crate) lists: Arc<ListService>,
     pub(crate) handoff: Arc<HintedHandoff>,
-    pub(crate) scans: Arc<Scans>,
-    /// Copies rows that this node has lost.
-    pub(crate) refill: Arc<Copier>,
+    pub(crate) scans: Arc<ScanService>,
+    /// Rebuilds this node's partitions after data loss by copying their rows from other replicas.
+    pub(crate) refill: Arc<PartitionCopier>,
     pub(crate) anti_entropy: Arc<AntiEntropy>,
     pub(crate) reaper: Arc<TombstoneGc>,
-    pub(crate) transfers: Arc<Transfers>,
-    pub(crate) backups: Arc<Backups>,
+    pub(crate) transfers: Arc<TransferReceiver>,
+    pub(crate) backups: Arc<BackupWorker>,
     pub(crate) groups: GroupHandles,
 }
 
-/// Makes the node's report for a peer's request; `None` once the node is gone.
-pub(crate) type Reporter = Box<dyn Fn(&[u8]) -> Option<bytes::Bytes> + Send + Sync>;
+/// A callback that builds this node's status report in response to a peer's encoded request. It
+/// returns `None` once the node has been dropped.
+pub(crate) type StatusReporter = Box<dyn Fn(&[u8]) -> Option<bytes::Bytes> + Send + Sync>;
 
-/// Takes messages before the node is attached: what arrives until then is lost, as on any network.
+/// The node's [`Inbox`], which routes incoming peer messages to the components that handle them.
+///
+/// It is created before the node has joined a cluster, and drops all messages until the
+/// [`ClusterComponents`] are set. To the senders, this looks like ordinary message loss.
 #[derive(Default)]
 pub(crate) struct Dispatcher {
-    pub(crate) attached: OnceLock<Attached>,
-    pub(crate) reporter: OnceLock<Reporter>,
+    pub(crate) attached: OnceLock<ClusterComponents>,
+    pub(crate) reporter: OnceLock<StatusReporter>,
 }
 
 impl Dispatcher {
-    /// Serves what waits for news of its keyspace when there is news.
+    /// Retries deferred requests when the topology changes, and rejects them when they expire.
     pub(crate) async fn run(self: Arc<Self>) {
         let Some(attached) = self.attached.get() else { return };
-        let mut topologies = attached.topology.follow();
-        let env = &attached.gate.replica.env;
+        let mut topologies = attached.topology.subscribe();
+        let env = &attached.ownership.replica.env;
         loop {
             tokio::select! { biased;
-                Ok(()) = topologies.changed() => attached.serve_early(),
+                Ok(()) = topologies.changed() => attached.retry_deferred_requests(),
                 () = env.sleep_until(env.now() + EXPIRY_INTERVAL) => {
-                    for (from, message) in attached.early.take_expired() {
-                        attached.refuse(from, &message, Refusal::NotServing);
+                    for (from, message) in attached.deferred.take_expired() {
+                        attached.send_rejection(from, &message, ReplicaRejection::NotServing);
                     }
                 }
             }
         }
     }
 
-    /// While this node hears no member lead the system group, asks the members that it knows who
-    /// else is one: the leader may be a node that it has not heard of.
-    pub(crate) async fn follow_members(self: Arc<Self>) {
+    /// Periodically fetches the member list from known members, as long as this node has no contact
+    /// with the leader of the system Raft group.
+    ///
+    /// With authentication enabled, messages from unknown nodes are rejected. The leader may have
+    /// joined during this node's downtime. Without polling, this node would keep rejecting the
+    /// leader's messages and never learn that the leader is a member.
+    pub(crate) async fn poll_member_list(self: Arc<Self>) {
         let Some(attached) = self.attached.get() else { return };
-        let env = &attached.gate.replica.env;
+        let env = &attached.ownership.replica.env;
         loop {
-            env.sleep_until(env.now() + QUESTION_INTERVAL).await;
-            if attached.groups.gateway.is_guarded() && attached.is_cut_off() {
-                attached.ask_members().await;
+            env.sleep_until(env.now() + MEMBER_POLL_INTERVAL).await;
+            if attached.groups.gateway.requires_auth() && attached.has_lost_system_leader_contact()
+            {
+                attached.fetch_members().await;
             }
         }
     }
@@ -116,322 +132,402 @@ impl Dispatcher {
 impl Inbox for Dispatcher {
     fn on_messages(&self, from: NodeId, messages: Vec<Message>) {
         let Some(attached) = self.attached.get() else { return };
-        if attached.members.is_forgotten(from) {
+        if attached.members.is_removed(from) {
             return;
         }
-        let is_stranger = attached.is_stranger(from);
-        if let Some(tracer) = attached.gate.replica.tracer.as_ref().filter(|_| !is_stranger) {
+        let is_non_member = attached.is_non_member(from);
+        if let Some(tracer) = attached.ownership.replica.tracer.as_ref().filter(|_| !is_non_member)
+        {
             tracer.on_messages(from, &messages);
         }
         for message in messages {
-            if is_stranger {
-                attached.on_stranger(from, message);
+            if is_non_member {
+                attached.on_non_member_message(from, message);
                 continue;
             }
-            if shows_leader(&message) {
-                attached.strangers.note_leader(attached.gate.replica.env.now());
+            if is_from_system_leader(&message) {
+                attached.member_filter.record_leader_contact(attached.ownership.replica.env.now());
             }
-            let Message::Report(Chore { request, body }) = message else {
+            let Message::Report(OpaqueMessage { request, body }) = message else {
                 attached.on_message(from, message);
                 continue;
             };
             if let Some(body) = self.reporter.get().and_then(|report| report(&body)) {
-                attached.reply(from, Message::ReportReply(Chore { request, body }));
+                attached.send_reply(from, Message::ReportReply(OpaqueMessage { request, body }));
             }
         }
     }
 
     fn on_connected(&self, peer: NodeId) {
         let Some(attached) = self.attached.get() else { return };
-        attached.members.on_stream();
-        attached.gate.replica.clock.on_connected(&*attached.transport, peer);
-        attached.handoff.on_reachable(peer);
+        attached.members.on_connection_change();
+        attached.ownership.replica.clock.on_connected(&*attached.transport, peer);
+        attached.handoff.on_peer_reachable(peer);
         attached.refill.wake();
         attached.transfers.copier.wake();
     }
 
     fn on_disconnected(&self, peer: NodeId) {
         let Some(attached) = self.attached.get() else { return };
-        attached.members.on_stream();
+        attached.members.on_connection_change();
         attached.coordinator.on_disconnected(peer);
         attached.calls.on_disconnected(peer);
         attached.groups.gateway.on_disconnected(peer);
         attached.handoff.on_disconnected(peer);
-        attached.early.on_disconnected(peer);
+        attached.deferred.on_disconnected(peer);
     }
 }
 
-impl Completions for Dispatcher {
-    fn on_committed(&self, reply_to: ReplyTo, outcome: Result<Committed, Refusal>) {
+impl CommitListener for Dispatcher {
+    fn on_committed(&self, reply_to: ReplyTo, outcome: Result<CommittedWrite, ReplicaRejection>) {
         let Some(attached) = self.attached.get() else { return };
         match reply_to {
-            ReplyTo::Own(request, _) => {
-                let own = attached.gate.own;
-                if let Some(tracer) = &attached.gate.replica.tracer {
-                    tracer.on_written_here(request, outcome.as_ref().err());
+            ReplyTo::Local(request, _) => {
+                let local_id = attached.ownership.local_id;
+                if let Some(tracer) = &attached.ownership.replica.tracer {
+                    tracer.on_local_write_done(request, outcome.as_ref().err());
                 }
                 let stored = outcome.map(|committed| committed.stored);
-                attached.coordinator.on_write_reply(own, request, stored);
+                attached.coordinator.on_write_reply(local_id, request, stored);
             }
             ReplyTo::Peer(peer, request, _) => {
-                attached.acknowledge(peer, request, outcome.map(|committed| committed.stored));
+                attached.send_write_reply(peer, request, outcome.map(|committed| committed.stored));
             }
-            ReplyTo::Minted(peer, request) => attached.tell_minted(peer, request, minted(outcome)),
-            // Who stopped waiting learns it by a read.
-            ReplyTo::Writer(writer) => drop(writer.send(minted(outcome))),
-            // Who stopped waiting does not need to hear.
+            ReplyTo::PeerCrdtUpdate(peer, request) => {
+                attached.reply_to_crdt_update(peer, request, extract_updated_record(outcome))
+            }
+            // Sending fails only if the local caller has stopped waiting, for example after a
+            // timeout. Ignore that: the client can still read the key to find out whether the
+            // update was applied.
+            ReplyTo::LocalCrdtUpdate(writer) => drop(writer.send(extract_updated_record(outcome))),
+            // If the caller has stopped waiting, the result is not needed.
             ReplyTo::Waiter(waiter) => drop(waiter.send(outcome.map(drop))),
-            ReplyTo::Nobody => {}
+            ReplyTo::Discard => {}
         }
     }
 }
 
-impl Attached {
-    /// Whether this node may have missed what the system group has decided lately: it neither leads
-    /// that group nor hears a member lead it.
-    fn is_cut_off(&self) -> bool {
-        let now = self.gate.replica.env.now();
-        if self.groups.gateway.census().leads_system {
-            self.strangers.note_leader(now);
+impl ClusterComponents {
+    /// Returns whether this node is out of contact with the leader of the system Raft group: it is
+    /// not the leader, and has not received a message from the leader recently. Its cluster
+    /// metadata may then be stale.
+    fn has_lost_system_leader_contact(&self) -> bool {
+        let now = self.ownership.replica.env.now();
+        if self.groups.gateway.stats().leads_system {
+            self.member_filter.record_leader_contact(now);
         }
-        self.strangers.is_silent(now)
+        self.member_filter.is_leader_silent(now)
     }
 
-    async fn ask_members(&self) {
-        for (node, _) in self.members.others() {
-            if self.is_stranger(node) || !self.transport.is_connected(node) {
+    /// Fetches the cluster metadata from every connected member, to update the member list that is
+    /// used to accept or reject peer messages.
+    async fn fetch_members(&self) {
+        for (node, _) in self.members.other_members() {
+            if self.is_non_member(node) || !self.transport.is_connected(node) {
                 continue;
             }
-            if let Some(told) = self.groups.system.heard_by(node).await {
-                self.strangers.learn(told);
+            if let Some(state) = self.groups.system.read_state_from_node(node).await {
+                self.member_filter.store_fetched_state(state);
             }
         }
     }
 
-    /// Whether a node is no member, or does not show a member's key, as far as this one has heard.
-    /// Where rights are not checked, nobody is a stranger: whoever comes may do everything.
-    fn is_stranger(&self, node: NodeId) -> bool {
-        let Some(state) = self.groups.gateway.guarded() else { return false };
-        !(self.strangers.is_member(&state, node) && self.transport.is_known(node))
+    /// Returns whether `node` must be treated as a non-member: it is not in the member list, or its
+    /// TLS certificate does not have the public key registered for that member. Always false if
+    /// authentication is disabled.
+    fn is_non_member(&self, node: NodeId) -> bool {
+        let Some(state) = self.groups.gateway.system_state_if_auth_enabled() else { return false };
+        !(self.member_filter.is_member(&state, node) && self.transport.has_registered_key(node))
     }
 
-    /// Takes a stranger's message, or refuses it.
-    fn on_stranger(&self, from: NodeId, message: Message) {
-        let is_taken = match when_taken(from, &message) {
-            Taken::Always => true,
-            Taken::IfEnrolled => self.transport.is_known(from),
-            Taken::Never => false,
+    /// Handles a message from a node that is not a cluster member. Only message types that
+    /// [`accept_policy_for_message`] allows from non-members are processed, and all others are
+    /// rejected.
+    fn on_non_member_message(&self, from: NodeId, message: Message) {
+        let is_allowed = match accept_policy_for_message(from, &message) {
+            NonMemberAcceptPolicy::Always => true,
+            NonMemberAcceptPolicy::IfEnrolled => self.transport.has_registered_key(from),
+            NonMemberAcceptPolicy::Never => false,
         };
-        if is_taken {
+        if is_allowed {
             return self.on_message(from, message);
         }
-        // Every node tells the time to all that it is connected to.
-        if !matches!(message, Message::Time(_) | Message::Trace(..)) {
-            self.gate.replica.metrics.strangers_refused.inc();
-            self.strangers.tell_refused(from, self.gate.replica.env.now());
-            self.refuse(from, &message, Refusal::NotServing);
+        // Nodes send clock readings and trace contexts to any connected peer, so drop those without
+        // logging or counting a rejection.
+        if !matches!(message, Message::ClockReading(_) | Message::Trace(..)) {
+            self.ownership.replica.metrics.non_member_messages_rejected.inc();
+            self.member_filter.log_rejection(from, self.ownership.replica.env.now());
+            self.send_rejection(from, &message, ReplicaRejection::NotServing);
         }
     }
 
+    /// Routes a message from a peer to the component that handles it.
     fn on_message(&self, from: NodeId, message: Message) {
-        if let Some((Owner::Call, _)) = message.answers().and_then(Owner::of) {
+        if let Some((RequestKind::Call, _)) =
+            message.replied_request_id().and_then(RequestKind::split_request_id)
+        {
             return self.calls.on_reply(from, message);
         }
         match message {
-            Message::Time(told) => {
-                self.gate.replica.clock.on_told(&*self.transport, from, told);
+            Message::ClockReading(reading) => {
+                self.ownership.replica.clock.on_peer_clock_reading(&*self.transport, from, reading);
             }
-            Message::Write(_) | Message::Mint(_) | Message::Read(_) => {
-                self.on_request(from, message);
+            Message::Write(_) | Message::CrdtUpdate(_) | Message::Read(_) => {
+                self.on_replica_request(from, message);
             }
             Message::WriteReply(WriteReply { request, outcome }) => {
                 self.coordinator.on_write_reply(from, request, outcome);
             }
             Message::ReadReply(reply) => self.coordinator.on_read_reply(from, reply),
-            Message::TreeAsk(ask) => self.anti_entropy.serve(from, ask),
-            Message::Scan(scan) => self.scans.serve(from, scan),
-            Message::List(list) => self.lists.serve(from, list),
-            Message::Group(message) => self.groups.gateway.push(Event::Message(from, message)),
+            Message::TreeRequest(request) => self.anti_entropy.serve_tree_request(from, request),
+            Message::Scan(scan) => self.scans.serve_scan_request(from, scan),
+            Message::List(list) => self.lists.serve_page_request(from, list),
+            Message::Group(message) => {
+                self.groups.gateway.push_event(DriverEvent::Message(from, message))
+            }
             Message::Forward(forward) => self.on_forward(from, forward),
-            Message::Snapshot(chunk) => self.groups.gateway.push(Event::Snapshot(from, chunk)),
-            Message::SnapshotReply(reply) => self.groups.gateway.push(Event::SnapshotReply(reply)),
-            Message::Chore(chore) => self.on_chore(from, chore),
-            // The tracer has seen it, if there is one.
+            Message::Snapshot(chunk) => {
+                self.groups.gateway.push_event(DriverEvent::Snapshot(from, chunk))
+            }
+            Message::SnapshotReply(reply) => {
+                self.groups.gateway.push_event(DriverEvent::SnapshotReply(reply))
+            }
+            Message::BackupTask(task) => self.on_backup_task(from, task),
+            // Trace contexts were already passed to the tracer in `Dispatcher::on_messages`, if
+            // tracing is enabled.
             Message::Trace(..) => {}
-            // Each of them answers a call, and this node has made none like it.
-            Message::MintReply(_)
+            // A reply that `PeerCalls` is waiting for was already passed to it at the top of this
+            // function. No request is waiting for a reply that reaches this point, so drop it.
+            Message::CrdtUpdateReply(_)
             | Message::TreeReply(_)
             | Message::ScanReply(_)
             | Message::ListReply(_)
             | Message::ForwardReply(_)
-            | Message::ChoreReply(_)
+            | Message::BackupTaskReply(_)
             | Message::ReportReply(_) => {}
-            // The dispatcher has answered it.
+            // Report requests were already handled in `Dispatcher::on_messages`.
             Message::Report(_) => {}
         }
     }
 
+    /// Handles a request that a peer forwarded to a Raft group on this node.
     fn on_forward(&self, from: NodeId, forward: Forward) {
         let request = forward.request;
-        let answer = |outcome| {
-            self.reply(from, Message::ForwardReply(ForwardReply { request, outcome }));
+        let respond = |outcome| {
+            self.send_reply(from, Message::ForwardReply(ForwardReply { request, outcome }));
         };
-        if let Ask::Propose(command) = &forward.ask
-            && let Some(refused) = refuse_command(forward.group, command)
+        if let GroupRequest::Propose(command) = &forward.operation
+            && let Some(rejected) = validate_command(forward.group, command)
         {
-            let what = format!("a command for group {}", forward.group);
-            self.gate.replica.health.note_unsound(from, &what);
-            answer(Ok(Told::Proposed(refused)));
-        } else if let Err(refusal) = self.groups.client.serve(from, forward) {
-            answer(Err(refusal));
+            let description = format!("a command for group {}", forward.group);
+            self.ownership.replica.health.record_protocol_violation(from, &description);
+            respond(Ok(GroupResponse::Proposed(rejected)));
+        } else if let Err(rejection) = self.groups.client.serve_forwarded_request(from, forward) {
+            respond(Err(rejection));
         }
     }
 
-    /// Does a chore for a peer, however long it takes. The peer waits as long as the stream stands,
-    /// so the result is sent as soon as there is room for it.
-    fn on_chore(&self, from: NodeId, Chore { request, body }: Chore) {
+    /// Runs a backup task for a peer in the background, and sends the result back.
+    ///
+    /// The peer has no timeout for the task: it waits until the reply arrives or the connection
+    /// closes. The reply must therefore not be dropped, and sending is retried while the send queue
+    /// is full.
+    fn on_backup_task(&self, from: NodeId, OpaqueMessage { request, body }: OpaqueMessage) {
         let backups = Arc::clone(&self.backups);
         let transport = Arc::clone(&self.transport);
-        let env = Arc::clone(&self.gate.env);
-        self.gate.tasks.spawn_until_stop(async move {
-            let body = backups.serve(&body).await.into();
-            let reply = Message::ChoreReply(Chore { request, body });
-            let send = || transport.send(from, Class::Transfer, reply.clone());
+        let env = Arc::clone(&self.ownership.env);
+        self.ownership.tasks.spawn_until_stop(async move {
+            let body = backups.run_encoded_task(&body).await.into();
+            let reply = Message::BackupTaskReply(OpaqueMessage { request, body });
+            let send = || transport.send(from, TrafficClass::Transfer, reply.clone());
             while let Err(SendError::QueueFull { .. }) = send() {
-                env.sleep_until(env.now() + RETRY).await;
+                env.sleep_until(env.now() + SEND_RETRY_INTERVAL).await;
             }
         });
     }
 
-    /// Serves a request for rows, or refuses it. One that may be right by what this node has not
-    /// heard yet, of its keyspace or of the ring, waits for the news.
-    fn on_request(&self, from: NodeId, message: Message) {
+    /// Serves or rejects a replica request. The request may refer to a keyspace or a ring version
+    /// (epoch) that this node does not know yet. In that case the request is deferred until the
+    /// node's topology is updated.
+    fn on_replica_request(&self, from: NodeId, message: Message) {
         let topology = self.topology.load();
         let outcome = match &message {
             Message::Write(write) => self.on_write(from, write, &topology),
-            Message::Mint(mint) => self.on_mint(from, mint, &topology),
+            Message::CrdtUpdate(update) => self.on_crdt_update(from, update, &topology),
             Message::Read(read) => self.on_read(from, read, &topology),
             _ => Ok(()),
         };
         match outcome {
             Ok(()) => {}
-            Err(Turned::Away(refusal)) => self.refuse(from, &message, refusal),
-            Err(Turned::Early) => match self.early.keep(from, message) {
-                Err(message) => self.refuse(from, &message, Refusal::NotServing),
-                // The news may have come in between.
-                Ok(()) if !Arc::ptr_eq(&topology, &self.topology.load()) => self.serve_early(),
+            Err(RejectReason::Rejected(rejection)) => {
+                self.send_rejection(from, &message, rejection)
+            }
+            Err(RejectReason::TopologyBehind) => match self.deferred.defer(from, message) {
+                Err(message) => self.send_rejection(from, &message, ReplicaRejection::NotServing),
+                // If the topology changed just before the request was deferred, the change
+                // notification did not cover this request. Retry the deferred requests now.
+                Ok(()) if !Arc::ptr_eq(&topology, &self.topology.load()) => {
+                    self.retry_deferred_requests()
+                }
                 Ok(()) => {}
             },
         }
     }
 
-    fn refuse(&self, from: NodeId, message: &Message, refusal: Refusal) {
+    /// Sends the error reply that matches the type of `message`.
+    fn send_rejection(&self, from: NodeId, message: &Message, rejection: ReplicaRejection) {
         let reply = match message {
-            Message::Write(write) => return self.acknowledge(from, write.request, Err(refusal)),
-            Message::Mint(mint) => return self.tell_minted(from, mint.request, Err(refusal)),
+            Message::Write(write) => {
+                return self.send_write_reply(from, write.request, Err(rejection));
+            }
+            Message::CrdtUpdate(update) => {
+                return self.reply_to_crdt_update(from, update.request, Err(rejection));
+            }
             Message::Read(Read { request, .. }) => {
-                Message::ReadReply(ReadReply { request: *request, outcome: Err(refusal) })
+                Message::ReadReply(ReadReply { request: *request, outcome: Err(rejection) })
             }
             Message::List(List { request, .. }) => {
-                Message::ListReply(ListReply { request: *request, outcome: Err(refusal) })
+                Message::ListReply(ListReply { request: *request, outcome: Err(rejection) })
             }
-            Message::Scan(scan) => Message::ScanReply(scans::refused(scan.request, refusal)),
-            Message::TreeAsk(ask) => Message::TreeReply(answering::refused(ask.request, refusal)),
+            Message::Scan(scan) => {
+                Message::ScanReply(scans::rejection_reply(scan.request, rejection))
+            }
+            Message::TreeRequest(request) => {
+                Message::TreeReply(serving::rejection_reply(request.request, rejection))
+            }
             Message::Forward(Forward { request, .. }) => {
-                let outcome = Err(ForwardRefusal::NotServing);
+                let outcome = Err(ForwardRejection::NotServing);
                 Message::ForwardReply(ForwardReply { request: *request, outcome })
             }
             _ => return,
         };
-        self.reply(from, reply);
+        self.send_reply(from, reply);
     }
 
-    fn serve_early(&self) {
-        for (from, message) in self.early.take() {
+    fn retry_deferred_requests(&self) {
+        for (from, message) in self.deferred.take_all() {
             self.on_message(from, message);
         }
     }
 
-    fn on_write(&self, from: NodeId, write: &Write, topology: &Topology) -> Result<(), Turned> {
-        topology.check_keyspace(write.row.keyspace)?;
-        check_key(&write.row.key)?;
+    /// Applies a peer's write to the local replica, or stores it as a hint if it is meant for
+    /// another node.
+    fn on_write(
+        &self,
+        from: NodeId,
+        write: &Write,
+        topology: &Topology,
+    ) -> Result<(), RejectReason> {
+        topology.check_keyspace_accessible(write.row.keyspace)?;
+        validate_key(&write.row.key)?;
         let partition = topology.ring.partition_of(&write.row.key);
         let Write { request, row, epoch, hint_for, seen, class, time_left } = write.clone();
         let reply_to = ReplyTo::Peer(from, request, seen);
         let Some(target) = hint_for else {
-            return self.gate.write(row, partition, epoch, (class, time_left), reply_to);
+            return self.ownership.write(row, partition, epoch, class, time_left, reply_to);
         };
-        if !is_sound(row.keyspace.merge(), &row.record) {
-            return Err(Turned::Away(Refusal::Corrupt));
+        // The write is meant for `target`, and this node is standing in for it (hinted handoff).
+        // Validate the row and store it as a hint.
+        if !is_valid_record(row.keyspace.merge_strategy(), &row.record) {
+            return Err(RejectReason::Rejected(ReplicaRejection::Corrupt));
         }
         let topology = self.topology.load();
-        self.gate.check_age(topology.reap_floor(partition), &row.record, epoch, true)?;
-        let admitted = topology.admits_hint(partition, epoch);
+        self.ownership.check_cannot_resurrect_key(
+            topology.reap_floor(partition),
+            &row.record,
+            epoch,
+            true,
+        )?;
+        let admitted = topology.accepts_hint(partition, epoch);
         let outcome = match (time_left.is_zero(), admitted) {
-            (true, _) => Err(Refusal::Expired),
-            (_, false) => Err(Refusal::StaleRing),
-            _ => self.gate.replica.admit_stamp(&row),
+            (true, _) => Err(ReplicaRejection::Expired),
+            (_, false) => Err(ReplicaRejection::StaleRing),
+            _ => self.ownership.replica.advance_clock_past_row(&row),
         };
-        let kept = outcome.and_then(|()| self.handoff.keep_durably(target, row, reply_to));
-        kept.map_err(Turned::Away)
+        let stored = outcome.and_then(|()| self.handoff.store_hint_durably(target, row, reply_to));
+        stored.map_err(RejectReason::Rejected)
     }
 
-    fn on_mint(&self, from: NodeId, mint: &Mint, topology: &Topology) -> Result<(), Turned> {
-        topology.check_keyspace(mint.keyspace)?;
-        check_key(&mint.key)?;
-        if mint.time_left.is_zero() {
-            return Err(Turned::Away(Refusal::Expired));
+    /// Validates a peer's CRDT update, and applies it to the local replica.
+    fn on_crdt_update(
+        &self,
+        from: NodeId,
+        update: &CrdtUpdate,
+        topology: &Topology,
+    ) -> Result<(), RejectReason> {
+        topology.check_keyspace_accessible(update.keyspace)?;
+        validate_key(&update.key)?;
+        if update.time_left.is_zero() {
+            return Err(RejectReason::Rejected(ReplicaRejection::Expired));
         }
-        let partition = topology.ring.partition_of(&mint.key);
-        self.gate.mint(partition, mint.clone(), ReplyTo::Minted(from, mint.request))
+        let partition = topology.ring.partition_of(&update.key);
+        self.ownership.apply_crdt_update(
+            partition,
+            update.clone(),
+            ReplyTo::PeerCrdtUpdate(from, update.request),
+        )
     }
 
-    fn on_read(&self, from: NodeId, read: &Read, topology: &Topology) -> Result<(), Turned> {
-        let Read { request, keyspace, epoch, want, time_left, .. } = *read;
-        topology.check_keyspace(keyspace)?;
+    /// Serves a peer's read from the local replica.
+    fn on_read(&self, from: NodeId, read: &Read, topology: &Topology) -> Result<(), RejectReason> {
+        let Read { request, keyspace, epoch, mode, time_left, .. } = *read;
+        topology.check_keyspace_accessible(keyspace)?;
         if time_left.is_zero() {
-            return Err(Turned::Away(Refusal::Expired));
+            return Err(RejectReason::Rejected(ReplicaRejection::Expired));
         }
         let partition = topology.ring.partition_of(&read.key);
         let key = read.key.clone();
-        let deadline = self.gate.replica.env.now() + time_left;
-        let lookup = Lookup { keyspace, partition, key, want, epoch, deadline };
+        let deadline = self.ownership.replica.env.now() + time_left;
+        let lookup = KeyLookup { keyspace, partition, key, want: mode, epoch, deadline };
         let calls = Arc::clone(&self.calls);
-        let answer = move |found: Result<Found, Turned>| {
-            let reply = ReadReply { request, outcome: found.map_err(Turned::refusal) };
-            calls.answer(from, Class::Client, Message::ReadReply(reply));
+        let respond = move |found: Result<ReplicaReadResult, RejectReason>| {
+            let reply = ReadReply { request, outcome: found.map_err(RejectReason::into_rejection) };
+            calls.send_reply(from, TrafficClass::Client, Message::ReadReply(reply));
         };
-        match self.gate.read(&lookup)? {
-            Some(found) => answer(Ok(found)),
-            None => self.gate.read_behind(lookup, answer),
+        match self.ownership.read(&lookup)? {
+            Some(found) => respond(Ok(found)),
+            None => self.ownership.queue_read(lookup, respond),
         }
         Ok(())
     }
 
-    fn tell_minted(&self, peer: NodeId, request: RequestId, outcome: Result<Record, Refusal>) {
-        self.reply(peer, Message::MintReply(MintReply { request, outcome }));
+    fn reply_to_crdt_update(
+        &self,
+        peer: NodeId,
+        request: RequestId,
+        outcome: Result<Record, ReplicaRejection>,
+    ) {
+        self.send_reply(peer, Message::CrdtUpdateReply(CrdtUpdateReply { request, outcome }));
     }
 
-    fn acknowledge(&self, peer: NodeId, request: RequestId, outcome: Result<Stored, Refusal>) {
-        if outcome == Err(Refusal::Corrupt) {
-            self.gate.replica.health.note_unsound(peer, "a row");
+    fn send_write_reply(
+        &self,
+        peer: NodeId,
+        request: RequestId,
+        outcome: Result<WriteAck, ReplicaRejection>,
+    ) {
+        if outcome == Err(ReplicaRejection::Corrupt) {
+            self.ownership.replica.health.record_protocol_violation(peer, "a row");
         }
-        self.reply(peer, Message::WriteReply(WriteReply { request, outcome }));
+        self.send_reply(peer, Message::WriteReply(WriteReply { request, outcome }));
     }
 
-    fn reply(&self, peer: NodeId, message: Message) {
-        self.calls.answer(peer, Class::Client, message);
+    fn send_reply(&self, peer: NodeId, message: Message) {
+        self.calls.send_reply(peer, TrafficClass::Client, message);
     }
 }
 
-/// Refuses to keep what no client could name.
-fn check_key(key: &Key) -> Result<(), Turned> {
-    let is_named = !key.0.is_empty() && std::str::from_utf8(&key.0).is_ok();
-    if is_named { Ok(()) } else { Err(Turned::Away(Refusal::Corrupt)) }
+/// Rejects keys that no client could have written: empty or not UTF-8.
+fn validate_key(key: &Key) -> Result<(), RejectReason> {
+    let is_valid = !key.0.is_empty() && std::str::from_utf8(&key.0).is_ok();
+    if is_valid { Ok(()) } else { Err(RejectReason::Rejected(ReplicaRejection::Corrupt)) }
 }
 
-/// The record that a mint has written, or the refusal.
-fn minted(outcome: Result<Committed, Refusal>) -> Result<Record, Refusal> {
-    outcome
-        .map(|committed| committed.record.expect("invariant: what is minted is a row of siblings"))
+/// Extracts the record written by a CRDT update.
+fn extract_updated_record(
+    outcome: Result<CommittedWrite, ReplicaRejection>,
+) -> Result<Record, ReplicaRejection> {
+    outcome.map(|committed| {
+        committed.record.expect("invariant: a committed CRDT update returns its record")
+    })
 }

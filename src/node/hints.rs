@@ -1,8 +1,8 @@
-//! Keeps writes for absent primaries and delivers them once they are back.
+//! Hinted handoff: stores writes for unreachable primaries and delivers them when they return.
 //!
-//! The rules in [`crate::protocol::hints`] decide what to keep and how fast to deliver; this driver
-//! owns one delivery per target and one task for all of them. Keeping a hint costs a request one
-//! append in memory: the task writes and syncs the hints that have gathered.
+//! [`crate::protocol::hints`] decides which hints to store and how fast to deliver them. This
+//! driver runs one delivery per target, all on one task. Storing a hint costs a request only an
+//! in-memory append. The task writes and syncs buffered hints in batches.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,201 +11,233 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::config::units::about_size;
+use crate::config::units::human_size;
 use crate::net::transport::Transport;
 use crate::node::context::env::run_blocking;
-use crate::node::context::status::Activity;
-use crate::node::context::tasks::Stop;
-use crate::node::peers::pending::{NUMBERS, Owner, first_number};
-use crate::node::replica::committer::{Committed, Completions, ReplyTo};
-use crate::node::replica::ownership_check::OwnershipCheck;
-use crate::node::topology::members::Members;
-use crate::protocol::exchange::Pair;
+use crate::node::context::status::ActivityStatus;
+use crate::node::context::tasks::StopSignal;
+use crate::node::peers::pending::{OP_ID_COUNT, RequestKind, first_op_id};
+use crate::node::replica::committer::{CommitListener, CommittedWrite, ReplyTo};
+use crate::node::replica::ownership_check::OwnershipCheckedReplica;
+use crate::node::topology::members::MembershipTracker;
+use crate::protocol::exchange::schedule::ReplicaPair;
 use crate::protocol::hints::delivery::FetchedHint;
-use crate::protocol::hints::{Delivery, DeliveryEffect, DeliverySetup, HintPolicy, NotAdmitted};
-use crate::protocol::message::{Class, Message, Refusal, Write};
-use crate::protocol::planted::{Planted, planted};
+use crate::protocol::hints::{
+    DeliveryConfig, DeliveryEffect, HintDelivery, HintPolicy, HintRejection,
+};
+use crate::protocol::message::{Message, ReplicaRejection, TrafficClass, Write};
+use crate::protocol::planted::{PlantedBug, planted};
 use crate::storage::hint_log::{Hint, HintLog, HintLogError};
 use crate::types::{Moment, NodeId, Row};
 
-/// How long hints gather in memory before they are written: a crash of this node within that time
-/// loses hints, which repair makes good.
+/// How long hints are buffered in memory before they are written to disk. A crash loses the
+/// buffered hints, in which case anti-entropy later copies the missed writes.
 const FLUSH_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Hints that could not be written may gather up to this many bytes; then no more are kept.
-const UNWRITTEN_BYTES_MAX: usize = 16 << 20;
+/// The maximum total size of the hints that are buffered in memory and not yet written to disk.
+/// Above it, new hints are rejected.
+const MAX_UNWRITTEN_BYTES: usize = 16 << 20;
 
-/// How long a target may take to answer one hint, as the message says.
-const HINT_TIME_LEFT: Duration = Duration::from_secs(5);
+/// How long the target node is given to apply a delivered hint. The timeout is sent along with the
+/// hint.
+const HINT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Pairs that are remembered until they are looked at. Beyond, the ordinary turn has to do.
-const LOST_MAX: usize = 16 << 10;
+/// The maximum number of (partition, peer) pairs in the queue for an early anti-entropy comparison.
+/// A pair is queued when a hint for the peer is rejected or expires. Pairs that do not fit are
+/// compared on the regular schedule.
+const MAX_LOST_PAIRS: usize = 16 << 10;
 
-/// One target: its delivery, and the rows that it has fetched.
-struct Lane {
-    delivery: Delivery,
+/// The state of hint delivery to one target node, with the rows that have been read from the hint
+/// log for it.
+struct HintTargetState {
+    delivery: HintDelivery,
     rows: BTreeMap<u64, Row>,
 }
 
-impl Lane {
-    /// A hint has reached its target, or has become pointless.
-    fn finish(&mut self, id: u64, now: Moment) {
+impl HintTargetState {
+    /// Marks the hint `id` as done and frees its row, because it was delivered or is no longer
+    /// needed.
+    fn finish_hint(&mut self, id: u64, now: Moment) {
         self.rows.remove(&id);
         self.delivery.on_ack(id, now);
     }
 }
 
-/// Work of a lane on the disk. Where its target does not own a key any more, the present owners get
-/// the row.
-enum DiskWork {
-    Fetch { after: u64, bytes_max: u64 },
+/// An operation that requires disk I/O on the hints for one target node. It reads hints from the
+/// log, marks them as delivered, or redirects a hint. A hint is redirected to the key's current
+/// owners when the target no longer owns the key.
+enum HintDiskOperation {
+    Fetch { after: u64, max_bytes: u64 },
     Acknowledge { up_to: u64 },
     Redirect { id: u64, row: Row, owners: Vec<NodeId> },
 }
 
+/// Stores hints and delivers them to their targets.
 pub(crate) struct HintedHandoff {
     log: Arc<HintLog>,
-    /// Partitions of targets that a hint was lost for.
-    pub(crate) lost: Mutex<BTreeSet<Pair>>,
-    /// Told when another hint was lost.
-    pub(crate) lost_noted: Notify,
+    /// The partition and target node of each hint that was rejected or expired. Anti-entropy
+    /// compares these replicas early, because the target has missed a write.
+    pub(crate) lost_hint_pairs: Mutex<BTreeSet<ReplicaPair>>,
+    /// Notified when a replica pair is added to `lost_hint_pairs`.
+    pub(crate) hint_lost: Notify,
     transport: Arc<dyn Transport>,
-    members: Arc<Members>,
-    gate: Arc<OwnershipCheck>,
-    /// The offset from a hint's position to the number of its message. Positions that a crash took
-    /// back are given again, and a reply to the hint that stood there must not finish another.
-    first_number: u64,
-    lanes: Mutex<BTreeMap<NodeId, Lane>>,
-    /// Requests to keep a hint that are answered once their hints are durable.
+    members: Arc<MembershipTracker>,
+    gate: Arc<OwnershipCheckedReplica>,
+    /// A random offset. A hint's request ID is this offset plus the hint's position in the hint
+    /// log.
+    ///
+    /// Positions are reused after a crash. Without the offset, a late reply to a pre-crash hint
+    /// could mark a different hint as delivered.
+    id_offset: u64,
+    targets_by_id: Mutex<BTreeMap<NodeId, HintTargetState>>,
+    /// Sloppy quorum writes to acknowledge once their hints are durable.
     waiting: Mutex<Vec<ReplyTo>>,
-    /// Told when there may be something to write or to deliver.
-    pub(crate) woken: Notify,
+    /// Notified when there may be hints to write or deliver.
+    pub(crate) wakeup: Notify,
 }
 
 impl HintedHandoff {
     pub(crate) fn new(
         transport: &Arc<dyn Transport>,
-        members: &Arc<Members>,
-        gate: &Arc<OwnershipCheck>,
+        members: &Arc<MembershipTracker>,
+        gate: &Arc<OwnershipCheckedReplica>,
     ) -> Arc<HintedHandoff> {
         let handoff = HintedHandoff {
-            first_number: first_number(gate.env.random()),
+            id_offset: first_op_id(gate.env.random()),
             log: Arc::clone(&gate.replica.hint_log),
-            lost: Mutex::default(),
-            lost_noted: Notify::new(),
+            lost_hint_pairs: Mutex::default(),
+            hint_lost: Notify::new(),
             transport: Arc::clone(transport),
             members: Arc::clone(members),
             gate: Arc::clone(gate),
-            lanes: Mutex::new(BTreeMap::new()),
+            targets_by_id: Mutex::new(BTreeMap::new()),
             waiting: Mutex::new(Vec::new()),
-            woken: Notify::new(),
+            wakeup: Notify::new(),
         };
-        for kept in handoff.log.targets() {
-            handoff.with_lane(kept.target, Delivery::on_queued);
+        for backlog in handoff.log.stats_by_target() {
+            handoff.with_delivery_state(backlog.target, HintDelivery::on_hint_queued);
         }
         Arc::new(handoff)
     }
 
-    fn policy(&self) -> HintPolicy {
+    fn hint_policy(&self) -> HintPolicy {
         let live = &self.gate.replica.live;
-        let bytes_per_target_max = live.hint_bytes_per_target_max.get();
-        HintPolicy { window: live.hint_window.get(), bytes_per_target_max }
+        let max_bytes_per_target = live.max_hint_bytes_per_target.get();
+        HintPolicy { window: live.hint_window.get(), max_bytes_per_target }
     }
 
-    fn bytes_per_second(&self) -> u64 {
+    fn replay_bytes_per_second(&self) -> u64 {
         self.gate.replica.live.hint_replay_bytes_per_second.get()
     }
 
-    /// Has the target's rows compared soon, as it may lack this one for good.
-    fn note_lost(&self, target: NodeId, row: &Row) {
+    /// Records that a hint for `target` was rejected or expired, so that anti-entropy compares the
+    /// row's partition with `target` early. Otherwise `target` might not receive the row for a long
+    /// time.
+    fn record_lost_hint(&self, target: NodeId, row: &Row) {
         let partition = self.gate.topology.load().ring.partition_of(&row.key);
-        let mut lost = self.lost.lock();
-        let pair = Pair { keyspace: row.keyspace, partition, peer: target };
-        if lost.len() < LOST_MAX && lost.insert(pair) {
-            self.lost_noted.notify_one();
+        let mut lost = self.lost_hint_pairs.lock();
+        let pair = ReplicaPair { keyspace: row.keyspace, partition, peer: target };
+        if lost.len() < MAX_LOST_PAIRS && lost.insert(pair) {
+            self.hint_lost.notify_one();
         }
     }
 
-    /// Keeps a row for an absent primary; false when it is not admitted.
-    pub(crate) fn keep(&self, target: NodeId, row: Row) -> bool {
-        if let Err(reason) = self.admit(target, &row) {
-            tracing::debug!(%target, %reason, "no hint is kept");
-            self.gate.replica.metrics.hints_refused.inc();
-            self.note_lost(target, &row);
+    /// Stores a hint for an unreachable primary. Returns false if the hint is rejected.
+    pub(crate) fn try_store_hint(&self, target: NodeId, row: Row) -> bool {
+        if let Err(reason) = self.check_can_store_hint(target, &row) {
+            tracing::debug!(%target, %reason, "hint rejected");
+            self.gate.replica.metrics.hints_rejected.inc();
+            self.record_lost_hint(target, &row);
             return false;
         }
-        self.append(target, row);
+        self.append_hint(target, row);
         true
     }
 
-    /// Keeps a row for an absent primary in whose stead this node, a fallback, counts; `waiter` is
-    /// acknowledged once it is durable.
+    /// Stores a hint for `target` when this node acts as a fallback replica in a sloppy quorum
+    /// write. `waiter` is notified once the hint is durable.
     ///
     /// # Errors
-    /// [`Refusal::HintNotAdmitted`], or that this node takes no writes at all; the waiter then
-    /// hears nothing from here.
-    pub(crate) fn keep_durably(
+    /// Returns [`ReplicaRejection::HintNotAdmitted`], or another rejection if the node is not
+    /// accepting writes. `waiter` is not notified in that case.
+    pub(crate) fn store_hint_durably(
         &self,
         target: NodeId,
         row: Row,
         waiter: ReplyTo,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), ReplicaRejection> {
         self.gate.replica.health.check_writable()?;
-        if !self.keep(target, row) {
-            return Err(Refusal::HintNotAdmitted);
+        if !self.try_store_hint(target, row) {
+            return Err(ReplicaRejection::HintNotAdmitted);
         }
         self.waiting.lock().push(waiter);
-        self.woken.notify_one();
+        self.wakeup.notify_one();
         Ok(())
     }
 
-    pub(crate) fn on_reply(&self, from: NodeId, number: u64, outcome: Result<(), Refusal>) {
-        let id = number.wrapping_sub(self.first_number) & (NUMBERS - 1);
+    /// Handles a target's reply to a hint. The hint is retried unless it was applied or permanently
+    /// rejected.
+    pub(crate) fn on_delivery_reply(
+        &self,
+        from: NodeId,
+        number: u64,
+        outcome: Result<(), ReplicaRejection>,
+    ) {
+        let id = number.wrapping_sub(self.id_offset) & (OP_ID_COUNT - 1);
         let now = self.gate.env.now();
-        let mut lanes = self.lanes.lock();
-        let Some(lane) = lanes.get_mut(&from) else { return };
+        let mut targets_by_id = self.targets_by_id.lock();
+        let Some(state) = targets_by_id.get_mut(&from) else { return };
         match outcome {
             Ok(()) => {
-                lane.finish(id, now);
+                state.finish_hint(id, now);
                 self.gate.replica.metrics.hints_delivered.inc();
             }
-            // Nobody will ever take it.
-            Err(Refusal::KeyspaceDropped | Refusal::Corrupt | Refusal::ClockOffset) => {
-                lane.finish(id, now);
+            // These rejections are permanent, so drop the hint.
+            Err(
+                ReplicaRejection::KeyspaceDropped
+                | ReplicaRejection::Corrupt
+                | ReplicaRejection::ClockOffset,
+            ) => {
+                state.finish_hint(id, now);
                 self.gate.replica.metrics.hints_expired.inc();
             }
-            Err(_) => lane.delivery.on_failure(id, now),
+            Err(_) => state.delivery.on_send_failed(id, now),
         }
-        self.woken.notify_one();
+        self.wakeup.notify_one();
     }
 
-    pub(crate) fn on_reachable(&self, peer: NodeId) {
-        if let Some(lane) = self.lanes.lock().get_mut(&peer) {
-            lane.delivery.on_target_up(self.gate.env.now());
-            self.woken.notify_one();
+    pub(crate) fn on_peer_reachable(&self, peer: NodeId) {
+        if let Some(state) = self.targets_by_id.lock().get_mut(&peer) {
+            state.delivery.on_target_up(self.gate.env.now());
+            self.wakeup.notify_one();
         }
     }
 
     pub(crate) fn on_disconnected(&self, peer: NodeId) {
-        if let Some(lane) = self.lanes.lock().get_mut(&peer) {
-            lane.delivery.on_target_down(self.gate.env.now());
+        if let Some(state) = self.targets_by_id.lock().get_mut(&peer) {
+            state.delivery.on_target_down(self.gate.env.now());
         }
     }
 
-    /// Writes and delivers until asked to stop.
-    pub(crate) async fn run(self: Arc<Self>, completions: Arc<dyn Completions>, mut stop: Stop) {
+    /// Writes and delivers hints until shutdown.
+    pub(crate) async fn run(
+        self: Arc<Self>,
+        completions: Arc<dyn CommitListener>,
+        mut stop: StopSignal,
+    ) {
         let mut flushed_at = self.gate.env.now();
-        while !stop.is_requested() {
+        while !stop.is_stop_requested() {
+            // Flush periodically, or immediately if a sloppy quorum write is waiting.
             let overdue = self.gate.env.now().since(flushed_at) >= FLUSH_INTERVAL;
-            let gathered = overdue && self.log.buffered_bytes() > 0;
-            if gathered || !self.waiting.lock().is_empty() {
+            let needs_flush = overdue && self.log.buffered_bytes() > 0;
+            if needs_flush || !self.waiting.lock().is_empty() {
                 self.flush(&*completions).await;
                 flushed_at = self.gate.env.now();
             }
-            let work = self.poll();
+            let work = self.poll_deliveries();
             let worked = !work.is_empty();
             for (target, item) in work {
-                self.work(target, item).await;
+                self.run_disk_operation(target, item).await;
             }
             if worked {
                 continue;
@@ -213,36 +245,39 @@ impl HintedHandoff {
             let next = self.next_deadline(flushed_at);
             let timer = self.gate.env.sleep_until(next.unwrap_or_default());
             tokio::select! { biased;
-                () = stop.requested() => {}
-                () = self.woken.notified() => {}
+                () = stop.wait_for_stop() => {}
+                () = self.wakeup.notified() => {}
                 () = timer, if next.is_some() => {
                     let now = self.gate.env.now();
-                    self.lanes.lock().values_mut().for_each(|lane| lane.delivery.on_tick(now));
+                    self.targets_by_id.lock().values_mut().for_each(|state| state.delivery.on_tick(now));
                 }
             }
         }
     }
 
-    /// Writes and syncs what has gathered, and acknowledges those who wait for it.
-    pub(crate) async fn flush(&self, completions: &dyn Completions) {
+    /// Writes and syncs the buffered hints, and notifies the writes that wait for them.
+    pub(crate) async fn flush(&self, completions: &dyn CommitListener) {
+        // Take the waiters before flushing, so that the flush includes all of their hints.
         let waiting = std::mem::take(&mut *self.waiting.lock());
         let log = Arc::clone(&self.log);
         let flushed = run_blocking(&*self.gate.env, move || log.flush()).await;
         if let Err(error) = &flushed {
-            tracing::error!(%error, "hints could not be written; they are kept in memory");
+            tracing::error!(%error, "cannot write hints to disk; keeping them in memory");
         }
-        // What stays in memory may yet be written, and delivered.
-        let outcome = flushed.map(|()| Committed::default()).map_err(|_| Refusal::InDoubt);
+        // If writing the hints failed, they stay buffered and may still be delivered. The waiting
+        // writes are therefore reported as having an unknown outcome, not as failed.
+        let outcome =
+            flushed.map(|()| CommittedWrite::default()).map_err(|_| ReplicaRejection::InDoubt);
         for waiter in waiting {
             completions.on_committed(waiter, outcome.clone());
         }
     }
 
-    pub(crate) fn activity(&self) -> Activity {
-        let targets = self.log.targets();
-        let hints: u64 = targets.iter().map(|kept| kept.hints).sum();
-        let bytes = about_size(targets.iter().map(|kept| kept.bytes).sum());
-        let sendable = targets.iter().any(|kept| self.transport.is_connected(kept.target));
+    pub(crate) fn activity_status(&self) -> ActivityStatus {
+        let targets = self.log.stats_by_target();
+        let hints: u64 = targets.iter().map(|backlog| backlog.hints).sum();
+        let bytes = human_size(targets.iter().map(|backlog| backlog.bytes).sum());
+        let sendable = targets.iter().any(|backlog| self.transport.is_connected(backlog.target));
         let state = match (hints, sendable) {
             (0, _) => "idle",
             (_, true) => "busy",
@@ -251,86 +286,94 @@ impl HintedHandoff {
         let delivered = self.gate.replica.metrics.hints_delivered.get();
         let detail =
             format!("{hints} hints ({bytes}) for {} nodes, {delivered} delivered", targets.len());
-        Activity { name: "hinted handoff", state, detail }
+        ActivityStatus { name: "hinted handoff", state, detail }
     }
 
-    fn admit(&self, target: NodeId, row: &Row) -> Result<(), NotAdmitted> {
-        let is_stuck = self.log.buffered_bytes() > UNWRITTEN_BYTES_MAX;
+    fn check_can_store_hint(&self, target: NodeId, row: &Row) -> Result<(), HintRejection> {
+        let is_stuck = self.log.buffered_bytes() > MAX_UNWRITTEN_BYTES;
         if is_stuck || self.gate.replica.health.check_writable().is_err() {
-            return Err(NotAdmitted::NotWritable);
+            return Err(HintRejection::NotWritable);
         }
         if !self.members.is_member(target) {
-            return Err(NotAdmitted::UnknownTarget);
+            return Err(HintRejection::UnknownTarget);
         }
-        let down_for = self.members.down_for(target);
-        let queued_bytes = self.log.bytes(target);
-        self.policy().admit(down_for, queued_bytes, row.cost_bytes() as u64)
+        let down_for = self.members.downtime_of(target);
+        let queued_bytes = self.log.bytes_for_target(target);
+        self.hint_policy().check_hint_allowed(down_for, queued_bytes, row.cost_bytes() as u64)
     }
 
-    fn append(&self, target: NodeId, row: Row) {
-        self.log.append(target, row, self.gate.replica.clock.time_ms());
-        self.gate.replica.metrics.hints_kept.inc();
-        self.with_lane(target, Delivery::on_queued);
-        self.woken.notify_one();
+    fn append_hint(&self, target: NodeId, row: Row) {
+        self.log.append(target, row, self.gate.replica.clock.corrected_wall_ms());
+        self.gate.replica.metrics.hints_stored.inc();
+        self.with_delivery_state(target, HintDelivery::on_hint_queued);
+        self.wakeup.notify_one();
     }
 
-    fn with_lane(&self, target: NodeId, event: impl FnOnce(&mut Delivery, Moment)) {
+    /// Calls `event` with the delivery state machine of `target` and the current time. Creates the
+    /// state machine if `target` has none yet.
+    fn with_delivery_state(&self, target: NodeId, event: impl FnOnce(&mut HintDelivery, Moment)) {
         let now = self.gate.env.now();
-        let mut lanes = self.lanes.lock();
-        let lane = lanes.entry(target).or_insert_with(|| {
-            let setup = DeliverySetup::at_rate(self.bytes_per_second());
-            let mut delivery = Delivery::new(setup, self.gate.env.random(), now);
+        let mut targets_by_id = self.targets_by_id.lock();
+        let state = targets_by_id.entry(target).or_insert_with(|| {
+            let config = DeliveryConfig::with_rate(self.replay_bytes_per_second());
+            let mut delivery = HintDelivery::new(config, self.gate.env.random(), now);
             if self.transport.is_connected(target) {
                 delivery.on_target_up(now);
             }
-            Lane { delivery, rows: BTreeMap::new() }
+            HintTargetState { delivery, rows: BTreeMap::new() }
         });
-        event(&mut lane.delivery, now);
+        event(&mut state.delivery, now);
     }
 
     fn next_deadline(&self, flushed_at: Moment) -> Option<Moment> {
         let flush = (self.log.buffered_bytes() > 0).then(|| flushed_at + FLUSH_INTERVAL);
-        let lanes = self.lanes.lock();
-        lanes.values().filter_map(|lane| lane.delivery.next_deadline()).chain(flush).min()
+        let targets_by_id = self.targets_by_id.lock();
+        targets_by_id.values().filter_map(|state| state.delivery.next_deadline()).chain(flush).min()
     }
 
-    /// Hears every delivery out: sends at once, returns what needs the disk.
-    fn poll(&self) -> Vec<(NodeId, DiskWork)> {
+    /// Polls the delivery state machine of every target node. Sends the hints that are ready, and
+    /// returns the operations that require disk I/O.
+    fn poll_deliveries(&self) -> Vec<(NodeId, HintDiskOperation)> {
         let mut work = Vec::new();
         let now = self.gate.env.now();
-        let mut lanes = self.lanes.lock();
-        let targets = self.log.targets();
-        lanes.retain(|target, lane| {
-            if !self.members.is_forgotten(*target) {
+        let mut targets_by_id = self.targets_by_id.lock();
+        let targets = self.log.stats_by_target();
+        // Handle targets that were removed from the cluster.
+        targets_by_id.retain(|target, state| {
+            if !self.members.is_removed(*target) {
                 return true;
             }
-            if targets.iter().all(|kept| kept.target != *target) {
-                work.push((*target, DiskWork::Acknowledge { up_to: u64::MAX }));
+            if targets.iter().all(|backlog| backlog.target != *target) {
+                work.push((*target, HintDiskOperation::Acknowledge { up_to: u64::MAX }));
                 return false;
             }
-            // Nobody waits for it any more: its hints are given to others as if it were there.
-            if !lane.delivery.is_target_up() {
-                lane.delivery.on_target_up(now);
+            // The target node was removed from the cluster and will not return. Treat it as up, so
+            // that its hints are read from the log and redirected to the current owners of their
+            // keys.
+            if !state.delivery.is_target_up() {
+                state.delivery.on_target_up(now);
             }
             true
         });
-        for (target, lane) in lanes.iter_mut() {
-            if lane.delivery.is_target_up() && !lane.rows.is_empty() {
-                lane.delivery.on_pace(self.gate.replica.admission.pacing.pace());
+        for (target, state) in targets_by_id.iter_mut() {
+            if state.delivery.is_target_up() && !state.rows.is_empty() {
+                state
+                    .delivery
+                    .set_throttle_factor(self.gate.replica.admission.pacing.throttle_factor());
             }
-            lane.delivery.on_rate(self.bytes_per_second(), now);
-            while let Some(effect) = lane.delivery.poll() {
+            state.delivery.set_rate(self.replay_bytes_per_second(), now);
+            while let Some(effect) = state.delivery.poll() {
                 match effect {
                     DeliveryEffect::Send { id } => {
-                        let redirected = self.send(*target, lane, id, now);
-                        work.extend(redirected.map(|it| (*target, it)));
+                        let redirected = self.try_send_hint(*target, state, id, now);
+                        work.extend(redirected.map(|redirect| (*target, redirect)));
                     }
-                    DeliveryEffect::Fetch { after, bytes_max, .. } => {
-                        work.push((*target, DiskWork::Fetch { after, bytes_max }));
+                    DeliveryEffect::Fetch { after, max_bytes, .. } => {
+                        work.push((*target, HintDiskOperation::Fetch { after, max_bytes }));
                     }
                     DeliveryEffect::Acknowledge { up_to } => {
-                        lane.rows = lane.rows.split_off(&(up_to + 1));
-                        work.push((*target, DiskWork::Acknowledge { up_to }));
+                        state.rows = state.rows.split_off(&(up_to + 1));
+                        work.push((*target, HintDiskOperation::Acknowledge { up_to }));
                     }
                 }
             }
@@ -338,82 +381,100 @@ impl HintedHandoff {
         work
     }
 
-    fn send(&self, target: NodeId, lane: &mut Lane, id: u64, now: Moment) -> Option<DiskWork> {
-        let row = lane.rows.get(&id)?;
+    /// Sends, drops or postpones a hint. Returns disk work if the hint must be redirected.
+    fn try_send_hint(
+        &self,
+        target: NodeId,
+        state: &mut HintTargetState,
+        id: u64,
+        now: Moment,
+    ) -> Option<HintDiskOperation> {
+        let row = state.rows.get(&id)?;
         let topology = self.gate.topology.load();
-        if topology.is_dropped(row.keyspace) {
-            lane.finish(id, now);
+        if topology.is_keyspace_dropped(row.keyspace) {
+            state.finish_hint(id, now);
             self.gate.replica.metrics.hints_expired.inc();
             return None;
         }
-        if !self.gate.replica.admission.admits(Class::Hint) {
-            lane.delivery.on_failure(id, now);
+        if !self.gate.replica.admission.may_start_work(TrafficClass::Hint) {
+            state.delivery.on_send_failed(id, now);
             return None;
         }
         let partition = topology.ring.partition_of(&row.key);
         let placement = topology.placement(row.keyspace);
-        let mut owners = placement.map_or_else(Vec::new, |it| it.keepers(partition));
+        let mut owners =
+            placement.map_or_else(Vec::new, |it| it.targets_for_delayed_write(partition));
+        // The target no longer owns the key, so the current owners get the hint.
         if !owners.contains(&target) {
-            owners.retain(|owner| !self.members.is_forgotten(*owner));
+            owners.retain(|owner| !self.members.is_removed(*owner));
             if !owners.is_empty() {
-                return Some(DiskWork::Redirect { id, row: row.clone(), owners });
+                return Some(HintDiskOperation::Redirect { id, row: row.clone(), owners });
             }
         }
-        let gives_up = placement.is_some_and(|it| it.is_given_up_by(target, partition));
-        if gives_up || self.members.is_forgotten(target) {
-            // Its partition has not arrived yet where others will own it: what it gets now, those
-            // who take the partition over may have gone past.
-            lane.delivery.on_failure(id, now);
+        let is_leaving =
+            placement.is_some_and(|placement| placement.is_moving_away_from(target, partition));
+        if is_leaving || self.members.is_removed(target) {
+            // The target node is giving up the partition, but the transfer is still running. If the
+            // hint were sent to it now, new owners that have already copied this key would miss the
+            // write. Retry later instead.
+            state.delivery.on_send_failed(id, now);
             return None;
         }
         let epoch = topology.epoch;
-        let request = Owner::Hint.request(self.first_number.wrapping_add(id));
+        let request = RequestKind::Hint.request_id(self.id_offset.wrapping_add(id));
         let row = row.clone();
-        let class = Class::Hint;
-        let time_left = HINT_TIME_LEFT;
+        let class = TrafficClass::Hint;
+        let time_left = HINT_TIMEOUT;
         let write = Write { request, row, epoch, hint_for: None, seen: None, class, time_left };
-        if self.transport.send(target, Class::Hint, Message::Write(write)).is_err() {
-            lane.delivery.on_failure(id, now);
+        if self.transport.send(target, TrafficClass::Hint, Message::Write(write)).is_err() {
+            state.delivery.on_send_failed(id, now);
         }
         None
     }
 
-    async fn work(&self, target: NodeId, item: DiskWork) {
+    async fn run_disk_operation(&self, target: NodeId, item: HintDiskOperation) {
         let log = Arc::clone(&self.log);
         let env = &*self.gate.env;
         let done: Result<(), HintLogError> = match item {
-            DiskWork::Fetch { after, bytes_max } => {
-                let bytes_max = usize::try_from(bytes_max).unwrap_or(usize::MAX);
-                let fetched = run_blocking(env, move || log.read(target, after, bytes_max)).await;
-                fetched.map(|hints| self.fetched(target, hints)).inspect_err(|_| {
-                    self.with_lane(target, Delivery::on_fetch_failed);
+            HintDiskOperation::Fetch { after, max_bytes } => {
+                let max_bytes = usize::try_from(max_bytes).unwrap_or(usize::MAX);
+                let fetched = run_blocking(env, move || log.read(target, after, max_bytes)).await;
+                fetched.map(|hints| self.on_hints_read_from_log(target, hints)).inspect_err(|_| {
+                    self.with_delivery_state(target, HintDelivery::on_fetch_failed);
                 })
             }
-            DiskWork::Acknowledge { up_to } => {
+            HintDiskOperation::Acknowledge { up_to } => {
                 run_blocking(env, move || log.acknowledge(target, up_to)).await
             }
-            DiskWork::Redirect { id, row, owners } => self.redirect(target, id, &row, owners).await,
+            HintDiskOperation::Redirect { id, row, owners } => {
+                self.redirect_hint_to_owners(target, id, &row, owners).await
+            }
         };
         if let Err(error) = done {
-            tracing::error!(%error, "the hint log failed");
+            tracing::error!(%error,
+                "cannot read or update the stored hints, so their delivery is delayed; check \
+                 the disk that holds the data directory");
         }
     }
 
-    /// Gives a hint to those who own its key now, and lets go of it once that is durable.
-    async fn redirect(
+    /// Converts the hint `id`, whose `target` no longer owns the key, into one hint for each
+    /// current owner. The original hint is marked as done only after the new hints are durable.
+    async fn redirect_hint_to_owners(
         &self,
         target: NodeId,
         id: u64,
         row: &Row,
         owners: Vec<NodeId>,
     ) -> Result<(), HintLogError> {
-        if !planted(Planted::HintOfFormerOwnerDropped) {
+        if !planted(PlantedBug::HintForPreviousOwnerDropped) {
             for owner in owners {
-                if owner != self.gate.own {
-                    self.append(owner, row.clone());
-                } else if let Err(error) = self.take_here(row).await {
-                    tracing::debug!(%error, "a hint stays: its row cannot be taken now");
-                    self.with_lane(target, |delivery, now| delivery.on_failure(id, now));
+                if owner != self.gate.local_id {
+                    self.append_hint(owner, row.clone());
+                } else if let Err(error) = self.write_to_local_replica(row).await {
+                    tracing::debug!(%error, "cannot apply a redirected hint locally; will retry");
+                    self.with_delivery_state(target, |delivery, now| {
+                        delivery.on_send_failed(id, now)
+                    });
                     return Ok(());
                 }
             }
@@ -421,42 +482,49 @@ impl HintedHandoff {
             run_blocking(&*self.gate.env, move || log.flush()).await?;
         }
         let now = self.gate.env.now();
-        if let Some(lane) = self.lanes.lock().get_mut(&target) {
-            lane.finish(id, now);
+        if let Some(state) = self.targets_by_id.lock().get_mut(&target) {
+            state.finish_hint(id, now);
         }
         self.gate.replica.metrics.hints_redirected.inc();
         Ok(())
     }
 
-    async fn take_here(&self, row: &Row) -> Result<(), Refusal> {
+    async fn write_to_local_replica(&self, row: &Row) -> Result<(), ReplicaRejection> {
         let topology = self.gate.topology.load();
         let partition = topology.ring.partition_of(&row.key);
         let epoch = topology.epoch;
-        let urgency = (Class::Hint, HINT_TIME_LEFT);
-        let durable = self.gate.copy(row.clone(), partition, epoch, urgency)?;
-        durable.await.unwrap_or(Err(Refusal::NotServing))
+        let durable = self.gate.write_with_ack(
+            row.clone(),
+            partition,
+            epoch,
+            TrafficClass::Hint,
+            HINT_TIMEOUT,
+        )?;
+        durable.await.unwrap_or(Err(ReplicaRejection::NotServing))
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.log.buffered_bytes() == 0 && self.log.targets().is_empty()
+        self.log.buffered_bytes() == 0 && self.log.stats_by_target().is_empty()
     }
 
-    fn fetched(&self, target: NodeId, hints: Vec<Hint>) {
+    /// Keeps hints that were read from the hint log in memory, and reports them to the delivery
+    /// state machine of `target`.
+    fn on_hints_read_from_log(&self, target: NodeId, hints: Vec<Hint>) {
         let now = self.gate.env.now();
-        let wall_ms = self.gate.replica.clock.time_ms();
-        let mut lanes = self.lanes.lock();
-        let Some(lane) = lanes.get_mut(&target) else { return };
+        let wall_ms = self.gate.replica.clock.corrected_wall_ms();
+        let mut targets_by_id = self.targets_by_id.lock();
+        let Some(state) = targets_by_id.get_mut(&target) else { return };
         let mut fetched = Vec::with_capacity(hints.len());
         for Hint { sequence, row, created_wall_ms } in hints {
-            let time_left = self.policy().time_left(created_wall_ms, wall_ms);
+            let time_left = self.hint_policy().time_until_expiry(created_wall_ms, wall_ms);
             if time_left.is_none() {
                 self.gate.replica.metrics.hints_expired.inc();
-                self.note_lost(target, &row);
+                self.record_lost_hint(target, &row);
             }
             let bytes = row.cost_bytes() as u64;
             fetched.push(FetchedHint { id: sequence, bytes, time_left });
-            lane.rows.insert(sequence, row);
+            state.rows.insert(sequence, row);
         }
-        lane.delivery.on_fetched(&fetched, fetched.is_empty(), now);
+        state.delivery.on_hints_fetched(&fetched, fetched.is_empty(), now);
     }
 }

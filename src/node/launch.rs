@@ -1,8 +1,12 @@
-//! Puts a node together from real disks, sockets and clocks.
+//! Starts a node with real disks, sockets and clocks, and brings it into its cluster.
+//!
+//! [`launch_node`] locks and recovers the data directory and starts the peer server. A background task
+//! then resumes the node's membership, joins through a seed or bootstraps a new cluster, and
+//! attaches the transport and gossip. Simulations skip this module and use [`assembly`] directly.
 
 mod activities;
 pub mod assembly;
-mod enrolment;
+mod enrollment;
 mod gossip_keys;
 pub(crate) mod migration;
 mod removal_check;
@@ -18,397 +22,482 @@ use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::backup::encryption::BackupKeys;
-use crate::config::{ClusterSettings, Config, Initiative, Limits};
-use crate::net::connections::Peer;
-use crate::net::gossip::{ChitchatDiscovery, GossipOptions, Sealer};
+use crate::config::{ClusterSettings, Config, Limits, Trigger};
+use crate::net::connections::RemoteIdentity;
+use crate::net::gossip::{ChitchatDiscovery, GossipOptions, GossipSealer};
 use crate::net::peer::PeerTransport;
-use crate::net::peer::introduce::{Introduction, introduce, new_node_at};
-use crate::net::peer::link::LocalPeer;
-use crate::net::peer::server::{Introducer, PeerServer, serve};
-use crate::node::context::env::{Env, Machine};
-use crate::node::context::identity::Entry;
+use crate::net::peer::introduce::{ClusterInfo, fetch_cluster_info, probe_unjoined_seed};
+use crate::net::peer::link::PeerInfo;
+use crate::net::peer::server::{ClusterInfoProvider, PeerServer, serve};
+use crate::node::context::env::{Env, SystemEnv};
+use crate::node::context::identity::StartMode;
 use crate::node::context::start_error::StartError;
-use crate::node::launch::assembly::Attachment;
-use crate::node::launch::removal_check::{Askers, RemovalCheck};
-use crate::node::replica::local::Parts;
+use crate::node::launch::assembly::ClusterAttachment;
+use crate::node::launch::removal_check::{RecentCallers, RemovalCheck};
+use crate::node::replica::local::NodeResources;
 use crate::node::service::backups::schedules;
 use crate::node::service::{Node, report};
-use crate::protocol::compatibility::{ProtocolVersion, Spoken};
+use crate::protocol::compatibility::{AdvertisedVersions, ProtocolVersion};
 use crate::protocol::kv::RequestError;
 use crate::protocol::membership::{Member, MemberSet};
 use crate::storage::data_keys;
 use crate::storage::disk::DiskFiles;
-use crate::storage::encryption::Random;
-use crate::storage::engine_folder::EngineFolder;
-use crate::storage::identity::Identity;
-use crate::tls::authority::{Application, Papers};
+use crate::storage::encryption::RandomSource;
+use crate::storage::engine_dir::EngineDir;
+use crate::storage::identity::NodeIdentity;
+use crate::tls::ca::{CertificateRequest, IssuedCertificate};
 use crate::types::{ClusterId, NodeId};
 
-/// How long one seed is waited for.
+/// Timeout of a request to one seed.
 const SEED_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long a node that found no seed waits before it asks again.
-const SEED_RETRY: Duration = Duration::from_millis(250);
+/// Delay between attempts to join through the seeds.
+const SEED_RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Reasons to wait that are remembered, so that the log says each once.
-const REASONS_MAX: usize = 64;
+/// Maximum number of distinct reasons for not yet having joined the cluster that a node remembers.
+/// It remembers them in order to log each reason only once.
+const MAX_LOGGED_REASONS: usize = 64;
 
-/// Askers that are remembered until the node has looked there.
-const ASKERS_MAX: usize = 8;
+/// Maximum number of remembered caller addresses. A caller is a node that recently requested
+/// cluster information from this node. If this node is the only member of its cluster, it queries
+/// the callers to detect whether it should belong to their cluster instead.
+const MAX_RECENT_CALLERS: usize = 8;
 
-/// Open files that are not for clients' connections: some thirty for storage and sockets, one or
-/// two for each peer, and those of operators; half of all, where there are few.
-const FILES_RESERVED: usize = 256;
+/// Number of file descriptors that are reserved and cannot be used for client connections. They
+/// cover about 30 for storage and listening sockets, one or two per peer, and some for operators'
+/// connections. At most half of the process's open file limit is reserved.
+const RESERVED_FILES: usize = 256;
 
-/// Starts a node: opens its data directory, recovers, listens to peers, and joins or founds its
-/// cluster in the background ([`Node::serving`] tells when it is ready).
+/// Starts a node: opens and recovers its data directory, and listens for peers.
+///
+/// The node joins or bootstraps its cluster in the background. [`Node::readiness`] reports when it
+/// is ready.
 ///
 /// # Errors
-/// [`StartError`] when the directory, the log or a socket cannot be used.
-pub async fn launch(mut config: Config) -> Result<Arc<Node>, StartError> {
-    share_files(&mut config.limits);
+/// Returns [`StartError`] if the data directory, the WAL or a socket cannot be used.
+pub async fn launch_node(mut config: Config) -> Result<Arc<Node>, StartError> {
+    apply_open_file_limit(&mut config.limits);
     let peer_listener = TcpListener::bind(config.peer_listen).await.map_err(|error| {
-        let what = format!("cannot listen on {} (--peer-listen)", config.peer_listen);
-        StartError::new(&what, &error)
+        let context = format!("cannot listen on {} (--peer-listen)", config.peer_listen);
+        StartError::new(&context, &error)
     })?;
-    let env = Arc::new(Machine::new());
-    let locking = config.clone();
-    let source = Arc::clone(&env);
-    let (files, known) = in_background(move || lock(&locking, &source)).await?;
-    enrolment::certify(&mut config, known.as_ref(), &*env).await?;
-    let warning = enrolment::warning(&config);
-    let node = in_background(move || open(config, files, env)).await?;
+    let env = Arc::new(SystemEnv::new());
+    let lock_config = config.clone();
+    let random_env = Arc::clone(&env);
+    let (files, identity) =
+        run_blocking_step(move || lock_data_dir(&lock_config, &random_env)).await?;
+    // Obtain the node certificate before writing any data, because the certificate determines the
+    // ID of a new node.
+    enrollment::ensure_certificate(&mut config, identity.as_ref(), &*env).await?;
+    let warning = enrollment::plaintext_exposure_warning(&config);
+    let node = run_blocking_step(move || open_node(config, files, env)).await?;
     if node.audit.is_some() {
-        // Whoever moves the log away may send this signal, which ends a process that does not
-        // listen.
-        let _listening = signal(SignalKind::hangup())
-            .map_err(|error| StartError::new("cannot await signals", &error))?;
+        // Log rotation tools may send SIGHUP, which terminates a process that has no handler for
+        // it.
+        let _handler = signal(SignalKind::hangup())
+            .map_err(|error| StartError::new("cannot install the SIGHUP handler", &error))?;
     }
-    warning.into_iter().for_each(|warning| node.local.health.notice(warning));
-    let askers = Arc::<Askers>::default();
-    let introductions = Introductions { node: Arc::downgrade(&node), askers: Arc::clone(&askers) };
-    let server = PeerServer::new(Arc::new(introductions), Arc::clone(&node.clients.pending));
+    warning.into_iter().for_each(|warning| node.local.health.add_operator_notice(warning));
+    let recent_callers = Arc::<RecentCallers>::default();
+    let introducer =
+        NodeIntroducer { node: Arc::downgrade(&node), recent_callers: Arc::clone(&recent_callers) };
+    let server = PeerServer::new(Arc::new(introducer), Arc::clone(&node.clients.pending));
     let mut stop = node.tasks.stop_signal();
-    let serving = Arc::clone(&server);
+    let peer_server = Arc::clone(&server);
     let tls = Arc::clone(&node.tls);
     node.tasks.spawn(async move {
-        let stopped = async move { stop.requested().await };
-        serve(peer_listener, serving, tls, stopped).await;
+        let stopped = async move { stop.wait_for_stop().await };
+        serve(peer_listener, peer_server, tls, stopped).await;
     });
     if let Some(key_file) = node.config.encryption_key_file.clone() {
         let stop = node.tasks.stop_signal();
-        node.tasks.spawn(Arc::clone(&node.local).renew_keys(key_file, stop));
+        node.tasks.spawn(Arc::clone(&node.local).run_key_rotation(key_file, stop));
     }
-    node.tasks.spawn_until_stop(Arc::clone(&node.tls).follow());
-    node.tasks.spawn_until_stop(enter(Arc::clone(&node), server, askers));
+    node.tasks.spawn_until_stop(Arc::clone(&node.tls).watch_files());
+    node.tasks.spawn_until_stop(enter_cluster(Arc::clone(&node), server, recent_callers));
     Ok(node)
 }
 
-/// Raises the process's limit of open files as far as it may, and gives clients what storage, peers
-/// and operators leave of it.
-fn share_files(limits: &mut Limits) {
+/// Raises the open file limit as far as possible, and caps client connections to what is left after
+/// the reserve for storage, peers and operators.
+fn apply_open_file_limit(limits: &mut Limits) {
     match rlimit::increase_nofile_limit(u64::MAX) {
         Ok(files) => {
             let files = usize::try_from(files).unwrap_or(usize::MAX);
-            let left = files - FILES_RESERVED.min(files / 2);
-            if left < limits.connections_max {
-                tracing::info!(files, connections_max = left, "few files may be open at once");
-                limits.connections_max = left;
+            let available = files - RESERVED_FILES.min(files / 2);
+            if available < limits.max_connections {
+                tracing::info!(
+                    files,
+                    max_connections = available,
+                    "lowering the connection limit to fit the open file limit"
+                );
+                limits.max_connections = available;
             }
         }
-        Err(error) => tracing::warn!(%error, "cannot raise the limit of open files"),
+        Err(error) => {
+            tracing::warn!(%error, "cannot raise the open file limit; the node may run out of file descriptors with \
+             many clients, so check `ulimit -n`")
+        }
     }
 }
 
-async fn in_background<T: Send + 'static>(
+/// Runs a startup step that blocks on disk I/O on the blocking thread pool.
+async fn run_blocking_step<T: Send + 'static>(
     step: impl FnOnce() -> Result<T, StartError> + Send + 'static,
 ) -> Result<T, StartError> {
-    let done = tokio::task::spawn_blocking(step).await;
-    done.map_err(|error| StartError::new("opening the data directory panicked", &error))?
+    let result = tokio::task::spawn_blocking(step).await;
+    result.map_err(|error| StartError::new("cannot open the data directory", &error))?
 }
 
-/// Takes the data directory for this process; with what it says of the node, if it is not new.
-fn lock(config: &Config, env: &Arc<Machine>) -> Result<(DiskFiles, Option<Identity>), StartError> {
+/// Locks the data directory, and loads the node's identity if there is one.
+fn lock_data_dir(
+    config: &Config,
+    env: &Arc<SystemEnv>,
+) -> Result<(DiskFiles, Option<NodeIdentity>), StartError> {
     let directory = &config.data_dir;
-    let what = format!("cannot use the data directory {}", directory.display());
-    let files = DiskFiles::open(directory).map_err(|it| StartError::new(&what, &it))?;
-    let source = Arc::clone(env);
-    let random: Random = Arc::new(move || source.random());
-    // First of all: to a node without the right key, all that is encrypted looks damaged.
-    let cipher = data_keys::open(&files, config.encryption_key_file.as_deref(), &random)
-        .map_err(|why| StartError::because(&what, why))?;
-    BackupKeys::read(config.backup_key_file.as_deref())
-        .map_err(|why| StartError::because("cannot use the key of backups", why))?;
-    let known = Identity::load(&files).map_err(|it| StartError::new(&what, &it))?;
-    Ok((files.encrypted_by(cipher), known))
+    let context = format!("cannot use the data directory {}", directory.display());
+    let files = DiskFiles::open(directory).map_err(|error| StartError::new(&context, &error))?;
+    let random_env = Arc::clone(env);
+    let random: RandomSource = Arc::new(move || random_env.random());
+    // Check the encryption key before reading anything else. With the wrong key, all encrypted data
+    // would look corrupt.
+    let cipher = data_keys::load_cipher(&files, config.encryption_key_file.as_deref(), &random)
+        .map_err(|error| StartError::with_message(&context, error))?;
+    BackupKeys::from_key_file(config.backup_key_file.as_deref())
+        .map_err(|error| StartError::with_message("cannot use the backup key", error))?;
+    let identity = NodeIdentity::load(&files).map_err(|error| StartError::new(&context, &error))?;
+    Ok((files.with_cipher(cipher), identity))
 }
 
-fn open(config: Config, files: DiskFiles, env: Arc<Machine>) -> Result<Arc<Node>, StartError> {
-    let (engine, quarantine) = EngineFolder::of(&config.data_dir, config.storage)
-        .and_then(|folder| folder.open())
+/// Opens the storage engine and builds the node on top of it. The node is not yet attached to a
+/// cluster.
+fn open_node(
+    config: Config,
+    files: DiskFiles,
+    env: Arc<SystemEnv>,
+) -> Result<Arc<Node>, StartError> {
+    let (engine, quarantine) = EngineDir::new(&config.data_dir, config.storage)
+        .and_then(|dir| dir.open())
         .map_err(|error| StartError::new("cannot open the storage engine", &error))?;
     let engine_lost = quarantine.map(|quarantine| {
         let path = quarantine.path.display().to_string();
         let reason = quarantine.reason;
-        format!("the storage engine could not be opened ({reason}) and was set aside as {path}")
+        format!("storage engine could not be opened ({reason}) and was moved to {path}")
     });
-    let parts = Parts { env, files: Arc::new(files), engine, engine_lost };
+    let parts = NodeResources { env, files: Arc::new(files), engine, engine_lost };
     let node = Node::assemble(config, parts)?;
-    enrolment::check_encrypted(&node)?;
+    enrollment::check_tls_required_if_auth_enabled(&node)?;
     Ok(node)
 }
 
-/// Resumes, founds or joins, and attaches the node once it knows its cluster. It serves once it
-/// knows which rights hold.
-async fn enter(node: Arc<Node>, server: Arc<PeerServer>, askers: Arc<Askers>) {
-    let (cluster, members, entry) = find_cluster(&node).await;
-    let sealer = gossip_keys::sealer(&node, cluster.cluster_id);
+/// Resumes, bootstraps or joins a cluster, and then starts the node's peer networking and cluster
+/// components. The node starts serving clients once its copy of the cluster's users and permissions
+/// is up to date.
+async fn enter_cluster(
+    node: Arc<Node>,
+    server: Arc<PeerServer>,
+    recent_callers: Arc<RecentCallers>,
+) {
+    let (cluster, members, start_mode) = find_cluster(&node).await;
+    let sealer = gossip_keys::new_gossip_sealer(&node, cluster.cluster_id);
     let check = RemovalCheck {
         node: node.local.identity.node_id(),
-        generation: node.local.identity.generation(),
+        generation: node.local.identity.startup_count(),
         cluster: cluster.cluster_id,
-        address: node.facts().peer_address,
+        address: node.initial_gossip_metadata().peer_address,
         seeds: node.config.seeds.clone(),
         tls: Arc::clone(&node.tls),
-        askers,
+        recent_callers,
         sealer: Arc::clone(&sealer),
     };
-    if entry == Entry::Resuming && !check.is_passed(&node).await {
+    // While this node was down, it may have been removed from the cluster. Its data directory may
+    // also be a copy of a running node's. Check for both before the node gossips or connects to
+    // peers.
+    if start_mode == StartMode::Resuming && !check.verify_at_startup(&node).await {
         return;
     }
-    if let Err(error) = attach(&node, &server, cluster, (members, entry), sealer).await {
-        tracing::error!(%error, "the node cannot enter its cluster");
-        *node.waits_for.lock() = error.to_string();
+    if let Err(error) =
+        attach_to_cluster(&node, &server, cluster, members, start_mode, sealer).await
+    {
+        tracing::error!(%error, "failed to join the cluster");
+        *node.not_joined_reason.lock() = error.to_string();
         return;
     }
-    node.start_reporting();
-    if let Some(note) = report::replication_note(&node) {
-        tracing::warn!("{note}");
+    node.start_overview_reporting();
+    if let Some(warning) = report::replication_mismatch_warning(&node) {
+        tracing::warn!("{warning}");
     }
     node.tasks.spawn(check.run(Arc::downgrade(&node), node.tasks.stop_signal()));
-    node.tasks.spawn_until_stop(enrolment::renew(Arc::downgrade(&node)));
-    node.tasks.spawn(schedules::follow(Arc::downgrade(&node), node.tasks.stop_signal()));
-    node.hear_of_rights().await;
-    if let Some(warning) = node.openness_warning() {
+    node.tasks.spawn_until_stop(enrollment::run_certificate_renewal(Arc::downgrade(&node)));
+    node.tasks.spawn(schedules::run_scheduler(Arc::downgrade(&node), node.tasks.stop_signal()));
+    node.sync_permissions().await;
+    if let Some(warning) = node.auth_disabled_warning() {
         tracing::warn!("{warning}");
     }
 }
 
-async fn find_cluster(node: &Node) -> (ClusterSettings, MemberSet, Entry) {
+/// Determines the node's cluster: from its identity file, from a seed, or by creating a new one.
+async fn find_cluster(node: &Node) -> (ClusterSettings, MemberSet, StartMode) {
     if let Some(cluster) = node.local.identity.get().cluster {
-        return (cluster, MemberSet::default(), Entry::Resuming);
+        return (cluster, MemberSet::default(), StartMode::Resuming);
     }
     if !node.config.seeds.is_empty()
-        && let Some(Introduction { cluster, members, .. }) = ask_seeds(node).await
+        && let Some(ClusterInfo { cluster, members, .. }) = poll_seeds(node).await
     {
-        return (cluster, members, Entry::Joining);
+        return (cluster, members, StartMode::Joining);
     }
-    let named = node.tls.name().map(|name| name.cluster);
+    // If the node certificate names a cluster, the new cluster must use that ID.
+    let certified_id = node.tls.node_name().map(|name| name.cluster);
     let cluster = ClusterSettings {
-        cluster_id: named.unwrap_or_else(|| ClusterId(node.local.env.random())),
+        cluster_id: certified_id.unwrap_or_else(|| ClusterId(node.local.env.random())),
         partitions: node.config.partitions,
         replication: node.config.replication.unwrap_or_default(),
     };
-    tracing::info!(cluster_id = %cluster.cluster_id, "founding a cluster");
-    (cluster, MemberSet::default(), Entry::Founding)
+    tracing::info!(cluster_id = %cluster.cluster_id, "bootstrapping a new cluster");
+    (cluster, MemberSet::default(), StartMode::Bootstrapping)
 }
 
-/// Waits until a seed introduces its cluster; `None` if this node is to found one instead.
-async fn ask_seeds(node: &Node) -> Option<Introduction> {
+/// Polls the seed nodes until one responds with its cluster's settings and members. Returns `None`
+/// if this node should bootstrap a new cluster instead.
+async fn poll_seeds(node: &Node) -> Option<ClusterInfo> {
     let seeds = &node.config.seeds;
-    let own = node.facts().peer_address.to_string();
-    let may_found = node.config.founder.as_ref() == Some(&node.config.name);
-    let mut said = BTreeSet::new();
+    let local_address = node.initial_gossip_metadata().peer_address.to_string();
+    let may_bootstrap = node.config.bootstrap_node.as_ref() == Some(&node.config.name);
+    let mut logged = BTreeSet::new();
     loop {
-        if may_found && are_seeds_new(node).await {
+        if may_bootstrap && all_seeds_are_new(node).await {
             return None;
         }
-        // A node that has no other seed learns by its own answer that it needs one.
-        for seed in seeds.iter().filter(|seed| **seed != own || seeds.len() == 1) {
-            match introduce(&node.tls, seed, None, SEED_TIMEOUT).await {
-                Ok(introduction) => match predecessor(node, &introduction.members) {
+        // Skip this node's own address, unless it is the only seed. In that case the resulting
+        // error shows the operator that another seed is needed.
+        for seed in seeds.iter().filter(|seed| **seed != local_address || seeds.len() == 1) {
+            match fetch_cluster_info(&node.tls, seed, None, SEED_TIMEOUT).await {
+                Ok(introduction) => match find_conflicting_member(node, &introduction.members) {
                     None => return Some(introduction),
-                    Some(note) => wait(node, note, &mut said),
+                    Some(reason) => report_join_wait_reason(node, reason, &mut logged),
                 },
-                Err(error) => wait(node, format!("it waits for a seed: {error}"), &mut said),
+                Err(error) => report_join_wait_reason(
+                    node,
+                    format!("waiting for a seed: {error}"),
+                    &mut logged,
+                ),
             }
         }
-        tokio::time::sleep(SEED_RETRY).await;
+        tokio::time::sleep(SEED_RETRY_INTERVAL).await;
     }
 }
 
-/// Whether each seed answers that it belongs to no cluster. A silent seed may have the cluster's
-/// data. Each answer must come from another node: an outdated name may lead to the wrong one.
-async fn are_seeds_new(node: &Node) -> bool {
+/// Returns whether every seed reports that it has no cluster yet.
+///
+/// All seeds must respond, because an unreachable seed may already belong to a cluster. The
+/// responses must come from distinct nodes, because a stale DNS record could make two seed names
+/// resolve to the same node.
+async fn all_seeds_are_new(node: &Node) -> bool {
     let seeds = &node.config.seeds;
-    let answers = join_all(seeds.iter().map(|seed| new_node_at(&node.tls, seed, SEED_TIMEOUT)));
-    answers.await.into_iter().flatten().collect::<BTreeSet<NodeId>>().len() == seeds.len()
+    let responses =
+        join_all(seeds.iter().map(|seed| probe_unjoined_seed(&node.tls, seed, SEED_TIMEOUT)));
+    responses.await.into_iter().flatten().collect::<BTreeSet<NodeId>>().len() == seeds.len()
 }
 
-/// Why this node does not join yet: another member is known at its address, which must be the one
-/// that it was before it lost its data directory. The partitions of that one would wait for it, and
-/// so would this node. One that joins when it is told to may take the other's place instead.
-/// With `--founder` the name counts in place of the address, which may have been any node's.
-fn predecessor(node: &Node, members: &MemberSet) -> Option<String> {
-    let here = node.facts().peer_address;
-    let by_name = node.config.founder.is_some();
-    let is_former = |member: &Member| match by_name {
+/// Returns a reason not to join if the cluster already has a member at this node's address.
+///
+/// Such a member must be this node before it lost its data directory. Joining would then stall: the
+/// old member's partitions would wait for it to return, and this node's join would wait for those
+/// partitions. The check is skipped for manual joins, where the operator can have this node replace
+/// the old member. With `--bootstrap-node`, members are matched by name, because addresses may be
+/// reassigned.
+fn find_conflicting_member(node: &Node, members: &MemberSet) -> Option<String> {
+    let local_address = node.initial_gossip_metadata().peer_address;
+    let by_name = node.config.bootstrap_node.is_some();
+    let is_predecessor = |member: &Member| match by_name {
         true => member.name == node.config.name,
-        false => member.peer_address == here,
+        false => member.peer_address == local_address,
     };
-    let mut there = members.iter().filter(|(_, member)| is_former(member));
-    let (id, member) = there.next().filter(|_| node.config.join == Initiative::Auto)?;
-    // A removal ends the certificates of those who have not joined.
-    let then = match node.tls.name() {
-        Some(_) => "start this one anew, with an empty data directory and another join token",
-        None => "this one joins in its stead",
+    let mut matches = members.iter().filter(|(_, member)| is_predecessor(member));
+    let (id, member) = matches.next().filter(|_| node.config.join == Trigger::Auto)?;
+    // In a secure cluster, removing the old member also invalidates the certificates of nodes that
+    // have not joined yet, including this one. This node then has to enroll again.
+    let next_step = match node.tls.node_name() {
+        Some(_) => "then restart this node with an empty data directory and a new join token",
+        None => "this node then joins in its place",
     };
-    let place =
-        if by_name { "already".to_owned() } else { format!("at this node's address {here}") };
+    let matched_by = if by_name {
+        "with this node's name".to_owned()
+    } else {
+        format!("at this node's address {local_address}")
+    };
     Some(format!(
-        "its data directory is new, but the cluster has the member {} ({id}) {place}: if the data \
-         of that member is lost, have another node remove it, and {then}: coterie cluster remove \
-         {id}; if not, give it back its data directory",
+        "data directory is empty, but the cluster already has member {} ({id}) {matched_by}; restore \
+         that member's data directory, or, if it is lost, run `coterie cluster remove {id}` on \
+         another node; {next_step}",
         member.name
     ))
 }
 
-/// Has the status tell why the node waits, and the log, too, if it has not said so yet.
-fn wait(node: &Node, note: String, said: &mut BTreeSet<String>) {
-    if said.len() >= REASONS_MAX {
-        said.clear();
+/// Records why the node has not joined its cluster yet, so that the node's status shows it. Logs
+/// each distinct reason only once.
+fn report_join_wait_reason(node: &Node, reason: String, logged: &mut BTreeSet<String>) {
+    if logged.len() >= MAX_LOGGED_REASONS {
+        logged.clear();
     }
-    if said.insert(note.clone()) {
-        tracing::info!("the node does not join yet: {note}");
+    if logged.insert(reason.clone()) {
+        tracing::info!("cannot join the cluster yet: {reason}");
     }
-    *node.waits_for.lock() = note;
+    *node.not_joined_reason.lock() = reason;
 }
 
-async fn attach(
+/// Starts the peer transport and gossip, and then creates the node's cluster components and
+/// background tasks (see `Node::attach_to_cluster`).
+async fn attach_to_cluster(
     node: &Arc<Node>,
     server: &PeerServer,
     cluster: ClusterSettings,
-    (members, entry): (MemberSet, Entry),
-    sealer: Arc<Sealer>,
+    members: MemberSet,
+    start_mode: StartMode,
+    sealer: Arc<GossipSealer>,
 ) -> Result<(), StartError> {
     let identity = &node.local.identity;
-    let local = LocalPeer {
+    let local = PeerInfo {
         cluster_id: cluster.cluster_id,
         node_id: identity.node_id(),
         incarnation: identity.incarnation(),
         name: node.config.name.clone(),
         partitions: cluster.partitions,
-        settings: node.config.alike(),
-        versions: Spoken {
+        settings: node.config.cluster_wide_settings(),
+        versions: AdvertisedVersions {
             active: ProtocolVersion::OLDEST,
-            newest: node.config.protocol_version_max,
+            newest: node.config.max_protocol_version,
         },
     };
     let transport = PeerTransport::new(local, &node.tls, node.inbox());
     if let Some(tracer) = &node.local.tracer {
-        transport.tap.get_or_init(|| Arc::clone(tracer) as _);
+        transport.interceptor.get_or_init(|| Arc::clone(tracer) as _);
     }
     let discovery = start_gossip(node, &cluster, &members, &sealer).await?;
-    let accepting = Arc::clone(&transport);
+    let server_transport = Arc::clone(&transport);
     let closing = (Arc::clone(&transport), Arc::clone(&discovery));
-    let following =
-        gossip_keys::follow(Arc::clone(&node.dispatcher), Arc::clone(&transport), sealer);
-    node.attach(Attachment {
+    let key_updates = gossip_keys::run_gossip_key_sync(
+        Arc::clone(&node.dispatcher),
+        Arc::clone(&transport),
+        sealer,
+    );
+    node.attach_to_cluster(ClusterAttachment {
         transport,
         discovery,
         settings: cluster,
-        introduced: members,
-        entry,
+        seed_members: members,
+        start_mode,
         close: Box::pin(async move {
             closing.0.stop().await;
             closing.1.stop().await;
         }),
     })?;
-    // Peers may connect from now on: what they had sent before would have been lost.
-    server.attach(accepting);
-    node.tasks.spawn_until_stop(following);
+    // Start accepting peer connections only after `Node::attach_to_cluster` has created the
+    // components that handle peer messages. Any message that arrived earlier would be dropped.
+    server.attach_transport(server_transport);
+    node.tasks.spawn_until_stop(key_updates);
     Ok(())
 }
 
+/// Starts gossip. Its seeds are the configured seeds, the stored members and the members in
+/// `introduced`.
 async fn start_gossip(
     node: &Node,
     cluster: &ClusterSettings,
     introduced: &MemberSet,
-    sealer: &Arc<Sealer>,
+    sealer: &Arc<GossipSealer>,
 ) -> Result<Arc<ChitchatDiscovery>, StartError> {
-    let facts = node.facts();
-    let own = facts.peer_address;
+    let metadata = node.initial_gossip_metadata();
+    let local_address = metadata.peer_address;
     let known = node.local.identity.get().members;
     let addresses = known.iter().chain(introduced.iter()).map(|(_, member)| member.peer_address);
-    let others = addresses.filter(|address| *address != own).map(|address| address.to_string());
+    let others =
+        addresses.filter(|address| *address != local_address).map(|address| address.to_string());
     let seeds: BTreeSet<String> = others.chain(node.config.seeds.iter().cloned()).collect();
     let options = GossipOptions {
         cluster_id: cluster.cluster_id,
-        generation: node.local.identity.generation(),
+        generation: node.local.identity.startup_count(),
         listen: node.config.peer_listen,
-        advertise: own,
-        facts,
+        advertise: local_address,
+        metadata,
         seeds: seeds.into_iter().collect(),
         sealer: Arc::clone(sealer),
     };
     let discovery = ChitchatDiscovery::start(options).await.map_err(|error| {
-        StartError::because(&format!("cannot gossip on {}", node.config.peer_listen), error)
+        StartError::with_message(
+            &format!("cannot start gossip on {}", node.config.peer_listen),
+            error,
+        )
     })?;
     Ok(Arc::new(discovery))
 }
 
-/// Tells other nodes what cluster this one belongs to, once it does.
-struct Introductions {
+/// Serves other nodes' requests for this cluster's settings and members, and their requests for a
+/// node certificate.
+struct NodeIntroducer {
     node: Weak<Node>,
-    askers: Arc<Askers>,
+    recent_callers: Arc<RecentCallers>,
 }
 
 #[async_trait]
-impl Introducer for Introductions {
-    fn introduce(&self, asker: Option<SocketAddr>) -> Option<Introduction> {
+impl ClusterInfoProvider for NodeIntroducer {
+    fn cluster_info(&self, caller: Option<SocketAddr>) -> Option<ClusterInfo> {
         let node = self.node.upgrade()?;
         let attached = node.dispatcher.attached.get()?;
-        match asker {
-            Some(asker) => {
-                let mut askers = self.askers.lock();
-                if askers.len() < ASKERS_MAX {
-                    askers.insert(asker);
+        match caller {
+            // The caller already belongs to a cluster. Remember the caller's address, so that the
+            // removal check can later ask whether the caller's cluster lists this node as a member.
+            Some(caller) => {
+                let mut recent_callers = self.recent_callers.lock();
+                if recent_callers.len() < MAX_RECENT_CALLERS {
+                    recent_callers.insert(caller);
                 }
             }
-            // Nobody must join a cluster that may be a mistake.
-            None if node.local.health.barred().is_some() => return None,
+            // The calling node wants to join. Return nothing if this node has been disabled,
+            // because this node's cluster may have been created by mistake and must not gain
+            // members.
+            None if node.local.health.disabled_reason().is_some() => return None,
             None => {}
         }
         let identity = node.local.identity.get();
-        let by = (identity.node_id, identity.generation);
-        let decided = attached.groups.gateway.system();
-        let version = decided.as_ref().map_or(ProtocolVersion::OLDEST, |state| state.version());
-        let gossip_keys = decided.as_ref().map(|state| state.access().gossip_keys().clone());
-        // They may only travel encrypted.
-        let gossip_keys = gossip_keys.filter(|keys| keys.made() == 0 || node.tls.is_required());
-        let cluster = decided.map(|state| state.settings()).or(identity.cluster)?;
-        let members = attached.members.set();
-        Some(Introduction { by, cluster, members, version, gossip_keys })
+        let responder = (identity.node_id, identity.generation);
+        let system_state = attached.groups.gateway.durable_system_state();
+        let version =
+            system_state.as_ref().map_or(ProtocolVersion::OLDEST, |state| state.version());
+        let gossip_keys = system_state.as_ref().map(|state| state.access().gossip_keys().clone());
+        // Secret gossip keys may only be sent over an encrypted connection. Key generation 0 means
+        // that the cluster has not created any keys yet.
+        let gossip_keys =
+            gossip_keys.filter(|keys| keys.generation() == 0 || node.tls.is_required());
+        let cluster = system_state.map(|state| state.settings()).or(identity.cluster)?;
+        let members = attached.members.member_set();
+        Some(ClusterInfo { responder, cluster, members, version, gossip_keys })
     }
 
-    fn new_node(&self) -> Option<NodeId> {
+    fn unjoined_node_id(&self) -> Option<NodeId> {
         let identity = self.node.upgrade()?.local.identity.get();
         identity.cluster.is_none().then_some(identity.node_id)
     }
 
-    fn on_refused(&self, from: Option<SocketAddr>) {
+    fn on_connection_rejected(&self, from: Option<SocketAddr>) {
         if let Some(node) = self.node.upgrade() {
-            node.tell_refused("connect_peer", from);
+            node.audit_rejected_connection("connect_peer", from);
         }
     }
 
-    async fn enrol(&self, application: Application, from: &Peer) -> Result<Papers, RequestError> {
-        let node =
-            self.node.upgrade().ok_or_else(|| RequestError::not_serving("it is stopping"))?;
-        node.enrol_audited(application, from).await
+    async fn enroll(
+        &self,
+        application: CertificateRequest,
+        from: &RemoteIdentity,
+    ) -> Result<IssuedCertificate, RequestError> {
+        let node = self
+            .node
+            .upgrade()
+            .ok_or_else(|| RequestError::not_serving("node is shutting down"))?;
+        node.enroll_node_and_audit(application, from).await
     }
 
     fn client_address(&self) -> Option<SocketAddr> {
-        Some(self.node.upgrade()?.facts().client_address)
+        Some(self.node.upgrade()?.initial_gossip_metadata().client_address)
     }
 }

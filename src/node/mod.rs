@@ -1,6 +1,8 @@
-//! The drivers: they own the tasks, ask the pure cores what to do, and do it.
+//! The I/O layer of a node. It owns the tasks, passes events to the pure state machines in
+//! [`crate::protocol`], and executes the actions that they return.
 //!
-//! The rooms below import only those above them; `tests/tidy` holds that.
+//! The submodules are layered, and each imports only from the layers below it.
+//! `docs/ARCHITECTURE.md` lists the order, and `tests/tidy` enforces it.
 
 pub(crate) mod backups;
 pub mod context;

@@ -1,14 +1,15 @@
-//! This node as a replica: what it does with rows and questions, its own or a peer's.
+//! The node's local components, which serve reads, writes, scans and anti-entropy queries from this
+//! node's store.
 
 pub(crate) mod admission;
 pub(crate) mod committer;
-pub(crate) mod encrypting;
+pub(crate) mod encryption;
 pub(crate) mod fence;
 pub(crate) mod flusher;
 pub(crate) mod group_rows;
-pub(crate) mod held_values;
 pub mod local;
 pub(crate) mod ownership_check;
+pub(crate) mod value_budget;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
@@ -20,220 +21,256 @@ use tokio::sync::oneshot;
 use crate::config::live::LiveSettings;
 use crate::node::context::clock::Clock;
 use crate::node::context::env::Env;
-use crate::node::context::health::Health;
-use crate::node::context::hot_keys::KeySampler;
-use crate::node::context::identity::IdentityKeeper;
-use crate::node::context::meters::Meters;
+use crate::node::context::health::NodeHealth;
+use crate::node::context::hot_keys::HotKeySampler;
+use crate::node::context::identity::IdentityStore;
+use crate::node::context::meters::KeyspaceRateLimiters;
 use crate::node::context::traces::Tracer;
-use crate::node::replica::admission::Admission;
-use crate::node::replica::committer::{Committer, Mint, ReplyTo, Submission};
-use crate::protocol::merkle::{BRANCHES, Buckets};
+use crate::node::replica::admission::AdmissionControl;
+use crate::node::replica::committer::{ClientCrdtUpdate, Committer, ReplyTo, RowSubmission};
+use crate::protocol::merkle::{BRANCHES, BucketSet};
 use crate::protocol::message::{
-    Answer, Class, Found, Holding, List, ListPage, Question, Refusal, Scan, ScanPage, Want,
+    List, ListPage, ReadMode, RecordOrVersion, ReplicaReadResult, ReplicaRejection, Scan, ScanPage,
+    TrafficClass, TreeQuery, TreeResult,
 };
-use crate::storage::data_keys::Upkeep;
+use crate::storage::data_keys::KeyRotation;
 use crate::storage::files::Files;
 use crate::storage::hint_log::HintLog;
-use crate::storage::store::{Pass, Store, StoreError};
+use crate::storage::store::{RefreshMode, Store, StoreError};
 use crate::telemetry::Metrics;
 use crate::types::{Epoch, Key, KeyspaceId, Moment, PartitionId, Record, Row, Timestamp};
 
-/// The most bytes of one page of a scan, whatever was asked.
-const SCAN_PAGE_BYTES_MAX: usize = 1 << 20;
+/// The maximum size of a scan page, regardless of the requested size.
+const MAX_SCAN_PAGE_BYTES: usize = 1 << 20;
 
-/// Serves the rows of this node. It has all parts of the node that need no cluster.
-pub(crate) struct Replica {
+/// The components of a node that do not depend on the rest of the cluster, such as its store, clock
+/// and metrics. Serves the requests that this node receives as a replica.
+pub(crate) struct LocalNode {
     pub(crate) env: Arc<dyn Env>,
     pub(crate) live: LiveSettings,
-    pub(crate) identity: Arc<IdentityKeeper>,
-    pub(crate) health: Arc<Health>,
+    pub(crate) identity: Arc<IdentityStore>,
+    pub(crate) health: Arc<NodeHealth>,
     pub(crate) clock: Arc<Clock>,
     pub(crate) store: Arc<Store>,
     pub(crate) committer: Arc<Committer>,
-    pub(crate) admission: Admission,
+    pub(crate) admission: AdmissionControl,
     pub(crate) hint_log: Arc<HintLog>,
-    pub(crate) meters: Arc<Meters>,
-    pub(crate) hot_keys: KeySampler,
-    encrypting: Encrypting,
+    pub(crate) meters: Arc<KeyspaceRateLimiters>,
+    pub(crate) hot_keys: HotKeySampler,
+    encryption: EncryptionState,
     pub(crate) metrics: Arc<Metrics>,
-    /// Absent unless the node has a collector for traces.
+    /// The tracer for distributed tracing, or `None` if no trace collector is configured.
     pub(crate) tracer: Option<Arc<Tracer>>,
-    /// The data directory, but for the engine.
+    /// Access to the files in the data directory, other than those that the storage engine manages.
     files: Arc<dyn Files>,
 }
 
-/// How many partitions of keyspaces there are to encrypt, and how many are; and with which keys.
+/// The state of encryption at rest: how many keyspace partitions background encryption has
+/// processed out of the total, and the state of key rotation.
 #[derive(Default)]
-struct Encrypting {
-    all: AtomicUsize,
+struct EncryptionState {
+    total: AtomicUsize,
     done: AtomicUsize,
-    keys: Mutex<Upkeep>,
+    keys: Mutex<KeyRotation>,
 }
 
-/// A row of this node that is asked for.
+/// A read of one key on the local replica.
 #[derive(Clone, Debug)]
-pub(crate) struct Lookup {
+pub(crate) struct KeyLookup {
     pub(crate) keyspace: KeyspaceId,
     pub(crate) partition: PartitionId,
     pub(crate) key: Key,
-    pub(crate) want: Want,
-    /// The version of the ring by which this node was asked.
+    pub(crate) want: ReadMode,
+    /// The version (epoch) of the hash ring that the coordinator used to route the request.
     pub(crate) epoch: Epoch,
-    /// When nobody waits for it any more.
+    /// The deadline of the request.
     pub(crate) deadline: Moment,
 }
 
-impl Replica {
-    /// Queues a row for the log, or what is to be minted into it here; `reply_to` hears once it is
-    /// durable, or that it was refused.
+impl LocalNode {
+    /// Queues a row or a CRDT update for commit. `reply_to` is notified when it is durable or
+    /// rejected.
     ///
     /// # Errors
-    /// A [`Refusal`] when it was not even queued; `reply_to` then hears nothing.
+    /// Returns a [`ReplicaRejection`] if it could not be queued. `reply_to` is not notified in that
+    /// case.
     pub(crate) fn write(
         &self,
         row: Row,
-        mint: Option<Mint>,
+        update: Option<ClientCrdtUpdate>,
         partition: PartitionId,
-        (class, time_left): (Class, Duration),
+        class: TrafficClass,
+        time_left: Duration,
         reply_to: ReplyTo,
-    ) -> Result<(), Refusal> {
-        self.check_keyspace(row.keyspace)?;
-        if !self.admission.admits(class) {
-            return Err(Refusal::Overloaded);
+    ) -> Result<(), ReplicaRejection> {
+        self.check_keyspace_is_known(row.keyspace)?;
+        if !self.admission.may_start_work(class) {
+            return Err(ReplicaRejection::Overloaded);
         }
-        if mint.is_none() {
-            self.admit_stamp(&row)?;
+        if update.is_none() {
+            self.advance_clock_past_row(&row)?;
         }
-        let expires = self.env.now() + time_left;
-        let submission = Submission { row, mint, partition, expires, reply_to };
+        let deadline = self.env.now() + time_left;
+        let submission = RowSubmission { row, update, partition, deadline, reply_to };
         self.committer.submit([submission]).inspect_err(|_| {
-            self.metrics.writes_refused.inc();
+            self.metrics.writes_rejected.inc();
         })
     }
 
-    /// Takes notice of a row's stamp. One that lies ahead of this clock is taken all the same: a
-    /// later write is stamped above it.
-    pub(crate) fn admit_stamp(&self, row: &Row) -> Result<(), Refusal> {
-        let stamp = row.record.version.timestamp;
-        self.clock.observe(stamp);
-        match stamp < Timestamp::HORIZON {
+    /// Advances this node's hybrid logical clock past a row's timestamp, so that later writes get
+    /// newer timestamps. A timestamp ahead of the local clock is accepted unless it reaches
+    /// `Timestamp::MAX_PLAUSIBLE`.
+    pub(crate) fn advance_clock_past_row(&self, row: &Row) -> Result<(), ReplicaRejection> {
+        let timestamp = row.record.version.timestamp;
+        self.clock.observe_remote_timestamp(timestamp);
+        match timestamp < Timestamp::MAX_PLAUSIBLE {
             true => Ok(()),
-            false => Err(Refusal::ClockOffset),
+            false => Err(ReplicaRejection::ClockOffset),
         }
     }
 
-    /// Reads this node's copy of a key. May block on the disk.
-    pub(crate) fn read(&self, lookup: &Lookup) -> Result<Found, Refusal> {
-        let Lookup { keyspace, partition, key, .. } = lookup;
-        self.check_keyspace(*keyspace)?;
-        // Asked before the row is: what is complete then stays so.
-        let complete = self.is_complete();
-        let record = self.store.read((*keyspace, *partition), key).map_err(|e| self.refuse(&e))?;
-        self.found(record, lookup.want, complete)
+    /// Reads a key from the local store. May block on the disk.
+    pub(crate) fn read(&self, lookup: &KeyLookup) -> Result<ReplicaReadResult, ReplicaRejection> {
+        let KeyLookup { keyspace, partition, key, .. } = lookup;
+        self.check_keyspace_is_known(*keyspace)?;
+        // After losing its data, a node copies the data back from other nodes. Until the copy
+        // finishes, a missing key may simply not have been copied yet. Check for this state before
+        // the read. With the opposite order, the copy could finish between the read and the check.
+        // A key that the read missed would then be reported as definitely absent.
+        let complete = self.has_all_data();
+        let record = self
+            .store
+            .read((*keyspace, *partition), key)
+            .map_err(|error| self.rejection_for_store_error(&error))?;
+        self.build_read_result(record, lookup.want, complete)
     }
 
-    /// Reads this node's copy of a key; `None` where that may have to wait for the disk.
-    pub(crate) fn read_at_once(&self, lookup: &Lookup) -> Result<Option<Found>, Refusal> {
-        let Lookup { keyspace, partition, key, .. } = lookup;
-        self.check_keyspace(*keyspace)?;
-        let complete = self.is_complete();
-        let read = self.store.read_at_once((*keyspace, *partition), key);
-        let record = read.map_err(|error| self.refuse(&error))?;
-        record.map(|record| self.found(record, lookup.want, complete)).transpose()
+    /// Reads a key without blocking. Returns `None` if the read may need the disk.
+    pub(crate) fn try_read(
+        &self,
+        lookup: &KeyLookup,
+    ) -> Result<Option<ReplicaReadResult>, ReplicaRejection> {
+        let KeyLookup { keyspace, partition, key, .. } = lookup;
+        self.check_keyspace_is_known(*keyspace)?;
+        let complete = self.has_all_data();
+        let read = self.store.read_nonblocking((*keyspace, *partition), key);
+        let record = read.map_err(|error| self.rejection_for_store_error(&error))?;
+        record.map(|record| self.build_read_result(record, lookup.want, complete)).transpose()
     }
 
-    /// False while this node may lack rows that it should have.
-    pub(crate) fn is_complete(&self) -> bool {
+    /// Returns whether this node has all of its data. Returns `false` while the node is copying its
+    /// partitions back from other nodes after data loss.
+    pub(crate) fn has_all_data(&self) -> bool {
         !self.health.is_rebuilding()
     }
 
-    /// Resolves once everything that was queued for the log by now is durable and visible, or will
-    /// never be.
-    pub(crate) async fn settle(&self) -> Result<(), Refusal> {
-        let (sender, settled) = oneshot::channel();
-        self.committer.submit_group(Vec::new(), ReplyTo::Waiter(sender))?;
-        settled.await.unwrap_or(Err(Refusal::LogFailed))
+    /// Waits until every write that has been queued for commit so far is durable and visible, or
+    /// has failed.
+    pub(crate) async fn wait_for_queued_commits(&self) -> Result<(), ReplicaRejection> {
+        let (sender, committed) = oneshot::channel();
+        self.committer.submit_raft_records(Vec::new(), ReplyTo::Waiter(sender))?;
+        committed.await.unwrap_or(Err(ReplicaRejection::LogFailed))
     }
 
-    /// One page of a partition's rows. May block on the disk.
-    pub(crate) fn scan(&self, scan: &Scan) -> Result<ScanPage, Refusal> {
-        self.check_keyspace(scan.keyspace)?;
-        let bytes_max = (scan.page_bytes_max as usize).min(SCAN_PAGE_BYTES_MAX);
+    /// Returns one page of a partition's rows for another node. May block on the disk.
+    pub(crate) fn scan_partition_page(&self, scan: &Scan) -> Result<ScanPage, ReplicaRejection> {
+        self.check_keyspace_is_known(scan.keyspace)?;
+        let max_bytes = (scan.max_page_bytes as usize).min(MAX_SCAN_PAGE_BYTES);
         self.store
-            .scan((scan.keyspace, scan.partition), scan.after.as_ref(), bytes_max)
-            .map_err(|error| self.refuse(&error))
+            .scan((scan.keyspace, scan.partition), scan.after.as_ref(), max_bytes)
+            .map_err(|error| self.rejection_for_store_error(&error))
     }
 
-    /// Answers a question about a partition from its hash tree, or from its rows. May block on the
-    /// disk for as long as it takes to go through the partition.
-    pub(crate) fn answer(
+    /// Serves an anti-entropy query from a partition's hash tree or rows. May block for a full scan
+    /// of the partition.
+    pub(crate) fn serve_tree_query(
         &self,
-        (keyspace, partition): (KeyspaceId, PartitionId),
-        question: &Question,
-        pass: Pass,
-    ) -> Result<Answer, Refusal> {
-        self.check_keyspace(keyspace)?;
-        if let Question::Rows { buckets, after } = question {
-            let buckets: Buckets = buckets.iter().copied().collect();
-            let list = self.store.rows_of((keyspace, partition), &buckets, after.clone());
-            return list.map(Answer::Rows).map_err(|error| self.refuse(&error));
+        keyspace: KeyspaceId,
+        partition: PartitionId,
+        query: &TreeQuery,
+        pass: RefreshMode,
+    ) -> Result<TreeResult, ReplicaRejection> {
+        self.check_keyspace_is_known(keyspace)?;
+        if let TreeQuery::Rows { buckets, after } = query {
+            let buckets: BucketSet = buckets.iter().copied().collect();
+            let list = self.store.bucket_versions((keyspace, partition), &buckets, after.clone());
+            return list
+                .map(TreeResult::Rows)
+                .map_err(|error| self.rejection_for_store_error(&error));
         }
-        let hashed = self.store.hashed((keyspace, partition), pass);
-        let hashed = hashed.map_err(|error| self.refuse(&error))?;
+        let hashed = self.store.merkle_tree((keyspace, partition), pass);
+        let hashed = hashed.map_err(|error| self.rejection_for_store_error(&error))?;
         self.metrics.anti_entropy_rows_hashed.inc_by(hashed.rows);
-        if hashed.wrong_buckets > 0 {
+        if hashed.mismatched_buckets > 0 {
             let keyspace = keyspace.0;
             let partition = partition.0;
-            let buckets = hashed.wrong_buckets;
-            tracing::warn!(keyspace, partition, buckets, "rows changed that nobody wrote to");
-            self.metrics.anti_entropy_wrong_buckets.inc_by(u64::from(buckets));
+            let buckets = hashed.mismatched_buckets;
+            tracing::warn!(
+                keyspace,
+                partition,
+                buckets,
+                "the disk may be corrupting data: a background integrity check (scrub) found rows \
+                 that changed without a write; check the disk that holds the data directory"
+            );
+            self.metrics.anti_entropy_mismatched_buckets.inc_by(u64::from(buckets));
         }
         let tree = hashed.tree;
-        Ok(Answer::Hashes(match question {
-            Question::Branches => tree.branches(),
-            Question::Buckets(branches) => {
-                branches.iter().take(BRANCHES).flat_map(|branch| tree.buckets(*branch)).collect()
-            }
-            Question::Root | Question::Rows { .. } => vec![tree.root()],
+        Ok(TreeResult::Hashes(match query {
+            TreeQuery::Branches => tree.branch_hashes(),
+            TreeQuery::Buckets(branches) => branches
+                .iter()
+                .take(BRANCHES)
+                .flat_map(|branch| tree.bucket_hashes(*branch))
+                .collect(),
+            TreeQuery::Root | TreeQuery::Rows { .. } => vec![tree.root_hash()],
         }))
     }
 
-    /// One page of what a client wants listed of a partition. May block on the disk.
-    pub(crate) fn list(&self, list: &List) -> Result<ListPage, Refusal> {
-        self.check_keyspace(list.keyspace)?;
+    /// Returns one page of a partition for a client listing. May block on the disk.
+    pub(crate) fn list_partition_page(&self, list: &List) -> Result<ListPage, ReplicaRejection> {
+        self.check_keyspace_is_known(list.keyspace)?;
         self.store
             .list((list.keyspace, list.partition), &list.range)
-            .map_err(|error| self.refuse(&error))
+            .map_err(|error| self.rejection_for_store_error(&error))
     }
 
-    /// A keyspace that this node has not heard of has no rows here yet, and gets none: its
-    /// replication, and whether it is leaderless at all, is not known.
-    fn check_keyspace(&self, keyspace: KeyspaceId) -> Result<(), Refusal> {
+    /// Rejects requests for unknown and dropped keyspaces. Without a keyspace's definition, the
+    /// node knows neither its mode nor its replication settings.
+    fn check_keyspace_is_known(&self, keyspace: KeyspaceId) -> Result<(), ReplicaRejection> {
         match self.store.has_keyspace(keyspace) {
             true => Ok(()),
-            false if self.store.is_dropped(keyspace) => Err(Refusal::KeyspaceDropped),
-            false => Err(Refusal::NotServing),
+            false if self.store.is_keyspace_dropped(keyspace) => {
+                Err(ReplicaRejection::KeyspaceDropped)
+            }
+            false => Err(ReplicaRejection::NotServing),
         }
     }
 
-    fn refuse(&self, error: &StoreError) -> Refusal {
-        if error.is_damage() {
-            tracing::warn!(%error, "a stored row is damaged; it is repaired from its replicas");
-            return Refusal::Corrupt;
+    /// Converts a store error into the rejection to send to the requester. Any error other than a
+    /// corrupt row also marks the node as failed.
+    fn rejection_for_store_error(&self, error: &StoreError) -> ReplicaRejection {
+        if error.is_corruption() {
+            tracing::warn!(%error, "a stored row is corrupt; it will be repaired from other replicas");
+            return ReplicaRejection::Corrupt;
         }
-        self.health.fail(format!("the storage engine failed: {error}"));
-        Refusal::Storage
+        self.health.mark_failed(format!("the storage engine failed: {error}"));
+        ReplicaRejection::Storage
     }
 
-    fn found(&self, record: Option<Record>, want: Want, complete: bool) -> Result<Found, Refusal> {
-        let holding = match (record, want) {
+    fn build_read_result(
+        &self,
+        record: Option<Record>,
+        want: ReadMode,
+        complete: bool,
+    ) -> Result<ReplicaReadResult, ReplicaRejection> {
+        let stored = match (record, want) {
             (None, _) => None,
-            (Some(record), Want::Version) => Some(Holding::Version(record.version)),
-            (Some(record), Want::Value) => {
-                let held = self.admission.values.hold_record(record);
-                Some(Holding::Record(held.map_err(|_| Refusal::Overloaded)?))
+            (Some(record), ReadMode::Version) => Some(RecordOrVersion::Version(record.version)),
+            (Some(record), ReadMode::Value) => {
+                let tracked = self.admission.values.track_record(record);
+                Some(RecordOrVersion::Record(tracked.map_err(|_| ReplicaRejection::Overloaded)?))
             }
         };
-        Ok(Found { holding, complete })
+        Ok(ReplicaReadResult { record: stored, complete })
     }
 }

@@ -1,11 +1,14 @@
-//! A running node, as the interfaces see it.
+//! The running node: the entry point that the gRPC, HTTP and Redis APIs call into.
+//!
+//! [`Node`] is defined here. Its methods are grouped by topic in the submodules; [`Node::call`] is
+//! the path of an ordinary key-value request.
 
 pub mod access;
 pub(crate) mod audit;
 pub(crate) mod backups;
 pub(crate) mod call;
 pub mod drain;
-pub(crate) mod enrolment;
+pub(crate) mod enrollment;
 pub(crate) mod inspection;
 pub mod listing;
 pub(crate) mod overview;
@@ -24,113 +27,124 @@ use std::time::Duration;
 use futures_util::future::OptionFuture;
 use parking_lot::Mutex;
 
-use self::drain::DRAINED;
-use self::watch::Watches;
+use self::drain::DRAINED_REASON;
+use self::watch::WatchRegistry;
 use crate::backup::BackupProgress;
 use crate::config::running::RunningSettings;
 use crate::config::{Config, Limits};
-use crate::net::connections::Connections;
+use crate::net::connections::PortConnections;
 use crate::node::context::audit::AuditLog;
-use crate::node::context::status::Serving;
-use crate::node::context::tasks::Tasks;
-use crate::node::dispatcher::{Attached, Dispatcher};
-use crate::node::partitions::sizes::Sizes;
+use crate::node::context::status::Readiness;
+use crate::node::context::tasks::NodeTasks;
+use crate::node::dispatcher::{ClusterComponents, Dispatcher};
+use crate::node::partitions::sizes::SizeEstimator;
 use crate::node::raft::report::GroupStatus;
-use crate::node::raft::strong::Strong;
-use crate::node::raft::system::DECISION_TIMEOUT;
-use crate::node::replica::Replica;
-use crate::overview::load::History;
-use crate::overview::work::Tracker;
+use crate::node::raft::strong::StrongKeyspaceCoordinator;
+use crate::node::raft::system::SYSTEM_PROPOSAL_TIMEOUT;
+use crate::node::replica::LocalNode;
+use crate::overview::load::LoadHistory;
+use crate::overview::tasks::TaskTracker;
 use crate::protocol::kv::RequestError;
 use crate::protocol::membership::MemberSet;
 use crate::protocol::ring::Ring;
 use crate::protocol::system::keyspace::Keyspace;
 use crate::protocol::system::{SystemCommand, SystemReply, SystemState};
 use crate::storage::store::Store;
-use crate::tls::Tls;
+use crate::tls::NodeTls;
 use crate::types::{GroupId, Key, Moment, NodeId};
 
-/// How long a node that has just started waits for a quorum of peers before it calls itself ready
-/// without them: a cluster of which only one node returned can still serve reads at ONE.
-const QUORUM_GRACE: Duration = Duration::from_secs(5);
+/// How long a node that has just started waits to connect to a quorum of peers before it reports
+/// ready anyway. A node that is alone can still serve reads at level ONE.
+const STARTUP_QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A running node.
 pub struct Node {
-    /// The configuration from the start. `local.live` has the values that can change.
+    /// The configuration at startup. Settings that can change at runtime are in `local.live`.
     pub(crate) config: Config,
-    /// The sources of the settings and their changes, where `coterie serve` runs the node.
+    /// The source of each setting and its runtime overrides. Set only under `coterie serve`.
     pub(crate) settings: OnceLock<RunningSettings>,
-    pub(crate) local: Arc<Replica>,
-    pub(crate) tasks: Arc<Tasks>,
+    pub(crate) local: Arc<LocalNode>,
+    pub(crate) tasks: Arc<NodeTasks>,
     pub(crate) dispatcher: Arc<Dispatcher>,
-    pub(crate) clients: Arc<Connections>,
-    pub(crate) watches: Watches,
-    pub(crate) tls: Arc<Tls>,
+    pub(crate) clients: Arc<PortConnections>,
+    pub(crate) watches: WatchRegistry,
+    pub(crate) tls: Arc<NodeTls>,
     pub(crate) audit: Option<Arc<AuditLog>>,
-    pub(crate) sizes: Arc<Sizes>,
-    /// The samples of the node's counters and of its long work.
-    pub(crate) samples: Mutex<(History, Tracker)>,
-    pub(crate) backup_runs: Mutex<Vec<BackupRun>>,
-    /// The reason why the node does not belong to a cluster yet.
-    pub(crate) waits_for: Mutex<String>,
-    /// Closes the network of a node that is attached.
-    pub(crate) close: Mutex<Option<Close>>,
+    pub(crate) sizes: Arc<SizeEstimator>,
+    /// Recent samples of the node's counters, and the progress of its long-running tasks.
+    pub(crate) samples: Mutex<(LoadHistory, TaskTracker)>,
+    pub(crate) backup_runs: Mutex<Vec<TrackedBackupOperation>>,
+    /// Why the node has not joined a cluster yet.
+    pub(crate) not_joined_reason: Mutex<String>,
+    /// A future that shuts down the peer network. Set once the node has joined a cluster.
+    pub(crate) close: Mutex<Option<PeerShutdownFuture>>,
 }
 
-/// Work at a backup that this node conducts: its kind, and its progress while it goes on.
-type BackupRun = (&'static str, Weak<Mutex<BackupProgress>>);
+/// A backup, restore or verification that this node coordinates. The string names the kind of
+/// operation. The weak reference points to its progress, and expires when the operation ends.
+type TrackedBackupOperation = (&'static str, Weak<Mutex<BackupProgress>>);
 
-/// The future that closes a node's network.
-pub type Close = Pin<Box<dyn Future<Output = ()> + Send>>;
+/// A future that shuts down a node's peer network.
+pub type PeerShutdownFuture = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 impl Node {
-    /// Changes the cluster's facts: creates, alters or drops a keyspace, places a group.
+    /// Proposes a change of cluster metadata to the system group, such as creating a keyspace, and
+    /// waits until it is committed.
     ///
     /// # Errors
-    /// [`RequestError::Invalid`] or [`RequestError::Rejected`] when it is refused, else what kept
-    /// it from being decided.
-    pub async fn decide(&self, command: SystemCommand) -> Result<SystemReply, RequestError> {
-        let attached = self.attached()?;
-        attached.groups.system.propose(command, DECISION_TIMEOUT).await
+    /// [`RequestError::Invalid`] or [`RequestError::Rejected`] if the system group rejects the
+    /// command. Other errors explain why it could not be committed.
+    pub async fn propose(&self, command: SystemCommand) -> Result<SystemReply, RequestError> {
+        let attached = self.require_cluster_components()?;
+        attached.groups.system.propose(command, SYSTEM_PROPOSAL_TIMEOUT).await
     }
 
-    /// Changes the cluster's facts as [`Node::decide`] does, and returns once this node has applied
-    /// the change: when `seen` finds in this node's state what the reply is about.
+    /// Like [`Node::propose`], but also waits until this node has applied the change.
+    ///
+    /// `find_result` receives the reply and the local system state, and returns `Some` once the
+    /// state reflects the change.
     ///
     /// # Errors
-    /// As [`Node::decide`]; [`RequestError::OutcomeUnknown`] when it is not seen here in time.
-    pub async fn decide_here<T>(
+    /// Same as [`Node::propose`], and [`RequestError::OutcomeUnknown`] if the change is not applied
+    /// locally before the timeout.
+    pub async fn propose_and_wait_until_applied<T>(
         &self,
         command: SystemCommand,
         timeout: Option<Duration>,
-        seen: impl Fn(&SystemReply, &SystemState) -> Option<T>,
+        find_result: impl Fn(&SystemReply, &SystemState) -> Option<T>,
     ) -> Result<T, RequestError> {
-        let attached = self.attached()?;
-        let began = self.local.env.now();
-        let time = timeout.unwrap_or(DECISION_TIMEOUT);
-        let reply = attached.groups.system.propose(command, time).await?;
-        let applied = self.hear(attached, began + time, |state| seen(&reply, state)).await;
-        let waited_ms = self.local.env.now().since(began).as_millis() as u64;
+        let attached = self.require_cluster_components()?;
+        let started = self.local.env.now();
+        let timeout = timeout.unwrap_or(SYSTEM_PROPOSAL_TIMEOUT);
+        let reply = attached.groups.system.propose(command, timeout).await?;
+        let applied = self
+            .wait_for_system_state(attached, started + timeout, |state| find_result(&reply, state))
+            .await;
+        let waited_ms = self.local.env.now().since(started).as_millis() as u64;
         applied.ok_or(RequestError::OutcomeUnknown { group: GroupId::SYSTEM, waited_ms })
     }
 
-    /// Waits until something is found in what this node has heard of the system group's decisions,
-    /// and serves by; `None` when it is not in time.
-    async fn hear<T>(
+    /// Waits until `find` returns `Some` for this node's copy of the cluster metadata, and until
+    /// the node's topology has the same keyspaces as that metadata. Returns the found value, or
+    /// `None` if the deadline passes first.
+    async fn wait_for_system_state<T>(
         &self,
-        attached: &Attached,
-        until: Moment,
+        attached: &ClusterComponents,
+        deadline: Moment,
         find: impl Fn(&SystemState) -> Option<T>,
     ) -> Option<T> {
-        let mut topologies = attached.topology.follow();
-        let mut states = attached.groups.gateway.follow_system();
+        let mut topologies = attached.topology.subscribe();
+        let mut states = attached.groups.gateway.subscribe_to_system_state();
         let found = async {
             loop {
+                // Mark both channels as seen before checking, so that no later change is missed.
                 topologies.borrow_and_update();
                 states.borrow_and_update();
-                // The topology follows the state; some decisions, such as limits, do not change it.
-                let state = attached.groups.gateway.system();
-                let state = state.filter(|s| attached.topology.load().has_keyspaces_of(s));
+                // The topology (ring and keyspace placement) is derived from the cluster metadata
+                // and can lag behind it, so check both. Some metadata changes, such as rate limits,
+                // do not change the topology, so the loop waits for a change of either one.
+                let state = attached.groups.gateway.durable_system_state();
+                let state = state.filter(|s| attached.topology.load().has_same_keyspaces(s));
                 if let Some(found) = state.and_then(|state| find(&state)) {
                     return Some(found);
                 }
@@ -142,163 +156,190 @@ impl Node {
         };
         tokio::select! { biased;
             found = found => found,
-            () = self.local.env.sleep_until(until) => None,
+            () = self.local.env.sleep_until(deadline) => None,
         }
     }
 
-    /// The state that the system group has decided, as far as this node has heard; `None` before it
+    /// Returns this node's latest copy of the cluster metadata, or `None` before the node has
     /// joined.
-    pub fn system(&self) -> Option<Arc<SystemState>> {
-        self.dispatcher.attached.get()?.groups.gateway.system()
+    pub fn system_state(&self) -> Option<Arc<SystemState>> {
+        self.dispatcher.attached.get()?.groups.gateway.durable_system_state()
     }
 
-    /// As [`Node::system`], for requests that cannot do without.
-    pub(crate) fn known_system(&self) -> Result<Arc<SystemState>, RequestError> {
-        self.check_rights_known()?;
-        let unheard = "what the system group has decided is not known here yet";
-        self.system().ok_or_else(|| RequestError::not_serving(unheard))
+    /// Like [`Node::system_state`], but fails if the state is unavailable or its permissions may be
+    /// stale.
+    pub(crate) fn require_system_state(&self) -> Result<Arc<SystemState>, RequestError> {
+        self.check_permissions_synced()?;
+        let reason = "this node has not received the cluster metadata yet";
+        self.system_state().ok_or_else(|| RequestError::not_serving(reason))
     }
 
-    /// The node that leads the group of a key of strong keyspaces, as far as this node knows.
-    pub fn leader_of(&self, key: &Key) -> Option<NodeId> {
+    /// Returns the last known leader of the Raft group that serves `key` in strong keyspaces.
+    pub fn leader_for_key(&self, key: &Key) -> Option<NodeId> {
         let attached = self.dispatcher.attached.get()?;
-        let partition = attached.topology.load().ring.partitioning().of_tagged(key);
-        attached.groups.gateway.leader(GroupId::of(partition))
+        let partition = attached.topology.load().ring.partitioning().partition_for_tagged_key(key);
+        attached.groups.gateway.known_leader_of(GroupId::from_partition(partition))
     }
 
-    /// The Raft groups that this node has a replica of, by number.
-    pub async fn groups(&self) -> Vec<GroupStatus> {
+    /// Returns the status of each Raft group with a replica on this node, ordered by group ID.
+    pub async fn group_statuses(&self) -> Vec<GroupStatus> {
         match self.dispatcher.attached.get() {
-            Some(attached) => attached.groups.gateway.report().await,
+            Some(attached) => attached.groups.gateway.group_statuses().await,
             None => Vec::new(),
         }
     }
 
-    /// Hands leadership of a group that this node leads to another node.
+    /// Transfers leadership of a group from this node to another node.
     ///
     /// # Errors
-    /// [`RequestError::NotServing`] before the node has joined; [`RequestError::Rejected`] when it
-    /// does not lead the group or the other node has no voting replica of it;
-    /// [`RequestError::NoLeader`] while the group is being handed to yet another node.
+    /// [`RequestError::NotServing`] before the node has joined. [`RequestError::Rejected`] if this
+    /// node is not the leader or the target is not a voter. [`RequestError::NoLeader`] while a
+    /// transfer to a different node is in progress.
     pub async fn transfer_leader(&self, group: GroupId, to: NodeId) -> Result<(), RequestError> {
-        self.attached()?.groups.gateway.transfer(group, to).await
+        self.require_cluster_components()?.groups.gateway.transfer_leadership(group, to).await
     }
 
-    /// The member of that id or name.
+    /// Looks up a member by ID or name.
     ///
     /// # Errors
-    /// [`RequestError::Invalid`] when there is none, or several have the name.
-    pub fn member_named(&self, node: &str) -> Result<NodeId, RequestError> {
-        self.attached()?.members.find("node", node)
+    /// [`RequestError::Invalid`] if no member matches or the name is ambiguous.
+    pub fn find_member(&self, node: &str) -> Result<NodeId, RequestError> {
+        self.require_cluster_components()?.members.find_member_id("node", node)
     }
 
-    /// The bounds on what clients may send.
+    /// Returns the limits on client requests.
     pub fn limits(&self) -> &Limits {
         &self.config.limits
     }
 
-    /// How long a request may take when its client does not say.
+    /// Returns the timeout for requests that do not specify one.
     pub(crate) fn request_timeout(&self) -> Duration {
         self.local.live.request_timeout.get()
     }
 
-    /// Whether the node serves, and if not, why.
-    pub fn serving(&self) -> Serving {
+    /// Returns whether the node is ready to serve clients and, if not, why.
+    pub fn readiness(&self) -> Readiness {
         let health = &self.local.health;
-        let ended = health.barred().map(str::to_owned).or_else(|| health.failure());
-        let reason = match (ended, self.dispatcher.attached.get()) {
-            (Some(ended), _) => ended,
-            (None, None) => self.waits_for.lock().clone(),
-            (None, Some(attached)) => self.attached_waits_for(attached).unwrap_or_default(),
+        let fatal_reason =
+            health.disabled_reason().map(str::to_owned).or_else(|| health.failure_cause());
+        let reason = match (fatal_reason, self.dispatcher.attached.get()) {
+            (Some(fatal_reason), _) => fatal_reason,
+            (None, None) => self.not_joined_reason.lock().clone(),
+            (None, Some(attached)) => self.not_ready_reason(attached).unwrap_or_default(),
         };
         let ready = reason.is_empty();
-        let fault = self.local.clock.fault().filter(|_| ready);
-        Serving { ready, reason: fault.unwrap_or(reason) }
+        // If the node is ready but its clock is skewed, put the skew warning in `reason` so that
+        // operators see it. The node still counts as ready.
+        let fault = self.local.clock.skew_warning().filter(|_| ready);
+        Readiness { ready, reason: fault.unwrap_or(reason) }
     }
 
-    /// The members, as this node knows them: what it tells those that join.
+    /// Returns this node's view of the membership, which it also sends to joining nodes.
     pub fn members(&self) -> MemberSet {
-        self.dispatcher.attached.get().map(|attached| attached.members.set()).unwrap_or_default()
+        self.dispatcher
+            .attached
+            .get()
+            .map(|attached| attached.members.member_set())
+            .unwrap_or_default()
     }
 
-    /// Stops serving, makes everything durable and closes the node. Idempotent. Unless the node is
-    /// drained before ([`Node::drain`]), its groups wait for elections.
+    /// Stops serving, makes all data durable and closes the node. Idempotent.
+    ///
+    /// Call [`Node::drain`] first to transfer leadership. Otherwise the groups that this node leads
+    /// are unavailable until they elect new leaders.
     pub async fn stop(&self) {
         let close = self.close.lock().take();
         tokio::join!(self.tasks.stop(), OptionFuture::from(close));
         if let Some(attached) = self.dispatcher.attached.get() {
             attached.handoff.flush(&*self.dispatcher).await;
         }
-        self.local.close().await;
+        self.local.flush_and_close_wal().await;
         OptionFuture::from(self.audit.as_ref().map(|audit| audit.close())).await;
     }
 
-    /// Ends everything where it stands, as a crash would; nothing is made durable.
+    /// Aborts all tasks without flushing anything, as a crash would.
     pub fn abort(&self) {
         self.tasks.abort();
     }
 
-    /// The rows that this replica alone holds, for inspection. What was applied a moment ago may be
-    /// missing.
+    /// Returns the local store, for inspection. Very recent writes may not be visible yet.
     ///
     /// # Errors
     /// [`RequestError::NotServing`] before the node has joined.
     pub fn store(&self) -> Result<&Store, RequestError> {
-        self.attached().map(|_| &*self.local.store)
+        self.require_cluster_components().map(|_| &*self.local.store)
     }
 
-    pub(crate) fn strong<'a>(
+    /// Returns a handle for serving requests in a strong keyspace.
+    pub(crate) fn strong_coordinator<'a>(
         &'a self,
-        attached: &'a Attached,
+        attached: &'a ClusterComponents,
         ring: &'a Ring,
         keyspace: &'a Keyspace,
-    ) -> Strong<'a> {
+    ) -> StrongKeyspaceCoordinator<'a> {
         let client = &*attached.groups.client;
         let clock = &*self.local.clock;
         let limits = &self.config.limits;
-        Strong { client, clock, limits, timeout: self.request_timeout(), ring, keyspace }
+        StrongKeyspaceCoordinator {
+            client,
+            clock,
+            limits,
+            timeout: self.request_timeout(),
+            ring,
+            keyspace,
+        }
     }
 
-    pub(crate) fn attached(&self) -> Result<&Attached, RequestError> {
-        let barred = self.local.health.barred();
-        self.dispatcher.attached.get().filter(|_| barred.is_none()).ok_or_else(|| {
-            let reason = barred.map_or_else(|| self.waits_for.lock().clone(), str::to_owned);
+    /// Returns the components that exist only while the node belongs to a cluster.
+    ///
+    /// Fails with [`RequestError::NotServing`] if the node has not joined yet or must no longer
+    /// serve, for example because it was removed.
+    pub(crate) fn require_cluster_components(&self) -> Result<&ClusterComponents, RequestError> {
+        let disabled_reason = self.local.health.disabled_reason();
+        self.dispatcher.attached.get().filter(|_| disabled_reason.is_none()).ok_or_else(|| {
+            let reason = disabled_reason
+                .map_or_else(|| self.not_joined_reason.lock().clone(), str::to_owned);
             RequestError::NotServing { reason }
         })
     }
 
-    fn attached_waits_for(&self, attached: &Attached) -> Option<String> {
-        if attached.topology.load().drained.contains(&attached.gate.own) {
-            return Some(DRAINED.to_owned());
+    /// Returns why a node that has joined a cluster is not ready, or `None` if it is ready.
+    fn not_ready_reason(&self, attached: &ClusterComponents) -> Option<String> {
+        if attached.topology.load().drained.contains(&attached.ownership.local_id) {
+            return Some(DRAINED_REASON.to_owned());
         }
-        let waits = self.waits_for_partitions(attached);
-        // Whoever gossips to a node that is alone is no member: one that has left may go on to.
-        let is_alone = attached.members.others().is_empty();
-        let trouble = || attached.members.gossip().trouble.filter(|_| !is_alone);
-        if let Some(waits) = waits.or_else(trouble) {
-            return Some(waits);
+        let reason = self.join_in_progress_reason(attached);
+        // Ignore gossip errors in a single-node cluster: they can only be caused by a non-member,
+        // such as a node that has left but is still running.
+        let is_alone = attached.members.other_members().is_empty();
+        let gossip_error = || attached.members.gossip_health().problem.filter(|_| !is_alone);
+        if let Some(reason) = reason.or_else(gossip_error) {
+            return Some(reason);
         }
-        if let Some(waits) = attached.waits_for_rights() {
-            return Some(waits.to_owned());
+        if let Some(reason) = attached.permission_sync_rejection_reason() {
+            return Some(reason.to_owned());
         }
         if self.local.health.is_rebuilding() {
-            let (heard, all) = attached.refill.progress();
-            return Some(format!("refilling from other replicas: {heard} of {all} pieces"));
+            let (done, total) = attached.refill.refill_progress();
+            return Some(format!(
+                "refilling from other replicas: {done} of {total} partition transfers complete"
+            ));
         }
+        // Finally, wait up to `STARTUP_QUORUM_TIMEOUT` for connections to a quorum of nodes.
         let topology = attached.topology.load();
         let placement = topology.default_placement();
-        let needed = placement
-            .in_effect(placement.replication.read_quorum)
-            .max(placement.in_effect(placement.replication.write_quorum));
-        let reached = report::reached(attached).len() as u32;
-        if reached == 1
-            && needed > 1
-            && let Some((_, reason)) = attached.transport.refusals().pop()
+        let required = placement
+            .effective_quorum(placement.replication.read_quorum)
+            .max(placement.effective_quorum(placement.replication.write_quorum));
+        let connected = report::reachable_members(attached).len() as u32;
+        if connected == 1
+            && required > 1
+            && let Some((_, reason)) = attached.transport.connection_rejections().pop()
         {
-            return Some(format!("it reaches no other node: {reason}"));
+            return Some(format!("cannot connect to any other node: {reason}"));
         }
-        let waited = self.local.env.now().since(attached.since);
-        (reached < needed && waited < QUORUM_GRACE)
-            .then(|| format!("{reached} of the {needed} nodes of a quorum are connected"))
+        let waited = self.local.env.now().since(attached.attached_at);
+        (connected < required && waited < STARTUP_QUORUM_TIMEOUT)
+            .then(|| format!("waiting for a quorum: {connected} of {required} nodes connected"))
     }
 }

@@ -1,13 +1,15 @@
-//! Where rows lie and who is alive, as a request is served on it: one immutable value, swapped
-//! whole.
+//! An immutable snapshot of data placement and node liveness, which is replaced atomically.
 //!
-//! Every leaderless keyspace has a [`Placement`] of its own. Keyspaces of one replication factor
-//! share their rings: one for each layout that partitions lie by or move to
-//! ([`crate::protocol::system::placing`]). A key's partition is the same on each. A keyspace of
-//! which N is changed has the old one on older layouts, and R and W with it.
+//! Every quorum keyspace has its own [`Placement`], which holds its rings. Each ring is built from
+//! a *layout*, a list of members ([`crate::protocol::system::partition_map`]). A membership change
+//! creates a new layout and partitions move to it gradually, so several layouts can be in use at
+//! once, each with its own ring. Keyspaces with the same replication factor share these rings. A
+//! key maps to the same partition on every ring. While a keyspace's replication factor (N) is being
+//! changed, partitions that are still on an older layout keep the previous N, R and W.
 //!
-//! Decisions that a coordinator has made under one epoch may be out of date where they arrive:
-//! [`Topology::admits`] says whether that does harm.
+//! A coordinator routes a request with the ring of one ring epoch, which may be outdated by the
+//! time the request reaches a replica. [`Topology::check_can_serve_request`] decides whether the
+//! replica can still serve the request safely.
 
 pub(crate) mod epochs;
 pub(crate) mod members;
@@ -19,393 +21,462 @@ use tokio::sync::{Notify, watch};
 
 use crate::config::Replication;
 use crate::node::context::env::Env;
-use crate::protocol::kv::{Replicas, RequestError};
-use crate::protocol::message::Refusal;
-use crate::protocol::planted::{Planted, planted};
-use crate::protocol::quorum::level::default_in_effect;
+use crate::protocol::kv::{QuorumSize, RequestError};
+use crate::protocol::message::ReplicaRejection;
+use crate::protocol::planted::{PlantedBug, planted};
+use crate::protocol::quorum::level::default_quorum_size;
 use crate::protocol::reaping::ReapFloor;
 use crate::protocol::ring::{Ring, RingError};
 use crate::protocol::system::SystemState;
 use crate::protocol::system::keyspace::{Keyspace, Mode};
-use crate::protocol::system::placing::{LayoutRings, Located, partition_ids};
-use crate::protocol::system::settings::LayoutId;
-use crate::types::{Epoch, KeyspaceId, Moment, NodeId, PartitionId, Place};
+use crate::protocol::system::partition_map::{LayoutRings, PartitionLocation, partition_ids};
+use crate::protocol::system::replication::LayoutId;
+use crate::types::{Epoch, KeyspaceId, KeyspacePartition, Moment, NodeId, PartitionId};
 
-/// Which nodes hold the rows of a keyspace, and how many of them answer.
+/// The replica placement and quorum sizes of a keyspace.
 #[derive(Clone, Debug)]
 pub(crate) struct Placement {
-    /// The ring that says which nodes are to own which partitions.
+    /// The target ring. It determines who owns each partition once all moves are complete.
     pub(crate) ring: Arc<Ring>,
-    /// N, R and W, as they are to be.
+    /// The configured N, R and W. While N is being changed, they apply only to partitions that have
+    /// finished moving.
     pub(crate) replication: Replication,
-    /// As they are on rings of another N, while partitions are on their way from there.
-    before: Option<Replication>,
+    /// The N, R and W from before a change of N. They apply to the partitions that have not moved
+    /// yet. `None` if no such change is in progress.
+    previous: Option<Replication>,
     rings: LayoutRings,
-    /// Where each partition is, by its number: every request looks there.
-    locations: Arc<[Located]>,
+    /// For each partition, which ring it is on and which ring it is moving to, indexed by partition
+    /// number. Precomputed because every request needs it.
+    locations: Arc<[PartitionLocation]>,
 }
 
-/// The rings by which a partition takes writes.
+/// The rings whose owners receive the writes to a partition.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct WriteRings<'t> {
-    pub(crate) present: &'t Ring,
-    /// The ring of its coming owners, while it moves.
-    pub(crate) coming: Option<&'t Ring>,
+    pub(crate) current: &'t Ring,
+    /// The ring of the partition's next owners, while it is moving.
+    pub(crate) next: Option<&'t Ring>,
 }
 
+/// Whether a request reads or writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Access {
+pub(crate) enum AccessKind {
     Write,
     Read,
 }
 
-/// Why a replica does not serve a request.
+/// The reason why a replica does not serve a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Turned {
-    /// It comes from a coordinator that has heard of the ring what this node has not, and may be
-    /// right in thinking that this node owns the key.
-    Early,
-    /// It would do harm, its coordinator is wrong about this node, or it is refused otherwise.
-    Away(Refusal),
+pub(crate) enum RejectReason {
+    /// The coordinator has a newer topology than this node, and in that topology this node may own
+    /// the key. The request can be deferred until this node has caught up.
+    TopologyBehind,
+    /// The request is rejected, for example because it was routed by a stale ring.
+    Rejected(ReplicaRejection),
 }
 
-impl Turned {
-    /// The refusal for a caller that does not wait for a newer ring.
-    pub(crate) fn refusal(self) -> Refusal {
+impl RejectReason {
+    /// Converts this reason to the rejection that is sent to the coordinator. Used when the replica
+    /// responds now instead of deferring the request until its topology has caught up.
+    pub(crate) fn into_rejection(self) -> ReplicaRejection {
         match self {
-            Turned::Early => Refusal::NotServing,
-            Turned::Away(refusal) => refusal,
+            RejectReason::TopologyBehind => ReplicaRejection::NotServing,
+            RejectReason::Rejected(rejection) => rejection,
         }
     }
 }
 
 impl Placement {
-    /// The number of replicas that a read must hear, or that must acknowledge a write. While
-    /// partitions go over to a larger N, a number of replicas that it allows means all where they
-    /// have not arrived: a client cannot know which these are.
-    pub(crate) fn quorum(
+    /// Returns the number of replicas that must respond to a read or acknowledge a write.
+    ///
+    /// While the replication factor is being increased, say from 3 to 5, a client may request a
+    /// quorum of 4 for a partition that still has only 3 replicas. The quorum is then capped at all
+    /// 3 replicas. The request is not rejected, because the client cannot know which partitions
+    /// have moved.
+    pub(crate) fn quorum_size(
         &self,
-        access: Access,
+        access: AccessKind,
         ring: &Ring,
-        asked: Option<Replicas>,
+        requested: Option<QuorumSize>,
     ) -> Result<u32, RequestError> {
-        let Replication { factor, read_quorum, write_quorum } = self.replication_on(ring);
+        let Replication { factor, read_quorum, write_quorum } = self.replication_for_ring(ring);
         let (field, default) = match access {
-            Access::Read => ("r", read_quorum),
-            Access::Write => ("w", write_quorum),
+            AccessKind::Read => ("r", read_quorum),
+            AccessKind::Write => ("w", write_quorum),
         };
-        let replicas = ring.replicas_in_effect();
-        let coming = self.replication.factor.min(ring.members().len() as u32);
-        let most = if self.before.is_some() { replicas.max(coming) } else { replicas };
-        match asked {
-            None => Ok(default_in_effect(default, factor, replicas)),
-            Some(Replicas::Level(level)) => Ok(level.required(replicas)),
-            Some(Replicas::Count(got)) if (1..=most).contains(&got) => Ok(got.min(replicas)),
-            Some(Replicas::Count(got)) => {
-                let problem =
-                    format!("must be between 1 and {replicas}, the replicas in effect; got {got}");
-                Err(RequestError::invalid(field, problem))
+        let replicas = ring.replicas_per_partition();
+        let target_replicas = self.replication.factor.min(ring.members().len() as u32);
+        let max_count =
+            if self.previous.is_some() { replicas.max(target_replicas) } else { replicas };
+        match requested {
+            None => Ok(default_quorum_size(default, factor, replicas)),
+            Some(QuorumSize::Level(level)) => Ok(level.required_responses(replicas)),
+            Some(QuorumSize::Count(count)) if (1..=max_count).contains(&count) => {
+                Ok(count.min(replicas))
+            }
+            Some(QuorumSize::Count(count)) => {
+                let problem = format!(
+                    "must be between 1 and {replicas}, the current number of replicas; got \
+                         {count}"
+                );
+                Err(RequestError::invalid_field(field, problem))
             }
         }
     }
 
-    /// N, R and W on a ring of this keyspace.
-    fn replication_on(&self, ring: &Ring) -> Replication {
-        let before = self.before.filter(|it| it.factor == ring.replication_factor());
-        before.unwrap_or(self.replication)
+    /// Returns the N, R and W that apply on `ring`.
+    fn replication_for_ring(&self, ring: &Ring) -> Replication {
+        let previous =
+            self.previous.filter(|replication| replication.factor == ring.replication_factor());
+        previous.unwrap_or(self.replication)
     }
 
-    /// How many replicas acknowledged a write by default while the ring was this one.
-    pub(crate) fn usual_write_quorum(&self, ring: &Ring) -> usize {
-        let Replication { factor, write_quorum, .. } = self.replication_on(ring);
-        default_in_effect(write_quorum, factor, ring.replicas_in_effect()) as usize
+    /// Returns the default write quorum (W) for partitions on `ring`.
+    ///
+    /// While the replication factor is being changed, rings with the old factor keep the old W.
+    pub(crate) fn default_write_quorum(&self, ring: &Ring) -> usize {
+        let Replication { factor, write_quorum, .. } = self.replication_for_ring(ring);
+        default_quorum_size(write_quorum, factor, ring.replicas_per_partition()) as usize
     }
 
-    /// The layout whose owners of a partition answer reads.
-    pub(crate) fn read_layout(&self, partition: PartitionId) -> LayoutId {
-        self.locate(partition).read_layout()
+    /// Returns the ID of the layout whose ring serves reads of `partition`. A layout is a list of
+    /// members from which a ring is built.
+    pub(crate) fn layout_for_reads(&self, partition: PartitionId) -> LayoutId {
+        self.partition_location(partition).layout_for_reads()
     }
 
-    pub(crate) fn read_ring(&self, partition: PartitionId) -> &Ring {
-        self.ring_of(self.read_layout(partition))
+    pub(crate) fn ring_for_reads(&self, partition: PartitionId) -> &Ring {
+        self.ring_for_layout(self.layout_for_reads(partition))
     }
 
-    /// While a partition moves, the ring whose owners take its writes and do not answer reads.
-    pub(crate) fn other_ring(&self, partition: PartitionId) -> Option<&Ring> {
-        let located = self.locate(partition);
-        let (coming, serving) = located.next?;
-        Some(self.ring_of(if serving { located.at } else { coming }))
+    /// Returns the ring whose owners receive writes to `partition` but do not serve its reads, or
+    /// `None` if the partition is not moving.
+    ///
+    /// Early in a move, this is the ring of the new owners. Once reads have switched to the new
+    /// owners, it is the ring of the old owners.
+    pub(crate) fn write_only_ring(&self, partition: PartitionId) -> Option<&Ring> {
+        let located = self.partition_location(partition);
+        let (next, serving) = located.next?;
+        Some(self.ring_for_layout(if serving { located.layout } else { next }))
     }
 
-    pub(crate) fn write_rings(&self, partition: PartitionId) -> WriteRings<'_> {
-        let located = self.locate(partition);
-        let coming = located.next.map(|(layout, _)| self.ring_of(layout));
-        WriteRings { present: self.ring_of(located.at), coming }
+    pub(crate) fn rings_for_writes(&self, partition: PartitionId) -> WriteRings<'_> {
+        let located = self.partition_location(partition);
+        let next = located.next.map(|(layout, _)| self.ring_for_layout(layout));
+        WriteRings { current: self.ring_for_layout(located.layout), next }
     }
 
-    /// Whether a node is about to give a partition up: until the others serve it, what the node is
-    /// given alone may be missed by them.
-    pub(crate) fn is_given_up_by(&self, node: NodeId, partition: PartitionId) -> bool {
-        self.locate(partition).next.is_some_and(|(layout, serving)| {
-            !serving && !self.ring_of(layout).primaries(partition).contains(&node)
+    /// Returns whether `partition` is moving away from `node`: the new owners do not include
+    /// `node`, and reads have not switched to them yet.
+    ///
+    /// In that phase, the new owners could miss a write that is sent only to `node`.
+    pub(crate) fn is_moving_away_from(&self, node: NodeId, partition: PartitionId) -> bool {
+        self.partition_location(partition).next.is_some_and(|(layout, serving)| {
+            !serving && !self.ring_for_layout(layout).primaries(partition).contains(&node)
         })
     }
 
-    pub(crate) fn owns(&self, node: NodeId, partition: PartitionId) -> bool {
-        let WriteRings { present, coming } = self.write_rings(partition);
-        let mut rings = std::iter::once(present).chain(coming);
+    pub(crate) fn is_partition_owner(&self, node: NodeId, partition: PartitionId) -> bool {
+        let WriteRings { current, next } = self.rings_for_writes(partition);
+        let mut rings = std::iter::once(current).chain(next);
         rings.any(|ring| ring.primaries(partition).contains(&node))
     }
 
-    /// Those who are to get what comes late for a partition, each once: its owners and the coming
-    /// ones; from when these serve, these alone.
-    pub(crate) fn keepers(&self, partition: PartitionId) -> Vec<NodeId> {
-        let WriteRings { present, coming } = self.write_rings(partition);
-        let located = self.locate(partition);
-        let serving = located.read_layout() != located.at;
-        let present = if serving { &[][..] } else { present.primaries(partition) };
-        let coming = coming.map_or(&[][..], |ring| ring.primaries(partition));
-        let mut keepers = present.to_vec();
-        keepers.extend(coming.iter().filter(|node| !present.contains(node)));
-        keepers
+    /// Returns the nodes that should receive a delayed write to `partition`, such as a hint. The
+    /// list has no duplicates.
+    ///
+    /// These are the partition's current owners and, during a move, its new owners. Once reads have
+    /// switched to the new owners, only the new owners are returned.
+    pub(crate) fn targets_for_delayed_write(&self, partition: PartitionId) -> Vec<NodeId> {
+        let WriteRings { current, next } = self.rings_for_writes(partition);
+        let located = self.partition_location(partition);
+        let serving = located.layout_for_reads() != located.layout;
+        let current = if serving { &[][..] } else { current.primaries(partition) };
+        let next = next.map_or(&[][..], |ring| ring.primaries(partition));
+        let mut targets = current.to_vec();
+        targets.extend(next.iter().filter(|node| !current.contains(node)));
+        targets
     }
 
-    fn locate(&self, partition: PartitionId) -> Located {
+    fn partition_location(&self, partition: PartitionId) -> PartitionLocation {
         self.locations.get(usize::from(partition.0)).copied().unwrap_or_default()
     }
 
-    fn ring_of(&self, layout: LayoutId) -> &Ring {
+    fn ring_for_layout(&self, layout: LayoutId) -> &Ring {
         self.rings.get(&layout).unwrap_or(&self.ring)
     }
 
-    /// A default quorum as it holds with the members that there are.
-    pub(crate) fn in_effect(&self, default: u32) -> u32 {
-        default_in_effect(default, self.replication.factor, self.ring.replicas_in_effect())
+    /// Scales the default quorum `default` to the actual number of replicas. That number is less
+    /// than N if the cluster has too few members.
+    pub(crate) fn effective_quorum(&self, default: u32) -> u32 {
+        default_quorum_size(default, self.replication.factor, self.ring.replicas_per_partition())
     }
 
     pub(crate) fn is_under_replicated(&self) -> bool {
-        self.ring.replicas_in_effect() < self.replication.factor
+        self.ring.replicas_per_partition() < self.replication.factor
     }
 }
 
-/// The cluster as one request sees it from beginning to end.
+/// A snapshot of the cluster's members and data placement. A request uses one snapshot, so that its
+/// view of the ring does not change while it is routed.
 pub(crate) struct Topology {
-    /// The ring by which the default keyspace is to lie: as good as any for telling members and
-    /// partitions.
+    /// The ring that the default keyspace uses once all partition moves are complete. Callers also
+    /// use it to look up the members or a key's partition, which are the same for every keyspace.
     pub(crate) ring: Arc<Ring>,
     pub(crate) epoch: Epoch,
-    /// All members, those included that have no place on the ring.
+    /// All members, including those that are not on the ring.
     pub(crate) members: BTreeSet<NodeId>,
-    /// Members that gossip holds to be alive, this node among them.
+    /// The members that gossip considers alive, including this node.
     pub(crate) up: BTreeSet<NodeId>,
-    /// Nodes that are drained, this one included if it is: nobody hands them leaders.
+    /// Drained nodes, possibly including this one. Leadership is never transferred to them.
     pub(crate) drained: BTreeSet<NodeId>,
-    /// Whether the system group has decided this, knowing this node in its present life: then no
-    /// keyspace is missing here whose rows may lie where this node was not yet.
-    pub(crate) is_admitted: bool,
-    /// The decisions that it follows from.
+    /// Whether `state` lists this node with its current incarnation (the number that distinguishes
+    /// its restarts). If so, `state` is recent enough to include every keyspace that was created
+    /// before this node joined.
+    pub(crate) is_registered: bool,
+    /// The system state from which this topology was derived.
     pub(crate) state: Arc<SystemState>,
     placements: BTreeMap<KeyspaceId, Placement>,
     floors: BTreeMap<PartitionId, ReapFloor>,
 }
 
 impl Topology {
-    /// The topology that follows from what the system group has decided.
+    /// Derives a topology from the system state.
     ///
     /// # Errors
-    /// [`RingError`] when nothing is decided and the settings make no ring.
+    /// Returns [`RingError`] if the state has no ring yet and its settings are invalid.
     pub(crate) fn new(
         state: &Arc<SystemState>,
-        (members, up): (BTreeSet<NodeId>, BTreeSet<NodeId>),
-        is_admitted: bool,
+        members: BTreeSet<NodeId>,
+        up: BTreeSet<NodeId>,
+        is_registered: bool,
     ) -> Result<Topology, RingError> {
-        let located = partition_ids(state.partitions()).map(|it| state.placing().locate(it));
-        let locations: Arc<[Located]> = located.collect();
-        let made = state.rings();
+        let located = partition_ids(state.partitions())
+            .map(|partition| state.partition_map().locate_partition(partition));
+        let locations: Arc<[PartitionLocation]> = located.collect();
+        let all_rings = state.build_rings();
         let mut placements = BTreeMap::new();
         for keyspace in state.keyspaces().filter(|keyspace| keyspace.mode == Mode::Quorum) {
-            let spread = keyspace.spread();
-            let rings = Arc::clone(&made.by_factor[&spread.factors()]);
-            let ring = match rings.get(&state.placing().target()) {
+            let spread = keyspace.replication_by_layout();
+            let rings = Arc::clone(&all_rings.by_factor[&spread.factors()]);
+            let ring = match rings.get(&state.partition_map().target_layout_id()) {
                 Some(target) => Arc::clone(target),
-                // Nothing is decided yet, as far as this node has heard: nobody owns anything.
+                // The system state contains no ring yet. Use an empty ring, in which no node owns
+                // any partition.
                 None => {
-                    Ring::new(state.epoch(), state.partitions(), spread.now.factor, &[])?.into()
+                    Ring::new(state.epoch(), state.partitions(), spread.current.factor, &[])?.into()
                 }
             };
-            let replication = spread.now;
+            let replication = spread.current;
             let locations = locations.clone();
-            let before = spread.before.map(|(_, before)| before);
-            let placement = Placement { ring, replication, before, rings, locations };
+            let previous = spread.previous.map(|(_, previous)| previous);
+            let placement = Placement { ring, replication, previous, rings, locations };
             placements.insert(keyspace.id, placement);
         }
         let default = placements.get(&KeyspaceId::DEFAULT);
-        let default = default.expect("invariant: the default keyspace is among them");
+        let default = default.expect("invariant: the default keyspace always exists");
         let ring = Arc::clone(&default.ring);
         let epoch = state.epoch();
-        let floors = state.reaping().floors().collect();
+        let floors = state.reap_state().floors().collect();
         Ok(Topology {
             ring,
             epoch,
             members,
             up,
             drained: BTreeSet::new(),
-            is_admitted,
+            is_registered,
             state: Arc::clone(state),
             placements,
             floors,
         })
     }
 
-    /// Lets a request that was decided under an epoch through, unless it is [`Turned`].
-    pub(crate) fn admits(
+    /// Checks whether this replica may serve a request that its coordinator routed with the ring of
+    /// ring epoch `epoch`.
+    pub(crate) fn check_can_serve_request(
         &self,
-        own: NodeId,
-        access: Access,
-        (keyspace, partition): Place,
+        local_id: NodeId,
+        access: AccessKind,
+        partition_key: KeyspacePartition,
         epoch: Epoch,
-    ) -> Result<(), Turned> {
+    ) -> Result<(), RejectReason> {
+        let (keyspace, partition) = partition_key;
         let bug = match access {
-            Access::Write => Planted::WriteFenceIgnored,
-            Access::Read => Planted::ReadFenceIgnored,
+            AccessKind::Write => PlantedBug::WriteFenceIgnored,
+            AccessKind::Read => PlantedBug::ReadFenceIgnored,
         };
-        if epoch < self.fence(partition, access) && !planted(bug) {
-            return Err(Turned::Away(Refusal::StaleRing));
+        // The fence is the oldest ring epoch that is still accepted for the partition. Reject a
+        // request that was routed with an older ring: its coordinator may have skipped new owners,
+        // and the quorum must now include them.
+        if epoch < self.oldest_accepted_epoch(partition, access) && !planted(bug) {
+            return Err(RejectReason::Rejected(ReplicaRejection::StaleRing));
         }
-        match self.placement(keyspace).is_some_and(|it| it.owns(own, partition)) {
+        match self
+            .placement(keyspace)
+            .is_some_and(|placement| placement.is_partition_owner(local_id, partition))
+        {
             true => Ok(()),
-            false if epoch > self.epoch => Err(Turned::Early),
-            false => Err(Turned::Away(Refusal::StaleRing)),
+            // The coordinator's ring is newer, and may assign the partition to this node.
+            false if epoch > self.epoch => Err(RejectReason::TopologyBehind),
+            false => Err(RejectReason::Rejected(ReplicaRejection::StaleRing)),
         }
     }
 
-    /// Whether what a fallback keeps for another node may count.
-    pub(crate) fn admits_hint(&self, partition: PartitionId, epoch: Epoch) -> bool {
-        epoch >= self.fence(partition, Access::Write)
+    /// Returns whether a hint for `partition` may count toward a sloppy write quorum. `epoch`
+    /// identifies the ring that the coordinator used to route the write. The hint does not count if
+    /// that ring is too old for writes to the partition.
+    pub(crate) fn accepts_hint(&self, partition: PartitionId, epoch: Epoch) -> bool {
+        epoch >= self.oldest_accepted_epoch(partition, AccessKind::Write)
     }
 
-    /// Up to where the owners of a partition share everything.
+    /// Returns the reap floor of `partition`. Tombstones below this timestamp may be purged,
+    /// because all owners of the partition are known to have the same rows up to that time.
     pub(crate) fn reap_floor(&self, partition: PartitionId) -> ReapFloor {
         self.floors.get(&partition).copied().unwrap_or_default()
     }
 
-    /// The epoch from which on an access must have been decided.
-    fn fence(&self, partition: PartitionId, access: Access) -> Epoch {
-        let located = self.default_placement().locate(partition);
+    /// Returns the oldest ring epoch that `partition` still accepts for reads or writes (its epoch
+    /// fence). A request that was routed with an older ring is rejected.
+    fn oldest_accepted_epoch(&self, partition: PartitionId, access: AccessKind) -> Epoch {
+        let located = self.default_placement().partition_location(partition);
         match access {
-            Access::Write => located.write_fence,
-            Access::Read => located.read_fence,
+            AccessKind::Write => located.write_fence,
+            AccessKind::Read => located.read_fence,
         }
     }
 
-    /// Where the rows of a leaderless keyspace lie; `None` if there is none of that id, as far as
-    /// this node has heard.
+    /// Returns the placement of a quorum keyspace, or `None` if this node knows no such keyspace.
     pub(crate) fn placement(&self, keyspace: KeyspaceId) -> Option<&Placement> {
         self.placements.get(&keyspace)
     }
 
     pub(crate) fn default_placement(&self) -> &Placement {
         let default = self.placements.get(&KeyspaceId::DEFAULT);
-        default.expect("invariant: every topology is made with the default keyspace")
+        default.expect("invariant: every topology has the default keyspace")
     }
 
     pub(crate) fn placements(&self) -> impl Iterator<Item = (KeyspaceId, &Placement)> {
         self.placements.iter().map(|(keyspace, placement)| (*keyspace, placement))
     }
 
-    /// Every partition of every leaderless keyspace, and where the keyspace's rows lie.
-    pub(crate) fn places(&self) -> impl Iterator<Item = (Place, &Placement)> {
+    /// Iterates over every partition of every quorum keyspace, with the keyspace's placement.
+    pub(crate) fn keyspace_partitions(
+        &self,
+    ) -> impl Iterator<Item = (KeyspacePartition, &Placement)> {
         self.placements().flat_map(|(keyspace, placement)| {
-            let partitions = partition_ids(self.ring.partitions());
+            let partitions = partition_ids(self.ring.partition_count());
             partitions.map(move |partition| ((keyspace, partition), placement))
         })
     }
 
-    /// The places that a node is a present owner of, each with all of these, and whether it moves.
-    pub(crate) fn places_of(&self, node: NodeId) -> impl Iterator<Item = (Place, &[NodeId], bool)> {
-        let places = self.places().map(|(place, placement)| {
-            let WriteRings { present, coming } = placement.write_rings(place.1);
-            (place, present.primaries(place.1), coming.is_some())
-        });
-        places.filter(move |(_, owners, _)| owners.contains(&node))
+    /// Iterates over the keyspace partitions that `node` currently owns, each with its owners and
+    /// whether it is moving.
+    pub(crate) fn partitions_owned_by(
+        &self,
+        node: NodeId,
+    ) -> impl Iterator<Item = (KeyspacePartition, &[NodeId], bool)> {
+        let keyspace_partitions =
+            self.keyspace_partitions().map(|(keyspace_partition, placement)| {
+                let WriteRings { current, next } = placement.rings_for_writes(keyspace_partition.1);
+                (keyspace_partition, current.primaries(keyspace_partition.1), next.is_some())
+            });
+        keyspace_partitions.filter(move |(_, owners, _)| owners.contains(&node))
     }
 
-    pub(crate) fn is_dropped(&self, keyspace: KeyspaceId) -> bool {
-        self.state.is_dropped(keyspace)
+    pub(crate) fn is_keyspace_dropped(&self, keyspace: KeyspaceId) -> bool {
+        self.state.is_keyspace_dropped(keyspace)
     }
 
-    pub(crate) fn has_heard_of(&self, keyspace: KeyspaceId) -> bool {
-        keyspace.number() < self.state.next_keyspace().number()
+    /// Returns whether this node has seen the creation of `keyspace`. It may have been dropped
+    /// since.
+    pub(crate) fn knows_keyspace(&self, keyspace: KeyspaceId) -> bool {
+        keyspace.number() < self.state.next_keyspace_number().number()
     }
 
-    /// Whether the keyspaces are those of a state, as far as placing rows goes.
-    pub(crate) fn has_keyspaces_of(&self, state: &SystemState) -> bool {
-        let placed = |keyspace: &Keyspace| (keyspace.id, keyspace.mode, keyspace.spread());
-        self.state.keyspaces().map(placed).eq(state.keyspaces().map(placed))
+    /// Returns whether `state` has the same keyspaces, with the same modes and replication
+    /// settings.
+    pub(crate) fn has_same_keyspaces(&self, state: &SystemState) -> bool {
+        let placement_key =
+            |keyspace: &Keyspace| (keyspace.id, keyspace.mode, keyspace.replication_by_layout());
+        self.state.keyspaces().map(placement_key).eq(state.keyspaces().map(placement_key))
     }
 
-    /// Whether a peer may read and write rows of a keyspace here.
+    /// Checks that a peer may read and write rows of `keyspace` on this node.
     ///
     /// # Errors
-    /// [`Refusal::KeyspaceDropped`]; [`Turned::Early`] when this node may yet hear of it.
-    pub(crate) fn check_keyspace(&self, keyspace: KeyspaceId) -> Result<(), Turned> {
+    /// Returns [`ReplicaRejection::KeyspaceDropped`] for a dropped keyspace, and
+    /// [`RejectReason::TopologyBehind`] for one that this node does not know yet.
+    pub(crate) fn check_keyspace_accessible(
+        &self,
+        keyspace: KeyspaceId,
+    ) -> Result<(), RejectReason> {
         match self.placements.contains_key(&keyspace) {
             true => Ok(()),
-            false if self.is_dropped(keyspace) => Err(Turned::Away(Refusal::KeyspaceDropped)),
-            false => Err(Turned::Early),
+            false if self.is_keyspace_dropped(keyspace) => {
+                Err(RejectReason::Rejected(ReplicaRejection::KeyspaceDropped))
+            }
+            false => Err(RejectReason::TopologyBehind),
         }
     }
 }
 
-/// Where the present topology is read and replaced.
+/// Holds the current topology and notifies waiters when it is replaced.
 pub(crate) struct TopologyCell {
-    present: watch::Sender<Arc<Topology>>,
-    news: Notify,
+    current: watch::Sender<Arc<Topology>>,
+    changed: Notify,
 }
 
 impl TopologyCell {
     pub(crate) fn new(first: Topology) -> Self {
-        TopologyCell { present: watch::Sender::new(Arc::new(first)), news: Notify::new() }
+        TopologyCell { current: watch::Sender::new(Arc::new(first)), changed: Notify::new() }
     }
 
-    /// The present topology; holds for as long as the caller keeps it.
+    /// Returns a snapshot of the current topology.
     pub(crate) fn load(&self) -> Arc<Topology> {
-        Arc::clone(&self.present.borrow())
+        Arc::clone(&self.current.borrow())
     }
 
+    /// Replaces the current topology and wakes all waiters.
     pub(crate) fn store(&self, next: Topology) {
-        self.present.send_replace(Arc::new(next));
-        self.news.notify_waiters();
+        self.current.send_replace(Arc::new(next));
+        self.changed.notify_waiters();
     }
 
-    /// Does something that no change of the topology may come in between.
-    pub(crate) fn with<R>(&self, act: impl FnOnce(&Topology) -> R) -> R {
-        act(&self.present.borrow())
+    /// Runs `f` on the current topology, blocking topology changes until it returns.
+    pub(crate) fn with_current<R>(&self, f: impl FnOnce(&Topology) -> R) -> R {
+        f(&self.current.borrow())
     }
 
-    /// Resolves once the ring is newer than in an epoch; true then, false at the deadline.
-    pub(crate) async fn newer_than(&self, epoch: Epoch, env: &dyn Env, deadline: Moment) -> bool {
+    /// Waits for a ring epoch newer than `epoch`. Returns false if the deadline passes first.
+    pub(crate) async fn wait_for_newer_epoch(
+        &self,
+        epoch: Epoch,
+        env: &dyn Env,
+        deadline: Moment,
+    ) -> bool {
         tokio::select! { biased;
-            () = self.until(|topology| topology.epoch > epoch) => true,
+            () = self.wait_until(|topology| topology.epoch > epoch) => true,
             () = env.sleep_until(deadline) => false,
         }
     }
 
-    /// Resolves once something holds of the topology. Whoever waits longest hears first: those who
-    /// follow it by a channel are told in no order.
-    pub(crate) async fn until(&self, holds: impl Fn(&Topology) -> bool) {
+    /// Waits until the topology satisfies `condition`. Uses `Notify` instead of the watch channel,
+    /// because only `Notify` wakes its waiters in FIFO order.
+    pub(crate) async fn wait_until(&self, condition: impl Fn(&Topology) -> bool) {
         loop {
-            let told = self.news.notified();
-            if holds(&self.load()) {
+            // Register for notifications before checking the condition, so that a topology change
+            // right after the check is not missed.
+            let notified = self.changed.notified();
+            if condition(&self.load()) {
                 return;
             }
-            told.await;
+            notified.await;
         }
     }
 
-    /// Wakes whoever waits for another topology.
-    pub(crate) fn follow(&self) -> watch::Receiver<Arc<Topology>> {
-        self.present.subscribe()
+    /// Subscribes to topology changes.
+    pub(crate) fn subscribe(&self) -> watch::Receiver<Arc<Topology>> {
+        self.current.subscribe()
     }
 }
 

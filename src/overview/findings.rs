@@ -1,219 +1,248 @@
-//! Says what is wrong with a cluster, by comparing the reports of its members.
+//! Diagnoses cluster problems by comparing the members' status reports. Each problem that is
+//! detected is called a finding.
 //!
-//! Causes come before their effects, for the first finding is the first line of `coterie status`.
-//! An effect is left out where its cause is known: a node with a slow disk is not also called slow.
+//! Root causes are listed before their symptoms, because the first finding is the first line of
+//! `coterie status`. A symptom is omitted if its cause is known: a node with a slow disk is not
+//! also reported as slow.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::config::units::{about_latency, about_size, about_time};
+use crate::config::units::{human_latency, human_millis, human_size};
 use crate::proto::v1::{Finding, NodeReport, Overview};
 
-/// A disk is slow when a sync takes this long on average. Spinning disks take 5 to 20 ms.
-const SYNC_SLOW_US: u64 = 100_000;
+/// A disk is slow if its mean sync latency reaches this value. Spinning disks take 5 to 20 ms.
+const SLOW_SYNC_US: u64 = 100_000;
 
-/// A disk is also slow when a sync takes this long, and so many times as long as on another node.
-const SYNC_NOTICED_US: u64 = 20_000;
-const SYNC_SLOW_TIMES: u64 = 8;
+/// A disk also counts as slow if its mean sync latency is at least this many microseconds and at
+/// least [`OUTLIER_SYNC_FACTOR`] times the sync latency of the fastest node.
+const OUTLIER_SYNC_US: u64 = 20_000;
+const OUTLIER_SYNC_FACTOR: u64 = 8;
 
-/// Names that a sentence lists.
-const NAMES_MAX: usize = 4;
+/// Maximum number of node names to list in one message. Longer lists are abbreviated.
+const MAX_NAMES: usize = 4;
 
-/// Everything that is wrong, causes first.
-pub(super) fn of(overview: &Overview) -> Vec<Finding> {
+/// Returns the problems (findings) that the members' reports reveal, with root causes before their
+/// symptoms.
+pub(super) fn diagnose(overview: &Overview) -> Vec<Finding> {
     let nodes = &overview.nodes;
-    let each = |look: &dyn Fn(&NodeReport) -> Option<Finding>| -> Vec<Finding> {
-        nodes.iter().filter_map(look).collect()
+    let for_each_node = |check: &dyn Fn(&NodeReport) -> Option<Finding>| -> Vec<Finding> {
+        nodes.iter().filter_map(check).collect()
     };
-    let mut found = each(&failed);
-    found.extend(down(overview));
-    found.extend(each(&silent));
-    found.extend(cut_links(nodes));
-    found.extend(each(&disk_full));
-    found.extend(each(&|node| disk_slow(node, nodes)));
-    found.extend(each(&clock));
-    found.extend(each(&not_serving));
-    let is_explained = |node: &NodeReport| found.iter().any(|it| it.nodes.contains(&node.name));
-    found.extend(each(&|node| slow(node, nodes).filter(|_| !is_explained(node))));
-    found.extend(versions(nodes));
-    found.extend(warnings(nodes));
-    if found.is_empty() && !overview.is_whole() {
-        let text = "some partitions lack a quorum".to_owned();
-        found.push(finding("no_quorum", Vec::new(), text, "See `coterie status --verbose`."));
+    let mut findings = for_each_node(&check_storage_failed);
+    findings.extend(find_down_nodes(overview));
+    findings.extend(for_each_node(&check_node_unresponsive));
+    findings.extend(find_broken_links(nodes));
+    findings.extend(for_each_node(&check_disk_full));
+    findings.extend(for_each_node(&|node| check_disk_slow(node, nodes)));
+    findings.extend(for_each_node(&check_clock_skew));
+    findings.extend(for_each_node(&check_node_not_serving));
+    // Report a slow node only if no earlier finding explains it.
+    let is_explained = |node: &NodeReport| findings.iter().any(|it| it.nodes.contains(&node.name));
+    findings.extend(for_each_node(&|node| {
+        check_slow_node(node, nodes).filter(|_| !is_explained(node))
+    }));
+    findings.extend(find_version_mismatch(nodes));
+    findings.extend(collect_warnings(nodes));
+    // If some partitions are unavailable but none of the checks above found a cause, add a generic
+    // finding, so that every outage has at least one finding.
+    if findings.is_empty() && !overview.is_fully_available() {
+        let text = "some partitions have no quorum".to_owned();
+        findings.push(new_finding(
+            "no_quorum",
+            Vec::new(),
+            text,
+            "Run `coterie status --verbose`.",
+        ));
     }
-    found
+    findings
 }
 
-fn finding(kind: &str, nodes: Vec<String>, text: String, advice: &str) -> Finding {
-    Finding { kind: kind.to_owned(), nodes, text, advice: advice.to_owned() }
+fn new_finding(kind: &str, nodes: Vec<String>, text: String, remedy: &str) -> Finding {
+    Finding { kind: kind.to_owned(), nodes, text, remedy: remedy.to_owned() }
 }
 
-fn about(node: &NodeReport, kind: &str, text: String, advice: &str) -> Finding {
-    finding(kind, vec![node.name.clone()], text, advice)
+/// Creates a finding about a single node.
+fn new_node_finding(node: &NodeReport, kind: &str, text: String, remedy: &str) -> Finding {
+    new_finding(kind, vec![node.name.clone()], text, remedy)
 }
 
-/// Names in a sentence: `a`, `a and b`, `a, b and c`; of many, the first ones and their number.
-pub(crate) fn listed(names: &[String]) -> String {
+/// Joins names as `a`, `a and b`, or `a, b and c`. A long list ends with "and N more".
+pub(crate) fn join_names(names: &[String]) -> String {
     match names {
         [] => String::new(),
         [only] => only.clone(),
-        [first @ .., last] if names.len() <= NAMES_MAX => {
+        [first @ .., last] if names.len() <= MAX_NAMES => {
             format!("{} and {last}", first.join(", "))
         }
         _ => {
-            let (named, others) = names.split_at(NAMES_MAX - 1);
+            let (named, others) = names.split_at(MAX_NAMES - 1);
             format!("{} and {} more", named.join(", "), others.len())
         }
     }
 }
 
-fn failed(node: &NodeReport) -> Option<Finding> {
-    let text = format!("{} takes no more writes: {}", node.name, node.reason);
-    node.failed.then(|| about(node, "failed", text, "Check its disk, then start it again."))
+fn check_storage_failed(node: &NodeReport) -> Option<Finding> {
+    let text = format!("{} has stopped accepting writes: {}", node.name, node.reason);
+    node.failed.then(|| new_node_finding(node, "failed", text, "Check its disk, then restart it."))
 }
 
-fn down(overview: &Overview) -> Option<Finding> {
-    let down: Vec<&NodeReport> = overview.nodes.iter().filter(|it| it.state == "down").collect();
+fn find_down_nodes(overview: &Overview) -> Option<Finding> {
+    let down: Vec<&NodeReport> =
+        overview.nodes.iter().filter(|node| node.state == "down").collect();
     let names: Vec<String> = down.iter().map(|node| node.name.clone()).collect();
-    let (is, it, name) = match names.as_slice() {
+    let (verb, pronoun, name) = match names.as_slice() {
         [] => return None,
         [name] => ("is", "it", name.as_str()),
         _ => ("are", "them", "NAME"),
     };
     let since = down.iter().filter_map(|node| node.down_for_ms).min().filter(|ms| *ms >= 1000);
-    let since = since.map(|ms| format!(" (last seen {} ago)", about_time(ms))).unwrap_or_default();
-    let mut text = format!("{} {is} down{since}", listed(&names));
-    let mut advice = format!("Start {it}. A node that is gone for good is removed by ");
-    advice.push_str(&format!("`coterie cluster remove {name}`."));
-    // A minority cannot tell whether the others are gone, or only the way to them.
+    let since =
+        since.map(|ms| format!(" (last seen {} ago)", human_millis(ms))).unwrap_or_default();
+    let mut text = format!("{} {verb} down{since}", join_names(&names));
+    let mut remedy = format!("Restart {pronoun}. To remove a permanently failed node, run ");
+    remedy.push_str(&format!("`coterie cluster remove {name}`."));
+    // If half or more of the nodes appear to be down, the reporting node may instead be on the
+    // minority side of a network partition, so mention both possibilities.
     if 2 * down.len() >= overview.nodes.len() {
-        text.push_str(&format!(", or {} is cut off from {it}", overview.answered_by));
-        advice = format!("Ask one of them: `coterie --node ADDRESS status`. {advice}");
+        text.push_str(&format!(", or {} is cut off from {pronoun}", overview.reported_by));
+        remedy = format!(
+            "To rule out a network partition, run `coterie --node ADDRESS status` against a node \
+             that is listed as down. {remedy}"
+        );
     }
-    Some(finding("down", names, text, &advice))
+    Some(new_finding("down", names, text, &remedy))
 }
 
-fn silent(node: &NodeReport) -> Option<Finding> {
-    let text = format!("{} is connected, but does not answer", node.name);
-    let advice = "Its process stands still, its machine is overloaded, or its link was just cut.";
-    (node.state == "silent").then(|| about(node, "silent", text, advice))
+fn check_node_unresponsive(node: &NodeReport) -> Option<Finding> {
+    let text = format!("{} is connected but not responding", node.name);
+    let remedy = "The process may be hung, the host overloaded, or the network link newly broken.";
+    (node.state == "silent").then(|| new_node_finding(node, "silent", text, remedy))
 }
 
-/// Pairs of running members without a connection, told by the member that most of them share.
-fn cut_links(nodes: &[NodeReport]) -> Vec<Finding> {
-    let runs = |node: &NodeReport| node.state == "up" || node.state == "unreachable";
-    let mut cut = BTreeSet::new();
+/// Finds pairs of running members that cannot reach each other. If several broken links involve the
+/// same member, they are reported as one finding about that member.
+fn find_broken_links(nodes: &[NodeReport]) -> Vec<Finding> {
+    let is_running = |node: &NodeReport| node.state == "up" || node.state == "unreachable";
+    let mut broken = BTreeSet::new();
     for (a, from) in nodes.iter().enumerate().filter(|(_, node)| node.has_reported()) {
-        for (b, to) in nodes.iter().enumerate().filter(|(b, node)| *b != a && runs(node)) {
-            if !from.reaches.contains(&to.node_id) {
-                cut.insert([a.min(b), a.max(b)]);
+        for (b, to) in nodes.iter().enumerate().filter(|(b, node)| *b != a && is_running(node)) {
+            if !from.connected_peers.contains(&to.node_id) {
+                broken.insert([a.min(b), a.max(b)]);
             }
         }
     }
-    let mut found = Vec::new();
-    while !cut.is_empty() {
-        let links = |node: &usize| cut.iter().filter(|pair| pair.contains(node)).count();
-        let end = (0..nodes.len()).rev().max_by_key(links).unwrap_or_default();
-        let others = cut.iter().filter(|pair| pair.contains(&end)).map(|[a, b]| a + b - end);
+    let mut findings = Vec::new();
+    // Greedy vertex cover: report the node with the most broken links, remove those links, and
+    // repeat.
+    while !broken.is_empty() {
+        let links = |node: &usize| broken.iter().filter(|pair| pair.contains(node)).count();
+        let hub = (0..nodes.len()).rev().max_by_key(links).unwrap_or_default();
+        let others = broken.iter().filter(|pair| pair.contains(&hub)).map(|[a, b]| a + b - hub);
         let mut names: Vec<String> = others.map(|other| nodes[other].name.clone()).collect();
-        cut.retain(|pair| !pair.contains(&end));
-        let name = &nodes[end].name;
+        broken.retain(|pair| !pair.contains(&hub));
+        let name = &nodes[hub].name;
         let text = match names.as_slice() {
-            [other] => format!("the link between {name} and {other} is cut; both nodes are up"),
-            others => format!("the links from {name} to {} are cut; all are up", listed(others)),
+            [other] => format!("{name} and {other} are both up but cannot reach each other"),
+            others => format!("{name} cannot reach {}, although all are up", join_names(others)),
         };
         names.insert(0, name.clone());
-        let advice = "Check the network and the firewalls between their ports for peers.";
-        found.push(finding("link_cut", names, text, advice));
+        let remedy = "Check the network and the firewall rules for their peer ports.";
+        findings.push(new_finding("link_cut", names, text, remedy));
     }
-    found
+    findings
 }
 
-fn disk_full(node: &NodeReport) -> Option<Finding> {
+fn check_disk_full(node: &NodeReport) -> Option<Finding> {
     let name = &node.name;
-    let free = about_size(node.disk_free_bytes);
-    let reserve = about_size(node.disk_reserve_bytes);
-    let text = format!("the disk of {name} is full: {free} are free, and {reserve} are reserved");
-    let advice = "It refuses writes. Make room on that disk, delete keys or keyspaces, add a node, \
-                  or lower `disk-reserve-bytes`.";
-    node.disk_full.then(|| about(node, "disk_full", text, advice))
+    let free = human_size(node.disk_free_bytes);
+    let reserve = human_size(node.disk_reserve_bytes);
+    let text = format!("the disk of {name} is full: {free} free, {reserve} reserved");
+    let remedy = "The node rejects writes. Free up disk space, delete keys or keyspaces, add a \
+                  node, or lower `disk-reserve`.";
+    node.disk_full.then(|| new_node_finding(node, "disk_full", text, remedy))
 }
 
-fn disk_slow(node: &NodeReport, all: &[NodeReport]) -> Option<Finding> {
-    let took_us = node.disk_sync_us;
-    let fastest_us = all.iter().map(|it| it.disk_sync_us).filter(|us| *us > 0).min()?;
-    let stands_out = took_us >= fastest_us.saturating_mul(SYNC_SLOW_TIMES);
+fn check_disk_slow(node: &NodeReport, all: &[NodeReport]) -> Option<Finding> {
+    let sync_us = node.disk_sync_us;
+    let fastest_us = all.iter().map(|other| other.disk_sync_us).filter(|us| *us > 0).min()?;
+    let is_outlier = sync_us >= fastest_us.saturating_mul(OUTLIER_SYNC_FACTOR);
     let mut text = format!("the disk of {} is slow: ", node.name);
-    text.push_str(&format!("a sync takes {}", about_latency(took_us)));
-    if stands_out {
-        text.push_str(&format!(", and {} elsewhere", about_latency(fastest_us)));
+    text.push_str(&format!("sync latency is {}", human_latency(sync_us)));
+    if is_outlier {
+        text.push_str(&format!(", compared to {} on the fastest node", human_latency(fastest_us)));
     }
-    let advice = "See what else uses that disk, and whether it is failing or throttled.";
-    let is_slow = took_us >= SYNC_SLOW_US || (stands_out && took_us >= SYNC_NOTICED_US);
-    is_slow.then(|| about(node, "disk_slow", text, advice))
+    let remedy = "Check whether the disk is shared with other workloads, throttled or failing.";
+    let is_slow = sync_us >= SLOW_SYNC_US || (is_outlier && sync_us >= OUTLIER_SYNC_US);
+    is_slow.then(|| new_node_finding(node, "disk_slow", text, remedy))
 }
 
-fn clock(node: &NodeReport) -> Option<Finding> {
+fn check_clock_skew(node: &NodeReport) -> Option<Finding> {
     let side = if node.clock_error_ms < 0 { "behind" } else { "ahead of" };
-    let error = about_time(node.clock_error_ms.unsigned_abs());
-    let text = format!("the clock of {} is {error} {side} those of its peers", node.name);
-    let advice = "Set it right, and have NTP keep it so.";
-    (node.clock_error_ms != 0).then(|| about(node, "clock", text, advice))
+    let error = human_millis(node.clock_error_ms.unsigned_abs());
+    let text = format!("the clock of {} is {error} {side} its peers", node.name);
+    let remedy = "Correct the clock and keep it synchronized with NTP.";
+    (node.clock_error_ms != 0).then(|| new_node_finding(node, "clock", text, remedy))
 }
 
-fn not_serving(node: &NodeReport) -> Option<Finding> {
+fn check_node_not_serving(node: &NodeReport) -> Option<Finding> {
     let name = &node.name;
-    let (text, advice) = match node.standing.as_str() {
+    let (text, remedy) = match node.ring_state.as_str() {
         "drained" => {
-            (format!("{name} is drained"), format!("`coterie node resume {name}` has it serve."))
+            (format!("{name} is drained"), format!("To undo, run `coterie node resume {name}`."))
         }
-        _ => (format!("{name} does not serve: {}", node.reason), String::new()),
+        _ => (format!("{name} is not serving: {}", node.reason), String::new()),
     };
-    let is_told = node.has_reported() && !node.ready && !node.failed;
-    is_told.then(|| about(node, "not_serving", text, &advice))
+    let applies = node.has_reported() && !node.ready && !node.failed;
+    applies.then(|| new_node_finding(node, "not_serving", text, &remedy))
 }
 
-fn slow(node: &NodeReport, all: &[NodeReport]) -> Option<Finding> {
-    let askers = all.iter().filter(|other| other.finds_slow.contains(&node.node_id));
-    let askers: Vec<String> = askers.map(|other| other.name.clone()).collect();
-    let text = format!("{} answers {} much more slowly than others do", node.name, listed(&askers));
-    let advice = "Check its CPU and its network. Requests go round it where their quorum allows.";
-    (!askers.is_empty()).then(|| about(node, "slow", text, advice))
+fn check_slow_node(node: &NodeReport, all: &[NodeReport]) -> Option<Finding> {
+    let reporters = all.iter().filter(|other| other.slow_peers.contains(&node.node_id));
+    let reporters: Vec<String> = reporters.map(|other| other.name.clone()).collect();
+    let text = format!(
+        "{} responds to {} much more slowly than other nodes",
+        node.name,
+        join_names(&reporters)
+    );
+    let remedy = "Check its CPU and network. Meanwhile, requests use other replicas if possible.";
+    (!reporters.is_empty()).then(|| new_node_finding(node, "slow", text, remedy))
 }
 
-fn versions(nodes: &[NodeReport]) -> Option<Finding> {
+fn find_version_mismatch(nodes: &[NodeReport]) -> Option<Finding> {
     let mut by_version = BTreeMap::<&str, Vec<String>>::new();
     for node in nodes.iter().filter(|node| node.has_reported()) {
-        by_version.entry(&node.program_version).or_default().push(node.name.clone());
+        by_version.entry(&node.binary_version).or_default().push(node.name.clone());
     }
-    let each = by_version.iter().map(|(version, names)| format!("{version} on {}", listed(names)));
-    let text = format!("members run different versions: {}", each.collect::<Vec<_>>().join("; "));
+    let groups =
+        by_version.iter().map(|(version, names)| format!("{version} on {}", join_names(names)));
+    let text = format!("members run different versions: {}", groups.collect::<Vec<_>>().join("; "));
     let differ = by_version.len() > 1;
     let names = by_version.into_values().flatten().collect();
-    differ.then(|| finding("versions", names, text, "Finish the upgrade, node by node."))
+    differ.then(|| new_finding("versions", names, text, "Complete the rolling upgrade."))
 }
 
-/// The members' own warnings. One that several members have is told once.
-fn warnings(nodes: &[NodeReport]) -> Vec<Finding> {
-    let mut told: Vec<(String, Vec<String>)> = Vec::new();
+/// Collects the warnings that members report about themselves. Identical warnings are merged.
+fn collect_warnings(nodes: &[NodeReport]) -> Vec<Finding> {
+    let mut merged: Vec<(String, Vec<String>)> = Vec::new();
     for node in nodes {
-        for text in node.warnings.iter().map(|warning| with_names(warning, nodes)) {
-            match told.iter_mut().find(|(known, _)| *known == text) {
+        for text in node.warnings.iter().map(|warning| replace_ids_with_names(warning, nodes)) {
+            match merged.iter_mut().find(|(existing, _)| *existing == text) {
                 Some((_, names)) => names.push(node.name.clone()),
-                None => told.push((text, vec![node.name.clone()])),
+                None => merged.push((text, vec![node.name.clone()])),
             }
         }
     }
     let reporters = nodes.iter().filter(|node| node.has_reported()).count();
-    let each = told.into_iter().map(|(text, names)| {
-        let is_of_all = names.len() == reporters;
-        let text = if is_of_all { text } else { format!("{}: {text}", listed(&names)) };
-        finding("warning", names, text, "")
+    let findings = merged.into_iter().map(|(text, names)| {
+        let is_cluster_wide = names.len() == reporters;
+        let text = if is_cluster_wide { text } else { format!("{}: {text}", join_names(&names)) };
+        new_finding("warning", names, text, "")
     });
-    each.collect()
+    findings.collect()
 }
 
-/// Calls members by their names where a text speaks of them by their ids.
-fn with_names(text: &str, nodes: &[NodeReport]) -> String {
+/// Replaces node IDs in `text` with node names.
+fn replace_ids_with_names(text: &str, nodes: &[NodeReport]) -> String {
     nodes.iter().fold(text.to_owned(), |text, node| {
         text.replace(&format!("node {}", node.node_id), &format!("node {}", node.name))
     })

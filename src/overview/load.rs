@@ -1,4 +1,5 @@
-//! A node's load and the pace of its disk over the last minutes, made from samples of its counters.
+//! Computes a node's recent request rates and disk sync latency from periodic samples of its
+//! counters.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -7,81 +8,90 @@ use crate::proto::v1::Load;
 use crate::telemetry::{LATENCY_BUCKETS_S, RequestTotals};
 use crate::types::Moment;
 
-/// The time between two samples.
+/// The interval between samples.
 pub(crate) const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Samples of the load that are kept: five minutes.
-const HISTORY_MAX: usize = 150;
+/// Number of load samples to keep (five minutes).
+const MAX_HISTORY: usize = 150;
 
-/// Samples over which syncs are averaged: twenty seconds.
+/// Number of sample intervals over which the WAL sync latency is averaged (20 seconds).
 const SYNC_SAMPLES: usize = 10;
 
-/// Syncs that make an average. A single long one, as when a file is made, says little.
-const SYNCS_LEAST: u64 = 3;
+/// Minimum number of WAL syncs needed to report a mean sync latency. This keeps a single slow sync,
+/// such as the one after creating a file, from marking the disk as slow.
+const MIN_SYNCS: u64 = 3;
 
-/// A node's counters at one moment.
+/// A sample of a node's cumulative counters.
 #[derive(Clone, Default)]
-pub(crate) struct Counters {
-    pub(crate) at: Moment,
+pub(crate) struct CounterSample {
+    pub(crate) sampled_at: Moment,
     pub(crate) requests: BTreeMap<String, RequestTotals>,
-    /// The syncs of the log that have ended, and their seconds in all.
+    /// The number of completed WAL syncs and their total duration in seconds.
     pub(crate) syncs: (u64, f64),
-    /// Whether a sync is under way.
+    /// Whether a WAL sync was in progress when the sample was taken.
     pub(crate) is_syncing: bool,
 }
 
-/// The differences between successive samples.
+/// A node's recent request rates and WAL sync latency, computed from consecutive samples of its
+/// counters.
 #[derive(Default)]
-pub(crate) struct History {
-    last: Option<Counters>,
+pub(crate) struct LoadHistory {
+    last: Option<CounterSample>,
     /// The load between the last two samples, by keyspace.
     pub(crate) by_keyspace: BTreeMap<String, Load>,
-    /// The load of all keyspaces, the newest last.
+    /// The load in each recent sample interval, summed over all keyspaces, oldest first.
     pub(crate) loads: VecDeque<Load>,
     syncs: VecDeque<(u64, f64)>,
-    /// For how long one sync has been under way, at least.
+    /// A lower bound on how long the WAL sync that is in progress has been running. Zero unless the
+    /// same sync was running at the last two samples.
     stalled: Duration,
 }
 
-impl History {
-    pub(crate) fn note(&mut self, now: Counters) {
-        push(&mut self.syncs, now.syncs, SYNC_SAMPLES + 1);
+impl LoadHistory {
+    /// Records a sample and computes the load since the previous one.
+    pub(crate) fn record_sample(&mut self, now: CounterSample) {
+        push_bounded(&mut self.syncs, now.syncs, SYNC_SAMPLES + 1);
         let Some(before) = self.last.replace(now.clone()) else { return };
-        let span = now.at.since(before.at);
-        let stalls = before.is_syncing && now.is_syncing && before.syncs.0 == now.syncs.0;
-        self.stalled = if stalls { self.stalled + span } else { Duration::ZERO };
-        let mut all = Load::default();
+        let span = now.sampled_at.since(before.sampled_at);
+        // A sync is stalled if one was running at both samples and none completed in between.
+        let is_stalled = before.is_syncing && now.is_syncing && before.syncs.0 == now.syncs.0;
+        self.stalled = if is_stalled { self.stalled + span } else { Duration::ZERO };
+        let mut total = Load::default();
         self.by_keyspace.clear();
         for (name, totals) in now.requests {
-            let load =
-                between(&before.requests.get(&name).cloned().unwrap_or_default(), &totals, span);
-            all.add(Some(&load));
+            let load = load_between_samples(
+                &before.requests.get(&name).cloned().unwrap_or_default(),
+                &totals,
+                span,
+            );
+            total.add(Some(&load));
             self.by_keyspace.insert(name, load);
         }
-        push(&mut self.loads, all, HISTORY_MAX);
+        push_bounded(&mut self.loads, total, MAX_HISTORY);
     }
 
-    /// The time that a sync lately took on average, or that one has taken so far which does not
-    /// end; 0 where there were too few.
-    pub(crate) fn sync_us(&self) -> u64 {
+    /// Returns the recent mean sync latency, or the duration of a stalled sync if that is longer.
+    /// Returns 0 if there were too few syncs.
+    pub(crate) fn sync_latency_us(&self) -> u64 {
         let (Some(first), Some(last)) = (self.syncs.front(), self.syncs.back()) else { return 0 };
         let count = last.0 - first.0;
         let seconds = last.1 - first.1;
-        let mean_s = if count >= SYNCS_LEAST { seconds / count as f64 } else { 0.0 };
+        let mean_s = if count >= MIN_SYNCS { seconds / count as f64 } else { 0.0 };
         (mean_s.max(self.stalled.as_secs_f64()) * 1e6) as u64
     }
 }
 
-/// Appends to a queue, which forgets its oldest item when it is full.
-pub(super) fn push<T>(queue: &mut VecDeque<T>, item: T, items_max: usize) {
-    if queue.len() == items_max {
+/// Appends to a bounded queue, evicting the oldest item if it is full.
+pub(super) fn push_bounded<T>(queue: &mut VecDeque<T>, item: T, max_items: usize) {
+    if queue.len() == max_items {
         queue.pop_front();
     }
     queue.push_back(item);
 }
 
-fn between(before: &RequestTotals, now: &RequestTotals, span: Duration) -> Load {
-    // A keyspace that was dropped and made again counts from 0.
+/// Computes the load between two samples that are `span` apart.
+fn load_between_samples(before: &RequestTotals, now: &RequestTotals, span: Duration) -> Load {
+    // The counters restart at 0 if a keyspace is dropped and recreated.
     let rate = |before: u64, now: u64| {
         now.checked_sub(before).unwrap_or(now) as f64 / span.as_secs_f64().max(0.001)
     };
@@ -95,11 +105,12 @@ fn between(before: &RequestTotals, now: &RequestTotals, span: Duration) -> Load 
     }
 }
 
-/// Adds a node's history to that of others. Both end now.
-pub(super) fn add_history(sum: &mut Vec<Load>, own: &[Load]) {
-    let lacking = own.len().min(HISTORY_MAX).saturating_sub(sum.len());
-    sum.splice(..0, vec![Load::default(); lacking]);
-    sum.iter_mut().rev().zip(own.iter().rev()).for_each(|(sum, own)| sum.add(Some(own)));
+/// Adds one node's load history to the cluster-wide history in `sum`, sample by sample. The
+/// histories may differ in length, so they are aligned at their most recent sample.
+pub(super) fn add_node_history(sum: &mut Vec<Load>, node: &[Load]) {
+    let missing = node.len().min(MAX_HISTORY).saturating_sub(sum.len());
+    sum.splice(..0, vec![Load::default(); missing]);
+    sum.iter_mut().rev().zip(node.iter().rev()).for_each(|(sum, node)| sum.add(Some(node)));
 }
 
 impl Load {
@@ -109,14 +120,16 @@ impl Load {
         self.writes_per_second += other.writes_per_second;
         self.errors_per_second += other.errors_per_second;
         self.buckets_per_second.resize(LATENCY_BUCKETS_S.len() + 1, 0.0);
-        for (sum, more) in self.buckets_per_second.iter_mut().zip(&other.buckets_per_second) {
-            *sum += more;
+        for (sum, rate) in self.buckets_per_second.iter_mut().zip(&other.buckets_per_second) {
+            *sum += rate;
         }
     }
 
-    /// Replaces the histogram by its percentiles, and rounds the rates.
-    pub(super) fn finish(&mut self) {
-        (self.p50_us, self.p99_us) = (self.quantile_us(0.5), self.quantile_us(0.99));
+    /// Prepares the load for display: computes the p50 and p99 latencies, discards the latency
+    /// histogram, and rounds the request rates.
+    pub(super) fn finalize_for_display(&mut self) {
+        self.p50_us = self.quantile_us(0.5);
+        self.p99_us = self.quantile_us(0.99);
         self.buckets_per_second.clear();
         let Load { reads_per_second, writes_per_second, errors_per_second, .. } = self;
         for rate in [reads_per_second, writes_per_second, errors_per_second] {
@@ -124,7 +137,8 @@ impl Load {
         }
     }
 
-    /// Interpolates within a bucket, as Prometheus' `histogram_quantile` does.
+    /// Estimates a quantile by linear interpolation within a bucket, like Prometheus's
+    /// `histogram_quantile`.
     fn quantile_us(&self, quantile: f64) -> u64 {
         let mut rank = quantile * self.buckets_per_second.iter().sum::<f64>();
         if rank <= 0.0 {
@@ -136,7 +150,8 @@ impl Load {
                 low_s += (high_s - low_s) * rank / count;
                 break;
             }
-            (rank, low_s) = (rank - count, high_s);
+            rank -= count;
+            low_s = high_s;
         }
         (low_s * 1e6).round() as u64
     }

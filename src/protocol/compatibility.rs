@@ -1,39 +1,43 @@
-//! Protocol versions, and how a cluster passes from one to the next while it runs.
+//! Protocol versions and rolling upgrades.
 //!
-//! A program speaks its newest version and the one before. The cluster has one *active* version,
-//! decided by its system group. Messages, entries of logs and files that the version before did not
-//! have are used only once theirs is active, so until then the earlier program can come back.
+//! A binary supports its newest protocol version and the one before it. The cluster has one
+//! *active* version, which the system group decides. New message types, log entries and file
+//! formats are used only once their version is active, so until then nodes can be rolled back to
+//! the previous binary.
 //!
-//! Invariant: the active version never falls, and rises only to one that all members speak.
+//! Invariant: the active version never decreases, and only increases to a version that all members
+//! support.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// A version of what nodes say to each other and write where others read it.
+/// A version of the peer protocol and of the formats that nodes share.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct ProtocolVersion(pub u32);
 
 impl ProtocolVersion {
-    /// The last version whose programs refuse every other one, and do not say what they speak.
+    /// The first protocol version that this code knows, which predates version negotiation.
+    /// Binaries of this version reject peers with any other version, and do not advertise a range
+    /// of supported versions.
     pub const FIRST: ProtocolVersion = ProtocolVersion(7);
 
-    /// The newest version that this program speaks.
+    /// The newest version that this binary supports.
     pub const NEWEST: ProtocolVersion = ProtocolVersion(11);
 
-    /// The oldest version that this program speaks.
+    /// The oldest version that this binary supports.
     pub const OLDEST: ProtocolVersion = ProtocolVersion(ProtocolVersion::NEWEST.0 - 1);
 
-    /// Checks that a node which speaks this version at most can take part in its cluster.
+    /// Checks that a node whose newest version is `self` can join a cluster that uses `active`.
     ///
     /// # Errors
-    /// Why it cannot, for operators.
-    pub fn check_active(self, active: ProtocolVersion) -> Result<(), String> {
+    /// Returns a message for the operator if the node is too old.
+    pub fn check_supports(self, active: ProtocolVersion) -> Result<(), String> {
         match active > self {
             true => Err(format!(
-                "the cluster uses protocol {active}, and this program speaks {self} at most: start \
-                 the program that the other nodes run"
+                "the cluster uses protocol version {active}, but this binary supports versions \
+                 up to {self}; run the same version of Coterie as the other nodes"
             )),
             false => Ok(()),
         }
@@ -41,7 +45,7 @@ impl ProtocolVersion {
 }
 
 impl Default for ProtocolVersion {
-    /// The version of whoever does not name one.
+    /// The version that is assumed when none is specified.
     fn default() -> Self {
         ProtocolVersion::FIRST
     }
@@ -53,33 +57,34 @@ impl fmt::Display for ProtocolVersion {
     }
 }
 
-/// The versions of one node, as it tells them when it shakes hands.
+/// The protocol versions that a node advertises in the handshake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Spoken {
-    /// The cluster's active version, as far as the node has heard.
+pub struct AdvertisedVersions {
+    /// The protocol version that the cluster currently uses, as far as the node knows.
     pub active: ProtocolVersion,
-    /// The newest version that the node speaks.
+    /// The newest version that the node supports.
     pub newest: ProtocolVersion,
 }
 
-impl Spoken {
-    /// Whether two nodes understand each other: each speaks the version that the other one uses.
-    /// A node that was away may have missed a rise; it uses the newer version once it has heard.
-    pub fn understands(self, other: Spoken) -> bool {
-        let speaks = |node: Spoken, version: ProtocolVersion| {
+impl AdvertisedVersions {
+    /// Returns whether two nodes can communicate, which requires both to support the higher of
+    /// their two active protocol versions. The active versions can differ if one node was offline
+    /// during an upgrade; that node switches once it catches up.
+    pub fn is_compatible_with(self, other: AdvertisedVersions) -> bool {
+        let supports = |node: AdvertisedVersions, version: ProtocolVersion| {
             (node.newest.0.saturating_sub(1)..=node.newest.0).contains(&version.0)
         };
         let used = self.active.max(other.active);
-        speaks(self, used) && speaks(other, used)
+        supports(self, used) && supports(other, used)
     }
 }
 
-impl fmt::Display for Spoken {
+impl fmt::Display for AdvertisedVersions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Spoken { active, newest } = self;
+        let AdvertisedVersions { active, newest } = self;
         match active == newest {
             true => write!(f, "protocol {active}"),
-            false => write!(f, "protocol {active}, and {newest} at most"),
+            false => write!(f, "protocol {active} (supports up to {newest})"),
         }
     }
 }
@@ -89,25 +94,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn neighbouring_versions_understand_each_other_until_the_newer_one_is_active() {
-        let spoken = |active, newest| Spoken {
+    fn adjacent_versions_are_compatible_until_newer_is_active() {
+        let advertised = |active, newest| AdvertisedVersions {
             active: ProtocolVersion(active),
             newest: ProtocolVersion(newest),
         };
         let cases = [
-            (spoken(7, 7), spoken(7, 8), true),
-            (spoken(7, 8), spoken(7, 8), true),
-            // The second has not heard of the rise.
-            (spoken(8, 8), spoken(7, 8), true),
-            (spoken(8, 8), spoken(8, 9), true),
-            (spoken(8, 8), spoken(7, 7), false),
-            (spoken(7, 8), spoken(9, 9), false),
-            (spoken(7, 7), spoken(9, 9), false),
-            (spoken(7, 7), spoken(7, 9), false),
+            (advertised(7, 7), advertised(7, 8), true),
+            (advertised(7, 8), advertised(7, 8), true),
+            // Version 8 is active, but the second node has not learned that yet. It supports
+            // version 8, so the nodes are compatible.
+            (advertised(8, 8), advertised(7, 8), true),
+            (advertised(8, 8), advertised(8, 9), true),
+            (advertised(8, 8), advertised(7, 7), false),
+            (advertised(7, 8), advertised(9, 9), false),
+            (advertised(7, 7), advertised(9, 9), false),
+            (advertised(7, 7), advertised(7, 9), false),
         ];
         for (one, other, expected) in cases {
-            assert_eq!(one.understands(other), expected, "{one}; {other}");
-            assert_eq!(other.understands(one), expected, "{other}; {one}");
+            assert_eq!(one.is_compatible_with(other), expected, "{one}; {other}");
+            assert_eq!(other.is_compatible_with(one), expected, "{other}; {one}");
         }
     }
 }

@@ -1,26 +1,27 @@
-//! How fresh a read of a strong keyspace must be.
+//! Read consistency levels for strong keyspaces.
 
 use std::time::Duration;
 
-/// The promise to a reader: how fresh its answer is.
+/// The consistency of a read from a strong keyspace.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Consistency {
-    /// It sees every write that was acknowledged before it began: the leader confirms with a
-    /// quorum that it still leads (Ongaro 2014, section 6.4).
+    /// The read sees every write that was acknowledged before it started. The leader confirms its
+    /// leadership with a quorum (ReadIndex; Ongaro 2014, section 6.4).
     #[default]
     Linearizable,
-    /// Linearizable as long as clocks run at much the same rate: the leader relies on its lease
-    /// instead of asking a quorum (section 6.4.1).
+    /// Linearizable as long as clock drift is bounded. The leader relies on its lease instead of
+    /// contacting a quorum (Ongaro 2014, section 6.4.1).
     Lease,
-    /// It sees everything that was committed this long ago; any replica may answer that knows it.
+    /// The read sees everything that was committed at least `max_staleness` ago. Any replica that
+    /// is known to be this fresh can serve it.
     Stale {
-        /// How old the state that is read may be.
+        /// The maximum age of the state that is read.
         max_staleness: Duration,
     },
 }
 
 impl Consistency {
-    /// The promise's name at the interfaces.
+    /// Returns the name used in the API and the CLI.
     pub fn name(self) -> &'static str {
         match self {
             Consistency::Linearizable => "linearizable",

@@ -1,13 +1,12 @@
-//! Which keys take the most requests: heavy hitters in little memory, by the Space-Saving algorithm
-//! (Metwally, Agrawal and El Abbadi, "Efficient Computation of Frequent and Top-k Elements in Data
-//! Streams", 2005).
+//! Hot key detection in constant memory, with the Space-Saving algorithm (Metwally, Agrawal and El
+//! Abbadi, "Efficient Computation of Frequent and Top-k Elements in Data Streams", 2005).
 //!
-//! A sketch follows a fixed number of keys. A key that it does not follow takes the place of the
-//! one with the least count, and takes over that count as its possible error: so counts are never
-//! too low, are too high by at most their error, and whoever has more than one part in `capacity`
-//! of all is among those that are followed.
+//! A sketch tracks a fixed number of keys. An untracked key replaces the key with the lowest count,
+//! and inherits that count as its error bound. Counts therefore never underestimate and
+//! overestimate by at most their error, and every key with more than 1 / `MAX_TRACKED` of all
+//! requests is tracked.
 //!
-//! Counts are of one window of time; what is told is the last whole one.
+//! Requests are counted in fixed time windows, and reports cover the last complete window.
 
 use std::time::Duration;
 
@@ -15,90 +14,98 @@ use bytes::Bytes;
 
 use crate::types::{Key, KeyspaceId, Moment};
 
-/// Keys that are followed at once: enough to tell any key with more than 1.6 % of all, few enough
-/// to be looked through one by one.
-const FOLLOWED_MAX: usize = 64;
+/// The number of keys that a sketch tracks. This is enough to detect any key that gets more than
+/// 1.6% of all requests, and small enough for a linear search.
+const MAX_TRACKED: usize = 64;
 
-/// The length of the window of time that a report covers.
+/// The length of the time window that a report covers.
 pub(crate) const WINDOW: Duration = Duration::from_secs(10);
 
-/// A key whose count is certain to be less than this may have come by chance.
-const CERTAIN_MIN: u64 = 4;
+/// The minimum number of requests that a key must certainly have received (its count minus its
+/// error bound) to be reported as hot. Keys below this are treated as noise.
+const MIN_GUARANTEED_COUNT: u64 = 4;
 
-/// A key, and how often it was seen.
+/// A key and its estimated request count.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Counted {
+pub(crate) struct KeyCount {
     pub(crate) keyspace: KeyspaceId,
     pub(crate) key: Key,
-    /// Not less than how often it was seen.
+    /// An upper bound on the true count.
     pub(crate) count: u64,
-    /// By how much the count may be too high.
+    /// The maximum amount by which `count` overestimates.
     pub(crate) error: u64,
 }
 
-/// Counts of the keys that are seen most.
+/// A Space-Saving sketch of the most frequent keys.
 #[derive(Clone, Debug, Default)]
-struct Sketch {
-    followed: Vec<Counted>,
-    seen: u64,
+struct SpaceSavingSketch {
+    tracked: Vec<KeyCount>,
+    total: u64,
 }
 
-impl Sketch {
-    fn note(&mut self, keyspace: KeyspaceId, key: &Key) {
-        self.seen += 1;
-        let is_it = |counted: &&mut Counted| counted.key == *key && counted.keyspace == keyspace;
-        if let Some(counted) = self.followed.iter_mut().find(is_it) {
-            counted.count += 1;
+impl SpaceSavingSketch {
+    fn record_request(&mut self, keyspace: KeyspaceId, key: &Key) {
+        self.total += 1;
+        let is_match = |entry: &&mut KeyCount| entry.key == *key && entry.keyspace == keyspace;
+        if let Some(entry) = self.tracked.iter_mut().find(is_match) {
+            entry.count += 1;
             return;
         }
-        // A copy: the key may be a slice of a whole request.
+        // Copy the key, because it may be a slice that keeps an entire request buffer alive.
         let key = Key(Bytes::copy_from_slice(key.as_bytes()));
-        if self.followed.len() < FOLLOWED_MAX {
-            self.followed.push(Counted { keyspace, key, count: 1, error: 0 });
-        } else if let Some(least) = self.followed.iter_mut().min_by_key(|counted| counted.count) {
-            let error = least.count;
-            *least = Counted { keyspace, key, count: error + 1, error };
+        if self.tracked.len() < MAX_TRACKED {
+            self.tracked.push(KeyCount { keyspace, key, count: 1, error: 0 });
+        } else if let Some(coldest) = self.tracked.iter_mut().min_by_key(|entry| entry.count) {
+            let error = coldest.count;
+            *coldest = KeyCount { keyspace, key, count: error + 1, error };
         }
     }
 }
 
-/// The keys that a node's requests are about, window by window.
+/// Tracks the most frequently requested keys of a node per time window.
 #[derive(Clone, Debug)]
-pub(crate) struct HotKeys {
-    current: Sketch,
-    last: Sketch,
-    window_began: Moment,
+pub(crate) struct HotKeyTracker {
+    current: SpaceSavingSketch,
+    last: SpaceSavingSketch,
+    window_start: Moment,
 }
 
-impl HotKeys {
-    pub(crate) fn new(now: Moment) -> HotKeys {
-        HotKeys { current: Sketch::default(), last: Sketch::default(), window_began: now }
+impl HotKeyTracker {
+    pub(crate) fn new(now: Moment) -> HotKeyTracker {
+        HotKeyTracker {
+            current: SpaceSavingSketch::default(),
+            last: SpaceSavingSketch::default(),
+            window_start: now,
+        }
     }
 
-    pub(crate) fn note(&mut self, keyspace: KeyspaceId, key: &Key, now: Moment) {
-        self.turn(now);
-        self.current.note(keyspace, key);
+    pub(crate) fn record_request(&mut self, keyspace: KeyspaceId, key: &Key, now: Moment) {
+        self.rotate_window(now);
+        self.current.record_request(keyspace, key);
     }
 
-    /// The keys of the last whole window that were certainly seen more than by chance, most seen
-    /// first, and how much was seen of all keys.
-    pub(crate) fn report(&mut self, now: Moment) -> (Vec<Counted>, u64) {
-        self.turn(now);
-        let certain = |counted: &&Counted| counted.count - counted.error >= CERTAIN_MIN;
-        let mut hot: Vec<Counted> = self.last.followed.iter().filter(certain).cloned().collect();
+    /// Returns the hot keys of the last complete window, hottest first, and the total number of
+    /// requests in that window.
+    pub(crate) fn last_window_report(&mut self, now: Moment) -> (Vec<KeyCount>, u64) {
+        self.rotate_window(now);
+        let is_significant = |entry: &&KeyCount| entry.count - entry.error >= MIN_GUARANTEED_COUNT;
+        let mut hot: Vec<KeyCount> =
+            self.last.tracked.iter().filter(is_significant).cloned().collect();
         hot.sort_by(|one, other| other.count.cmp(&one.count).then_with(|| one.key.cmp(&other.key)));
-        (hot, self.last.seen)
+        (hot, self.last.total)
     }
 
-    /// Begins a new window, if it is time to. One in which nothing came is empty.
-    fn turn(&mut self, now: Moment) {
-        let passed = now.since(self.window_began);
-        if passed < WINDOW {
+    /// Starts a new counting window if the current one has ended, and keeps the ended window's
+    /// counts for reports. If a whole further window has passed without requests, the counts kept
+    /// for reports are empty instead.
+    fn rotate_window(&mut self, now: Moment) {
+        let elapsed = now.since(self.window_start);
+        if elapsed < WINDOW {
             return;
         }
         let current = std::mem::take(&mut self.current);
-        self.last = if passed < WINDOW * 2 { current } else { Sketch::default() };
-        self.window_began = now;
+        self.last = if elapsed < WINDOW * 2 { current } else { SpaceSavingSketch::default() };
+        self.window_start = now;
     }
 }
 
@@ -112,72 +119,86 @@ mod tests {
 
     const KEYSPACE: KeyspaceId = KeyspaceId(1);
 
-    fn key(number: usize) -> Key {
+    fn numbered_key(number: usize) -> Key {
         Key::from(format!("key-{number}"))
     }
 
-    fn seconds(seconds: u64) -> Moment {
+    fn moment_at_seconds(seconds: u64) -> Moment {
         Moment(seconds * 1_000_000)
     }
 
     #[test]
-    fn the_hottest_come_first_and_chance_is_left_out() {
-        let mut keys = HotKeys::new(seconds(0));
+    fn report_lists_hottest_key_first_and_omits_rare_keys() {
+        let mut keys = HotKeyTracker::new(moment_at_seconds(0));
         for number in 0..500 {
-            keys.note(KEYSPACE, &key(number), seconds(1));
-            keys.note(KEYSPACE, &Key::from("hottest"), seconds(1));
+            keys.record_request(KEYSPACE, &numbered_key(number), moment_at_seconds(1));
+            keys.record_request(KEYSPACE, &Key::from("hottest"), moment_at_seconds(1));
             if number % 2 == 0 {
-                keys.note(KEYSPACE, &Key::from("hot"), seconds(1));
+                keys.record_request(KEYSPACE, &Key::from("hot"), moment_at_seconds(1));
             }
         }
-        assert_eq!(keys.report(seconds(9)), (vec![], 0), "the first window is not over");
-        let (hot, seen) = keys.report(seconds(10));
-        let named: Vec<String> = hot.iter().map(|counted| counted.key.to_string()).collect();
-        assert_eq!((named, seen), (vec!["hottest".to_owned(), "hot".to_owned()], 1250));
+        assert_eq!(
+            keys.last_window_report(moment_at_seconds(9)),
+            (vec![], 0),
+            "the first window is not complete"
+        );
+        let (hot, total) = keys.last_window_report(moment_at_seconds(10));
+        let names: Vec<String> = hot.iter().map(|entry| entry.key.to_string()).collect();
+        assert_eq!((names, total), (vec!["hottest".to_owned(), "hot".to_owned()], 1250));
         assert!(hot[0].count >= 500 && hot[0].count - hot[0].error <= 500);
     }
 
     #[test]
-    fn the_same_key_of_two_keyspaces_is_two() {
-        let mut keys = HotKeys::new(seconds(0));
+    fn keyspaces_are_counted_separately() {
+        let mut keys = HotKeyTracker::new(moment_at_seconds(0));
         for count in 0..10 {
-            keys.note(KeyspaceId(count % 2), &key(1), seconds(0));
+            keys.record_request(KeyspaceId(count % 2), &numbered_key(1), moment_at_seconds(0));
         }
-        assert_eq!(keys.report(seconds(10)).0.len(), 2);
+        assert_eq!(keys.last_window_report(moment_at_seconds(10)).0.len(), 2);
     }
 
     #[test]
-    fn what_has_cooled_down_is_forgotten() {
-        let mut keys = HotKeys::new(seconds(0));
-        let warm = |keys: &mut HotKeys, at| (0..9).for_each(|_| keys.note(KEYSPACE, &key(1), at));
-        warm(&mut keys, seconds(1));
-        assert_eq!(keys.report(seconds(12)).0.len(), 1);
-        assert_eq!(keys.report(seconds(23)).0.len(), 0, "nothing came in the second window");
-        warm(&mut keys, seconds(24));
-        assert_eq!(keys.report(seconds(60)).0.len(), 0, "the window after it was empty");
+    fn keys_that_are_no_longer_requested_leave_the_report() {
+        let mut keys = HotKeyTracker::new(moment_at_seconds(0));
+        let warm = |keys: &mut HotKeyTracker, at| {
+            (0..9).for_each(|_| keys.record_request(KEYSPACE, &numbered_key(1), at))
+        };
+        warm(&mut keys, moment_at_seconds(1));
+        assert_eq!(keys.last_window_report(moment_at_seconds(12)).0.len(), 1);
+        assert_eq!(
+            keys.last_window_report(moment_at_seconds(23)).0.len(),
+            0,
+            "the second window had no requests"
+        );
+        warm(&mut keys, moment_at_seconds(24));
+        assert_eq!(
+            keys.last_window_report(moment_at_seconds(60)).0.len(),
+            0,
+            "the last window had no requests"
+        );
     }
 
     proptest! {
         #[test]
-        fn counts_are_as_exact_as_they_say(
-            seen in proptest::collection::vec((0_usize..12, 0_usize..400, any::<bool>()), 0..3_000),
+        fn counts_are_within_error_bounds(
+            requests in proptest::collection::vec((0_usize..12, 0_usize..400, any::<bool>()), 0..3_000),
         ) {
-            let mut sketch = Sketch::default();
+            let mut sketch = SpaceSavingSketch::default();
             let mut exact: BTreeMap<usize, u64> = BTreeMap::new();
-            for (hot, cold, is_hot) in seen {
+            for (hot, cold, is_hot) in requests {
                 let number = if is_hot { hot } else { cold };
-                sketch.note(KEYSPACE, &key(number));
+                sketch.record_request(KEYSPACE, &numbered_key(number));
                 *exact.entry(number).or_default() += 1;
             }
-            prop_assert!(sketch.followed.len() <= FOLLOWED_MAX);
-            let sum: u64 = sketch.followed.iter().map(|counted| counted.count).sum();
-            prop_assert_eq!(sum, sketch.seen);
+            prop_assert!(sketch.tracked.len() <= MAX_TRACKED);
+            let sum: u64 = sketch.tracked.iter().map(|entry| entry.count).sum();
+            prop_assert_eq!(sum, sketch.total);
             for (number, exact) in exact {
-                let found = sketch.followed.iter().find(|counted| counted.key == key(number));
-                if let Some(Counted { count, error, .. }) = found {
+                let found = sketch.tracked.iter().find(|entry| entry.key == numbered_key(number));
+                if let Some(KeyCount { count, error, .. }) = found {
                     prop_assert!(count - error <= exact && exact <= *count);
                 } else {
-                    prop_assert!(exact <= sketch.seen / FOLLOWED_MAX as u64);
+                    prop_assert!(exact <= sketch.total / MAX_TRACKED as u64);
                 }
             }
         }

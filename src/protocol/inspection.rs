@@ -1,15 +1,15 @@
-//! Compares the copies that the replicas of one key hold, and describes them without their values.
+//! Compares the replicas' copies of one key, and describes them without revealing their values.
 //!
-//! The replicas answer at slightly different moments, so a write that is under way shows as a
-//! difference.
+//! The replicas respond at slightly different times, so a write that is still in flight can make
+//! their copies appear to differ.
 
-use crate::protocol::group::stored::Stored;
+use crate::protocol::group::stored::StoredValue;
 use crate::protocol::system::keyspace::Mode;
 use crate::protocol::version::dvv::Siblings;
-use crate::protocol::version::merging::{Reading, is_sound, joined};
-use crate::types::{Merge, Record, Version};
+use crate::protocol::version::merging::{CrdtContent, is_valid_record, merge_records};
+use crate::types::{MergeStrategy, Record, Version};
 
-/// The condition of a key at one replica.
+/// The state of a key on one replica.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum CopyState {
     Value,
@@ -18,16 +18,17 @@ pub(crate) enum CopyState {
     /// The replica has no record of the key.
     #[default]
     Absent,
-    /// The replica has lost its rows, and has no record of the key so far.
+    /// The replica has lost its data and is copying it back from other replicas. It has no record
+    /// of the key yet.
     Refilling,
-    Damaged,
+    Corrupt,
     Unreachable,
-    /// The replica answers with a refusal.
+    /// The replica was reachable, but rejected the request to read the key.
     Unavailable,
 }
 
 impl CopyState {
-    /// The name at the interfaces.
+    /// Returns the name used in the API and the CLI.
     pub(crate) fn name(self) -> &'static str {
         match self {
             CopyState::Value => "value",
@@ -35,139 +36,161 @@ impl CopyState {
             CopyState::Expired => "expired",
             CopyState::Absent => "absent",
             CopyState::Refilling => "refilling",
-            CopyState::Damaged => "damaged",
+            CopyState::Corrupt => "corrupt",
             CopyState::Unreachable => "unreachable",
             CopyState::Unavailable => "unavailable",
         }
     }
 }
 
-/// A replica's record of the key, if it has one; or its state and the reason why it cannot tell.
-pub(crate) type CopyAnswer = Result<Option<Record>, (CopyState, String)>;
+/// One replica's response when a key is inspected. `Ok` holds the replica's record of the key, if
+/// it has one. `Err` means that the copy could not be read, and holds the state to report and the
+/// reason.
+pub(crate) type KeyCopyResponse = Result<Option<Record>, (CopyState, String)>;
 
-/// One replica's copy, described.
+/// The description of one replica's copy of a key, as shown to an operator. It does not include the
+/// value.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct CopyView {
+pub(crate) struct KeyCopyView {
     pub(crate) state: CopyState,
     pub(crate) version: Option<Version>,
     pub(crate) size_bytes: Option<u64>,
     pub(crate) age_ms: Option<u64>,
     pub(crate) expires_in_ms: Option<u64>,
-    /// Whether the replica has answered, and lacks nothing that another one holds.
+    /// Whether the replica responded and has every write to the key that any other replica has.
     pub(crate) newest: bool,
     pub(crate) note: Option<String>,
 }
 
-/// The rules by which the records of a keyspace are read, and the present time.
+/// Compares and describes the replicas' records of a key. It holds what is needed to interpret a
+/// record: the keyspace's mode and merge strategy, and the current time.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Inspector {
+pub(crate) struct KeyInspector {
     pub(crate) mode: Mode,
-    pub(crate) merge: Merge,
+    pub(crate) merge: MergeStrategy,
     pub(crate) now_ms: u64,
 }
 
-impl Inspector {
-    /// Describes the answers, in their order.
-    pub(crate) fn compare(self, answers: Vec<CopyAnswer>) -> Vec<CopyView> {
-        let answers: Vec<CopyAnswer> = answers.into_iter().map(|it| self.checked(it?)).collect();
-        let records = answers.iter().flatten().flatten().cloned();
-        let newest = records.reduce(|a, b| joined(self.merge, a, b));
-        let view = |answer: CopyAnswer| match answer {
+impl KeyInspector {
+    /// Compares the replicas' responses for one key, and returns a description of each replica's
+    /// copy, in the same order.
+    pub(crate) fn compare_copies(self, responses: Vec<KeyCopyResponse>) -> Vec<KeyCopyView> {
+        let responses: Vec<KeyCopyResponse> =
+            responses.into_iter().map(|item| self.normalize_record(item?)).collect();
+        let records = responses.iter().flatten().flatten().cloned();
+        let newest = records.reduce(|a, b| merge_records(self.merge, a, b));
+        let view = |response: KeyCopyResponse| match response {
             Ok(record) => {
-                let view = record.as_ref().map(|it| self.describe(it)).unwrap_or_default();
-                CopyView { newest: self.are_alike(&record, &newest), ..view }
+                let view = record.as_ref().map(|item| self.describe_copy(item)).unwrap_or_default();
+                KeyCopyView { newest: self.have_same_content(&record, &newest), ..view }
             }
-            Err((state, reason)) => CopyView { state, note: Some(reason), ..CopyView::default() },
+            Err((state, reason)) => {
+                KeyCopyView { state, note: Some(reason), ..KeyCopyView::default() }
+            }
         };
-        answers.into_iter().map(view).collect()
+        responses.into_iter().map(view).collect()
     }
 
-    /// Whether two copies hold the same. The version of a row of siblings also depends on the order
-    /// in which its parts were joined, so such rows are compared by their writes.
-    fn are_alike(self, one: &Option<Record>, other: &Option<Record>) -> bool {
-        let row = |record: &Option<Record>| Siblings::of_record(record.as_ref()?).ok();
-        match self.merge.joins().then(|| row(one).zip(row(other))).flatten() {
-            Some((one, other)) => one.says_the_same_as(&other),
+    /// Returns whether two copies of a key have the same content. In keyspaces that keep concurrent
+    /// writes, a record's version depends on the order in which writes were merged. Such records
+    /// are therefore compared by the writes that they contain.
+    fn have_same_content(self, one: &Option<Record>, other: &Option<Record>) -> bool {
+        let row = |record: &Option<Record>| Siblings::from_record(record.as_ref()?).ok();
+        match self.merge.is_crdt().then(|| row(one).zip(row(other))).flatten() {
+            Some((one, other)) => one.has_same_content(&other),
             None => one == other,
         }
     }
 
-    /// Takes a malformed record for damage. Drops an expired value, as some replicas have done
-    /// already and others have not.
-    fn checked(self, record: Option<Record>) -> CopyAnswer {
+    /// Prepares one replica's record for comparison. A malformed record is reported as corrupt. An
+    /// expired value is removed from the record, so that replicas that have already removed it do
+    /// not appear to differ.
+    fn normalize_record(self, record: Option<Record>) -> KeyCopyResponse {
         let Some(mut record) = record else { return Ok(None) };
         let is_readable = match self.mode {
-            Mode::Quorum => is_sound(self.merge, &record),
-            Mode::Strong => Stored::from_record(&record).is_ok(),
+            Mode::Quorum => is_valid_record(self.merge, &record),
+            Mode::Strong => StoredValue::from_record(&record).is_ok(),
         };
         if !is_readable {
-            return Err((CopyState::Damaged, "its copy is malformed".to_owned()));
+            return Err((CopyState::Corrupt, "the stored record is malformed".to_owned()));
         }
-        if !self.merge.joins() && record.is_expired(self.now_ms) {
+        if !self.merge.is_crdt() && record.is_expired(self.now_ms) {
             record.value = None;
         }
         Ok(Some(record))
     }
 
-    fn describe(self, record: &Record) -> CopyView {
-        let (size_bytes, siblings) = self.content(record);
-        // A row of siblings has an expiry only as the mark of a delete.
-        let end = record.expires_at.filter(|_| !self.merge.joins());
-        let state = match (size_bytes, end) {
+    fn describe_copy(self, record: &Record) -> KeyCopyView {
+        let (size_bytes, siblings) = self.value_size_and_sibling_count(record);
+        // In a CRDT keyspace (one that stores siblings, counters or sets), the record's expiry
+        // field only marks a deleted key and is not a TTL, so ignore it.
+        let expiry = record.expires_at.filter(|_| !self.merge.is_crdt());
+        let state = match (size_bytes, expiry) {
             (Some(_), _) => CopyState::Value,
             (None, Some(_)) => CopyState::Expired,
             (None, None) => CopyState::Deleted,
         };
-        CopyView {
+        KeyCopyView {
             state,
             version: Some(record.version),
             size_bytes: size_bytes.map(|bytes| bytes as u64),
             age_ms: Some(self.now_ms.saturating_sub(record.version.timestamp.wall_ms())),
-            expires_in_ms: size_bytes.and(end).map(|end| end.0.saturating_sub(self.now_ms)),
+            expires_in_ms: size_bytes
+                .and(expiry)
+                .map(|expiry| expiry.0.saturating_sub(self.now_ms)),
             newest: false,
             note: (siblings > 1).then(|| format!("it holds {siblings} siblings")),
         }
     }
 
-    /// Bytes of the value that a reader gets, if there is one, and the number of its siblings.
-    fn content(self, record: &Record) -> (Option<usize>, usize) {
+    /// Returns the size in bytes of the value that a read would return, if any, and the number of
+    /// siblings.
+    fn value_size_and_sibling_count(self, record: &Record) -> (Option<usize>, usize) {
         let reading = match (self.mode, self.merge) {
             (Mode::Strong, _) => {
-                let value = Stored::from_record(record).unwrap_or_default().value;
-                Reading { value, ..Reading::default() }
+                let value = StoredValue::from_record(record).unwrap_or_default().value;
+                CrdtContent { value, ..CrdtContent::default() }
             }
-            (_, Merge::Lww) => Reading { value: record.value.clone(), ..Reading::default() },
-            (_, merge) => Reading::of(&Siblings::of_record(record).unwrap_or_default(), merge),
+            (_, MergeStrategy::Lww) => {
+                CrdtContent { value: record.value.clone(), ..CrdtContent::default() }
+            }
+            (_, merge) => {
+                CrdtContent::from_row(&Siblings::from_record(record).unwrap_or_default(), merge)
+            }
         };
-        let of_siblings: usize = reading.siblings.iter().map(|value| value.len()).sum();
-        (reading.value.map(|value| value.len().max(of_siblings)), reading.siblings.len())
+        let sibling_bytes: usize = reading.siblings.iter().map(|value| value.len()).sum();
+        (reading.value.map(|value| value.len().max(sibling_bytes)), reading.siblings.len())
     }
 }
 
-/// One sentence about the copies, each of which comes with the name of its node.
-pub(crate) fn summary(copies: &[(&str, &CopyView)], is_moving: bool) -> String {
-    let newest: Vec<&CopyView> = copies.iter().map(|it| it.1).filter(|it| it.newest).collect();
-    let held = newest.first().map(|copy| match copy.state {
+/// Summarizes in one sentence how the replicas' copies of a key compare. Each copy is paired with
+/// the name of its node. `is_moving` is whether the key's partition is being transferred.
+pub(crate) fn summarize_copies(copies: &[(&str, &KeyCopyView)], is_moving: bool) -> String {
+    let newest: Vec<&KeyCopyView> =
+        copies.iter().map(|item| item.1).filter(|item| item.newest).collect();
+    let description = newest.first().map(|copy| match copy.state {
         CopyState::Value => "the newest value",
         CopyState::Deleted => "the key as deleted",
         CopyState::Expired => "the key as expired",
         _ => "no record of the key",
     });
-    let mut clauses = vec![match (held, newest.len(), copies.len()) {
+    let mut clauses = vec![match (description, newest.len(), copies.len()) {
         (None, ..) if copies.iter().any(|(_, copy)| copy.version.is_some()) => {
-            "No replica has all writes of the key".to_owned()
+            "No replica has all writes to the key".to_owned()
         }
-        (None, ..) => "No replica can tell what it holds".to_owned(),
-        (Some(held), 1, 1) => format!("The only replica has {held}"),
-        (Some(held), 1, all) => format!("1 of {all} replicas has {held}"),
-        (Some(held), some, all) if some < all => format!("{some} of {all} replicas have {held}"),
-        (Some(held), _, all) => format!("All {all} replicas agree and have {held}"),
+        (None, ..) => "No replica could be read".to_owned(),
+        (Some(description), 1, 1) => format!("The only replica has {description}"),
+        (Some(description), 1, all) => format!("1 of {all} replicas has {description}"),
+        (Some(description), some, all) if some < all => {
+            format!("{some} of {all} replicas have {description}")
+        }
+        (Some(description), _, all) => format!("All {all} replicas agree and have {description}"),
     }];
     let others = copies.iter().filter(|(_, copy)| !copy.newest);
     clauses.extend(others.map(|(name, copy)| match copy.state {
         CopyState::Value | CopyState::Deleted | CopyState::Expired => format!("{name} is behind"),
-        CopyState::Absent => format!("{name} lacks the key"),
-        CopyState::Damaged => format!("{name} has a damaged copy"),
+        CopyState::Absent => format!("{name} is missing the key"),
+        CopyState::Corrupt => format!("{name} has a corrupt copy"),
         state => format!("{name} is {}", state.name()),
     }));
     clauses.extend(is_moving.then(|| "the partition is moving".to_owned()));
@@ -182,73 +205,101 @@ mod tests {
     use crate::protocol::version::dvv::Context;
     use crate::types::{Expiry, Incarnation, Timestamp};
 
-    const LWW: Inspector = Inspector { mode: Mode::Quorum, merge: Merge::Lww, now_ms: 1000 };
-    const SIBLINGS: Inspector = Inspector { merge: Merge::Siblings, ..LWW };
+    const LWW: KeyInspector =
+        KeyInspector { mode: Mode::Quorum, merge: MergeStrategy::Lww, now_ms: 1000 };
+    const SIBLINGS: KeyInspector = KeyInspector { merge: MergeStrategy::Siblings, ..LWW };
 
-    fn version(ms: u64) -> Version {
+    fn version_at_ms(ms: u64) -> Version {
         Version { timestamp: Timestamp::from_wall_ms(ms), incarnation: Incarnation(ms) }
     }
 
-    fn record(ms: u64, value: Option<&'static str>, end_ms: Option<u64>) -> CopyAnswer {
-        Ok(Some(Record::new(version(ms), value.map(Bytes::from)).expiring(end_ms.map(Expiry))))
+    fn response_with_record(
+        ms: u64,
+        value: Option<&'static str>,
+        expiry_ms: Option<u64>,
+    ) -> KeyCopyResponse {
+        Ok(Some(
+            Record::new(version_at_ms(ms), value.map(Bytes::from))
+                .with_expiry(expiry_ms.map(Expiry)),
+        ))
     }
 
-    /// A row with one sibling of three bytes for each of these times.
-    fn siblings(times_ms: &[u64]) -> CopyAnswer {
+    /// Returns a replica's response that holds one concurrent value (sibling) of three bytes for
+    /// each of the given write times.
+    fn response_with_siblings(times_ms: &[u64]) -> KeyCopyResponse {
         let write = |row: Siblings, ms: &u64| {
-            row.written(version(*ms), Some("abc".into()), &Context::default()).expect("room")
+            row.with_write(version_at_ms(*ms), Some("abc".into()), &Context::default())
+                .expect("within the sibling limits")
         };
         Ok(times_ms.iter().fold(Siblings::default(), write).to_record())
     }
 
-    fn said(inspector: Inspector, answers: Vec<CopyAnswer>) -> String {
-        let copies = inspector.compare(answers);
-        summary(&["a", "b", "c"].into_iter().zip(&copies).collect::<Vec<_>>(), false)
+    fn compare_and_summarize(inspector: KeyInspector, responses: Vec<KeyCopyResponse>) -> String {
+        let copies = inspector.compare_copies(responses);
+        summarize_copies(&["a", "b", "c"].into_iter().zip(&copies).collect::<Vec<_>>(), false)
     }
 
     #[test]
-    fn a_value_has_its_size_its_age_and_the_time_that_is_left() {
-        let copy = LWW.compare(vec![record(400, Some("abc"), Some(1250))]).remove(0);
+    fn copy_reports_size_age_and_remaining_ttl() {
+        let copy =
+            LWW.compare_copies(vec![response_with_record(400, Some("abc"), Some(1250))]).remove(0);
         assert_eq!((copy.state, copy.size_bytes), (CopyState::Value, Some(3)));
         assert_eq!((copy.age_ms, copy.expires_in_ms), (Some(600), Some(250)));
     }
 
     #[test]
-    fn the_summary_names_each_replica_that_differs() {
+    fn summary_names_each_divergent_replica() {
         let failed = |state| Err((state, String::new()));
         let cases = [
             (vec![Ok(None), Ok(None)], "All 2 replicas agree and have no record of the key."),
             (
-                vec![record(1, Some("x"), None), record(2, None, None), Ok(None)],
-                "1 of 3 replicas has the key as deleted; a is behind; c lacks the key.",
+                vec![
+                    response_with_record(1, Some("x"), None),
+                    response_with_record(2, None, None),
+                    Ok(None),
+                ],
+                "1 of 3 replicas has the key as deleted; a is behind; c is missing the key.",
             ),
             (
-                vec![record(1, Some("x"), Some(5)), record(1, None, Some(5))],
+                vec![
+                    response_with_record(1, Some("x"), Some(5)),
+                    response_with_record(1, None, Some(5)),
+                ],
                 "All 2 replicas agree and have the key as expired.",
             ),
             (
-                vec![record(1, Some("y"), None), record(1, Some("x"), None)],
+                vec![
+                    response_with_record(1, Some("y"), None),
+                    response_with_record(1, Some("x"), None),
+                ],
                 "1 of 2 replicas has the newest value; b is behind.",
             ),
             (
-                vec![failed(CopyState::Damaged), failed(CopyState::Refilling)],
-                "No replica can tell what it holds; a has a damaged copy; b is refilling.",
+                vec![failed(CopyState::Corrupt), failed(CopyState::Refilling)],
+                "No replica could be read; a has a corrupt copy; b is refilling.",
             ),
         ];
-        for (answers, expected) in cases {
-            assert_eq!(said(LWW, answers), expected);
+        for (responses, expected) in cases {
+            assert_eq!(compare_and_summarize(LWW, responses), expected);
         }
     }
 
     #[test]
-    fn of_concurrent_siblings_only_a_copy_with_all_is_the_newest() {
-        let apart = said(SIBLINGS, vec![siblings(&[1]), siblings(&[2])]);
-        assert_eq!(apart, "No replica has all writes of the key; a is behind; b is behind.");
-        let malformed = record(9, Some("x"), None);
-        let copies = SIBLINGS.compare(vec![siblings(&[2]), siblings(&[1, 2]), malformed]);
-        assert_eq!(copies.iter().map(|it| it.newest).collect::<Vec<_>>(), [false, true, false]);
+    fn copy_is_newest_only_if_it_has_all_siblings() {
+        let diverged = compare_and_summarize(
+            SIBLINGS,
+            vec![response_with_siblings(&[1]), response_with_siblings(&[2])],
+        );
+        assert_eq!(diverged, "No replica has all writes to the key; a is behind; b is behind.");
+        let malformed = response_with_record(9, Some("x"), None);
+        let copies = SIBLINGS.compare_copies(vec![
+            response_with_siblings(&[2]),
+            response_with_siblings(&[1, 2]),
+            malformed,
+        ]);
+        assert_eq!(copies.iter().map(|item| item.newest).collect::<Vec<_>>(), [false, true, false]);
         assert_eq!(copies[1].size_bytes, Some(6));
         assert_eq!(copies[1].note.as_deref(), Some("it holds 2 siblings"));
-        assert_eq!(copies[2].state, CopyState::Damaged);
+        assert_eq!(copies[2].state, CopyState::Corrupt);
     }
 }

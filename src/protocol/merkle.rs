@@ -1,47 +1,49 @@
-//! A hash tree over the rows of one partition of one keyspace: root → branches → buckets.
+//! A Merkle tree over the rows of one partition of one keyspace: root → branches → buckets.
 //!
-//! A row belongs to the bucket that its token's low bits name (the high bits name the partition). A
-//! bucket's hash is the [`Digest`] of its rows, and every hash above is the XOR of those below it,
-//! so a tree is its buckets. All trees have the same shape: two nodes compare theirs hash by hash.
+//! The low bits of a row's token select its bucket (the high bits select the partition). A bucket's
+//! hash is the [`Digest`] of its rows, and every inner hash is the XOR of its children, so only the
+//! buckets are stored. All trees have the same shape, so two nodes can compare them hash by hash.
 //!
-//! The tree is kept by the writes themselves, at the price of one bit each: a write says that its
-//! bucket is *stale*, for the store takes a row in without knowing which one it replaces, and
-//! looking would make writes a tenth dearer. Before a tree is compared it is *refreshed* from the
-//! rows: one pass over the partition, in which only rows of stale buckets are hashed. A partition
-//! that nobody writes to is never passed over.
+//! The tree is maintained lazily. A write only sets a bit that marks its bucket as *stale*. It
+//! cannot update the hash, because the store does not read the row that a write replaces, and doing
+//! so would make writes about 10% more expensive. Before a comparison the tree is *refreshed* with
+//! one scan of the partition, which hashes only the rows of stale buckets. A partition without
+//! writes is never rescanned.
 //!
-//! Invariant: a bucket that is not stale has the hash of its rows, provided that whoever changes a
-//! row marks its bucket after the change is visible. A refresh may see a change that is marked
-//! later (the bucket is then stale once more, for nothing), and never misses one that was marked
-//! before.
+//! Invariant: a bucket that is not stale has the hash of its rows, provided that writers mark the
+//! bucket after their change is visible. A refresh never misses a change that was marked before it
+//! started. It may see a change that is marked later, which only causes a redundant rehash.
 
 use crate::protocol::digest::Digest;
-use crate::protocol::planted::{Planted, planted};
+use crate::protocol::planted::{PlantedBug, planted};
 use crate::protocol::ring::token_of;
 use crate::types::{Key, Version};
 
 pub(crate) const BRANCHES: usize = 32;
 
-/// Buckets of a branch. A tree's 1,024 buckets take 8 KiB; at the founders' 256 partitions, a
-/// million keys lie four to a bucket, so a row that differs costs two lists of 32 hashes and four
-/// keys.
-pub(crate) const BUCKETS_OF_BRANCH: usize = 32;
+/// The number of buckets (leaves) under each branch of the Merkle tree.
+///
+/// The 1,024 buckets of a tree take 8 KiB. With the default 256 partitions and a million keys, a
+/// bucket has about four keys. To find one differing row, two replicas then exchange 32 branch
+/// hashes, 32 bucket hashes and about four keys.
+pub(crate) const BUCKETS_PER_BRANCH: usize = 32;
 
-pub(crate) const BUCKETS: usize = BRANCHES * BUCKETS_OF_BRANCH;
+pub(crate) const BUCKETS: usize = BRANCHES * BUCKETS_PER_BRANCH;
 
-pub(crate) fn bucket_of(key: &Key) -> u16 {
+pub(crate) fn bucket_for_key(key: &Key) -> u16 {
     (token_of(key).0 % BUCKETS as u64) as u16
 }
 
+/// A set of bucket numbers, stored as a bitmap.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Buckets([u64; BUCKETS / 64]);
+pub struct BucketSet([u64; BUCKETS / 64]);
 
-impl Buckets {
-    pub(crate) const NONE: Buckets = Buckets([0; BUCKETS / 64]);
+impl BucketSet {
+    pub(crate) const NONE: BucketSet = BucketSet([0; BUCKETS / 64]);
 
-    pub(crate) const ALL: Buckets = Buckets([u64::MAX; BUCKETS / 64]);
+    pub(crate) const ALL: BucketSet = BucketSet([u64::MAX; BUCKETS / 64]);
 
-    /// Adds a bucket; numbers above the last are none.
+    /// Adds a bucket. Out-of-range numbers are ignored.
     pub(crate) fn insert(&mut self, bucket: u16) {
         if let Some(word) = self.0.get_mut(usize::from(bucket) / 64) {
             *word |= 1 << (bucket % 64);
@@ -61,120 +63,129 @@ impl Buckets {
     }
 }
 
-impl FromIterator<u16> for Buckets {
-    fn from_iter<I: IntoIterator<Item = u16>>(buckets: I) -> Buckets {
-        let mut set = Buckets::NONE;
+impl FromIterator<u16> for BucketSet {
+    fn from_iter<I: IntoIterator<Item = u16>>(buckets: I) -> BucketSet {
+        let mut set = BucketSet::NONE;
         buckets.into_iter().for_each(|bucket| set.insert(bucket));
         set
     }
 }
 
-/// The tree of one partition of one keyspace.
+/// The Merkle tree of one partition of one keyspace.
 #[derive(Clone, Debug)]
-pub struct Tree {
+pub struct MerkleTree {
     buckets: Box<[Digest; BUCKETS]>,
-    stale: Buckets,
-    /// Buckets that became stale since the last refresh began.
-    touched: Buckets,
-    /// Refreshes begun; only the last one counts.
+    stale: BucketSet,
+    /// The buckets that were marked stale since the last refresh (rehashing of stale buckets)
+    /// started.
+    touched: BucketSet,
+    /// The number of refreshes started so far. It identifies the latest refresh, which is the only
+    /// one whose hashes may be applied.
     refreshes: u64,
 }
 
-impl Default for Tree {
-    /// The tree of rows that nobody has looked at.
+impl Default for MerkleTree {
+    /// Returns a tree in which all buckets are stale.
     fn default() -> Self {
-        Tree {
+        MerkleTree {
             buckets: Box::new([Digest::default(); BUCKETS]),
-            stale: Buckets::ALL,
-            touched: Buckets::NONE,
+            stale: BucketSet::ALL,
+            touched: BucketSet::NONE,
             refreshes: 0,
         }
     }
 }
 
-impl Tree {
-    /// Notes that a row of this bucket has changed, after the change.
-    pub(crate) fn mark(&mut self, bucket: u16) {
+impl MerkleTree {
+    /// Marks a bucket as stale. Must be called after the change to the row is visible.
+    pub(crate) fn mark_stale(&mut self, bucket: u16) {
         self.stale.insert(bucket);
         self.touched.insert(bucket);
     }
 
-    /// Whether every bucket has the hash of its rows.
-    pub(crate) fn is_fresh(&self) -> bool {
+    /// Returns whether no bucket is stale.
+    pub(crate) fn has_no_stale_buckets(&self) -> bool {
         self.stale.is_empty()
     }
 
-    /// Begins to hash the rows of the stale buckets anew; what an earlier refresh finds is void.
-    pub(crate) fn refresh(&mut self) -> Refresh {
-        self.begin(self.stale.clone())
+    /// Starts rehashing the stale buckets. This invalidates any refresh in progress.
+    pub(crate) fn start_refresh_of_stale_buckets(&mut self) -> TreeRefresh {
+        self.start_refresh(self.stale.clone())
     }
 
-    /// Begins to hash all rows anew.
-    pub(crate) fn verify(&mut self) -> Refresh {
-        self.begin(Buckets::ALL)
+    /// Starts rehashing all buckets, to verify the tree against the rows.
+    pub(crate) fn start_full_refresh(&mut self) -> TreeRefresh {
+        self.start_refresh(BucketSet::ALL)
     }
 
-    /// Takes over what a refresh that saw all rows has found. Returns how many buckets were not
-    /// what their rows say although no write had said so; `None` if the refresh is void.
-    pub(crate) fn finish(&mut self, refresh: Refresh) -> Option<u32> {
-        let Refresh { number, wanted, found } = refresh;
+    /// Stores the bucket hashes of a completed refresh. All rows of the partition must have been
+    /// added to the refresh.
+    ///
+    /// Returns the number of buckets that had a wrong hash without being marked stale. Returns
+    /// `None` if a later refresh has superseded this one.
+    pub(crate) fn finish_refresh(&mut self, refresh: TreeRefresh) -> Option<u32> {
+        let TreeRefresh { number, selected, digests } = refresh;
         if number != self.refreshes {
             return None;
         }
-        let mut wrong = 0;
-        for bucket in wanted.iter() {
-            let at = usize::from(bucket);
+        let mut mismatched = 0;
+        for bucket in selected.iter() {
+            let index = usize::from(bucket);
             let is_marked = self.stale.contains(bucket) || self.touched.contains(bucket);
-            wrong += u32::from(!is_marked && self.buckets[at] != found[at]);
-            if !planted(Planted::StaleBucketsKept) || self.refreshes == 1 {
-                self.buckets[at] = found[at];
+            mismatched += u32::from(!is_marked && self.buckets[index] != digests[index]);
+            if !planted(PlantedBug::StaleBucketsKept) || self.refreshes == 1 {
+                self.buckets[index] = digests[index];
             }
         }
-        self.stale = std::mem::replace(&mut self.touched, Buckets::NONE);
-        Some(wrong)
+        // Buckets that were marked during the scan remain stale, because the scan may have missed
+        // the change.
+        self.stale = std::mem::replace(&mut self.touched, BucketSet::NONE);
+        Some(mismatched)
     }
 
-    pub(crate) fn root(&self) -> u64 {
-        combined(&self.buckets[..])
+    pub(crate) fn root_hash(&self) -> u64 {
+        xor_digests(&self.buckets[..])
     }
 
-    pub(crate) fn branches(&self) -> Vec<u64> {
-        self.buckets.chunks(BUCKETS_OF_BRANCH).map(combined).collect()
+    pub(crate) fn branch_hashes(&self) -> Vec<u64> {
+        self.buckets.chunks(BUCKETS_PER_BRANCH).map(xor_digests).collect()
     }
 
-    /// The hashes of a branch's buckets; nothing for a branch that there is not.
-    pub(crate) fn buckets(&self, branch: u8) -> Vec<u64> {
-        let mut branches = self.buckets.chunks(BUCKETS_OF_BRANCH);
+    /// Returns the bucket hashes of a branch, or an empty list if the branch does not exist.
+    pub(crate) fn bucket_hashes(&self, branch: u8) -> Vec<u64> {
+        let mut branches = self.buckets.chunks(BUCKETS_PER_BRANCH);
         let buckets = branches.nth(usize::from(branch)).unwrap_or(&[]);
         buckets.iter().map(|bucket| bucket.value()).collect()
     }
 
-    fn begin(&mut self, wanted: Buckets) -> Refresh {
+    fn start_refresh(&mut self, selected: BucketSet) -> TreeRefresh {
         self.refreshes += 1;
-        self.touched = Buckets::NONE;
-        let found = Box::new([Digest::default(); BUCKETS]);
-        Refresh { number: self.refreshes, wanted, found }
+        self.touched = BucketSet::NONE;
+        let digests = Box::new([Digest::default(); BUCKETS]);
+        TreeRefresh { number: self.refreshes, selected, digests }
     }
 }
 
-fn combined(buckets: &[Digest]) -> u64 {
+fn xor_digests(buckets: &[Digest]) -> u64 {
     buckets.iter().fold(0, |hash, bucket| hash ^ bucket.value())
 }
 
-/// A pass over the rows.
+/// A refresh of a Merkle tree that is in progress. It accumulates new bucket hashes while the
+/// caller scans the partition's rows.
 #[derive(Debug)]
-pub(crate) struct Refresh {
+pub(crate) struct TreeRefresh {
     number: u64,
-    wanted: Buckets,
-    found: Box<[Digest; BUCKETS]>,
+    selected: BucketSet,
+    digests: Box<[Digest; BUCKETS]>,
 }
 
-impl Refresh {
-    /// Counts a row in, if it matters.
-    pub(crate) fn add(&mut self, key: &Key, version: Version) {
-        let bucket = bucket_of(key);
-        if self.wanted.contains(bucket) {
-            self.found[usize::from(bucket)].add(key, version);
+impl TreeRefresh {
+    /// Adds a scanned row to its bucket's new hash. Rows of buckets that are not being rehashed are
+    /// ignored.
+    pub(crate) fn add_row(&mut self, key: &Key, version: Version) {
+        let bucket = bucket_for_key(key);
+        if self.selected.contains(bucket) {
+            self.digests[usize::from(bucket)].toggle_row(key, version);
         }
     }
 }

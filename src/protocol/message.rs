@@ -1,105 +1,114 @@
-//! Messages between nodes, apart from how they are carried.
+//! Messages between nodes, independent of their transport and encoding.
 //!
-//! Each request has a [`RequestId`] that only its sender interprets; the reply carries it back.
-//! Every message may be lost or reordered, and all but two may be repeated. The first of the two is
-//! a forwarded proposal: if it is appended twice, the sessions of the state machine apply it once.
-//! The second is a value to be minted: repeated, it would become its own sibling. But streams
-//! repeat nothing, and no node sends it again.
+//! Each request has a [`RequestId`] that only the sender interprets, and the reply echoes it. Any
+//! message may be lost or reordered. All messages are idempotent, with two exceptions:
+//!
+//! * A duplicate forwarded proposal is appended to the Raft log twice. Client sessions in the state
+//!   machine ensure that it is applied only once.
+//! * A duplicate CRDT update would be stored as a second, concurrent write, so the value would
+//!   appear twice. This cannot happen, because streams do not duplicate messages and nodes never
+//!   resend a CRDT update.
 
 mod group;
 mod replica;
 
 use bytes::Bytes;
 
-use crate::protocol::clocks::ClockReading;
+use crate::protocol::clock_skew::ClockReading;
 use crate::protocol::trace::TraceParent;
 
-pub use group::{Ask, Forward};
 pub(crate) use group::{
-    ForwardRefusal, ForwardReply, GroupMessage, SnapshotChunk, SnapshotRefusal, SnapshotReply, Told,
+    ChunkRoute, ForwardRejection, ForwardReply, GroupMessage, GroupResponse, SnapshotChunk,
+    SnapshotRejection, SnapshotReply,
 };
+pub use group::{Forward, GroupRequest};
 pub(crate) use replica::{
-    Answer, Compare, List, ListPage, ListRange, ListReply, Mint, MintReply, Question, Read,
-    Refusal, RowList, Scan, ScanPage, ScanReply, TreeAsk, TreeReply,
+    CrdtUpdate, CrdtUpdateReply, List, ListPage, ListRange, ListReply, RangeDigest, Read,
+    ReplicaRejection, Scan, ScanPage, ScanReply, TreeQuery, TreeReply, TreeRequest, TreeResult,
+    VersionPage,
 };
 pub use replica::{
-    Class, Found, Holding, Page, Rank, ReadReply, RequestId, Stored, Want, Write, WriteReply,
+    Page, ReadMode, ReadReply, RecordOrVersion, ReplicaReadResult, RequestId, TrafficClass,
+    VersionRank, Write, WriteAck, WriteReply,
 };
 
-/// One message between two nodes.
+/// A message between two nodes.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Message {
-    /// The readings of the sender's clocks.
-    Time(ClockReading),
-    /// Store a record, or hold it for an absent primary; answered by `WriteReply`.
+    /// The sender's clock readings.
+    ClockReading(ClockReading),
+    /// Asks a replica to store a record, or a fallback node to store it as a hint for an
+    /// unavailable primary.
     Write(Write),
-    /// The record is durable here, or was refused.
+    /// Acknowledges or rejects a write.
     WriteReply(WriteReply),
-    /// Write a value into the siblings of a key; answered by `MintReply`.
-    Mint(Mint),
-    /// The key's row as it is now, durably, or the reason why the value was not taken.
-    MintReply(MintReply),
-    /// Report the record of a key; answered by `ReadReply`.
+    /// Asks a replica to apply an update to a siblings, counter or set key, and to assign the
+    /// update its unique ID (dot).
+    CrdtUpdate(CrdtUpdate),
+    /// The durable record after a CRDT update, or the reason why it was rejected.
+    CrdtUpdateReply(CrdtUpdateReply),
+    /// Reads the record of a key.
     Read(Read),
-    /// The record that this replica holds for the key.
+    /// The replica's record for the key.
     ReadReply(ReadReply),
-    /// List the rows of a partition, in key order; answered by `ScanReply`.
+    /// Requests a page of a partition's rows, in key order.
     Scan(Scan),
-    /// One page of a partition's rows.
+    /// A page of a partition's rows.
     ScanReply(ScanReply),
-    /// A question about the hash tree of a partition, or its rows; answered by `TreeReply`.
-    TreeAsk(TreeAsk),
-    /// The hashes or rows that were asked for.
+    /// Queries a partition's Merkle tree.
+    TreeRequest(TreeRequest),
+    /// The requested hashes or row versions.
     TreeReply(TreeReply),
-    /// List rows of a partition for a client; answered by `ListReply`.
+    /// Lists rows of a partition on behalf of a client.
     List(List),
-    /// One page of what a client wants listed.
+    /// A page of listed rows.
     ListReply(ListReply),
-    /// One replica of a Raft group to another.
+    /// A Raft message between two replicas of a group.
     Group(GroupMessage),
-    /// A client's request of a group; answered by `ForwardReply`.
+    /// A client request forwarded to a Raft group.
     Forward(Forward),
-    /// The answer to a forwarded request, or the reason why there is none.
+    /// The response to a forwarded request, or the reason why it was rejected.
     ForwardReply(ForwardReply),
-    /// Rows of a group for a replica that the log cannot bring up to date; answered by
-    /// `SnapshotReply`.
+    /// A snapshot chunk for a replica that cannot catch up from the Raft log.
     Snapshot(SnapshotChunk),
-    /// Whether they were taken, and which are wanted next.
+    /// Acknowledges or rejects a snapshot chunk, and names the next one to send.
     SnapshotReply(SnapshotReply),
-    /// A part of a backup's work; answered by `ChoreReply`.
-    Chore(Chore),
-    /// The result of a chore.
-    ChoreReply(Chore),
-    /// A request for the receiver's report about itself; answered by `ReportReply`.
-    Report(Chore),
-    /// The report, for the overview of the cluster.
-    ReportReply(Chore),
-    /// The sender's next request with this id is traced, beneath this span.
+    /// Runs one task of a backup, which may take minutes.
+    BackupTask(OpaqueMessage),
+    /// The result of a backup task.
+    BackupTaskReply(OpaqueMessage),
+    /// Requests the receiver's status report.
+    Report(OpaqueMessage),
+    /// A node's status report, for the cluster overview.
+    ReportReply(OpaqueMessage),
+    /// Carries the distributed tracing context for the request with this ID, and is sent just
+    /// before that request. The receiver records its span as a child of the given span.
     Trace(RequestId, TraceParent),
 }
 
-/// Work that a node does for another one, or its result. Work for a backup may take minutes.
+/// A request or reply whose body is encoded by a higher layer.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Chore {
-    /// Echoed in the reply.
+pub struct OpaqueMessage {
+    /// The ID of the request. The reply contains the same ID.
     pub request: RequestId,
-    /// The chore, or its result, in a form that the message names.
+    /// The encoded body. Its format depends on the [`Message`] variant.
     pub body: Bytes,
 }
 
 impl Message {
-    /// The request that a reply answers.
-    pub fn answers(&self) -> Option<RequestId> {
+    /// Returns the ID of the request that this message replies to, or `None` if it is not such a
+    /// reply.
+    pub fn replied_request_id(&self) -> Option<RequestId> {
         match self {
             Message::WriteReply(WriteReply { request, .. })
-            | Message::MintReply(MintReply { request, .. })
+            | Message::CrdtUpdateReply(CrdtUpdateReply { request, .. })
             | Message::ReadReply(ReadReply { request, .. })
             | Message::ScanReply(ScanReply { request, .. })
             | Message::TreeReply(TreeReply { request, .. })
             | Message::ListReply(ListReply { request, .. })
             | Message::ForwardReply(ForwardReply { request, .. })
-            | Message::ChoreReply(Chore { request, .. })
-            | Message::ReportReply(Chore { request, .. }) => Some(*request),
+            | Message::BackupTaskReply(OpaqueMessage { request, .. })
+            | Message::ReportReply(OpaqueMessage { request, .. }) => Some(*request),
             _ => None,
         }
     }

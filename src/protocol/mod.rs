@@ -1,27 +1,29 @@
-//! Decisions without effects: every rule that the cluster's safety rests on.
+//! Sans-I/O protocol logic: all rules that the cluster's safety depends on.
 //!
-//! Nothing below performs I/O, reads a clock, draws a random number, spawns a task or is `async`,
-//! and nothing iterates a `HashMap`. A core takes the present moment as a parameter and answers
-//! with values that say what to do; the drivers in `node` do it. So each core is tested as a table
-//! and all of them run in a simulation in which a failure is a seed.
+//! No code in this module performs I/O, reads a clock, uses a nondeterministic random source,
+//! spawns a task, is `async`, or iterates over a `HashMap`. Each state machine takes the current
+//! time as a parameter and returns values that describe what to do, and the drivers in `node`
+//! execute them. The state machines can therefore be unit tested with tables, and run in a
+//! deterministic simulation in which a seed reproduces any failure.
 
-/// Gives the variants of an enum their names at the interfaces.
+/// Implements `ALL`, `name`, `named` and `Display` for an enum, from the names used in the API and
+/// the CLI.
 macro_rules! names {
     ($Enum:ident: $($Variant:ident = $name:literal),+) => {
         impl $Enum {
-            /// All of them, in order.
+            /// All variants, in order.
             pub const ALL: [$Enum; [$($name),+].len()] = [$($Enum::$Variant),+];
 
-            /// The name at the interfaces.
+            /// Returns the name used in the API and the CLI.
             pub fn name(self) -> &'static str {
                 match self {
                     $($Enum::$Variant => $name,)+
                 }
             }
 
-            /// The one of this name, if there is one.
+            /// Returns the variant with this name, if there is one.
             pub fn named(name: &str) -> Option<$Enum> {
-                Self::ALL.into_iter().find(|it| it.name() == name)
+                Self::ALL.into_iter().find(|variant| variant.name() == name)
             }
         }
 
@@ -35,13 +37,15 @@ macro_rules! names {
 
 pub mod access;
 pub(crate) mod admission;
-pub(crate) mod clocks;
+pub(crate) mod backoff;
+pub(crate) mod clock_skew;
 pub mod compatibility;
 pub mod consistency;
 pub(crate) mod digest;
 pub(crate) mod exchange;
 pub mod group;
 pub(crate) mod hints;
+pub(crate) mod hlc;
 pub(crate) mod hot_keys;
 pub(crate) mod inspection;
 pub mod kv;
@@ -50,13 +54,17 @@ pub(crate) mod listing;
 pub mod membership;
 pub(crate) mod merkle;
 pub mod message;
-pub(crate) mod pace;
+pub(crate) mod pacing;
 pub mod planted;
 pub mod quorum;
 pub mod raft;
+pub(crate) mod rate_limit;
 pub mod reaping;
 pub mod ring;
+pub(crate) mod rng;
 pub mod system;
+pub(crate) mod throttle;
 pub mod trace;
+pub mod ttl;
 pub(crate) mod version;
 pub mod watch;

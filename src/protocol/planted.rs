@@ -1,154 +1,172 @@
-//! Bugs planted on purpose, to prove that tests, invariants and checkers can fail.
+//! Planted bugs: deliberate faults that prove that the tests, invariants and checkers can fail.
 //!
-//! Each is one decision made wrong. They work only in debug builds, as tests are; elsewhere
-//! [`planted`] is always false and costs nothing.
+//! Each planted bug makes one decision incorrectly. They can only be enabled in debug builds, which
+//! tests use. In release builds [`planted`] is always false and has no cost.
 
-/// One decision made wrong.
+/// A deliberate bug that a test can enable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Planted {
-    /// The new owners of a partition answer reads before they have its rows.
+pub enum PlantedBug {
+    /// Bug: the new owners of a partition serve reads before they have its rows.
     ReadsFlippedBeforeSync,
-    /// Nodes that a keyspace's larger N makes owners answer reads before they have its rows.
-    OwnersAtOnce,
-    /// While a partition moves, writes go to its old owners alone.
+    /// Bug: after the replication factor is raised, the added owners serve reads before they have
+    /// the rows.
+    AddedOwnersServeImmediately,
+    /// Bug: during a partition move, writes go only to the old owners.
     WritesToOldOwnersOnly,
-    /// While a partition moves, the acknowledgements of old and new owners count together.
-    QuorumsOfAMoveAdded,
-    /// Replicas take writes that were decided before the partition set out.
+    /// Bug: during a partition move, acknowledgments from old and new owners count toward a single
+    /// quorum.
+    MoveQuorumsCombined,
+    /// Bug: replicas accept writes that were routed with a ring from before the partition started
+    /// moving.
     WriteFenceIgnored,
-    /// Replicas answer reads that were decided before the new owners served.
+    /// Bug: old owners serve reads that were routed with a ring from before the new owners started
+    /// serving.
     ReadFenceIgnored,
-    /// A move ends although the old owners have not heard that the new ones serve.
-    SettledUnheard,
-    /// A taker holds itself for synced once it has gone through one owner.
+    /// Bug: a move completes before the old owners know that the new owners are serving.
+    MoveCompletedUnfenced,
+    /// Bug: a receiving node reports a partition as copied after reading from only one owner.
     SyncedAfterOneSource,
-    /// A taker counts a source whose rows are damaged like any other.
-    DamageOverlooked,
-    /// A replica of a group whose rows are damaged goes on with them.
-    DamagedReplicaStays,
-    /// A source hands rows out before it has heard that the partition moves.
+    /// Bug: a node that receives a partition counts a source replica with corrupt rows as if it
+    /// were healthy.
+    CorruptSourceCounted,
+    /// Bug: a Raft replica keeps running after it has found that its rows are corrupt.
+    CorruptReplicaKept,
+    /// Bug: an old owner sends a partition's rows to a new owner before it knows that the partition
+    /// is moving.
     UnfencedSource,
-    /// A hint whose target owns the key no more is thrown away.
-    HintOfFormerOwnerDropped,
-    /// A node drops the rows of a partition that it is about to own.
+    /// Bug: a hint is discarded if the node that it was stored for no longer owns the key.
+    HintForPreviousOwnerDropped,
+    /// Bug: a node deletes the rows of a partition that is moving to it.
     DroppedWhileMoving,
-    /// A node leaves before its hints are delivered.
+    /// Bug: a node leaves the cluster before it has delivered its hints.
     LeavesWithHints,
-    /// A delete does not tell the hash tree.
+    /// Bug: a delete does not mark the Merkle tree as stale.
     TreeMissesDeletes,
-    /// A hash tree that is refreshed keeps the hashes of stale buckets.
+    /// Bug: a Merkle tree refresh keeps the old hashes of stale buckets.
     StaleBucketsKept,
-    /// An exchange copies the older row over the newer one.
+    /// Bug: anti-entropy copies the older row over the newer one.
     RepairsBackwards,
-    /// An exchange overlooks rows that one of the replicas lacks altogether.
-    AbsentRowsOverlooked,
-    /// Hints are delivered whatever has been reaped since.
-    HintsPassTheFloor,
-    /// Tombstones are reaped before all owners have told that they share them.
-    ReapedUnshared,
-    /// A node that comes back to a partition keeps what it had of it from before.
+    /// Bug: anti-entropy ignores rows that are missing entirely from one replica.
+    MissingRowsIgnored,
+    /// Bug: old hints are delivered even if the tombstones superseding them may already have been
+    /// purged.
+    HintsIgnoreReapFloor,
+    /// Bug: tombstones are reaped before all owners have reported that they have them.
+    ReapedBeforeSync,
+    /// Bug: when a node regains a partition, it keeps the rows left over from its previous
+    /// ownership.
     LeftoversKept,
-    /// A node whose disk was put back to an earlier state goes on with its rows.
+    /// Bug: a node whose disk was rolled back keeps using its rows.
     OutdatedRowsKept,
-    /// A read forgets which version its reader has seen.
+    /// Bug: a read ignores the version in the client's context.
     ContextIgnored,
-    /// A listing goes on behind the key that the first of its replicas has come to, not the last.
+    /// Bug: when replicas' pages end at different keys, a listing continues after the highest of
+    /// these keys instead of the lowest, and can skip rows.
     ListedBeyondComplete,
-    /// A replica takes a row of siblings over without joining it with its own.
-    RowsReplacedUnjoined,
-    /// A write of siblings covers nothing, whatever its writer has seen.
-    MintIgnoresContext,
-    /// An addition to a counter leaves its life's old tally beside the new one.
-    TallyStays,
-    /// A node that has another mint a write forgets what its writer has seen.
-    ContextLostOnTheWay,
-    /// A node whose rows are gone goes on to write under the life that wrote them.
-    LifeGoesOn,
-    /// A node leaves as soon as nothing lies on it, and while it votes in the system group.
-    LeavesVoting,
-    /// A node that leaves waits for requests as long as they take that ask for no other time.
-    LeavesLongRequests,
-    /// A write counts replicas that hold something newer.
-    OutrankedCounts,
-    /// A replica takes a row for the newest of its key without asking the engine.
-    EngineUnasked,
-    /// Members become voters of the system group before they have been heard of as learners.
-    VotersUnheard,
-    /// A node lets every user read every key.
+    /// Bug: a replica overwrites its sibling row instead of merging the incoming one.
+    RowsReplacedWithoutMerge,
+    /// Bug: a sibling write ignores its context and so replaces nothing.
+    CrdtUpdateIgnoresContext,
+    /// Bug: a counter increment keeps the node's previous subtotal next to the new one, instead of
+    /// replacing it.
+    OldTallyKept,
+    /// Bug: a coordinator drops the context when it forwards a CRDT update to a replica.
+    ContextLostInForwarding,
+    /// Bug: a node keeps its incarnation after losing its rows. The incarnation identifies the
+    /// node's data directory and is part of each version that the node assigns.
+    IncarnationReused,
+    /// Bug: a leaving node exits as soon as it holds no data, although it is still a voter in the
+    /// system Raft group.
+    LeavesAsVoter,
+    /// Bug: a leaving node waits for in-flight requests for at most the default request timeout,
+    /// which cuts off requests with longer timeouts.
+    LeaveAbandonsLongRequests,
+    /// Bug: a write counts replicas that have a newer version toward its quorum.
+    SupersededWriteCounts,
+    /// Bug: a replica assumes that an incoming row is the newest for its key without checking the
+    /// storage engine.
+    EngineLookupSkipped,
+    /// Bug: members are promoted to system group voters before they have caught up as learners.
+    VotersPromotedEarly,
+    /// Bug: a node skips permission checks on reads.
     ReadsUnchecked,
-    /// The log writes its records in clear although there is a key.
-    LogInClear,
+    /// Bug: the WAL writes plaintext records although an encryption key is configured.
+    PlaintextWal,
 
-    // Of the Raft core, and of what is built on it.
-    /// A leader commits what it alone holds durably.
+    // Bug: a Raft leader commits entries that are durable only on the leader itself.
+    /// Bug: a leader commits entries that are durable only on itself.
     CommitBeforeMajority,
-    /// Votes and pre-votes compare the length of logs and not their last terms.
+    /// Bug: votes and pre-votes compare log lengths and ignore the last term.
     VoteByIndexOnly,
-    /// A leader commits entries of earlier terms by counting replicas.
+    /// Bug: a leader commits entries of earlier terms by counting replicas.
     CommitEarlierTerm,
-    /// A leader serves reads before it has committed an entry of its own term.
+    /// Bug: a leader serves reads before it has committed an entry of its own term.
     ReadIndexWithoutOwnTerm,
-    /// A leader serves reads without asking whether it still leads.
+    /// Bug: a leader serves reads without confirming its leadership with a quorum.
     ReadIndexWithoutQuorum,
-    /// A vote leaves before it is durable.
+    /// Bug: a vote is sent before it is durable.
     VoteBeforeSync,
-    /// Entries are acknowledged before they are durable.
+    /// Bug: entries are acknowledged before they are durable.
     AckBeforeSync,
-    /// A leader keeps its lease while it hands leadership over.
+    /// Bug: a leader keeps its lease during a leadership transfer.
     LeaseAfterTransfer,
-    /// A change of membership is accepted though it was meant for an earlier membership.
-    StaleMembershipOrder,
-    /// A change of membership is accepted while the one before is not committed.
+    /// Bug: a membership change is accepted although it was based on an earlier membership.
+    StaleMembershipChange,
+    /// Bug: a membership change is accepted while the previous one is uncommitted.
     ChangeWhileUncommitted,
-    /// In a joint membership the majority of the new voters decides alone.
+    /// Bug: in a joint configuration, a majority of the new voters is sufficient.
     SingleQuorumInJoint,
-    /// A follower drops its entries from the first one sent on, even when it holds that already.
+    /// Bug: a follower truncates its log at the first entry it receives, even if it already has
+    /// that entry.
     TruncateOnOverlap,
-    /// A replica votes for whoever asks, as often as it is asked.
+    /// Bug: a replica grants its vote to every candidate in a term.
     TwoVotesPerTerm,
-    /// A replica never takes over a later term from a message.
+    /// Bug: a replica ignores a higher term in a message.
     IgnoreHigherTerm,
-    /// A replica obeys a leader of an earlier term.
+    /// Bug: a replica accepts messages from a leader of an earlier term.
     ObeyEarlierTerm,
-    /// Heartbeats tell the leader's commit index to replicas that are not known to hold so much.
+    /// Bug: heartbeats send the leader's commit index to a follower even if the two logs are not
+    /// known to match up to that index.
     CommitBeyondMatched,
-    /// Learners count towards quorums.
+    /// Bug: learners count toward quorums.
     LearnerCounts,
-    /// A replica forgets its vote when it restarts. The driver's to plant.
+    /// Bug: a replica forgets its vote when it restarts. Planted in the code that drives the Raft
+    /// state machine.
     ForgetVoteOnRestart,
-    /// Sessions are looked at before a command is proposed and not when it is applied: what is
-    /// proposed twice is executed twice. The state machine's to plant.
+    /// Bug: sessions deduplicate a command when it is proposed, but not when it is applied. If a
+    /// command is proposed twice, it is therefore executed twice. Planted in the state machine.
     DedupeOnlyBeforePropose,
-    /// A new replica of a group gets the number of one that went, and a replica that has lost its
-    /// memory keeps its own. The placement's to plant.
+    /// Bug: Raft replica IDs are reused. A new replica gets the ID of a removed one, and a replica
+    /// that has lost its state keeps its ID. Planted in the code that assigns replicas to nodes.
     ReusedReplicaId,
-    /// A replica tells those who watch what it has, though it does not have all that came behind
-    /// their position. The history's to plant.
-    WatchGapOverlooked,
-    /// A node calls a value ended by its own clock, and leaves its group behind that time.
-    EndsByReadersClock,
-    /// The first entry of a new leader takes the group's time so far ahead that values end early.
-    /// The state machine's to plant.
-    TimeLeapsWithLeaders,
-    /// A value that has an end keeps it when it is given a later one.
+    /// Bug: a replica serves a watch although it lacks some entries after the watch's position.
+    /// Planted in the watch history.
+    WatchGapIgnored,
+    /// Bug: a node treats a value as expired according to its own clock, without first advancing
+    /// the Raft group's logical time.
+    ExpiryByReaderClock,
+    /// Bug: a new leader's first entry advances the Raft group's logical time so far that values
+    /// expire early. Planted in the state machine.
+    TimeJumpsOnElection,
+    /// Bug: a value keeps its old expiry when its TTL is extended.
     RenewalIgnored,
-    /// A step does not see what those before it in its command have done to its key. So of several
-    /// commands that a client sends together, a later one overtakes an earlier one.
-    EarlierStepsUnseen,
+    /// Bug: an operation does not see the effects of earlier operations in the same command, so
+    /// commands that a client pipelines can be reordered.
+    EarlierOperationsInvisible,
 }
 
 thread_local! {
-    static PLANTED: std::cell::Cell<Option<Planted>> = const { std::cell::Cell::new(None) };
+    static PLANTED: std::cell::Cell<Option<PlantedBug>> = const { std::cell::Cell::new(None) };
 }
 
-impl Planted {
-    /// Plants this bug, or none, in all that the calling thread runs; release builds have none.
-    pub fn set(bug: Option<Planted>) {
+impl PlantedBug {
+    /// Enables a bug, or disables all bugs, on the calling thread. Has no effect in release builds.
+    pub fn set(bug: Option<PlantedBug>) {
         PLANTED.set(bug);
     }
 }
 
-/// Whether the bug is planted in this thread: never, in release builds.
-pub fn planted(bug: Planted) -> bool {
+/// Returns whether the bug is enabled on this thread. Always false in release builds.
+pub fn planted(bug: PlantedBug) -> bool {
     cfg!(debug_assertions) && PLANTED.get() == Some(bug)
 }

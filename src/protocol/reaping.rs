@@ -1,37 +1,30 @@
-//! When tombstones and expired values may go for good.
+//! Garbage collection of tombstones and expired values.
 //!
-//! A tombstone must stay as long as anything older may still arrive that it has to beat. A *reap
-//! floor* ends that: a stamp of a partition up to which all its owners hold the same rows, and
-//! below which nothing new is taken in any more. Tombstones at or below it, and values that had
-//! expired by then, are as good as absent on every owner, and their room is freed when there is
-//! time. `docs/design/consistency.md` has the proof.
+//! A tombstone must be kept as long as an older write may still arrive. A partition's *reap floor*
+//! is a timestamp up to which all owners have the same rows, and below which no new write is
+//! accepted. Tombstones at or below it, and values that had expired by then, are treated as absent
+//! on every owner, and their space is reclaimed in the background. `docs/internals/consistency.md`
+//! has the proof.
 //!
-//! Three things make a floor:
+//! A floor is established in three steps:
 //!
-//! 1. Each owner *promises*, durably, to take no new write and no hint at or below its fence:
-//!    [`fence`], `--reap-after` behind its clock, and so behind anything that a client still waits
-//!    for and any hint that is still kept.
-//! 2. Each pair of owners then compares its rows and mends what differs. An exchange that was begun
-//!    under both promises and ended well has *shared* everything at or below the lower fence
-//!    ([`Share`]).
-//! 3. Once all owners have told so of all their pairs, the system group decides on the floor, under
-//!    a new epoch.
+//! 1. Each owner durably promises to accept no new write or hint at or below its
+//!    [`write_cutoff_timestamp_at`]. The fence trails the clock by `--reap-after`, so it is older
+//!    than any in-flight request and any stored hint.
+//! 2. Each pair of owners runs anti-entropy. An exchange that started under both promises and
+//!    succeeded proves that the pair is in sync up to the lower fence ([`SyncMark`]).
+//! 3. Once all owners have reported this for all of their pairs, the system group raises the floor
+//!    in a new epoch.
 //!
-//! From then on a row at or below the floor is taken only from whoever has read it under that epoch
-//! or a later one ([`ReapFloor::outdates`]).
+//! From then on, a row at or below the floor is accepted only from a node that read it in that
+//! epoch or later ([`ReapFloor::may_resurrect_key`]).
 //!
-//! Invariants of what the system group keeps of this ([`Reaping`]):
-//! * A floor never falls. It rises only when all owners have told, each in its present life, of
-//!   exchanges that began after the partition last came to rest with these owners.
-//! * Whatever changes who owns a partition, or takes rows from an owner, voids what was told.
+//! Invariants of the system group's [`ReapState`]:
 //!
-//! How long a value lives, from what a client asks for to the moment that its record carries.
-//!
-//! The coordinator reads its wall clock once, when it stamps the write, and the moment that it
-//! comes to travels with the record from there on: no replica counts again, so all of them agree on
-//! the end, however late the record reaches them. Whoever answers a read compares that moment with
-//! a wall clock of its own. So a value lives as long as was asked for, give or take the difference
-//! of two nodes' clocks, and near its end two nodes may answer differently.
+//! * A floor never decreases. It rises only when every owner, in its current incarnation, has
+//!   reported exchanges that started after the partition's last move completed.
+//! * Any change of a partition's owners, and any loss of an owner's rows, invalidates earlier
+//!   reports.
 
 #[cfg(test)]
 mod tests;
@@ -41,48 +34,57 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::protocol::exchange::Pair;
+use crate::protocol::exchange::schedule::ReplicaPair;
 use crate::protocol::version::dvv::Siblings;
 use crate::types::{
-    Epoch, Expiry, Incarnation, Merge, NodeId, PartitionId, Record, Timestamp, Version,
+    Epoch, Incarnation, MergeStrategy, NodeId, PartitionId, Record, Timestamp, Version,
 };
 
-/// In how many steps a fence comes as far as `--reap-after`: it is kept on disk with each.
+/// The reap fence (the timestamp at or below which a node rejects new writes) advances in this many
+/// steps per `--reap-after` period. It moves in steps because each new value has to be persisted.
 pub const FENCE_STEPS: u32 = 16;
 
-/// Up to where the owners of a partition share everything.
+/// A partition's reap floor: the timestamp up to which tombstones may be purged. All owners of the
+/// partition are known to have the same rows up to that timestamp.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReapFloor {
-    /// Rows with stamps up to this one are shared; zero for none.
+    /// The highest timestamp at which tombstones may be reaped. Zero if nothing may be reaped yet.
     pub at: Timestamp,
-    /// The epoch in which that was decided.
+    /// The ring epoch in which this floor was set.
     pub epoch: Epoch,
 }
 
 impl ReapFloor {
-    /// Whether a record is absent for good: a tombstone, or a value that had expired by the time of
-    /// the floor, so that no clock of any node can still take it for living.
-    pub fn reaps(&self, record: &Record) -> bool {
+    /// Returns whether a key's stored value or tombstone can be purged.
+    ///
+    /// The record's timestamp must be at or below the reap floor. If the record is a value, it must
+    /// also have expired by the floor's timestamp, so that no node's clock can still consider it
+    /// live.
+    pub fn can_purge_record(&self, record: &Record) -> bool {
         let had_expired = record.is_expired(self.at.wall_ms());
-        self.covers(record) && (record.value.is_none() || had_expired)
+        self.is_at_or_above_record(record) && (record.value.is_none() || had_expired)
     }
 
-    /// Whether a record is at or below the floor.
-    pub fn covers(&self, record: &Record) -> bool {
+    /// Returns whether the record's timestamp is at or below this reap floor.
+    pub fn is_at_or_above_record(&self, record: &Record) -> bool {
         record.version.timestamp <= self.at
     }
 
-    /// Whether a record that was read, or written, under some epoch may be of what was reaped
-    /// since.
-    pub fn outdates(&self, record: &Record, epoch: Epoch) -> bool {
-        self.covers(record) && epoch < self.epoch
+    /// Returns whether storing `record` could resurrect a deleted key.
+    ///
+    /// `epoch` is the ring epoch in which the sender read or wrote the record. If that was before
+    /// this reap floor was set, and the record is at or below the floor, then the tombstone that
+    /// superseded the record may already have been purged.
+    pub fn may_resurrect_key(&self, record: &Record, epoch: Epoch) -> bool {
+        self.is_at_or_above_record(record) && epoch < self.epoch
     }
 }
 
-/// The stamp at and below which a node that reaps after some time takes nothing new: that much
-/// behind its clock, rounded down to a sixteenth of it. Zero, which is below every stamp, for a
-/// node that never reaps.
-pub fn fence(wall_ms: u64, reap_after: Duration) -> Timestamp {
+/// Returns the timestamp at or below which the node accepts no new writes.
+///
+/// It trails the wall clock by `reap_after`, rounded down to a sixteenth of that period. If reaping
+/// is disabled it is zero, which is below every timestamp.
+pub fn write_cutoff_timestamp_at(wall_ms: u64, reap_after: Duration) -> Timestamp {
     let after_ms = u64::try_from(reap_after.as_millis()).unwrap_or(u64::MAX);
     let step_ms = after_ms / u64::from(FENCE_STEPS);
     match wall_ms.saturating_sub(after_ms).checked_div(step_ms) {
@@ -91,158 +93,140 @@ pub fn fence(wall_ms: u64, reap_after: Duration) -> Timestamp {
     }
 }
 
-/// The record that hides a row left over from before its partition was lost. It is a tombstone that
-/// only just beats the row, or where rows are joined, the row without its values. It lies below the
-/// same floor as the row, and so it hides the row only in the replica that has it.
-pub fn burial(merge: Merge, record: &Record) -> Record {
-    let siblings = merge.joins().then(|| Siblings::of_record(record).ok()).flatten();
+/// Returns a tombstone that hides a stale row. The row is left over from an earlier period in which
+/// this node owned the partition.
+///
+/// The tombstone has the row's timestamp and wins the tie against the row. In a CRDT keyspace, the
+/// result is instead the row without its values. Like the stale row, the result is old enough to be
+/// purged everywhere (at or below the reap floor), so it has no effect on other replicas.
+pub fn masking_tombstone(merge: MergeStrategy, record: &Record) -> Record {
+    let siblings = merge.is_crdt().then(|| Siblings::from_record(record).ok()).flatten();
     let Version { timestamp, .. } = record.version;
     let tombstone = Record::new(Version { timestamp, incarnation: Incarnation(u64::MAX) }, None);
-    siblings.and_then(|row| row.emptied().to_record()).unwrap_or(tombstone)
+    siblings.and_then(|row| row.without_values().to_record()).unwrap_or(tombstone)
 }
 
-/// Up to where rows are shared, and since which epoch those who share them own them.
+/// The result of an anti-entropy exchange: the timestamp up to which the replicas are known to have
+/// the same rows, and the ring epoch in which the exchange started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Share {
-    /// Rows with stamps up to this one.
+pub struct SyncMark {
+    /// Rows with timestamps up to and including this one are in sync.
     pub at: Timestamp,
-    /// The epoch under which the exchange began that showed it.
+    /// The ring epoch in which the anti-entropy exchange started.
     pub epoch: Epoch,
 }
 
-impl Share {
-    fn least(self, other: Share) -> Share {
-        Share { at: self.at.min(other.at), epoch: self.epoch.min(other.epoch) }
+impl SyncMark {
+    /// Returns the lower timestamp and the lower epoch of the two marks.
+    fn fieldwise_min(self, other: SyncMark) -> SyncMark {
+        SyncMark { at: self.at.min(other.at), epoch: self.epoch.min(other.epoch) }
     }
 }
 
-/// The share that a node can report for each partition: the least of `own` and the shares of the
-/// partition's pairs in `compared`, which are those that this node has to compare. A partition is
-/// left out if one of these pairs is not in `shares` yet.
-pub(crate) fn shared_partitions(
-    shares: &BTreeMap<Pair, Share>,
+/// Returns, for each of `partitions`, the timestamp up to which this node can report being in sync
+/// with the other replicas.
+///
+/// `compared` lists the replica pairs that this node is responsible for comparing, and `marks`
+/// holds the result of each pair's last exchange. A partition's mark is the minimum of `local` and
+/// the marks of its pairs. A partition is omitted if any of its pairs has no entry in `marks` yet.
+pub(crate) fn partition_sync_marks(
+    marks: &BTreeMap<ReplicaPair, SyncMark>,
     partitions: impl IntoIterator<Item = PartitionId>,
-    compared: impl IntoIterator<Item = Pair>,
-    own: Share,
-) -> BTreeMap<PartitionId, Share> {
-    let mut shared: BTreeMap<PartitionId, Share> =
-        partitions.into_iter().map(|it| (it, own)).collect();
+    compared: impl IntoIterator<Item = ReplicaPair>,
+    local: SyncMark,
+) -> BTreeMap<PartitionId, SyncMark> {
+    let mut result: BTreeMap<PartitionId, SyncMark> =
+        partitions.into_iter().map(|item| (item, local)).collect();
     for pair in compared {
-        match (shared.get_mut(&pair.partition), shares.get(&pair)) {
-            (Some(shared), Some(with_peer)) => *shared = shared.least(*with_peer),
-            _ => drop(shared.remove(&pair.partition)),
+        match (result.get_mut(&pair.partition), marks.get(&pair)) {
+            (Some(entry), Some(with_peer)) => *entry = entry.fieldwise_min(*with_peer),
+            _ => drop(result.remove(&pair.partition)),
         }
     }
-    shared
+    result
 }
 
-/// The reap floors of all partitions.
+/// The cluster-wide state of tombstone reaping. For each partition, it holds the timestamp up to
+/// which tombstones may be purged (the reap floor), and how far each owner has reported being in
+/// sync with the others.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Reaping {
-    partitions: BTreeMap<PartitionId, Shared>,
-    /// The epoch before which exchanges are void, for all partitions.
+pub struct ReapState {
+    partitions: BTreeMap<PartitionId, PartitionReapState>,
+    /// An owner's sync report is ignored if its anti-entropy exchange started before this ring
+    /// epoch. Applies to all partitions.
     pub(super) since: Epoch,
 }
 
-/// The facts that are known of one partition.
+/// The state of tombstone reaping for one partition: the timestamp up to which tombstones may be
+/// purged (the reap floor), and how far each owner has reported being in sync with the others.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct Shared {
+struct PartitionReapState {
     floor: ReapFloor,
-    /// The epoch before which exchanges of this partition are void.
+    /// An owner's sync report is ignored if its anti-entropy exchange started before this ring
+    /// epoch. Applies to this partition only.
     since: Epoch,
-    told: BTreeMap<NodeId, Timestamp>,
+    /// The highest timestamp that each owner has reported as in sync.
+    #[serde(rename = "told")]
+    reported: BTreeMap<NodeId, Timestamp>,
 }
 
-impl Reaping {
-    /// The floors that have risen.
+impl ReapState {
+    /// Returns each partition's reap floor, the timestamp up to which its tombstones may be purged.
+    /// Partitions whose floor is still zero are omitted.
     pub fn floors(&self) -> impl Iterator<Item = (PartitionId, ReapFloor)> + '_ {
-        let floors = self.partitions.iter().map(|(partition, shared)| (*partition, shared.floor));
+        let floors = self.partitions.iter().map(|(partition, entry)| (*partition, entry.floor));
         floors.filter(|(_, floor)| floor.at > Timestamp::default())
     }
 
-    /// An owner shares what it says with those that it compares itself with. True if the floor
-    /// rises, which it then does under the epoch `next`.
-    pub(crate) fn tell(
+    /// Records the timestamp up to which the owner `node` is in sync with the partition's other
+    /// owners.
+    ///
+    /// The partition's reap floor is the timestamp up to which tombstones may be purged. Once all
+    /// owners have reported a timestamp above the floor, the floor rises to the lowest reported
+    /// timestamp. The new floor takes effect in ring epoch `next_epoch`. Returns whether the floor
+    /// rose.
+    pub(crate) fn record_sync_mark(
         &mut self,
-        (partition, owners): (PartitionId, &BTreeSet<NodeId>),
-        (node, share): (NodeId, Share),
-        next: Epoch,
+        partition: PartitionId,
+        owners: &BTreeSet<NodeId>,
+        node: NodeId,
+        mark: SyncMark,
+        next_epoch: Epoch,
     ) -> bool {
-        let shared = self.partitions.entry(partition).or_default();
-        if share.epoch < shared.since.max(self.since) || !owners.contains(&node) {
+        let entry = self.partitions.entry(partition).or_default();
+        if mark.epoch < entry.since.max(self.since) || !owners.contains(&node) {
             return false;
         }
-        let told = shared.told.entry(node).or_default();
-        *told = share.at.max(*told);
-        let by_all = owners.iter().map(|owner| shared.told.get(owner).copied()).min().flatten();
-        match by_all.filter(|at| *at > shared.floor.at) {
-            Some(at) => shared.floor = ReapFloor { at, epoch: next },
+        let reported = entry.reported.entry(node).or_default();
+        *reported = mark.at.max(*reported);
+        // `None` is less than any `Some`, so the minimum is `None` until every owner has reported.
+        let min_reported =
+            owners.iter().map(|owner| entry.reported.get(owner).copied()).min().flatten();
+        match min_reported.filter(|at| *at > entry.floor.at) {
+            Some(at) => entry.floor = ReapFloor { at, epoch: next_epoch },
             None => return false,
         }
         true
     }
 
-    /// Voids the reports of these partitions, and all exchanges that began before this epoch.
-    pub(crate) fn void(&mut self, partitions: &BTreeSet<PartitionId>, epoch: Epoch) {
+    /// Discards the owners' reports of being in sync for these partitions. Later reports are
+    /// ignored too if their anti-entropy exchange started before ring epoch `epoch`.
+    pub(crate) fn discard_sync_reports(
+        &mut self,
+        partitions: &BTreeSet<PartitionId>,
+        epoch: Epoch,
+    ) {
         for partition in partitions {
-            let shared = self.partitions.entry(*partition).or_default();
-            shared.told.clear();
-            shared.since = epoch;
+            let entry = self.partitions.entry(*partition).or_default();
+            entry.reported.clear();
+            entry.since = epoch;
         }
     }
 
-    /// Voids the reports of all partitions, and all exchanges that began before this epoch.
-    pub(crate) fn void_all(&mut self, epoch: Epoch) {
+    /// Discards the sync reports of every partition. Later reports are ignored
+    /// too if their anti-entropy exchange started before ring epoch `epoch`.
+    pub(crate) fn discard_all_sync_reports(&mut self, epoch: Epoch) {
         self.since = epoch;
-        self.partitions.values_mut().for_each(|shared| shared.told.clear());
-    }
-}
-
-/// The shortest life: the clock of an [`Expiry`] counts milliseconds.
-pub const TTL_MIN: Duration = Duration::from_millis(1);
-
-/// The longest life, ten years of 365 days: what is to last longer should not end by itself, and
-/// more is a mistaken unit.
-pub const TTL_MAX: Duration = Duration::from_secs(10 * 365 * 24 * 60 * 60);
-
-/// The end of a life of `ttl` that begins at `wall_ms`, to the millisecond.
-///
-/// # Errors
-/// Says which lives there are, if this one is too short or too long.
-pub fn expiry(wall_ms: u64, ttl: Duration) -> Result<Expiry, String> {
-    if !(TTL_MIN..=TTL_MAX).contains(&ttl) {
-        let [least, most, got] = [TTL_MIN, TTL_MAX, ttl].map(|it| it.as_millis());
-        return Err(format!("is from {least} ms to {most} ms (ten years); got {got} ms"));
-    }
-    let life_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
-    Ok(Expiry(wall_ms.saturating_add(life_ms)))
-}
-
-#[cfg(test)]
-mod expiry_tests {
-    use super::*;
-
-    #[test]
-    fn a_life_within_the_bounds_ends_by_the_clock_that_it_began_by() {
-        let ms = Duration::from_millis;
-        let cases = [
-            (ms(0), None),
-            (Duration::from_micros(999), None),
-            (ms(1), Some(1_001)),
-            (Duration::from_micros(1_999), Some(1_001)),
-            (ms(30_000), Some(31_000)),
-            (TTL_MAX, Some(315_360_001_000)),
-            (TTL_MAX + ms(1), None),
-            (Duration::MAX, None),
-        ];
-        for (ttl, end) in cases {
-            assert_eq!(expiry(1_000, ttl).ok(), end.map(Expiry), "{ttl:?}");
-        }
-    }
-
-    #[test]
-    fn what_is_out_of_range_is_named_with_the_range() {
-        let error = expiry(0, Duration::ZERO).expect_err("no life at all");
-        assert_eq!(error, "is from 1 ms to 315360000000 ms (ten years); got 0 ms");
+        self.partitions.values_mut().for_each(|entry| entry.reported.clear());
     }
 }

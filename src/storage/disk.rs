@@ -1,8 +1,10 @@
-//! The real disk behind [`Files`]: one directory, held by one process at a time.
+//! The [`Files`] implementation for a real disk. The files are in a directory that only one process
+//! at a time can lock.
 //!
-//! Files are made durable only by [`FileHandle::sync_data`], names only by
-//! [`Files::sync_folder`]. Opening the directory syncs it once, so that folders made by an earlier
-//! process that was killed are durable before anything in them is relied on.
+//! File contents become durable only through [`FileHandle::sync_data`], and directory entries only
+//! through [`Files::sync_dir`]. Opening the directory syncs it once, because a previous process may
+//! have been killed after creating subdirectories. The sync makes those subdirectories durable
+//! before anything relies on their contents.
 
 use std::collections::BTreeMap;
 use std::ffi::CString;
@@ -20,67 +22,77 @@ use crate::storage::files::{FileHandle, Files};
 
 const LOCK_NAME: &str = "LOCK";
 
-/// A directory on disk, locked for this process until dropped.
+/// A data directory on disk, locked by this process until the value is dropped.
 #[derive(Debug)]
 pub struct DiskFiles {
     dir: PathBuf,
-    /// Folders whose own names are durable, open. A later sync needs no file descriptor: one that
-    /// fails for want of it would end the log for good.
-    folders: Mutex<BTreeMap<String, Arc<File>>>,
+    /// Cached handles to directories that have been opened for syncing. With the cache, a later
+    /// sync does not need a new file descriptor. Otherwise the sync could fail with EMFILE (too
+    /// many open files), and the WAL treats a failed sync as fatal.
+    dir_handles: Mutex<BTreeMap<String, Arc<File>>>,
     cipher: Option<Arc<Cipher>>,
-    /// Held for its lock, which the system releases even if the process is killed.
+    /// Holds the directory lock. The OS releases the lock even if the process is killed.
     _lock: File,
 }
 
 impl DiskFiles {
-    /// Makes the directory if need be, closes it to other users, and locks it.
+    /// Creates the directory if needed, restricts it to its owner, and locks it.
     ///
     /// # Errors
-    /// `ResourceBusy`, naming the directory, when another process has it; or what the operating
-    /// system says.
+    /// Returns `ResourceBusy` if another process holds the lock, or any other I/O error.
     pub fn open(dir: &Path) -> io::Result<DiskFiles> {
         if !dir.exists() {
             dir.parent().map_or(Ok(()), fs::create_dir_all)?;
             DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
-            sync_parent(dir)?;
+            sync_parent_dir(dir)?;
         }
-        if let Err(error) = close_to_others(dir) {
-            tracing::warn!(%error, "all users of this machine can look into {}", dir.display());
+        if let Err(error) = restrict_to_owner(dir) {
+            tracing::warn!(%error,
+                "failed to restrict the permissions of {}, so other users may be \
+                 able to read it; restrict it with `chmod 700`", dir.display());
         }
-        let lock = lock(dir)?;
+        let lock = lock_directory(dir)?;
         sync_dir(dir)?;
-        Ok(DiskFiles { dir: dir.to_owned(), folders: Mutex::default(), cipher: None, _lock: lock })
+        Ok(DiskFiles {
+            dir: dir.to_owned(),
+            dir_handles: Mutex::default(),
+            cipher: None,
+            _lock: lock,
+        })
     }
 
-    /// Has what clients wrote encrypted here, if there is a cipher.
-    pub(crate) fn encrypted_by(self, cipher: Option<Arc<Cipher>>) -> DiskFiles {
+    /// Sets the cipher that encrypts user data in this directory. `None` disables encryption.
+    pub(crate) fn with_cipher(self, cipher: Option<Arc<Cipher>>) -> DiskFiles {
         DiskFiles { cipher, ..self }
     }
 
-    fn make_folder_of(&self, name: &str) -> io::Result<()> {
-        let Some((folder, _)) = name.split_once('/') else { return Ok(()) };
-        match fs::create_dir(self.dir.join(folder)) {
+    fn create_parent_dir(&self, name: &str) -> io::Result<()> {
+        let Some((subdir, _)) = name.split_once('/') else { return Ok(()) };
+        match fs::create_dir(self.dir.join(subdir)) {
             Err(error) if error.kind() != ErrorKind::AlreadyExists => Err(error),
             _ => Ok(()),
         }
     }
 
-    fn folder(&self, folder: &str) -> io::Result<Arc<File>> {
-        if let Some(open) = self.folders.lock().get(folder) {
-            return Ok(Arc::clone(open));
+    /// Returns a cached handle to a subdirectory, or to the data directory itself for `""`.
+    fn dir_handle(&self, dir: &str) -> io::Result<Arc<File>> {
+        if let Some(handle) = self.dir_handles.lock().get(dir) {
+            return Ok(Arc::clone(handle));
         }
-        let open = Arc::new(File::open(self.dir.join(folder))?);
-        if !folder.is_empty() {
-            self.folder("")?.sync_all()?;
+        let handle = Arc::new(File::open(self.dir.join(dir))?);
+        // The first time that a subdirectory is used, sync the data directory, so that the
+        // subdirectory itself survives a crash.
+        if !dir.is_empty() {
+            self.dir_handle("")?.sync_all()?;
         }
-        self.folders.lock().insert(folder.to_owned(), Arc::clone(&open));
-        Ok(open)
+        self.dir_handles.lock().insert(dir.to_owned(), Arc::clone(&handle));
+        Ok(handle)
     }
 }
 
 impl Files for DiskFiles {
-    fn list(&self, folder: &str) -> io::Result<Vec<String>> {
-        let entries = match fs::read_dir(self.dir.join(folder)) {
+    fn list(&self, subdir: &str) -> io::Result<Vec<String>> {
+        let entries = match fs::read_dir(self.dir.join(subdir)) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
             entries => entries?,
         };
@@ -100,7 +112,7 @@ impl Files for DiskFiles {
     }
 
     fn create(&self, name: &str) -> io::Result<Box<dyn FileHandle>> {
-        self.make_folder_of(name)?;
+        self.create_parent_dir(name)?;
         Ok(Box::new(File::create_new(self.dir.join(name))?))
     }
 
@@ -109,12 +121,12 @@ impl Files for DiskFiles {
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        self.make_folder_of(to)?;
+        self.create_parent_dir(to)?;
         fs::rename(self.dir.join(from), self.dir.join(to))
     }
 
-    fn sync_folder(&self, folder: &str) -> io::Result<()> {
-        self.folder(folder)?.sync_all()
+    fn sync_dir(&self, subdir: &str) -> io::Result<()> {
+        self.dir_handle(subdir)?.sync_all()
     }
 
     fn free_bytes(&self) -> io::Result<u64> {
@@ -126,13 +138,16 @@ impl Files for DiskFiles {
     }
 }
 
-/// Bytes that the file system of a directory has free.
+/// Returns the bytes available to unprivileged users on the file system that contains `dir`.
 #[allow(unsafe_code, reason = "statvfs has no safe counterpart in the standard library")]
-#[allow(clippy::unnecessary_cast, reason = "the fields' widths differ between platforms")]
+#[allow(
+    clippy::unnecessary_cast,
+    reason = "the widths of the statvfs fields differ between platforms"
+)]
 pub(crate) fn free_bytes(dir: &Path) -> io::Result<u64> {
     let path = CString::new(dir.as_os_str().as_bytes())?;
     let mut stat = std::mem::MaybeUninit::<libc::statvfs>::uninit();
-    // SAFETY: `path` ends in a zero byte and `stat` has room for what the call writes.
+    // SAFETY: `path` is NUL-terminated and `stat` is valid for writes.
     if unsafe { libc::statvfs(path.as_ptr(), stat.as_mut_ptr()) } != 0 {
         return Err(io::Error::last_os_error());
     }
@@ -172,28 +187,35 @@ impl FileHandle for File {
     }
 }
 
-fn lock(dir: &Path) -> io::Result<File> {
+fn lock_directory(dir: &Path) -> io::Result<File> {
     let mut options = OpenOptions::new();
     let file = options.write(true).create(true).truncate(false).open(dir.join(LOCK_NAME))?;
     match file.try_lock() {
         Ok(()) => Ok(file),
         Err(TryLockError::WouldBlock) => Err(io::Error::new(
             ErrorKind::ResourceBusy,
-            format!("the data directory {} is in use by another process", dir.display()),
+            format!(
+                "the data directory {} is in use by another process; stop that \
+                 process or use a different directory",
+                dir.display()
+            ),
         )),
         Err(TryLockError::Error(error)) => Err(error),
     }
 }
 
-/// Leaves a file or directory to its owner alone. One that belongs to another user than this
-/// process, as a container's volume may, can stay open to its group.
+/// Removes the group and other permissions from a file or directory, so that only its owner can
+/// access it.
+///
+/// This is not possible if another user owns the path, as with some container volumes. That is
+/// tolerated if at most the group has access.
 ///
 /// # Errors
-/// When it stays open to all users.
-pub(crate) fn close_to_others(path: &Path) -> io::Result<()> {
+/// Returns an error if the path remains accessible to all users.
+pub(crate) fn restrict_to_owner(path: &Path) -> io::Result<()> {
     const STICKY: u32 = 0o1000;
     let mode = fs::metadata(path)?.permissions().mode();
-    // Directories such as /tmp are there for all users.
+    // Leave sticky directories such as /tmp alone, because they are meant to be shared.
     if mode & 0o077 == 0 || mode & STICKY != 0 {
         return Ok(());
     }
@@ -203,13 +225,13 @@ pub(crate) fn close_to_others(path: &Path) -> io::Result<()> {
     }
 }
 
-/// Makes the names in a directory survive a power loss.
+/// Makes a directory's entries durable.
 pub(crate) fn sync_dir(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
-/// Makes the creation or renaming of a directory survive a power loss.
-pub(crate) fn sync_parent(dir: &Path) -> io::Result<()> {
+/// Makes the creation or renaming of `dir` durable by syncing its parent.
+pub(crate) fn sync_parent_dir(dir: &Path) -> io::Result<()> {
     let parent = dir.parent().filter(|parent| *parent != Path::new(""));
     sync_dir(parent.unwrap_or(Path::new(".")))
 }
@@ -218,23 +240,23 @@ pub(crate) fn sync_parent(dir: &Path) -> io::Result<()> {
 mod tests {
     use super::*;
 
-    fn opened() -> (tempfile::TempDir, DiskFiles) {
+    fn open_temp_dir() -> (tempfile::TempDir, DiskFiles) {
         let dir = tempfile::tempdir().unwrap();
         let files = DiskFiles::open(&dir.path().join("data")).unwrap();
         (dir, files)
     }
 
     #[test]
-    fn a_second_holder_is_told_which_directory_is_taken() {
-        let (_dir, files) = opened();
+    fn second_open_fails_and_names_the_directory() {
+        let (_dir, files) = open_temp_dir();
         let error = DiskFiles::open(&files.dir).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::ResourceBusy);
         assert!(error.to_string().contains(&files.dir.display().to_string()), "{error}");
     }
 
     #[test]
-    fn other_users_cannot_look_into_a_data_directory() {
-        let (_dir, files) = opened();
+    fn data_directory_is_restricted_to_owner() {
+        let (_dir, files) = open_temp_dir();
         let path = files.dir.clone();
         let mode = || fs::metadata(&path).unwrap().permissions().mode() & 0o777;
         assert_eq!(mode(), 0o700);
@@ -245,8 +267,8 @@ mod tests {
     }
 
     #[test]
-    fn dropping_the_holder_frees_the_directory() {
-        let (_dir, files) = opened();
+    fn drop_releases_directory_lock() {
+        let (_dir, files) = open_temp_dir();
         let path = files.dir.clone();
         drop(files);
         assert!(DiskFiles::open(&path).is_ok());
@@ -254,7 +276,7 @@ mod tests {
 
     #[test]
     fn bytes_are_written_and_read_at_offsets() {
-        let (_dir, files) = opened();
+        let (_dir, files) = open_temp_dir();
         let file = files.create("wal/a").unwrap();
         file.write_at(3, b"abc").unwrap();
         let mut buffer = [9; 8];
@@ -265,8 +287,8 @@ mod tests {
     }
 
     #[test]
-    fn names_are_listed_in_order_and_without_folders() {
-        let (_dir, files) = opened();
+    fn list_is_sorted_and_omits_directories() {
+        let (_dir, files) = open_temp_dir();
         for name in ["wal/b", "wal/a", "c"] {
             files.create(name).unwrap();
         }
@@ -277,8 +299,8 @@ mod tests {
     }
 
     #[test]
-    fn creating_what_exists_and_opening_what_does_not_are_told_apart() {
-        let (_dir, files) = opened();
+    fn creating_existing_file_and_opening_missing_file_fail_differently() {
+        let (_dir, files) = open_temp_dir();
         files.create("a").unwrap();
         assert_eq!(files.create("a").err().unwrap().kind(), ErrorKind::AlreadyExists);
         files.remove("a").unwrap();
@@ -286,43 +308,47 @@ mod tests {
     }
 
     #[test]
-    fn a_new_folders_own_name_is_made_durable_with_those_in_it_and_once() {
-        let (_dir, files) = opened();
+    fn parent_is_synced_only_on_first_directory_sync() {
+        let (_dir, files) = open_temp_dir();
         files.create("wal/a").unwrap();
-        assert!(!files.folders.lock().contains_key(""));
-        files.sync_folder("wal").unwrap();
+        assert!(!files.dir_handles.lock().contains_key(""));
+        files.sync_dir("wal").unwrap();
         let null = Arc::new(File::open("/dev/null").unwrap());
-        let above = files.folders.lock().insert(String::new(), null);
-        assert!(above.is_some(), "the directory above was synced");
-        files.sync_folder("wal").expect("it is not, the next time: the null device cannot be");
+        let parent = files.dir_handles.lock().insert(String::new(), null);
+        assert!(parent.is_some(), "the parent directory must have been synced");
+        files
+            .sync_dir("wal")
+            .expect("the parent must not be synced again (syncing /dev/null would fail)");
     }
 
-    /// The null device stands for each of them: it cannot be synced, and says so if that is tried.
+    /// Checks that syncs reach the OS by replacing each file or directory handle with /dev/null.
+    /// Syncing /dev/null always fails, so an error proves that the sync was attempted.
     #[test]
-    fn files_folders_and_new_folders_names_are_really_synced() {
+    fn file_directory_and_parent_syncs_reach_the_os() {
         let null = || File::open("/dev/null").unwrap();
         assert!(FileHandle::sync_data(&null()).is_err());
-        let (_dir, files) = opened();
+        let (_dir, files) = open_temp_dir();
         files.create("wal/a").unwrap();
-        for folder in ["wal", ""] {
-            files.folders.lock().insert(folder.to_owned(), Arc::new(null()));
-            assert!(files.sync_folder("wal").is_err(), "{folder:?}");
-            files.folders.lock().remove(folder);
+        for subdir in ["wal", ""] {
+            files.dir_handles.lock().insert(subdir.to_owned(), Arc::new(null()));
+            assert!(files.sync_dir("wal").is_err(), "{subdir:?}");
+            files.dir_handles.lock().remove(subdir);
         }
     }
 
     #[test]
-    fn a_folder_that_was_synced_once_is_not_opened_again() {
-        let (_dir, files) = opened();
+    fn synced_directory_is_not_reopened() {
+        let (_dir, files) = open_temp_dir();
         files.create("wal/a").unwrap();
-        files.sync_folder("wal").unwrap();
-        // What cannot be opened any more is synced all the same.
+        files.sync_dir("wal").unwrap();
+        // Rename the directory, so that it can no longer be opened by its old path. The next sync
+        // can then succeed only by using the cached handle.
         fs::rename(files.dir.join("wal"), files.dir.join("elsewhere")).unwrap();
-        files.sync_folder("wal").unwrap();
+        files.sync_dir("wal").unwrap();
     }
 
     #[test]
-    fn the_file_system_has_room() {
-        assert!(opened().1.free_bytes().unwrap() > 0);
+    fn reported_free_disk_space_is_positive() {
+        assert!(open_temp_dir().1.free_bytes().unwrap() > 0);
     }
 }

@@ -1,11 +1,12 @@
-//! Encryption at rest: what clients wrote is encrypted before it reaches the data directory.
+//! Encryption at rest: user data is encrypted before it reaches the data directory.
 //!
-//! Each piece (a commit of the log, a hint, a row of the engine) is encrypted by itself, with a
-//! random nonce (`crate::sealing`), whatever was cut off, copied or put back. A piece is bound to
-//! its place: it cannot be read elsewhere.
+//! Each unit of data (a WAL commit, a hint or an engine row) is encrypted separately with a random
+//! nonce (see `crate::sealing`), so truncating, copying or restoring files cannot cause nonce
+//! reuse. The unit's location is passed as associated data (AAD), so it cannot be decrypted
+//! anywhere else.
 //!
 //! ```text
-//! encrypted bytes | tag [16] | nonce [24] | number of the data key u32
+//! ciphertext | tag [16] | nonce [24] | data key index u32
 //! ```
 
 use std::collections::BTreeSet;
@@ -16,21 +17,24 @@ use bytes::Bytes;
 use parking_lot::RwLock;
 
 use crate::protocol::message::Page;
-use crate::sealing::{KEY_BYTES, NONCE_BYTES, Seal, TAG_BYTES};
-use crate::storage::engine::{Change, Engine, EngineError, EngineStats};
+use crate::sealing::{KEY_BYTES, MessageKey, NONCE_BYTES, TAG_BYTES};
+use crate::storage::engine::{Engine, EngineError, EngineStats, RowChange};
 use crate::storage::record_codec::FORMAT_ENCRYPTED;
-use crate::types::{Key, KeyspaceId, Lsn, Place, random_bytes};
+use crate::types::{Key, KeyspaceId, KeyspacePartition, Lsn, random_bytes};
 
-pub(super) const ADDED_BYTES: usize = TAG_BYTES + NONCE_BYTES + NUMBER_BYTES;
-const NUMBER_BYTES: usize = 4;
+/// The number of bytes that encryption adds to a plaintext.
+pub(super) const ENCRYPTION_OVERHEAD_BYTES: usize = TAG_BYTES + NONCE_BYTES + KEY_INDEX_BYTES;
+const KEY_INDEX_BYTES: usize = 4;
 
-/// Makes random numbers that nobody can foresee.
-pub type Random = Arc<dyn Fn() -> u64 + Send + Sync>;
+/// A source of cryptographically secure random numbers.
+pub type RandomSource = Arc<dyn Fn() -> u64 + Send + Sync>;
 
-/// Encrypts with its last key, and decrypts with any. None may go.
+/// Encrypts and decrypts stored data with a list of data keys. It encrypts with the newest key and
+/// decrypts with any of them. A key must never be removed, because each ciphertext refers to its
+/// key by index.
 pub struct Cipher {
     pub(super) keys: RwLock<Vec<[u8; KEY_BYTES]>>,
-    pub(super) random: Random,
+    pub(super) random: RandomSource,
 }
 
 impl fmt::Debug for Cipher {
@@ -40,84 +44,89 @@ impl fmt::Debug for Cipher {
 }
 
 impl Cipher {
-    /// A cipher with these keys. It has to get one before it encrypts anything.
-    pub(super) fn new(keys: &[[u8; KEY_BYTES]], random: &Random) -> Cipher {
+    /// Creates a cipher with the given keys. It needs at least one key before it can encrypt.
+    pub(super) fn new(keys: &[[u8; KEY_BYTES]], random: &RandomSource) -> Cipher {
         Cipher { keys: RwLock::new(keys.to_vec()), random: Arc::clone(random) }
     }
 
-    /// Encrypts what `buffer` holds from `from` on, and appends what it takes to decrypt it there.
-    pub(super) fn encrypt(&self, place: &[u8], buffer: &mut Vec<u8>, from: usize) {
+    /// Encrypts `buffer[from..]` in place and appends the tag, the nonce and the key index.
+    pub(super) fn encrypt(&self, aad: &[u8], buffer: &mut Vec<u8>, from: usize) {
         let nonce = random_bytes(&*self.random);
         let keys = self.keys.read();
-        let (key, number) = (keys.last())
+        let (key, key_index) = (keys.last())
             .zip(u32::try_from(keys.len() - 1).ok())
-            .expect("invariant: a cipher has a key, and gets few more in a day");
-        Seal::of(key, &nonce).close(place, buffer, from);
+            .expect("invariant: a cipher has at least one key and fewer than 2^32");
+        MessageKey::derive(key, &nonce).seal(aad, buffer, from);
         buffer.extend_from_slice(&nonce);
-        buffer.extend_from_slice(&number.to_le_bytes());
+        buffer.extend_from_slice(&key_index.to_le_bytes());
     }
 
-    /// The bytes that were encrypted for this place; `None` for any others.
-    pub(super) fn decrypt(&self, place: &[u8], encrypted: &[u8]) -> Option<Vec<u8>> {
-        let (rest, number) = encrypted.split_last_chunk::<NUMBER_BYTES>()?;
+    /// Decrypts `encrypted`. Returns `None` unless it is intact and was encrypted with the same
+    /// `aad`.
+    pub(super) fn decrypt(&self, aad: &[u8], encrypted: &[u8]) -> Option<Vec<u8>> {
+        let (rest, key_index) = encrypted.split_last_chunk::<KEY_INDEX_BYTES>()?;
         let (sealed, nonce) = rest.split_last_chunk::<NONCE_BYTES>()?;
-        let key = *self.keys.read().get(u32::from_le_bytes(*number) as usize)?;
-        Seal::of(&key, nonce).open(place, sealed)
+        let key = *self.keys.read().get(u32::from_le_bytes(*key_index) as usize)?;
+        MessageKey::derive(&key, nonce).open(aad, sealed)
     }
 }
 
-/// An engine whose values are encrypted; it orders rows by their keys, which stay readable.
+/// An engine wrapper that encrypts values. Keys stay in plaintext because the engine sorts by them.
 ///
-/// A value that was stored in clear is read as it is. So is one that cannot be decrypted: whoever
-/// reads the record in it finds it damaged.
+/// Reads return a value unchanged if it was stored in plaintext. They also return a value unchanged
+/// if it cannot be decrypted, and the record decoder then reports it as corrupt.
 pub(crate) struct EncryptedEngine {
     pub(crate) engine: Arc<dyn Engine>,
     pub(crate) cipher: Arc<Cipher>,
 }
 
 impl EncryptedEngine {
-    fn encrypt(&self, change: &Change) -> Change {
+    fn encrypt_row_change(&self, change: &RowChange) -> RowChange {
         let value = change.value.as_ref().map(|value| {
-            let mut bytes = Vec::with_capacity(1 + value.len() + ADDED_BYTES);
+            let mut bytes = Vec::with_capacity(1 + value.len() + ENCRYPTION_OVERHEAD_BYTES);
             bytes.push(FORMAT_ENCRYPTED);
             bytes.extend_from_slice(value);
-            self.cipher.encrypt(&place(change.keyspace, &change.key), &mut bytes, 1);
+            self.cipher.encrypt(&row_associated_data(change.keyspace, &change.key), &mut bytes, 1);
             Bytes::from(bytes)
         });
-        Change { value, key: change.key.clone(), ..*change }
+        RowChange { value, key: change.key.clone(), ..*change }
     }
 
-    fn decrypt(&self, keyspace: KeyspaceId, key: &Key, stored: Bytes) -> Bytes {
+    fn decrypt_stored_value(&self, keyspace: KeyspaceId, key: &Key, stored: Bytes) -> Bytes {
         let encrypted = stored.strip_prefix(&[FORMAT_ENCRYPTED]);
-        let decrypted = encrypted.and_then(|it| self.cipher.decrypt(&place(keyspace, key), it));
+        let decrypted = encrypted.and_then(|ciphertext| {
+            self.cipher.decrypt(&row_associated_data(keyspace, key), ciphertext)
+        });
         decrypted.map_or(stored, Bytes::from)
     }
 }
 
-fn place(keyspace: KeyspaceId, key: &Key) -> Vec<u8> {
+/// Returns the associated data that binds a ciphertext to its row.
+fn row_associated_data(keyspace: KeyspaceId, key: &Key) -> Vec<u8> {
     [&b"row"[..], &keyspace.0.to_le_bytes(), key.as_bytes()].concat()
 }
 
 impl Engine for EncryptedEngine {
-    fn apply(&self, batch: &[Change], last_lsn: Lsn) -> Result<(), EngineError> {
-        let batch: Vec<Change> = batch.iter().map(|change| self.encrypt(change)).collect();
+    fn apply(&self, batch: &[RowChange], last_lsn: Lsn) -> Result<(), EngineError> {
+        let batch: Vec<RowChange> =
+            batch.iter().map(|change| self.encrypt_row_change(change)).collect();
         self.engine.apply(&batch, last_lsn)
     }
 
-    fn get(&self, place: Place, key: &Key) -> Result<Option<Bytes>, EngineError> {
-        let stored = self.engine.get(place, key)?;
-        Ok(stored.map(|stored| self.decrypt(place.0, key, stored)))
+    fn get(&self, location: KeyspacePartition, key: &Key) -> Result<Option<Bytes>, EngineError> {
+        let stored = self.engine.get(location, key)?;
+        Ok(stored.map(|stored| self.decrypt_stored_value(location.0, key, stored)))
     }
 
     fn scan(
         &self,
-        place: Place,
+        location: KeyspacePartition,
         after: Option<&Key>,
-        rows_max: usize,
+        max_rows: usize,
     ) -> Result<Page<Bytes>, EngineError> {
-        let mut page = self.engine.scan(place, after, rows_max)?;
+        let mut page = self.engine.scan(location, after, max_rows)?;
         for (key, value) in &mut page.rows {
-            *value = self.decrypt(place.0, key, std::mem::take(value));
+            *value = self.decrypt_stored_value(location.0, key, std::mem::take(value));
         }
         Ok(page)
     }
@@ -138,16 +147,20 @@ impl Engine for EncryptedEngine {
         self.engine.applied_lsn()
     }
 
-    fn is_unsettled(&self) -> bool {
-        self.engine.is_unsettled()
+    fn is_dirty(&self) -> bool {
+        self.engine.is_dirty()
     }
 
-    fn may_wait(&self, place: Place, key: &Key) -> bool {
-        self.engine.may_wait(place, key)
+    fn lookup_may_block(&self, location: KeyspacePartition, key: &Key) -> bool {
+        self.engine.lookup_may_block(location, key)
     }
 
-    fn delete_partition(&self, place: Place, rows_max: usize) -> Result<bool, EngineError> {
-        self.engine.delete_partition(place, rows_max)
+    fn delete_partition(
+        &self,
+        location: KeyspacePartition,
+        max_rows: usize,
+    ) -> Result<bool, EngineError> {
+        self.engine.delete_partition(location, max_rows)
     }
 
     fn checkpoint(&self) -> Result<(), EngineError> {

@@ -1,11 +1,12 @@
-//! The seam to the table that keeps rows on disk.
+//! The interface to the storage engine, which keeps rows on disk.
 //!
-//! An engine is fed in log order by one caller and need not be durable between checkpoints: the
-//! write-ahead log holds everything since the last one. It stores bytes; records, versions and
-//! checksums are the business of [`crate::storage::store`].
+//! Writes go to the WAL first. A single caller later flushes them to the engine, in WAL order. The
+//! engine only has to make them durable at a checkpoint, because everything since the last
+//! checkpoint can be replayed from the WAL. Engines store opaque bytes. Record encoding, versions
+//! and checksums are handled by [`crate::storage::store`].
 
 pub(crate) mod guard;
-mod notes;
+mod markers;
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -13,133 +14,146 @@ use std::path::PathBuf;
 use bytes::Bytes;
 
 use crate::protocol::message::Page;
-use crate::types::{Key, KeyspaceId, Lsn, PartitionId, Place};
+use crate::types::{Key, KeyspaceId, KeyspacePartition, Lsn, PartitionId};
 
-/// A page ends once its values reach this many bytes, however many rows were asked for: 256 rows
-/// of the largest values would be 256 MiB.
-pub(crate) const PAGE_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// A scan ends its page once the values in the page reach this total size, even if more rows were
+/// requested. Without this limit, a page of 256 maximum-size rows would take 256 MiB.
+pub(crate) const MAX_PAGE_BYTES: usize = 4 * 1024 * 1024;
 
-/// Why an engine did not do what it was asked.
+/// An error returned by a storage engine.
 #[derive(Debug, thiserror::Error)]
 pub enum EngineError {
-    /// The engine's own failure; after one of these nothing that it holds may be trusted to
-    /// become durable.
-    #[error("engine failed while it {during}: {detail}")]
+    /// An operation failed. After this error, no pending change can be trusted to become durable.
+    #[error("storage engine failed while {during}: {detail}")]
     Failed {
-        /// The operation during which it failed, as a verb in the past tense.
+        /// The operation that failed, as a gerund phrase such as "reading a row".
         during: &'static str,
-        /// Its own words.
+        /// The underlying error message.
         detail: String,
     },
-    /// The engine's data contradicts itself.
-    #[error("engine holds damaged data: {detail}")]
-    Damaged {
-        /// The contradiction.
+    /// The engine's data is inconsistent.
+    #[error("storage engine is corrupt: {detail}")]
+    Corrupt {
+        /// A description of the corruption.
         detail: String,
     },
-    /// A row was to be stored in a keyspace that was not made.
-    #[error("engine has no keyspace {}", keyspace.0)]
+    /// A batch contained a row for a keyspace that has not been created.
+    #[error("keyspace {} does not exist in the storage engine", keyspace.0)]
     UnknownKeyspace {
-        /// The one that was named.
+        /// The missing keyspace.
         keyspace: KeyspaceId,
     },
 }
 
-/// One change of a batch: later changes of a batch win over earlier ones.
+/// A write or delete of one row. Within a batch, later changes override earlier ones.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Change {
+pub struct RowChange {
     /// The keyspace of the row.
     pub keyspace: KeyspaceId,
-    /// The partition of its key.
+    /// The partition that the key belongs to.
     pub partition: PartitionId,
-    /// Its key.
+    /// The user key.
     pub key: Key,
-    /// The bytes to store; `None` removes the row.
+    /// The bytes to store, or `None` to remove the row.
     pub value: Option<Bytes>,
 }
 
-/// Sizes and counts that an engine reports.
+/// Statistics reported by an engine.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct EngineStats {
-    /// Bytes that its files take on disk; 0 in memory.
+    /// The size of the engine's files. 0 for the in-memory engine.
     pub disk_bytes: u64,
-    /// Bytes among those that new rows can take without the files growing, at least; 0 in memory.
+    /// A lower bound on the part of `disk_bytes` that new rows can reuse without growing the files.
+    /// 0 for the in-memory engine.
     pub reusable_bytes: u64,
-    /// The least reserve of the disk with which it can be stopped before the disk is full.
-    pub reserve_bytes_min: u64,
-    /// Durable checkpoints since it was opened.
+    /// The minimum free disk space that this engine needs. The node keeps at least this much in
+    /// reserve, even if the configured disk reserve is smaller.
+    pub min_reserve_bytes: u64,
+    /// The number of checkpoints completed since the engine was opened.
     pub checkpoints: u64,
-    /// How often it was helped on because a call took long; 0 in memory.
-    pub nudges: u64,
-    /// Merges of its tables since it was opened; 0 if it has none.
-    pub merges: u64,
-    /// Bytes that the disk lacks for a merge that is due; 0 if it lacks none.
-    pub room_lacking_bytes: u64,
-    /// Reads that its cache of rows has answered; 0 if it has none.
+    /// The number of times that the engine's watchdog tried to unblock a call that was stuck in the
+    /// engine. 0 for the in-memory engine.
+    pub stalls: u64,
+    /// The number of compactions since the engine was opened. 0 if it does not compact.
+    pub compactions: u64,
+    /// How many more bytes of free disk space a pending compaction needs before it can run, or 0 if
+    /// there is enough free space.
+    pub compaction_shortfall_bytes: u64,
+    /// The number of row cache hits. 0 if the engine has no row cache.
     pub cache_hits: u64,
-    /// Reads that this cache could not answer.
+    /// The number of row cache misses.
     pub cache_misses: u64,
 }
 
-/// A damaged directory that was set aside. A node that sees this must refill from its replicas
-/// before it counts as one.
+/// Describes a corrupt engine directory. The directory was renamed so that the node could start
+/// with an empty engine. The node does not count toward read quorums again until it has copied its
+/// data back from other replicas.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Quarantine {
-    /// Where it is now.
+pub struct QuarantinedEngineDir {
+    /// The new path of the directory.
     pub path: PathBuf,
-    /// The damage that was found.
+    /// A description of the corruption.
     pub reason: String,
 }
 
-/// A table of rows, by keyspace, partition and key. A keyspace that was not made reads as empty.
+/// An ordered store of rows, addressed by keyspace, partition and key. A keyspace that does not
+/// exist reads as empty.
 pub trait Engine: Send + Sync {
-    /// Makes a keyspace; making one that exists does nothing.
+    /// Creates a keyspace. Does nothing if it already exists.
     fn create_keyspace(&self, keyspace: KeyspaceId) -> Result<(), EngineError>;
 
-    /// The keyspaces that were made and not dropped.
+    /// Returns the keyspaces that exist.
     fn keyspaces(&self) -> BTreeSet<KeyspaceId>;
 
-    /// Drops a keyspace and its rows; dropping one that does not exist does nothing. May block for
-    /// long; other keyspaces are served meanwhile. Not to be called while another call makes the
-    /// same keyspace.
+    /// Drops a keyspace and its rows. Does nothing if it does not exist.
+    ///
+    /// This may block for a long time, but other keyspaces remain available. It must not run
+    /// concurrently with the creation of the same keyspace.
     fn drop_keyspace(&self, keyspace: KeyspaceId) -> Result<(), EngineError>;
 
-    /// Applies changes in order, visible on return and not yet durable, and notes that everything
-    /// up to `last_lsn` has been applied. Applying a batch again changes nothing. After an error
-    /// part of the batch may have been applied.
-    fn apply(&self, batch: &[Change], last_lsn: Lsn) -> Result<(), EngineError>;
+    /// Applies `batch` in order and records that everything up to `last_lsn` has been applied.
+    ///
+    /// The changes are visible on return but not yet durable. Applying a batch is idempotent. After
+    /// an error, part of the batch may have been applied.
+    fn apply(&self, batch: &[RowChange], last_lsn: Lsn) -> Result<(), EngineError>;
 
-    /// The highest `last_lsn` that was applied; after a crash, at least that of the last
-    /// checkpoint.
+    /// Returns the WAL position (LSN) up to which changes have been applied: the highest `last_lsn`
+    /// passed to [`Engine::apply`]. After a crash it may be lower than before, but never lower than
+    /// at the last checkpoint.
     fn applied_lsn(&self) -> Lsn;
 
-    /// The bytes stored for a key.
-    fn get(&self, place: Place, key: &Key) -> Result<Option<Bytes>, EngineError>;
+    /// Returns the bytes stored under `key`.
+    fn get(&self, location: KeyspacePartition, key: &Key) -> Result<Option<Bytes>, EngineError>;
 
-    /// Whether it has changes that no checkpoint has made durable.
-    fn is_unsettled(&self) -> bool;
+    /// Returns whether there are changes that no checkpoint has made durable yet.
+    fn is_dirty(&self) -> bool;
 
-    /// Whether [`Engine::get`] of this key is likely to wait for the disk now.
-    fn may_wait(&self, place: Place, key: &Key) -> bool;
+    /// Returns whether [`Engine::get`] for this key is currently likely to block on disk I/O.
+    fn lookup_may_block(&self, location: KeyspacePartition, key: &Key) -> bool;
 
-    /// Rows of a partition above `after`, in key order, at most `rows_max` (at least one).
+    /// Returns up to `max_rows` rows of a partition after the key `after`, in key order. A
+    /// `max_rows` of 0 is treated as 1.
     fn scan(
         &self,
-        place: Place,
+        location: KeyspacePartition,
         after: Option<&Key>,
-        rows_max: usize,
+        max_rows: usize,
     ) -> Result<Page<Bytes>, EngineError>;
 
-    /// Removes up to `rows_max` rows of a partition; true once none are left.
-    fn delete_partition(&self, place: Place, rows_max: usize) -> Result<bool, EngineError>;
+    /// Removes up to `max_rows` rows of a partition. Returns `true` once the partition is empty.
+    fn delete_partition(
+        &self,
+        location: KeyspacePartition,
+        max_rows: usize,
+    ) -> Result<bool, EngineError>;
 
-    /// Makes everything applied so far survive a power loss. Blocks for tens of milliseconds.
+    /// Makes everything applied so far durable. Blocks for tens of milliseconds.
     ///
     /// # Errors
-    /// [`EngineError::Failed`]: the engine must not be used again by this process.
+    /// After [`EngineError::Failed`], this process must not use the engine again.
     fn checkpoint(&self) -> Result<(), EngineError>;
 
-    /// Sizes and counts for metrics.
+    /// Returns statistics for metrics.
     fn stats(&self) -> EngineStats;
 }
 

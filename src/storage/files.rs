@@ -1,8 +1,8 @@
-//! The seam to the disk for everything that is not the engine: one flat directory of files.
+//! The file system interface for the files in a data directory, such as the WAL. The storage engine
+//! accesses its own files directly and does not use it.
 //!
-//! Names are relative to the directory that the implementation was made for and may contain one
-//! level of folder (`wal/0000000000000001.log`), which is made when a file is created in it.
-//! Errors are those of the operating system.
+//! File names are relative to the root directory. They may contain one level of subdirectory
+//! (`wal/0000000000000001.log`), which is created on demand. Errors are operating system errors.
 
 use std::io;
 use std::sync::Arc;
@@ -12,23 +12,26 @@ use crate::storage::encryption::Cipher;
 #[cfg(test)]
 pub(crate) mod testing;
 
-/// An open file, read and written at offsets.
+/// An open file that supports positional reads and writes.
 pub trait FileHandle: Send + Sync {
-    /// Fills `buffer` from `offset`; fewer bytes only at the end of the file.
+    /// Reads into `buffer` at `offset` and returns the number of bytes read. Reads are short only
+    /// at the end of the file.
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<usize>;
 
-    /// Writes all of `bytes` at `offset`; not durable before [`FileHandle::sync_data`]. After an
-    /// error part of the bytes may have been written.
+    /// Writes all of `bytes` at `offset`. The data is not durable until [`FileHandle::sync_data`]
+    /// returns. After an error, some of the bytes may have been written.
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()>;
 
-    /// Makes all bytes written so far survive a power loss (`fdatasync`). After an error nothing
-    /// may be assumed of what was written since the last success, and a second call proves nothing.
+    /// Makes all previous writes durable (`fdatasync`).
+    ///
+    /// After an error, the state of everything written since the last successful sync is unknown,
+    /// even if a retry succeeds.
     fn sync_data(&self) -> io::Result<()>;
 
-    /// Bytes in the file.
+    /// Returns the size of the file.
     fn size_bytes(&self) -> io::Result<u64>;
 
-    /// All bytes of the file.
+    /// Reads the entire file.
     fn read_all(&self) -> io::Result<Vec<u8>> {
         let mut bytes = vec![0; usize::try_from(self.size_bytes()?).map_err(io::Error::other)?];
         let read = self.read_at(0, &mut bytes)?;
@@ -36,50 +39,54 @@ pub trait FileHandle: Send + Sync {
         Ok(bytes)
     }
 
-    /// Cuts or extends the file.
+    /// Truncates or extends the file.
     fn set_len(&self, bytes: u64) -> io::Result<()>;
 }
 
-/// A directory of files.
+/// Access to the files in one directory tree. It is a trait so that tests can replace the real disk
+/// with a simulated one.
 pub trait Files: Send + Sync {
-    /// Names in a folder, sorted; empty when the folder does not exist.
-    fn list(&self, folder: &str) -> io::Result<Vec<String>>;
+    /// Returns the sorted file names in a subdirectory, or an empty list if it does not exist.
+    fn list(&self, dir: &str) -> io::Result<Vec<String>>;
 
-    /// Opens a file for reading and writing; `NotFound` if it does not exist.
+    /// Opens a file for reading and writing. Fails with `NotFound` if it does not exist.
     fn open(&self, name: &str) -> io::Result<Box<dyn FileHandle>>;
 
-    /// Makes a new file, and its folder; `AlreadyExists` if it is not new.
+    /// Creates a file and, if needed, its subdirectory. Fails with `AlreadyExists` if the file
+    /// exists.
     fn create(&self, name: &str) -> io::Result<Box<dyn FileHandle>>;
 
     /// Removes a file.
     fn remove(&self, name: &str) -> io::Result<()>;
 
-    /// Renames a file over another, atomically.
+    /// Atomically renames a file, replacing any existing file at `to`.
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
 
-    /// Makes the creations, renames and removals in a folder survive a power loss.
-    fn sync_folder(&self, folder: &str) -> io::Result<()>;
+    /// Makes the creations, renames and removals in a subdirectory durable.
+    fn sync_dir(&self, dir: &str) -> io::Result<()>;
 
-    /// Bytes that the file system still has for an ordinary user.
+    /// Returns the free space available to unprivileged users.
     fn free_bytes(&self) -> io::Result<u64>;
 
-    /// Encrypts what clients wrote before it is written here; `None` to write it in clear.
+    /// Returns the cipher for user data written here, or `None` if it is stored in plaintext.
     fn cipher(&self) -> Option<&Arc<Cipher>> {
         None
     }
 }
 
-/// Replaces a file of the top folder, or makes it: written beside, synced, renamed. Durable on
-/// return; after an error the former one is there, or this one.
-pub(crate) fn replace(files: &dyn Files, name: &str, bytes: &[u8]) -> io::Result<()> {
-    let beside = format!("{name}.new");
-    match files.remove(&beside) {
+/// Atomically creates or replaces a file in the root directory by writing, syncing and renaming a
+/// temporary file.
+///
+/// The file is durable on return. After an error, it has either its old or its new contents.
+pub(crate) fn replace_atomically(files: &dyn Files, name: &str, bytes: &[u8]) -> io::Result<()> {
+    let temp_name = format!("{name}.new");
+    match files.remove(&temp_name) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
     }
-    let file = files.create(&beside)?;
+    let file = files.create(&temp_name)?;
     file.write_at(0, bytes)?;
     file.sync_data()?;
-    files.rename(&beside, name)?;
-    files.sync_folder("")
+    files.rename(&temp_name, name)?;
+    files.sync_dir("")
 }

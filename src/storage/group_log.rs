@@ -1,125 +1,138 @@
-//! Mirror of the `GroupRecord`s that the write-ahead log holds of each Raft group.
+//! An in-memory mirror of the Raft logs that are stored in the WAL as `GroupRecord`s.
 //!
-//! Entries, votes and starts of groups live in the log alone; no engine takes them over. So the
-//! log's oldest segments may only go once what they hold of groups stands in newer ones as well.
-//! The mirror knows from which record on each group's log can be read back whole, and makes the
-//! records that say it anew ([`GroupLogs::overdue`]).
+//! Raft entries, votes and log starts are stored only in the WAL and are never flushed to the
+//! engine. An old WAL segment can therefore be deleted only after the Raft state in it has been
+//! rewritten to a newer segment. The mirror tracks the oldest LSN that each group needs, and
+//! produces the records for the rewrite ([`GroupLogs::records_to_rewrite`]).
 //!
-//! Once older segments are gone, the log begins in the middle of some groups' histories. What it
-//! says of a group before the group *stands* (`GroupChange::Standing`) is of no use then, and
-//! not needed: the segments were only dropped because the group stands later on. While the log is
-//! recovered, such records are passed over, and [`GroupLogs::recovered`] is an error if one of
-//! their groups does not stand by then. From where a group stands, every record must fit.
+//! A *base* record (`GroupChange::Base`) starts a complete copy of a group's Raft log, from which
+//! the log can be reconstructed without any earlier record.
 //!
-//! Invariant: dropping the log through an LSN for which nothing is overdue leaves a log that gives
-//! back the same. A crash between the two is harmless, since what is carried over changes nothing
-//! in a log that is known.
+//! Once old segments are deleted, the WAL starts in the middle of some groups' histories. Records
+//! that precede a group's base record are then unusable. They are also unnecessary, because the
+//! segments were deleted only after a later base was written. Recovery skips such records, and
+//! [`GroupLogs::finish_recovery`] fails if one of their groups has no base by the end. From the
+//! base onward, every record must be consistent with the previous ones.
 //!
-//! Caveat: a group all of whose records are missing is not known to be missing; that the log as a
-//! whole begins and ends where it should is for the log's own recovery to say.
+//! Invariant: truncating the WAL through an LSN for which nothing needs rewriting does not change
+//! the recovered state. A crash between the rewrite and the truncation is harmless, because a
+//! rewrite only repeats the existing log.
+//!
+//! Limitation: the mirror cannot detect a group whose records are all missing. WAL recovery is
+//! responsible for checking that the WAL starts and ends where it should.
 
-mod held;
+mod replica_log;
 
 use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
 
-use self::held::{GroupLogError, Held};
+use self::replica_log::{GroupLogError, ReplicaLog};
 use crate::protocol::raft::entry::{Entry, HardState, LogPosition, LogStart};
-use crate::storage::wal::{GroupChange, GroupRecord, LogRecord, Wal, WalError};
+use crate::storage::wal::{GroupChange, GroupRecord, Wal, WalError, WalRecord};
 use crate::types::{GroupId, LogIndex, Lsn, ReplicaId};
 
-/// Records of entries that are carried over have at most this many bytes, unless a single entry
-/// has more.
-pub const CARRIED_RECORD_BYTES_MAX: usize = 256 << 10;
+/// The maximum size of one WAL record when a Raft log is rewritten to a newer WAL segment. A record
+/// is larger only if it holds a single Raft entry that exceeds this size.
+pub const MAX_REWRITE_RECORD_BYTES: usize = 256 << 10;
 
-/// Once this many bytes are to be carried over, other groups wait for the next turn: commits of
-/// others wait meanwhile.
-const OVERDUE_BYTES_ENOUGH: usize = 1 << 20;
+/// Target size of one WAL commit that rewrites Raft logs to a newer segment. Once a batch reaches
+/// this size, the remaining groups wait for the next batch. This bounds how long other commits are
+/// blocked.
+const REWRITE_BATCH_BYTES: usize = 1 << 20;
 
-/// The state that a replica of a group remembers.
+/// The persistent Raft state of one replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoredLog {
-    /// The replica.
+    /// The replica that owns the log.
     pub replica: ReplicaId,
-    /// Its hard state.
+    /// The term, vote and commit index.
     pub hard_state: HardState,
-    /// Where its log begins.
+    /// The position and membership at which the log starts.
     pub start: LogStart,
-    /// The entries behind that, without a gap.
+    /// The contiguous entries after `start`.
     pub entries: Vec<Entry>,
 }
 
 impl StoredLog {
-    /// Where the last entry stands; the start if there is none.
-    pub fn last(&self) -> LogPosition {
+    /// Returns the position of the last entry, or the log start if there are no entries.
+    pub fn last_position(&self) -> LogPosition {
         self.entries.last().map_or(self.start.position, Entry::position)
     }
 
-    /// Where the entry of an index stands, if it is held or the log begins behind it.
+    /// Returns the term and index of the entry at `index`, or `None` unless that entry is in the
+    /// log or is the log's start position.
     pub fn position_at(&self, index: LogIndex) -> Option<LogPosition> {
         match index.0.checked_sub(self.start.position.index.0)? {
             0 => Some(self.start.position),
-            behind => self.entries.get(behind as usize - 1).map(Entry::position),
+            offset => self.entries.get(offset as usize - 1).map(Entry::position),
         }
     }
 }
 
-/// The state of every group, as the log holds it.
+/// The Raft state of every local group, as stored in the WAL.
 #[derive(Debug)]
 pub struct GroupLogs {
-    groups: BTreeMap<GroupId, Known>,
-    /// True until the log has been read to its end: its beginning may lie within histories.
+    groups: BTreeMap<GroupId, GroupLogState>,
+    /// True until the WAL has been fully replayed. During replay, a group's records are skipped if
+    /// they come before its base record. The base record starts a complete copy of the group's log.
     recovering: bool,
 }
 
-/// A group's replica, as far as its log is known.
+/// The in-memory copy of one group's Raft log, as it is stored in the WAL.
 #[derive(Debug)]
-struct Known {
+struct GroupLogState {
     replica: ReplicaId,
-    /// `None` where the records before may be gone.
-    held: Option<Held>,
-    /// The log as it is told anew, with the last index that is to be told.
-    told: Option<(Held, LogIndex)>,
+    /// The group's Raft log. During recovery, this is `None` until a complete copy of the log has
+    /// been replayed from the WAL.
+    current: Option<ReplicaLog>,
+    /// Set while a new copy of the log is being written to the WAL. The copy allows older WAL
+    /// segments to be deleted. Holds the part copied so far, and the index of the last entry to
+    /// copy.
+    rewrite: Option<(ReplicaLog, LogIndex)>,
 }
 
 impl GroupLogs {
-    /// Knows nothing yet; the records of the log are to be told next, oldest first.
-    pub fn recovering() -> Self {
+    /// Creates an empty in-memory copy of the Raft logs, in recovery mode. The caller must then
+    /// pass the WAL's records to [`GroupLogs::apply_record`], oldest first.
+    pub fn new_for_recovery() -> Self {
         GroupLogs { groups: BTreeMap::new(), recovering: true }
     }
 
-    /// Ends the recovery: from now on every record must fit.
+    /// Ends recovery. From now on, every record must be consistent with the previous ones.
     ///
     /// # Errors
-    /// When there are records of a group and it cannot be told from them how it stands.
-    pub fn recovered(&mut self) -> Result<(), GroupLogError> {
-        for (&group, &Known { replica, ref held, ref told }) in &self.groups {
-            match (held, told) {
+    /// Returns an error if a group has records but its log cannot be reconstructed from them.
+    pub fn finish_recovery(&mut self) -> Result<(), GroupLogError> {
+        for (&group, &GroupLogState { replica, ref current, ref rewrite }) in &self.groups {
+            match (current, rewrite) {
                 (Some(_), _) => {}
                 (None, Some(_)) => return Err(GroupLogError::Incomplete { group, replica }),
-                (None, None) => return Err(GroupLogError::NoBeginning { group, replica }),
+                (None, None) => return Err(GroupLogError::MissingBase { group, replica }),
             }
         }
         self.recovering = false;
         Ok(())
     }
 
-    /// Takes note of a record that the log holds durably at `lsn`. Records are told once each, in
-    /// the log's order.
+    /// Applies a record that is durable in the WAL at `lsn`. Each record must be applied once, in
+    /// WAL order.
     ///
     /// # Errors
-    /// When the record does not fit those before it; it is then ignored, and the log must not be
-    /// relied on.
-    pub fn on_record(&mut self, lsn: Lsn, record: &GroupRecord) -> Result<(), GroupLogError> {
+    /// Returns an error if the record is inconsistent with the previous ones. The record is then
+    /// ignored, and the WAL must no longer be trusted.
+    pub fn apply_record(&mut self, lsn: Lsn, record: &GroupRecord) -> Result<(), GroupLogError> {
         let GroupRecord { group, replica, ref change } = *record;
-        let begins = matches!(change, GroupChange::Standing { .. });
-        match self.groups.get(&group).map(|known| known.replica) {
-            Some(held) if held != replica => {
-                return Err(GroupLogError::OtherReplica { group, held, got: replica });
+        let is_base = matches!(change, GroupChange::Base { .. });
+        // Validate the record. A group has only one local replica at a time, so the replica ID must
+        // match. After recovery, the first record of a new group must be a `GroupChange::Base`
+        // record, which starts its log.
+        match self.groups.get(&group).map(|mirrored| mirrored.replica) {
+            Some(current) if current != replica => {
+                return Err(GroupLogError::WrongReplica { group, expected: current, got: replica });
             }
-            None if !begins && !self.recovering => {
-                return Err(GroupLogError::NoBeginning { group, replica });
+            None if !is_base && !self.recovering => {
+                return Err(GroupLogError::MissingBase { group, replica });
             }
             _ => {}
         }
@@ -127,140 +140,169 @@ impl GroupLogs {
             self.groups.remove(&group);
             return Ok(());
         }
-        let unknown = Known { replica, held: None, told: None };
-        let known = self.groups.entry(group).or_insert(unknown);
-        match (change, &mut known.held, &mut known.told) {
-            (GroupChange::Standing { hard_state, start, last }, _, told) => {
-                *told = Some((Held::new((group, replica), lsn, *hard_state, start), *last));
+        let empty = GroupLogState { replica, current: None, rewrite: None };
+        let mirrored = self.groups.entry(group).or_insert(empty);
+        match (change, &mut mirrored.current, &mut mirrored.rewrite) {
+            // A base record starts a new, complete copy of the log (a rewrite). The current log
+            // stays in effect until all entries of the new copy have been applied.
+            (GroupChange::Base { hard_state, start, last }, _, rewrite) => {
+                *rewrite = Some((ReplicaLog::new(group, replica, lsn, *hard_state, start), *last));
             }
-            (GroupChange::Carried(entries), _, Some((told, _))) => told.append(entries)?,
-            (GroupChange::Carried(_), Some(held), None) => return Err(held.contradiction()),
-            (_, Some(held), told) => {
-                held.on_change(change)?;
-                // What has been told of a log that changes since was told in vain.
-                *told = None;
+            // `BaseEntries` records carry the entries of a new copy of the log, so they are valid
+            // only after the `Base` record that started the copy.
+            (GroupChange::BaseEntries(entries), _, Some((rewrite, _))) => {
+                rewrite.append(entries)?
             }
-            // The records before it are gone, or a crash cut short what was carried over, which
-            // dropped nothing: either the group stands later on, or this recovery ends with an
-            // error.
-            (_, None, told) if self.recovering => *told = None,
+            (GroupChange::BaseEntries(_), Some(current), None) => {
+                return Err(current.contradiction_error());
+            }
+            (_, Some(current), rewrite) => {
+                current.apply_change(change)?;
+                // The log has changed, so discard any unfinished copy of it, which is now out of
+                // date.
+                *rewrite = None;
+            }
+            // Recovery found a change to a group whose log is not known yet. Either the WAL
+            // segments with the group's earlier records were deleted, or a crash interrupted a
+            // rewrite of its log. Skip the record, because a complete copy of the log should
+            // follow. If none does, `finish_recovery` fails.
+            (_, None, rewrite) if self.recovering => *rewrite = None,
             _ => return Err(GroupLogError::Incomplete { group, replica }),
         }
-        known.take_over()
+        mirrored.finish_rewrite()
     }
 
-    /// How the log of a group stands, if it has a replica here.
-    pub fn restored(&self, group: GroupId) -> Option<&StoredLog> {
-        self.groups.get(&group)?.held.as_ref().map(|held| &held.log)
+    /// Returns the log of `group`, if it has a local replica.
+    pub fn get(&self, group: GroupId) -> Option<&StoredLog> {
+        self.groups.get(&group)?.current.as_ref().map(|current| &current.log)
     }
 
-    /// The groups that have a replica here.
+    /// Returns the groups that have a local replica.
     pub fn groups(&self) -> impl Iterator<Item = GroupId> {
         self.groups.keys().copied()
     }
 
-    /// Records to append before the log may be dropped through that LSN. One call returns those of
-    /// some groups, each group whole, for one commit. The caller asks and appends until none is
-    /// returned, with no other record of a group in between. No record has more than
-    /// `record_bytes_max` bytes unless a single entry has.
-    pub fn overdue(&self, through: Lsn, record_bytes_max: usize) -> Vec<GroupRecord> {
+    /// Returns WAL records that contain new copies of Raft logs. A log is copied if it still
+    /// depends on the WAL up to the LSN `through`. Once all such logs have been copied, the WAL can
+    /// be truncated through that LSN.
+    ///
+    /// Each call returns the complete logs of some groups, to be written in one commit. The caller
+    /// repeats the call and the commit until the result is empty. It must not commit other Raft
+    /// records between a call and its commit. No record exceeds `max_record_bytes` unless a single
+    /// entry does.
+    pub fn records_to_rewrite(&self, through: Lsn, max_record_bytes: usize) -> Vec<GroupRecord> {
         let mut records: Vec<GroupRecord> = Vec::new();
         let mut bytes = 0;
-        for held in self.logs().filter(|held| held.since <= through) {
-            if bytes >= OVERDUE_BYTES_ENOUGH {
+        for current in self.replica_logs().filter(|current| current.base_lsn <= through) {
+            if bytes >= REWRITE_BATCH_BYTES {
                 break;
             }
             let first = records.len();
-            held.carry_over(record_bytes_max, &mut records);
-            bytes += records[first..].iter().map(GroupRecord::encoded_bytes).sum::<usize>();
+            current.append_rewrite_records(max_record_bytes, &mut records);
+            bytes += records[first..].iter().map(GroupRecord::encoded_len).sum::<usize>();
         }
         records
     }
 
-    /// Entries of all groups.
-    pub fn entries(&self) -> usize {
-        self.logs().map(|held| held.log.entries.len()).sum()
+    /// Returns the total number of entries in all groups.
+    pub fn entry_count(&self) -> usize {
+        self.replica_logs().map(|current| current.log.entries.len()).sum()
     }
 
-    /// Bytes that the entries of all groups cost, as [`Entry::cost_bytes`] counts.
-    pub fn bytes(&self) -> usize {
-        self.logs().map(|held| held.bytes).sum()
+    /// Returns the total size of all entries, as counted by [`Entry::size_bytes`].
+    pub fn entry_bytes(&self) -> usize {
+        self.replica_logs().map(|current| current.bytes).sum()
     }
 
-    fn logs(&self) -> impl Iterator<Item = &Held> {
-        self.groups.values().filter_map(|known| known.held.as_ref())
+    fn replica_logs(&self) -> impl Iterator<Item = &ReplicaLog> {
+        self.groups.values().filter_map(|mirrored| mirrored.current.as_ref())
     }
 }
 
-impl Known {
-    /// Takes over the log that is told anew once all of it is: it must be the one that is known.
-    fn take_over(&mut self) -> Result<(), GroupLogError> {
-        let is_told = |(told, last): &mut (Held, LogIndex)| told.log.last().index >= *last;
-        let Some((told, last)) = self.told.take_if(is_told) else { return Ok(()) };
-        let is_known = self.held.as_ref().is_none_or(|held| held.log == told.log);
-        if told.log.last().index != last || !is_known {
-            return Err(told.contradiction());
+impl GroupLogState {
+    /// Replaces the current log with its new copy in the WAL, if all entries of that copy have been
+    /// applied. Fails if the copy differs from the current log.
+    fn finish_rewrite(&mut self) -> Result<(), GroupLogError> {
+        let is_complete = |(rewrite, last): &mut (ReplicaLog, LogIndex)| {
+            rewrite.log.last_position().index >= *last
+        };
+        let Some((rewrite, last)) = self.rewrite.take_if(is_complete) else { return Ok(()) };
+        let matches_current =
+            self.current.as_ref().is_none_or(|current| current.log == rewrite.log);
+        if rewrite.log.last_position().index != last || !matches_current {
+            return Err(rewrite.contradiction_error());
         }
-        self.held = Some(told);
+        // The new copy starts at a later LSN, so this group no longer prevents older WAL segments
+        // from being deleted.
+        self.current = Some(rewrite);
         Ok(())
     }
 }
 
-/// Why records were not committed, or not with the meaning that they should have.
+/// An error from committing records to the WAL and applying them to the in-memory Raft logs
+/// ([`GroupLogs`]).
 #[derive(Debug, thiserror::Error)]
 pub enum CommitError {
-    /// The log did not take them.
+    /// The WAL operation failed.
     #[error(transparent)]
     Wal(#[from] WalError),
-    /// The log holds them, and what they say of a group makes no sense.
+    /// The records are in the WAL, but they are inconsistent with a group's log.
     #[error(transparent)]
     Group(#[from] GroupLogError),
 }
 
-/// Commits records to the log and tells the mirror, with the log held until that has been told.
-/// Returns the position of the last. Blocks.
+/// Commits `records` to the WAL and applies the Raft records among them to `group_logs`. Returns
+/// the LSN of the last record.
+///
+/// Because the WAL is borrowed exclusively, records reach `group_logs` in WAL order. Blocks on disk
+/// I/O.
 ///
 /// # Errors
-/// [`CommitError::Wal`] as [`Wal::commit`]; [`CommitError::Group`] after which neither the log nor
-/// this process is to be relied on.
-pub fn commit(
+/// Returns [`CommitError::Wal`] if [`Wal::commit`] fails. After [`CommitError::Group`], neither the
+/// WAL nor this process can be trusted.
+pub fn commit_and_apply_records(
     wal: &mut Wal,
     group_logs: &Mutex<GroupLogs>,
-    records: &[LogRecord],
+    records: &[WalRecord],
 ) -> Result<Lsn, CommitError> {
     let last = wal.commit(records)?;
     let first = last.0 + 1 - records.len() as u64;
     let mut group_logs = group_logs.lock();
     for (lsn, record) in (first..).map(Lsn).zip(records) {
-        if let LogRecord::Group(record) = record {
-            group_logs.on_record(lsn, record)?;
+        if let WalRecord::Group(record) = record {
+            group_logs.apply_record(lsn, record)?;
         }
     }
     Ok(last)
 }
 
-/// Lets go of the log's segments through `lsn`; what they alone hold of groups is appended anew
-/// before, some at a time, so that other commits have their turn. The log is held from before the
-/// mirror is asked until it has been told, so that no record of a group comes in between. Returns
-/// how many segments went. Blocks.
+/// Deletes the WAL segments up to `lsn` and returns how many were deleted.
+///
+/// Raft state that exists only in those segments is first rewritten, in batches so that other
+/// commits can interleave. Blocks on disk I/O.
 ///
 /// # Errors
-/// As [`commit`] and [`Wal::drop_through`]; segments that did not go are kept for the next time.
-pub fn drop_through(
+/// Fails like [`commit_and_apply_records`] and [`Wal::truncate_through`]. Segments that were not deleted remain for
+/// the next call.
+pub fn truncate_wal_through(
     wal: &Mutex<Wal>,
     group_logs: &Mutex<GroupLogs>,
     lsn: Lsn,
 ) -> Result<usize, CommitError> {
     loop {
+        // Hold the WAL lock from collecting the records to rewrite until they are committed, so
+        // that no Raft log can change in between. The lock is released after each batch to let
+        // other commits run.
         let mut wal = wal.lock();
-        let Some(through) = wal.droppable_through(lsn) else { return Ok(0) };
-        let record_bytes_max = CARRIED_RECORD_BYTES_MAX.min(wal.record_bytes_max());
-        let overdue = group_logs.lock().overdue(through, record_bytes_max);
-        if overdue.is_empty() {
-            return Ok(wal.drop_through(through)?);
+        let Some(through) = wal.last_truncatable_lsn(lsn) else { return Ok(0) };
+        let max_record_bytes = MAX_REWRITE_RECORD_BYTES.min(wal.max_record_bytes());
+        let to_rewrite = group_logs.lock().records_to_rewrite(through, max_record_bytes);
+        // No group depends on the old segments any longer, so they can be deleted.
+        if to_rewrite.is_empty() {
+            return Ok(wal.truncate_through(through)?);
         }
-        let overdue: Vec<LogRecord> = overdue.into_iter().map(LogRecord::Group).collect();
-        commit(&mut wal, group_logs, &overdue)?;
+        let to_rewrite: Vec<WalRecord> = to_rewrite.into_iter().map(WalRecord::Group).collect();
+        commit_and_apply_records(&mut wal, group_logs, &to_rewrite)?;
     }
 }
 

@@ -1,8 +1,8 @@
-//! Identity of a node: the few facts that make a data directory this member of this cluster.
+//! The node's identity: the persistent state that ties a data directory to a member of a cluster.
 //!
-//! They lie in `identity.json`, readable to an operator but not to be edited: a checksum covers
-//! every byte of the body, since a node that mistook its incarnation or its clock floor would mint
-//! versions that were minted before. The file is replaced whole.
+//! It is stored in `identity.json`, which operators may read but must not edit. A checksum covers
+//! every byte of the contents, because a corrupt incarnation or timestamp bound could make the node
+//! assign the same version to two writes. The file is always replaced atomically.
 
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
@@ -10,130 +10,155 @@ use std::io::{self, ErrorKind};
 use serde::{Deserialize, Serialize};
 
 use crate::config::ClusterSettings;
-use crate::protocol::access::Denied;
+use crate::protocol::access::DenyEntry;
 use crate::protocol::membership::MemberSet;
-use crate::storage::files::{Files, replace};
+use crate::storage::files::{Files, replace_atomically};
 use crate::types::{Incarnation, NodeId, Timestamp};
 
-pub(crate) const NAME: &str = "identity.json";
+pub(crate) const FILE_NAME: &str = "identity.json";
 const FORMAT: u32 = 1;
-const BEFORE_FORMAT: &str = "{\"format\":";
+const ENVELOPE_PREFIX: &str = "{\"format\":";
 
+/// The contents of `identity.json`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Identity {
+pub(crate) struct NodeIdentity {
     pub(crate) node_id: NodeId,
-    /// The life of the directory: part of every version that the node mints.
+    /// Identifies this instance of the node's data directory. It is part of every version that the
+    /// node assigns to a write, and breaks ties between equal timestamps.
     pub(crate) incarnation: Incarnation,
-    /// Grows by at least one on each start, so that gossip tells a node from its former run.
+    /// Increases on every startup, so that gossip can distinguish this run from previous ones.
     pub(crate) generation: u64,
-    /// The cluster that it belongs to; None until it has founded or joined one.
+    /// The cluster that the node belongs to, or `None` until it has bootstrapped or joined one.
     pub(crate) cluster: Option<ClusterSettings>,
+    /// Whether this node bootstrapped the cluster.
     #[serde(default)]
-    pub(crate) founder: bool,
-    /// Every member that it has seen and not forgotten.
+    #[serde(rename = "founder")]
+    pub(crate) is_bootstrap_node: bool,
+    /// The cluster members that this node knows about, and the IDs of the nodes that were removed
+    /// from the cluster.
     pub(crate) members: MemberSet,
-    /// No version up to this stamp may be minted again.
+    /// A lower bound for the node's clock that survives restarts. The node must never again assign
+    /// a write a timestamp at or below this one.
     pub(crate) clock_floor: Timestamp,
-    /// No new write and no hint up to this stamp is taken any more: see
+    /// New writes and hints with a timestamp at or below this one are rejected. Tombstones that old
+    /// may be purged (reaped), and such a write could then resurrect a deleted key. See
     /// [`crate::protocol::reaping`].
     #[serde(default)]
     pub(crate) reap_fence: Timestamp,
-    /// Whether the rows were found to be older than what the node has promised since: the next
-    /// start counts them as lost.
+    /// Whether the rows on disk were found to be missing writes that this node had already
+    /// acknowledged. If so, the next startup treats the stored rows as lost.
     #[serde(default)]
     pub(crate) outdated: bool,
-    /// True while the node lacks rows because its engine was lost: it must refill from its replicas
-    /// before it counts as complete.
+    /// Whether the node is missing rows because the data in its storage engine was lost. It must
+    /// copy its partitions from the other replicas (a refill) before it counts toward read quorums
+    /// again.
     pub(crate) rebuilding: bool,
-    /// Whether everything that clients wrote is encrypted here.
+    /// Whether all user data in the directory is encrypted.
     #[serde(default)]
     pub(crate) encrypted: bool,
-    /// Whether the node has had a certificate by the cluster's own authority. It never speaks in
-    /// clear again.
+    /// Whether the node has ever had a certificate from the cluster's CA. If so, it never uses
+    /// plaintext connections again.
     #[serde(default)]
     pub(crate) certified: bool,
-    /// Those whom it does not serve, whatever the cluster has decided.
+    /// This node's local deny list: the users, tokens and nodes whose requests it rejects,
+    /// regardless of their cluster-wide permissions.
     #[serde(default)]
-    pub(crate) denied: BTreeSet<Denied>,
+    pub(crate) denied: BTreeSet<DenyEntry>,
 }
 
+/// An error while reading or writing `identity.json`.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum IdentityError {
     #[error(
-        "identity.json is damaged ({reason}); restore it from a copy, or set the whole data \
-         directory aside: the node then joins as a new member and refills from its replicas"
+        "identity.json is corrupt ({reason}); restore it from a copy, or move the data directory \
+         away so that the node joins as a new member and refills from its replicas"
     )]
-    Damaged { reason: String },
+    Corrupt { reason: String },
     #[error(
-        "identity.json has format {got}, this program knows format {known}; \
-         start the program that wrote it, or a newer one"
+        "identity.json has unsupported format {got}; this version supports format {supported}. Run \
+         the version that wrote the file, or a newer one"
     )]
-    UnknownFormat { got: u32, known: u32 },
-    #[error("could not {during} identity.json: {source}")]
-    Io { during: &'static str, source: io::Error },
+    UnknownFormat { got: u32, supported: u32 },
+    #[error("failed to {operation} identity.json: {source}")]
+    Io { operation: &'static str, source: io::Error },
 }
 
-impl Identity {
-    /// Reads the identity; None when the directory is new. What is read may not be durable yet if
-    /// the process before was killed: store it anew, with the next generation, before acting on it.
-    pub(crate) fn load(files: &dyn Files) -> Result<Option<Identity>, IdentityError> {
-        let file = match files.open(NAME) {
+impl NodeIdentity {
+    /// Reads `identity.json`, or returns `None` if the file does not exist, as in a new data
+    /// directory.
+    ///
+    /// If the previous process was killed, the file may not be durable yet. The caller must
+    /// therefore increment `generation` and store the identity again before relying on it.
+    pub(crate) fn load(files: &dyn Files) -> Result<Option<NodeIdentity>, IdentityError> {
+        let file = match files.open(FILE_NAME) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-            opened => opened.map_err(io_error("open"))?,
+            opened => opened.map_err(map_io_error("open"))?,
         };
-        let bytes = file.read_all().map_err(io_error("read"))?;
-        let text = String::from_utf8(bytes).map_err(|_| damaged("it is not text"))?;
+        let bytes = file.read_all().map_err(map_io_error("read"))?;
+        let text = String::from_utf8(bytes).map_err(|_| corruption_error("invalid UTF-8"))?;
         decode(&text).map(Some)
     }
 
-    /// Replaces the identity on disk; durable on return.
+    /// Atomically and durably replaces the identity on disk.
     ///
     /// # Errors
-    /// [`IdentityError::Io`]; the former identity is then still there, or this one.
+    /// After [`IdentityError::Io`], the file holds either the previous identity or this one.
     pub(crate) fn store(&self, files: &dyn Files) -> Result<(), IdentityError> {
         let body = serde_json::to_string_pretty(self).map_err(io::Error::other);
-        let body = body.map_err(io_error("serialise"))?;
-        replace(files, NAME, framed(&body).as_bytes()).map_err(io_error("replace"))
+        let body = body.map_err(map_io_error("serialize"))?;
+        replace_atomically(files, FILE_NAME, wrap_in_envelope(&body).as_bytes())
+            .map_err(map_io_error("replace"))
     }
 }
 
-/// The file with such a body: JSON of which the body's bytes can be told without parsing.
-fn framed(body: &str) -> String {
+/// Wraps the serialized identity `body` in a JSON object that also holds the format version and a
+/// checksum. The layout is fixed, so `decode` can extract the exact bytes of `body` without parsing
+/// JSON.
+fn wrap_in_envelope(body: &str) -> String {
     let crc = crc32c::crc32c(body.as_bytes());
-    format!("{BEFORE_FORMAT}{FORMAT},\"crc32c\":\"{crc:08x}\",\"identity\":{body}}}\n")
+    format!("{ENVELOPE_PREFIX}{FORMAT},\"crc32c\":\"{crc:08x}\",\"identity\":{body}}}\n")
 }
 
-fn decode(text: &str) -> Result<Identity, IdentityError> {
-    let rest = text.strip_prefix(BEFORE_FORMAT).ok_or_else(|| damaged("its beginning is wrong"))?;
-    let (format, rest) = rest.split_once(',').ok_or_else(|| damaged("it ends early"))?;
+fn decode(text: &str) -> Result<NodeIdentity, IdentityError> {
+    let rest = text
+        .strip_prefix(ENVELOPE_PREFIX)
+        .ok_or_else(|| corruption_error("unexpected file header"))?;
+    let (format, rest) =
+        rest.split_once(',').ok_or_else(|| corruption_error("unexpected end of file"))?;
     match format.parse::<u32>() {
         Ok(FORMAT) => {}
-        Ok(got) => return Err(IdentityError::UnknownFormat { got, known: FORMAT }),
-        Err(_) => return Err(damaged("its format is no number")),
+        Ok(got) => return Err(IdentityError::UnknownFormat { got, supported: FORMAT }),
+        Err(_) => {
+            return Err(corruption_error(
+                "the \"format\" field at the start of the file is not an integer",
+            ));
+        }
     }
     let body = rest.split_once("\"identity\":").and_then(|(_, body)| body.strip_suffix("}\n"));
-    let body = body.filter(|body| framed(body) == text);
-    let body = body.ok_or_else(|| damaged("its frame or its checksum is wrong"))?;
-    serde_json::from_str(body).map_err(|error| damaged(error.to_string()))
+    // Verify the file by wrapping the extracted body again and comparing the result with the file's
+    // text. This checks the checksum as well as every byte around the body.
+    let body = body.filter(|body| wrap_in_envelope(body) == text);
+    let body = body.ok_or_else(|| corruption_error("its contents do not match its checksum"))?;
+    serde_json::from_str(body).map_err(|error| corruption_error(error.to_string()))
 }
 
-fn damaged(reason: impl Into<String>) -> IdentityError {
-    IdentityError::Damaged { reason: reason.into() }
+fn corruption_error(reason: impl Into<String>) -> IdentityError {
+    IdentityError::Corrupt { reason: reason.into() }
 }
 
-fn io_error(during: &'static str) -> impl FnOnce(io::Error) -> IdentityError {
-    move |source| IdentityError::Io { during, source }
+fn map_io_error(operation: &'static str) -> impl FnOnce(io::Error) -> IdentityError {
+    move |source| IdentityError::Io { operation, source }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::config::Replication;
-    use crate::storage::files::testing::{MemoryFiles, Op};
+    use crate::storage::files::testing::{DiskOperation, MemoryFiles};
     use crate::types::{ClusterId, Sha256};
 
-    fn identity(generation: u64) -> Identity {
-        Identity {
+    fn sample_identity(generation: u64) -> NodeIdentity {
+        NodeIdentity {
             node_id: NodeId(0xfeed),
             incarnation: Incarnation(u64::MAX),
             generation,
@@ -142,7 +167,7 @@ mod tests {
                 partitions: 256,
                 replication: Replication::default(),
             }),
-            founder: false,
+            is_bootstrap_node: false,
             members: MemberSet::default(),
             clock_floor: Timestamp(u64::MAX - 1),
             reap_fence: Timestamp(u64::MAX - 2),
@@ -151,102 +176,111 @@ mod tests {
             encrypted: true,
             certified: true,
             denied: [
-                Denied::User("alice".to_owned()),
-                Denied::Token(Sha256([7; 32])),
-                Denied::Node(NodeId(0xbad)),
+                DenyEntry::User("alice".to_owned()),
+                DenyEntry::Token(Sha256([7; 32])),
+                DenyEntry::Node(NodeId(0xbad)),
             ]
             .into(),
         }
     }
 
-    fn stored(generation: u64) -> MemoryFiles {
+    fn files_with_identity(generation: u64) -> MemoryFiles {
         let files = MemoryFiles::default();
-        identity(generation).store(&files).unwrap();
+        sample_identity(generation).store(&files).unwrap();
         files
     }
 
     #[test]
-    fn a_new_directory_has_none() {
-        assert_eq!(Identity::load(&MemoryFiles::default()).unwrap(), None);
+    fn new_directory_has_no_identity() {
+        assert_eq!(NodeIdentity::load(&MemoryFiles::default()).unwrap(), None);
     }
 
     #[test]
-    fn an_identity_survives_its_file_and_a_power_loss() {
+    fn stored_identity_survives_power_loss() {
         for seed in 0..8 {
-            let files = stored(1);
-            identity(2).store(&files).unwrap();
-            let found = Identity::load(&files.power_loss(seed)).unwrap();
-            assert_eq!(found, Some(identity(2)));
+            let files = files_with_identity(1);
+            sample_identity(2).store(&files).unwrap();
+            let loaded = NodeIdentity::load(&files.after_power_loss(seed)).unwrap();
+            assert_eq!(loaded, Some(sample_identity(2)));
         }
     }
 
     #[test]
-    fn the_file_is_json_that_an_operator_can_read() {
+    fn identity_file_is_valid_json() {
         let file: serde_json::Value =
-            serde_json::from_slice(&stored(7).bytes("identity.json")).unwrap();
+            serde_json::from_slice(&files_with_identity(7).file_contents("identity.json")).unwrap();
         assert_eq!(file["identity"]["generation"], 7);
         assert_eq!(file["identity"]["cluster"]["cluster_id"], "0000000000000003");
     }
 
     #[test]
-    fn every_flipped_bit_is_noticed() {
-        let sound = stored(1);
-        for bit in 0..sound.bytes(NAME).len() * 8 {
-            let files = sound.copy();
-            files.edit(NAME, |bytes| bytes[bit / 8] ^= 1 << (bit % 8));
-            assert!(Identity::load(&files).is_err(), "bit {bit}");
+    fn every_bit_flip_is_detected() {
+        let intact = files_with_identity(1);
+        for bit in 0..intact.file_contents(FILE_NAME).len() * 8 {
+            let files = intact.copy();
+            files.edit_file(FILE_NAME, |bytes| bytes[bit / 8] ^= 1 << (bit % 8));
+            assert!(NodeIdentity::load(&files).is_err(), "bit {bit}");
         }
     }
 
     #[test]
-    fn every_truncation_is_damage() {
-        let sound = stored(1);
-        for len in 0..sound.bytes(NAME).len() {
-            let files = sound.copy();
-            files.edit(NAME, |bytes| bytes.truncate(len));
-            assert!(matches!(Identity::load(&files), Err(IdentityError::Damaged { .. })), "{len}");
+    fn every_truncation_is_reported_as_corruption() {
+        let intact = files_with_identity(1);
+        for len in 0..intact.file_contents(FILE_NAME).len() {
+            let files = intact.copy();
+            files.edit_file(FILE_NAME, |bytes| bytes.truncate(len));
+            assert!(
+                matches!(NodeIdentity::load(&files), Err(IdentityError::Corrupt { .. })),
+                "{len}"
+            );
         }
     }
 
     #[test]
-    fn a_newer_format_is_named() {
-        let files = stored(1);
-        files.edit(NAME, |bytes| bytes[BEFORE_FORMAT.len()] = b'2');
-        let error = Identity::load(&files).unwrap_err();
-        assert!(matches!(error, IdentityError::UnknownFormat { got: 2, known: 1 }), "{error}");
+    fn newer_identity_format_is_reported() {
+        let files = files_with_identity(1);
+        files.edit_file(FILE_NAME, |bytes| bytes[ENVELOPE_PREFIX.len()] = b'2');
+        let error = NodeIdentity::load(&files).unwrap_err();
+        assert!(matches!(error, IdentityError::UnknownFormat { got: 2, supported: 1 }), "{error}");
     }
 
     #[test]
-    fn damage_tells_what_to_do() {
-        let files = stored(1);
-        files.edit(NAME, |bytes| bytes[60] ^= 1);
-        let text = Identity::load(&files).unwrap_err().to_string();
-        assert!(text.contains("set the whole data directory aside"), "{text}");
+    fn corruption_error_includes_remedy() {
+        let files = files_with_identity(1);
+        files.edit_file(FILE_NAME, |bytes| bytes[60] ^= 1);
+        let text = NodeIdentity::load(&files).unwrap_err().to_string();
+        assert!(text.contains("move the data directory away"), "{text}");
     }
 
     #[test]
-    fn a_crash_anywhere_leaves_the_former_or_the_new_one() {
+    fn crash_leaves_previous_or_new_identity() {
         for operations in 0..6 {
             for seed in 0..16 {
-                let files = stored(1);
-                files.crash_after(operations);
-                let done = identity(2).store(&files).is_ok();
-                let found = Identity::load(&files.power_loss(seed)).unwrap();
-                let accepted = found == Some(identity(2)) || (!done && found == Some(identity(1)));
-                assert!(accepted, "{operations} {seed} {found:?}");
+                let files = files_with_identity(1);
+                files.crash_after_operations(operations);
+                let done = sample_identity(2).store(&files).is_ok();
+                let loaded = NodeIdentity::load(&files.after_power_loss(seed)).unwrap();
+                let accepted = loaded == Some(sample_identity(2))
+                    || (!done && loaded == Some(sample_identity(1)));
+                assert!(accepted, "{operations} {seed} {loaded:?}");
             }
         }
     }
 
     #[test]
-    fn a_failed_store_leaves_the_former_and_can_be_repeated() {
-        for op in [Op::Create, Op::Write, Op::Sync, Op::Rename] {
-            let files = stored(1);
-            files.fail(op, 0, ErrorKind::StorageFull);
-            assert!(identity(2).store(&files).is_err(), "{op:?}");
-            assert_eq!(Identity::load(&files).unwrap(), Some(identity(1)), "{op:?}");
-            identity(2).store(&files).unwrap();
-            assert_eq!(Identity::load(&files).unwrap(), Some(identity(2)), "{op:?}");
+    fn failed_store_keeps_previous_identity_and_can_be_retried() {
+        for op in [
+            DiskOperation::Create,
+            DiskOperation::Write,
+            DiskOperation::Sync,
+            DiskOperation::Rename,
+        ] {
+            let files = files_with_identity(1);
+            files.inject_failure(op, 0, ErrorKind::StorageFull);
+            assert!(sample_identity(2).store(&files).is_err(), "{op:?}");
+            assert_eq!(NodeIdentity::load(&files).unwrap(), Some(sample_identity(1)), "{op:?}");
+            sample_identity(2).store(&files).unwrap();
+            assert_eq!(NodeIdentity::load(&files).unwrap(), Some(sample_identity(2)), "{op:?}");
         }
     }
 }

@@ -1,49 +1,49 @@
-//! The engine in memory, held to all that is asked of an engine.
+//! Runs the conformance suite against the in-memory engine.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 
 use crate::storage::engine::conformance::{Harness, conformance_tests};
-use crate::storage::engine::{Change, Engine};
+use crate::storage::engine::{Engine, RowChange};
 use crate::storage::memory::{MemoryDisk, MemoryEngine};
 use crate::types::{Key, KeyspaceId, Lsn, PartitionId};
 
-struct Memory {
+struct MemoryHarness {
     disk: Arc<MemoryDisk>,
     engine: MemoryEngine,
 }
 
-impl Harness for Memory {
+impl Harness for MemoryHarness {
     fn start() -> Self {
         let disk = MemoryDisk::new();
-        Memory { engine: MemoryEngine::open(Arc::clone(&disk)), disk }
+        MemoryHarness { engine: MemoryEngine::open(Arc::clone(&disk)), disk }
     }
 
     fn engine(&self) -> &dyn Engine {
         &self.engine
     }
 
-    fn crash(&mut self) {
+    fn crash_and_reopen(&mut self) {
         self.engine = MemoryEngine::open(Arc::clone(&self.disk));
     }
 }
 
-conformance_tests!(Memory);
+conformance_tests!(MemoryHarness);
 
 #[test]
-fn a_crash_takes_what_no_checkpoint_covered() {
-    let mut memory = Memory::start();
-    memory.engine.create_keyspace(KeyspaceId(1)).unwrap();
-    memory.engine.checkpoint().unwrap();
-    let row = Change {
+fn crash_loses_changes_since_last_checkpoint() {
+    let mut harness = MemoryHarness::start();
+    harness.engine.create_keyspace(KeyspaceId(1)).unwrap();
+    harness.engine.checkpoint().unwrap();
+    let row = RowChange {
         keyspace: KeyspaceId(1),
         partition: PartitionId(0),
         key: Key::from("k"),
         value: Some(Bytes::from_static(b"v")),
     };
-    memory.engine.apply(&[row], Lsn(7)).unwrap();
-    memory.crash();
-    let held = memory.engine.get((KeyspaceId(1), PartitionId(0)), &Key::from("k")).unwrap();
-    assert_eq!((held, memory.engine.applied_lsn()), (None, Lsn(0)));
+    harness.engine.apply(&[row], Lsn(7)).unwrap();
+    harness.crash_and_reopen();
+    let stored = harness.engine.get((KeyspaceId(1), PartitionId(0)), &Key::from("k")).unwrap();
+    assert_eq!((stored, harness.engine.applied_lsn()), (None, Lsn(0)));
 }

@@ -1,19 +1,19 @@
-//! Storage of a node: the write-ahead log, the engine behind it, and the files of both.
+//! Local storage: the write-ahead log (WAL), the memtables, the storage engines and their files.
 //!
-//! This layer knows nothing of the network. It reaches the disk through [`files::Files`] (log,
-//! hints, identity) and through `engine::Engine` (the table of rows), which a simulation
-//! replaces.
+//! This layer has no knowledge of the network. It accesses the disk through two traits, which the
+//! simulation replaces: [`files::Files`] for the WAL, hints and identity, and `engine::Engine` for
+//! rows.
 
 pub mod data_keys;
 pub mod disk;
 pub mod encryption;
 pub mod engine;
-pub mod engine_folder;
+pub mod engine_dir;
 pub mod files;
-pub mod fjall;
 pub mod group_log;
 pub mod hint_log;
 pub(crate) mod identity;
+pub mod lsm;
 #[cfg(test)]
 #[path = "../../tests/simulation/memory.rs"]
 pub(crate) mod memory;

@@ -1,39 +1,40 @@
-//! A replica's table: what is acknowledged, wherever it lies.
+//! A replica's row store: two memtables and the storage engine, which are read as a single table.
 //!
-//! A row is published once the log holds it durably. It lies in the **active** memtable; when that
-//! is frozen, in the **frozen** one, which is fed to the engine slice by slice in key order; and
-//! then in the engine. Reads merge all three by version, so they never notice.
+//! A row is published (made visible to reads) once it is durable in the WAL. It starts in the
+//! **active** memtable. That memtable is later **frozen** and flushed to the engine in key order,
+//! one batch at a time. Reads merge all three layers by version, so flushing is invisible to them.
 //!
-//! Two numbers tie the tables together.
+//! Two values tie the layers together:
 //!
-//! * *LSN.* One task publishes, in log order, and freezing waits for a call of `publish` to end. So
-//!   each table covers the log up to its highest LSN, together with the tables before it. The
-//!   engine is told that LSN only with the last slice; until then a crash replays the lot.
-//! * *Floor.* No row that is older than a table bears a stamp above the table's floor. A row
-//!   stamped above it wins without the engine being asked, by reads and by feeding alike, which
-//!   spares nearly every write a read. The floor that feeding raises is stored in the engine,
-//!   ahead of the rows, so that it holds after a restart: see `feed`.
+//! * *LSN.* A single task publishes in WAL order, and freezing waits for a `publish` call to
+//!   finish. Each memtable, together with the older layers, therefore covers the WAL up to its
+//!   highest LSN. The engine receives that LSN only with the last batch of the flush. After a crash
+//!   before then, the whole memtable is replayed from the WAL.
+//! * *Floor.* A memtable's floor is an upper bound on the timestamps of all rows in older layers. A
+//!   row above the floor is known to be the newest without an engine lookup, in both reads and
+//!   flushes, so almost no write needs a read. The floor is persisted in the engine before the
+//!   rows, so that it also holds after a restart. See `flush`.
 //!
-//! A keyspace that is dropped is gone for readers at once, and no row of it is taken in any more.
-//! The table that is active at that moment notes the drop; the engine drops the keyspace when that
-//! table has been fed, and so before the log lets go of the record that says so. Rows of it that
-//! lie in memory are passed over by feeding.
+//! A dropped keyspace disappears for readers immediately and accepts no further rows. The active
+//! memtable records the drop, and the engine drops the keyspace when that memtable is flushed,
+//! which is before the WAL record of the drop can be truncated. Flushes skip the keyspace's rows.
 //!
-//! A partition that has moved away is dropped in the same way, but for the rows that come later:
-//! the table that is active notes that everything older is void, forgets its own rows, and has the
-//! engine delete its rows before it is fed.
+//! A partition that has moved to other nodes is dropped in the same way, except that it still
+//! accepts later rows. The active memtable removes its own rows and marks the older layers as
+//! deleted, and its flush starts by deleting the partition from the engine.
 //!
-//! Tombstones and expired values that a reap floor covers read as absent from the moment that the
-//! store is told of the floor; their room is freed later: see `reap`.
+//! A reap floor is the timestamp up to which a partition's tombstones and expired values may be
+//! removed. Such rows read as absent as soon as the store receives the reap floor. Their space is
+//! reclaimed later. See `reap`.
 //!
 //! Invariants:
-//! * Rows reach the engine through a store only.
-//! * No keyspace that the engine lacks makes reading or feeding fail: it reads as empty, and
-//!   feeding makes it. So a row that was acknowledged comes back from the log whatever the engine
-//!   forgot, and no peer can end this node's promises by naming a keyspace. Whose rows are to be
-//!   accepted is for the replica to say.
+//! * Rows reach the engine only through a store.
+//! * A keyspace that the engine lacks never fails a read or a flush. It reads as empty, and a flush
+//!   creates it. An acknowledged row is therefore recovered from the WAL whatever the engine has
+//!   lost, and a peer cannot fail this node by naming an unknown keyspace. The replica decides
+//!   which keyspaces to accept.
 
-mod feed;
+mod flush;
 mod reap;
 mod scan;
 mod trees;
@@ -44,340 +45,405 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::{Mutex, RwLock};
 
-pub use self::feed::Fed;
-use self::feed::Feeding;
-pub use self::reap::Reaped;
-pub use self::trees::{Hashed, Pass};
-use self::trees::{Trees, mark_of};
+pub use self::flush::FlushProgress;
+use self::flush::FlushState;
+pub use self::reap::ReapProgress;
+pub use self::trees::{MerkleRefreshResult, RefreshMode};
+use self::trees::{MerkleTreeCache, bucket_changed_by_row};
 use crate::protocol::reaping::ReapFloor;
-use crate::protocol::version::lww::merge_options;
+use crate::protocol::version::lww::merge_optional_records;
 use crate::storage::engine::{Engine, EngineError, EngineStats};
 use crate::storage::memtable::Memtable;
-pub use crate::storage::memtable::Outranked;
+pub use crate::storage::memtable::SupersededRow;
 use crate::storage::record_codec::{self, CorruptRecord};
-use crate::types::{Key, KeyspaceId, Lsn, Moment, PartitionId, Place, Record, Row};
+use crate::types::{Key, KeyspaceId, KeyspacePartition, Lsn, Moment, PartitionId, Record, Row};
 
-/// Why the store did not do what it was asked.
+/// An error returned by a [`Store`].
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
     /// The engine failed.
     #[error(transparent)]
     Engine(#[from] EngineError),
-    /// The engine's bytes for a key are not a record, and no memtable has one that would win
-    /// whatever they were.
-    #[error("the stored record of {key:?} in keyspace {} is corrupt", keyspace.0)]
+    /// The engine's bytes for a key cannot be decoded, and no memtable has a record that is certain
+    /// to supersede them.
+    #[error("the stored record for {key:?} in keyspace {} is corrupt", keyspace.0)]
     Corrupt {
-        /// The keyspace of the key.
+        /// The keyspace that the key belongs to.
         keyspace: KeyspaceId,
-        /// The key.
+        /// The key whose record is corrupt.
         key: Key,
-        /// The fault in the bytes.
+        /// The decoding error.
         source: CorruptRecord,
     },
-    /// So many rows of a partition are corrupt that they are not told one by one.
-    #[error("more than a thousand records about {key:?} in keyspace {} are corrupt", keyspace.0)]
+    /// A partition has too many corrupt rows to report individually.
+    #[error(
+        "more than 1000 records near key {key:?} in keyspace {} are corrupt; check \
+         this node's disk", keyspace.0)]
     TooManyCorrupt {
         /// The keyspace of the rows.
         keyspace: KeyspaceId,
-        /// The key of one of them.
+        /// The key of one of the corrupt rows.
         key: Key,
     },
 }
 
 impl StoreError {
-    /// Whether rows are damaged, and the store goes on.
-    pub fn is_damage(&self) -> bool {
+    /// Returns whether the error affects only individual corrupt rows, so that the store remains
+    /// usable.
+    pub fn is_corruption(&self) -> bool {
         matches!(self, StoreError::Corrupt { .. } | StoreError::TooManyCorrupt { .. })
     }
 }
 
-/// The rows of a node.
+/// The rows stored on a node, in memtables and in the engine.
 pub struct Store {
     engine: Arc<dyn Engine>,
-    tables: RwLock<Tables>,
-    feeding: Mutex<Feeding>,
+    tables: RwLock<Memtables>,
+    flush_state: Mutex<FlushState>,
     corrupt_rows: AtomicU64,
-    trees: Trees,
-    floors: RwLock<BTreeMap<Place, ReapFloor>>,
+    trees: MerkleTreeCache,
+    floors: RwLock<BTreeMap<KeyspacePartition, ReapFloor>>,
 }
 
 impl Store {
-    /// A store over an engine, with nothing in memory; the log's tail is to be published next.
+    /// Creates a store with empty memtables on top of `engine`. The caller must replay the WAL into
+    /// it next.
     pub fn new(engine: Arc<dyn Engine>) -> Result<Self, StoreError> {
-        let stored = feed::load_watermark(&*engine)?;
-        let tables = Tables {
-            active: Arc::new(Memtable::new(stored)),
+        let watermark = flush::load_watermark(&*engine)?;
+        let tables = Memtables {
+            active: Arc::new(Memtable::new(watermark)),
             frozen: None,
-            made: engine.keyspaces(),
+            created: engine.keyspaces(),
             dropped: BTreeSet::new(),
         };
         Ok(Store {
             engine,
             tables: RwLock::new(tables),
-            feeding: Mutex::new(Feeding::idle(stored)),
+            flush_state: Mutex::new(FlushState::idle(watermark)),
             corrupt_rows: AtomicU64::new(0),
-            trees: Trees::default(),
+            trees: MerkleTreeCache::default(),
             floors: RwLock::default(),
         })
     }
 
-    /// Makes a keyspace; making one that exists, or that this store has dropped, does nothing.
+    /// Creates a keyspace. Does nothing if it exists or this store has dropped it.
     pub fn create_keyspace(&self, keyspace: KeyspaceId) -> Result<(), StoreError> {
-        let is_settled =
-            |tables: &Tables| tables.made.contains(&keyspace) || tables.dropped.contains(&keyspace);
-        if is_settled(&self.tables.read()) {
+        let is_known = |tables: &Memtables| {
+            tables.created.contains(&keyspace) || tables.dropped.contains(&keyspace)
+        };
+        if is_known(&self.tables.read()) {
             return Ok(());
         }
+        // Create the keyspace in the engine without holding the memtable lock. Then check again
+        // that it has not been dropped in the meantime.
         self.engine.create_keyspace(keyspace)?;
         let mut tables = self.tables.write();
         if !tables.dropped.contains(&keyspace) {
-            tables.made.insert(keyspace);
+            tables.created.insert(keyspace);
         }
         Ok(())
     }
 
-    /// Drops a keyspace for good, as its id is never used again: it reads as empty from now on, and
-    /// the engine drops it when what is in memory now has been fed. Dropping one that does not
-    /// exist is no error.
+    /// Drops a keyspace permanently. Dropping a keyspace that does not exist is not an error.
     ///
-    /// To be called by the task that publishes, in log order, before the call of `publish` that
-    /// covers the log's record of it.
+    /// The keyspace reads as empty immediately, and the engine drops it when the active memtable is
+    /// flushed.
+    ///
+    /// To keep WAL order, call this from the task that calls [`Store::publish_rows`], before
+    /// passing the LSN of the drop's WAL record to `publish`.
     pub fn drop_keyspace(&self, keyspace: KeyspaceId, now: Moment) {
         let mut tables = self.tables.write();
-        tables.made.remove(&keyspace);
+        tables.created.remove(&keyspace);
         tables.dropped.insert(keyspace);
-        tables.active.note_dropped(keyspace, now);
+        tables.active.record_dropped_keyspace(keyspace, now);
         drop(tables);
-        self.trees.forget_keyspace(keyspace);
+        self.trees.invalidate_keyspace(keyspace);
     }
 
-    /// Drops the rows of a partition that were published so far; later ones are taken in as ever.
-    /// It reads as empty from now on, and the engine drops the rows when what is in memory now has
-    /// been fed.
+    /// Drops all rows that a partition has received so far. Later rows are accepted as usual.
     ///
-    /// To be called by the task that publishes, in log order, before the call of `publish` that
-    /// covers the log's record of it.
-    pub fn drop_partition(&self, place: Place, now: Moment) {
-        self.tables.write().active.clear(place, now);
-        self.trees.forget(place);
+    /// The partition reads as empty immediately, and the engine deletes the rows when the active
+    /// memtable is flushed.
+    ///
+    /// To keep WAL order, call this from the task that calls [`Store::publish_rows`], before
+    /// passing the LSN of the drop's WAL record to `publish`.
+    pub fn drop_partition(&self, location: KeyspacePartition, now: Moment) {
+        self.tables.write().active.clear_partition(location, now);
+        self.trees.invalidate(location);
     }
 
-    /// The keyspaces that were made and not dropped, internal ones among them.
+    /// Returns the keyspaces that exist, including internal ones.
     pub fn keyspaces(&self) -> BTreeSet<KeyspaceId> {
-        self.tables.read().made.clone()
+        self.tables.read().created.clone()
     }
 
-    /// The keyspaces that may have rows of a partition: those that were made, and those that have
-    /// rows in memory and are made when these are fed.
-    pub fn keyspaces_in(&self, partition: PartitionId) -> BTreeSet<KeyspaceId> {
+    /// Returns the keyspaces that may have rows in `partition`. This includes keyspaces that so far
+    /// have rows only in a memtable.
+    pub fn keyspaces_in_partition(&self, partition: PartitionId) -> BTreeSet<KeyspaceId> {
         let tables = self.tables.read();
         let in_memory = std::iter::once(&tables.active).chain(&tables.frozen);
-        let in_memory = in_memory.flat_map(|table| table.keyspaces_in(partition));
-        let all = in_memory.chain(tables.made.iter().copied());
+        let in_memory = in_memory.flat_map(|table| table.keyspaces_in_partition(partition));
+        let all = in_memory.chain(tables.created.iter().copied());
         all.filter(|keyspace| !tables.dropped.contains(keyspace)).collect()
     }
 
-    /// Whether a keyspace was made and not dropped.
+    /// Returns whether the keyspace exists.
     pub fn has_keyspace(&self, keyspace: KeyspaceId) -> bool {
-        self.tables.read().made.contains(&keyspace)
+        self.tables.read().created.contains(&keyspace)
     }
 
-    /// Whether a keyspace was dropped since this store was opened, or by the log that it was opened
-    /// with.
-    pub fn is_dropped(&self, keyspace: KeyspaceId) -> bool {
+    /// Returns whether the keyspace was dropped since this store was opened, including during WAL
+    /// replay.
+    pub fn is_keyspace_dropped(&self, keyspace: KeyspaceId) -> bool {
         self.tables.read().dropped.contains(&keyspace)
     }
 
-    /// The record of a key: a value, a tombstone, or `None` if there never was either.
-    pub fn read(&self, place: Place, key: &Key) -> Result<Option<Record>, StoreError> {
-        let seen = self.tables.read().look_up(place, key);
-        self.complete(seen, place, key)
+    /// Returns the value or tombstone for `key`, or `None` if there is neither.
+    pub fn read(
+        &self,
+        location: KeyspacePartition,
+        key: &Key,
+    ) -> Result<Option<Record>, StoreError> {
+        let (record, needs_engine) = self.tables.read().lookup(location, key);
+        self.finish_read(record, needs_engine, location, key)
     }
 
-    /// As [`Store::read`], where it can be told at once; `None` where telling it may wait for the
-    /// disk.
-    pub fn read_at_once(
+    /// Like [`Store::read`], but returns `Ok(None)` without reading if the read might block on disk
+    /// I/O. Otherwise the result of the read is wrapped in `Some`.
+    pub fn read_nonblocking(
         &self,
-        place: Place,
+        location: KeyspacePartition,
         key: &Key,
     ) -> Result<Option<Option<Record>>, StoreError> {
-        let seen = self.tables.read().look_up(place, key);
-        if seen.1 && self.engine.may_wait(place, key) {
+        let (record, needs_engine) = self.tables.read().lookup(location, key);
+        if needs_engine && self.engine.lookup_may_block(location, key) {
             return Ok(None);
         }
-        self.complete(seen, place, key).map(Some)
+        self.finish_read(record, needs_engine, location, key).map(Some)
     }
 
-    /// The record of a key as far as it lies in memory, whatever the engine has.
-    pub fn in_memory(&self, place: Place, key: &Key) -> Option<Record> {
-        let (found, _) = self.tables.read().look_up(place, key);
-        found.filter(|record| !self.is_reaped(place, record))
+    /// Returns the record for `key` from the memtables, ignoring the engine.
+    pub fn read_from_memtables(&self, location: KeyspacePartition, key: &Key) -> Option<Record> {
+        let (found, _) = self.tables.read().lookup(location, key);
+        found.filter(|record| !self.is_reaped(location, record))
     }
 
-    /// Takes over rows that the log holds durably up to `last_lsn`; they are visible on return.
-    /// To be called by one task, in log order; rows that were published before change nothing, nor
-    /// do those of a keyspace that was dropped. Tells which rows, counted from 0, may not be the
-    /// newest of their keys.
-    pub fn publish(
+    /// Makes rows visible to reads by inserting them into the active memtable. The rows must
+    /// already be durable in the WAL, which extends to `last_lsn`.
+    ///
+    /// Must be called by a single task in WAL order. Rows that were already inserted, or that
+    /// belong to a dropped keyspace, have no effect.
+    ///
+    /// Returns the zero-based index of each row that may be superseded by a newer version of its
+    /// key.
+    pub fn publish_rows(
         &self,
         last_lsn: Lsn,
         rows: impl Iterator<Item = (PartitionId, Row)>,
         now: Moment,
-    ) -> Vec<(usize, Outranked)> {
-        // The guard keeps `freeze` from cutting a call in two: rows up to `last_lsn` would lie in
-        // the active table while the frozen one claimed to cover it.
+    ) -> Vec<(usize, SupersededRow)> {
+        // Hold the read lock for the whole insert, so that `freeze` cannot replace the active
+        // memtable partway through. Otherwise some rows could go into the new memtable, although
+        // the frozen memtable records that it covers the WAL up to `last_lsn`.
         let tables = self.tables.read();
-        let rows = rows.enumerate().map(|(number, (partition, row))| (number, partition, row));
+        let rows = rows.enumerate().map(|(index, (partition, row))| (index, partition, row));
         let rows = rows.filter(|(_, _, row)| !tables.dropped.contains(&row.keyspace));
         let mut marks = Vec::new();
-        let rows = rows.inspect(|(_, partition, row)| marks.extend(mark_of(*partition, row)));
-        let outranked = tables.active.publish(last_lsn, rows, now);
+        let rows = rows
+            .inspect(|(_, partition, row)| marks.extend(bucket_changed_by_row(*partition, row)));
+        let superseded = tables.active.insert_committed_rows(last_lsn, rows, now);
         drop(tables);
-        self.trees.mark(marks);
-        outranked
+        // Mark the rows' Merkle tree buckets as stale only after the rows are visible. If a
+        // concurrent tree refresh clears a mark, the refresh is then guaranteed to see the row that
+        // caused the mark.
+        self.trees.mark_stale(marks);
+        superseded
     }
 
-    /// As [`Store::read`], of a key whose versions only rise, as those of Raft groups do: what
-    /// memory has of it is newer than whatever lies damaged in the engine, and stands for it.
-    pub fn read_rising(&self, place: Place, key: &Key) -> Result<Option<Record>, StoreError> {
-        let read = self.read(place, key);
-        read.or_else(|error| self.stand_in(place, key, error).map(Some))
-    }
-
-    /// As [`Store::read_at_once`], of such a key.
-    pub fn read_rising_at_once(
+    /// Like [`Store::read`], for a key whose versions are written in increasing order, as in a Raft
+    /// group.
+    ///
+    /// For such a key, a memtable record is never older than the engine's, so it is returned even
+    /// if the engine's copy is corrupt.
+    pub fn read_monotonic(
         &self,
-        place: Place,
+        location: KeyspacePartition,
+        key: &Key,
+    ) -> Result<Option<Record>, StoreError> {
+        let result = self.read(location, key);
+        result.or_else(|error| self.fall_back_to_memtable(location, key, error).map(Some))
+    }
+
+    /// Like [`Store::read_nonblocking`], for a key whose versions are written in increasing order.
+    /// See [`Store::read_monotonic`].
+    pub fn read_monotonic_nonblocking(
+        &self,
+        location: KeyspacePartition,
         key: &Key,
     ) -> Result<Option<Option<Record>>, StoreError> {
-        let read = self.read_at_once(place, key);
-        read.or_else(|error| self.stand_in(place, key, error).map(Some).map(Some))
+        let result = self.read_nonblocking(location, key);
+        result.or_else(|error| self.fall_back_to_memtable(location, key, error).map(Some).map(Some))
     }
 
-    fn stand_in(&self, place: Place, key: &Key, error: StoreError) -> Result<Record, StoreError> {
-        let held = if error.is_damage() { self.in_memory(place, key) } else { None };
-        held.ok_or(error)
+    /// Returns the record from the memtables if `error` reports a corrupt engine row. Returns
+    /// `error` if it is another error or the memtables have no record.
+    fn fall_back_to_memtable(
+        &self,
+        location: KeyspacePartition,
+        key: &Key,
+        error: StoreError,
+    ) -> Result<Record, StoreError> {
+        let record =
+            if error.is_corruption() { self.read_from_memtables(location, key) } else { None };
+        record.ok_or(error)
     }
 
-    /// Freezes the active table, if nothing is frozen and it covers anything; true if it did.
-    /// Waits for a call of `publish` to end.
-    pub fn freeze(&self) -> bool {
+    /// Makes the active memtable immutable (frozen), so that it can be flushed, and starts a new
+    /// active memtable.
+    ///
+    /// Returns `false` and does nothing if a memtable is already frozen, or if the active memtable
+    /// has received no WAL records. Waits for any `publish` call in progress.
+    pub fn freeze_memtable(&self) -> bool {
         let mut tables = self.tables.write();
         let totals = tables.active.totals();
         if tables.frozen.is_some() || totals.highest_lsn.is_none() {
             return false;
         }
-        let floor = tables.active.floor.max(totals.highest_stamp);
+        // Each memtable stores an upper bound (`floor`) on the timestamps of all rows in the engine
+        // and in older memtables. For the new memtable, that bound must also cover the memtable
+        // that is being frozen.
+        let floor = tables.active.floor.max(totals.max_timestamp);
         tables.frozen = Some(std::mem::replace(&mut tables.active, Arc::new(Memtable::new(floor))));
         true
     }
 
-    /// Whether the engine has changes that are not durable yet.
-    pub fn is_unsettled(&self) -> bool {
-        self.engine.is_unsettled()
+    /// Returns whether the engine has changes that are not durable yet.
+    pub fn is_dirty(&self) -> bool {
+        self.engine.is_dirty()
     }
 
-    /// Makes durable what was fed to the engine. Log records up to the LSN that is returned are
-    /// not needed any more. Blocks.
+    /// Makes everything flushed to the engine durable. Returns the LSN through which the WAL is no
+    /// longer needed for rows. Blocks on disk I/O.
     ///
     /// # Errors
-    /// [`StoreError::Engine`]: nothing may be dropped from the log, and this process must not go
-    /// on acknowledging writes.
+    /// After [`StoreError::Engine`], the WAL must not be truncated and this process must stop
+    /// acknowledging writes.
     pub fn checkpoint(&self) -> Result<Lsn, StoreError> {
+        // Read the applied LSN before the checkpoint starts. Rows may be flushed during the
+        // checkpoint, and the checkpoint is not guaranteed to make those rows durable.
         let covered = self.engine.applied_lsn();
         self.engine.checkpoint()?;
         Ok(covered)
     }
 
-    /// Log records up to this one are in the engine already.
+    /// Returns the LSN up to which WAL records have been flushed to the engine.
     pub fn applied_lsn(&self) -> Lsn {
         self.engine.applied_lsn()
     }
 
-    /// Bytes that the active table's rows cost, as [`Row::cost_bytes`] counts.
-    pub fn active_bytes(&self) -> usize {
+    /// Returns the size of the active memtable, as counted by [`Row::cost_bytes`].
+    pub fn active_memtable_bytes(&self) -> usize {
         self.tables.read().active.totals().bytes
     }
 
-    /// Bytes that the frozen table's rows cost, fed to the engine or not.
-    pub fn frozen_bytes(&self) -> usize {
+    /// Returns the size of the frozen memtable, including rows that were already flushed.
+    pub fn frozen_memtable_bytes(&self) -> usize {
         self.tables.read().frozen.as_ref().map_or(0, |frozen| frozen.totals().bytes)
     }
 
-    /// When the oldest row in memory was published.
-    pub fn oldest(&self) -> Option<Moment> {
+    /// Returns the time at which the oldest row in the memtables was inserted.
+    pub fn oldest_write_at(&self) -> Option<Moment> {
         let tables = self.tables.read();
-        let frozen = tables.frozen.as_ref().and_then(|frozen| frozen.totals().first_at);
-        frozen.or_else(|| tables.active.totals().first_at)
+        let frozen = tables.frozen.as_ref().and_then(|frozen| frozen.totals().first_write_at);
+        frozen.or_else(|| tables.active.totals().first_write_at)
     }
 
-    /// The engine's own sizes and counts.
+    /// Returns the engine's statistics.
     pub fn engine_stats(&self) -> EngineStats {
         self.engine.stats()
     }
 
-    /// How often a row of the engine failed its checksum since the store was made; a row that is
-    /// read twice counts twice.
-    pub fn corrupt_rows(&self) -> u64 {
+    /// Returns how many engine reads have failed their checksum since the store was opened. A row
+    /// that is read twice counts twice.
+    pub fn corrupt_read_count(&self) -> u64 {
         self.corrupt_rows.load(Ordering::Relaxed)
     }
 }
 
-/// The tables in memory, newest first, and the keyspaces.
-struct Tables {
+/// The memtables and the set of keyspaces.
+struct Memtables {
     active: Arc<Memtable>,
     frozen: Option<Arc<Memtable>>,
-    /// Those of the engine, but for the dropped ones that it still holds.
-    made: BTreeSet<KeyspaceId>,
+    /// The keyspaces that exist in the engine. A dropped keyspace is removed from this set
+    /// immediately, even if the engine still has it.
+    created: BTreeSet<KeyspaceId>,
     dropped: BTreeSet<KeyspaceId>,
 }
 
-impl Tables {
-    /// The record that the tables in memory have of a key, and whether the engine may hold a newer
+impl Memtables {
+    /// Looks up `key` in the memtables. Returns the record, and whether the engine may have a newer
     /// one.
-    fn look_up(&self, place: Place, key: &Key) -> (Option<Record>, bool) {
-        if self.dropped.contains(&place.0) {
+    fn lookup(&self, location: KeyspacePartition, key: &Key) -> (Option<Record>, bool) {
+        if self.dropped.contains(&location.0) {
             return (None, false);
         }
-        // Whether nothing older than a table matters.
-        let settles = |table: &Memtable, record: Option<&Record>| {
-            record.is_some_and(|it| table.dominates(it)) || table.is_cleared(place)
+        // The older layers (the frozen memtable and the engine) can be skipped in two cases. Either
+        // the memtable's record is newer than anything those layers can contain, or the memtable
+        // has recorded that the partition was dropped.
+        let is_conclusive = |table: &Memtable, record: Option<&Record>| {
+            record.is_some_and(|record| table.supersedes_older_data(record))
+                || table.is_partition_cleared(location)
         };
-        let active = self.active.get(place, key);
-        if settles(&self.active, active.as_ref()) {
+        let active = self.active.get(location, key);
+        if is_conclusive(&self.active, active.as_ref()) {
             return (active, false);
         }
         let Some(frozen) = &self.frozen else { return (active, true) };
-        // The frozen table's own rows may be in the engine already; its record of this key, if any,
-        // is merged here.
-        let record = merge_options(active, frozen.get(place, key));
-        let asks_engine = !settles(frozen, record.as_ref());
-        (record, asks_engine)
+        // Some of the frozen rows may already be in the engine. That is harmless, because the
+        // frozen memtable still has them and they are merged here.
+        let record = merge_optional_records(active, frozen.get(location, key));
+        let needs_engine = !is_conclusive(frozen, record.as_ref());
+        (record, needs_engine)
     }
 }
 
 impl Store {
-    /// Finds the record of a key, given what [`Tables::look_up`] has seen of it.
-    fn complete(
+    /// Completes a read by merging the result of [`Memtables::lookup`] with the engine's record, if
+    /// needed.
+    fn finish_read(
         &self,
-        (record, asks_engine): (Option<Record>, bool),
-        place: Place,
+        record: Option<Record>,
+        needs_engine: bool,
+        location: KeyspacePartition,
         key: &Key,
     ) -> Result<Option<Record>, StoreError> {
-        let stored = if asks_engine { self.stored(place, key)? } else { None };
-        let found = merge_options(record, stored);
-        Ok(found.filter(|record| !self.is_reaped(place, record)))
+        let stored = if needs_engine { self.read_from_engine(location, key)? } else { None };
+        let found = merge_optional_records(record, stored);
+        Ok(found.filter(|record| !self.is_reaped(location, record)))
     }
 
-    fn stored(&self, place: Place, key: &Key) -> Result<Option<Record>, StoreError> {
-        let Some(bytes) = self.engine.get(place, key)? else { return Ok(None) };
+    fn read_from_engine(
+        &self,
+        location: KeyspacePartition,
+        key: &Key,
+    ) -> Result<Option<Record>, StoreError> {
+        let Some(bytes) = self.engine.get(location, key)? else { return Ok(None) };
         let record = record_codec::decode(key, &bytes);
-        record.map(Some).map_err(|source| self.corrupt(place.0, key, source))
+        record.map(Some).map_err(|source| self.report_corrupt_record(location.0, key, source))
     }
 
-    fn corrupt(&self, keyspace: KeyspaceId, key: &Key, source: CorruptRecord) -> StoreError {
+    /// Counts and logs a corrupt record, and returns the error for it.
+    fn report_corrupt_record(
+        &self,
+        keyspace: KeyspaceId,
+        key: &Key,
+        source: CorruptRecord,
+    ) -> StoreError {
         self.corrupt_rows.fetch_add(1, Ordering::Relaxed);
-        tracing::warn!(keyspace = keyspace.0, %key, error = %source, "stored record is corrupt");
+        tracing::warn!(keyspace = keyspace.0, %key, error = %source,
+            "a stored record is corrupt and cannot be read from this replica; check the disk if \
+             this recurs"
+        );
         StoreError::Corrupt { keyspace, key: key.clone(), source }
     }
 }

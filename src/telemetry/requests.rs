@@ -1,7 +1,8 @@
-//! Counts finished client requests by keyspace, operation and result.
+//! Counts completed client requests by keyspace, operation and result.
 //!
-//! The counters of a keyspace are made when the node hears of the keyspace, and go when it is
-//! dropped. A request only adds to numbers that exist, so a client cannot make up labels.
+//! A keyspace's counters are created when the node learns about the keyspace, and removed when it
+//! is dropped. Requests only increment existing counters, so clients cannot create new label
+//! values.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -18,26 +19,30 @@ use prometheus_client::metrics::counter::ConstCounter;
 
 use crate::protocol::kv::error::OVERLOADED;
 use crate::protocol::kv::{self, ErrorKind, RequestError};
-use crate::protocol::system::keyspace::DEFAULT_NAME;
+use crate::protocol::system::keyspace::DEFAULT_KEYSPACE_NAME;
 use crate::telemetry::histogram::{Histogram, LATENCY_BUCKETS_S};
 
-/// Keyspaces that have a label of their own, besides the default one. A keyspace has 16 series for
-/// each operation that is used in it, so a node has about 5,000 series of requests at most.
-const KEYSPACE_LABELS_MAX: usize = 32;
+/// Maximum number of keyspaces that get their own value of the `keyspace` metric label, in addition
+/// to the default keyspace.
+///
+/// Each operation in use adds 16 time series per keyspace, so this limits a node to about 5,000
+/// time series for requests.
+const MAX_KEYSPACE_LABELS: usize = 32;
 
-/// The label of all other keyspaces, and of names that no keyspace has.
-const OTHER: &str = "other";
+/// The `keyspace` label value for keyspaces that have no label of their own, and for unknown
+/// keyspace names.
+const OTHER_KEYSPACES_LABEL: &str = "other";
 
 /// A kind of client request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Operation {
+pub(crate) enum OperationKind {
     Get,
     Exists,
-    /// One page of a listing.
+    /// One page of a scan.
     List,
-    /// The beginning of a watch.
+    /// The start of a watch.
     Watch,
-    /// A comparison of the copies of a key.
+    /// A request to inspect each replica's copy of a key.
     Inspect,
     Put,
     Delete,
@@ -46,7 +51,7 @@ pub(crate) enum Operation {
     Transact,
 }
 
-/// The names of the operations, in their order: first those that read, then those that write.
+/// The operation names, in the order of [`OperationKind`]: reads first, then writes.
 const OPERATIONS: [&str; 10] = [
     "get",
     "exists",
@@ -60,175 +65,198 @@ const OPERATIONS: [&str; 10] = [
     "transact",
 ];
 
-impl Operation {
-    pub(crate) fn of(operation: &kv::Operation) -> Operation {
+impl OperationKind {
+    pub(crate) fn from_request(operation: &kv::Operation) -> OperationKind {
         match operation {
-            kv::Operation::Get { .. } => Operation::Get,
-            kv::Operation::Exists => Operation::Exists,
-            kv::Operation::Put { .. } => Operation::Put,
-            kv::Operation::Delete => Operation::Delete,
-            kv::Operation::Increment { .. } => Operation::Increment,
-            kv::Operation::UpdateSet(_) => Operation::UpdateSet,
-            kv::Operation::Transact(_) => Operation::Transact,
+            kv::Operation::Get { .. } => OperationKind::Get,
+            kv::Operation::Exists => OperationKind::Exists,
+            kv::Operation::Put { .. } => OperationKind::Put,
+            kv::Operation::Delete => OperationKind::Delete,
+            kv::Operation::Increment { .. } => OperationKind::Increment,
+            kv::Operation::UpdateSet(_) => OperationKind::UpdateSet,
+            kv::Operation::Transact(_) => OperationKind::Transact,
         }
     }
 
-    /// Its name in metrics, traces and the audit log.
+    /// Returns the name used in metrics, traces and the audit log.
     pub(crate) fn name(self) -> &'static str {
         OPERATIONS[self as usize]
     }
 }
 
-/// The requests of one keyspace since the node started, or since the keyspace got its label.
+/// The request totals of one keyspace. They are counted since the node started, or since the
+/// keyspace was given its own metric label if that was later.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RequestTotals {
-    /// Finished reads, listings and beginnings of watches, whatever their result.
+    /// Completed reads, scans and watch starts, including failed ones.
     pub reads: u64,
-    /// Finished writes and transactions, whatever their result.
+    /// Completed writes and transactions, including failed ones.
     pub writes: u64,
-    /// Requests that the cluster failed. A caller's mistakes and failed conditions do not count.
+    /// Requests that failed with a server error. Client errors and failed conditions do not count.
     pub errors: u64,
-    /// Requests in each bucket of [`LATENCY_BUCKETS_S`], and then those that took longer.
+    /// Request counts for each bucket of [`LATENCY_BUCKETS_S`], followed by the overflow bucket.
     pub latency_buckets: [u64; LATENCY_BUCKETS_S.len() + 1],
 }
 
-/// The finished requests of all keyspaces.
+/// The request counters of all keyspaces.
 #[derive(Debug, Default)]
-pub(crate) struct Requests {
+pub(crate) struct RequestMetrics {
     default: KeyspaceCounts,
-    labelled: RwLock<BTreeMap<String, Box<KeyspaceCounts>>>,
+    labeled: RwLock<BTreeMap<String, Box<KeyspaceCounts>>>,
     other: KeyspaceCounts,
     served: AtomicU64,
 }
 
-type KeyspaceCounts = [Counts; OPERATIONS.len()];
+/// The counters of one keyspace, indexed by operation kind.
+type KeyspaceCounts = [OperationCounts; OPERATIONS.len()];
 
-/// The finished requests for one operation in one keyspace.
+/// The counters of one operation in one keyspace.
 #[derive(Debug)]
-struct Counts {
+struct OperationCounts {
     latency: Histogram,
     succeeded: AtomicU64,
-    /// In the order of [`ErrorKind::ALL`]. Kinds with the same code count at the first of them.
+    /// The number of failures of each error kind, indexed like [`ErrorKind::ALL`]. Error kinds that
+    /// share an error code are all counted under the first of them.
     failed: [AtomicU64; ErrorKind::ALL.len()],
 }
 
-impl Default for Counts {
-    fn default() -> Counts {
+impl Default for OperationCounts {
+    fn default() -> OperationCounts {
         let failed = std::array::from_fn(|_| AtomicU64::new(0));
-        Counts { latency: Histogram::default(), succeeded: AtomicU64::new(0), failed }
+        OperationCounts { latency: Histogram::default(), succeeded: AtomicU64::new(0), failed }
     }
 }
 
-impl Counts {
-    /// The kinds of errors that have occurred, and how often.
-    fn failures(&self) -> impl Iterator<Item = (&ErrorKind, u64)> {
+impl OperationCounts {
+    /// Returns each error kind that has occurred, with its count.
+    fn error_counts(&self) -> impl Iterator<Item = (&ErrorKind, u64)> {
         let counts = self.failed.iter().map(|count| count.load(Relaxed));
         ErrorKind::ALL.iter().zip(counts).filter(|(_, count)| *count > 0)
     }
 }
 
-impl Requests {
-    /// Counts a finished request. `keyspace` is the name that it gave, if any.
-    pub(crate) fn count(
+impl RequestMetrics {
+    /// Records a completed request. `keyspace` is the keyspace name that the request specified, if
+    /// any.
+    pub(crate) fn record(
         &self,
         keyspace: Option<&str>,
-        operation: Operation,
+        operation: OperationKind,
         error: Option<&RequestError>,
-        took: Duration,
+        latency: Duration,
     ) {
         let count = |keyspace: &KeyspaceCounts| {
             let counts = &keyspace[operation as usize];
-            counts.latency.observe(took);
+            counts.latency.observe(latency);
             let code = error.map(RequestError::code);
-            let kind = code.and_then(|code| ErrorKind::ALL.iter().position(|it| it.code == code));
-            kind.map_or(&counts.succeeded, |at| &counts.failed[at]).fetch_add(1, Relaxed);
+            let kind = code.and_then(|code| {
+                ErrorKind::ALL.iter().position(|error_kind| error_kind.code == code)
+            });
+            kind.map_or(&counts.succeeded, |index| &counts.failed[index]).fetch_add(1, Relaxed);
         };
         match keyspace {
-            None | Some(DEFAULT_NAME) => count(&self.default),
-            Some(name) => count(self.labelled.read().get(name).map_or(&self.other, |it| it)),
+            None | Some(DEFAULT_KEYSPACE_NAME) => count(&self.default),
+            Some(name) => count(self.labeled.read().get(name).map_or(&self.other, |counts| counts)),
         }
-        if let (None, Operation::Get | Operation::Put | Operation::Delete) = (error, operation) {
+        if let (None, OperationKind::Get | OperationKind::Put | OperationKind::Delete) =
+            (error, operation)
+        {
             self.served.fetch_add(1, Relaxed);
         }
     }
 
-    /// Gets, puts and deletes that succeeded since the start.
-    pub(crate) fn served(&self) -> u64 {
+    /// Returns the number of successful gets, puts and deletes since startup.
+    pub(crate) fn successful_get_put_delete_count(&self) -> u64 {
         self.served.load(Relaxed)
     }
 
-    /// Gives labels to the first of these keyspaces, and removes the labels of all others.
-    pub(crate) fn label_keyspaces<'n>(&self, oldest_first: impl Iterator<Item = &'n str>) {
-        let names = oldest_first.filter(|name| ![DEFAULT_NAME, OTHER].contains(name));
-        let mut labelled = self.labelled.write();
-        let keep = |name: &str| (name.to_owned(), labelled.remove(name).unwrap_or_default());
-        *labelled = names.take(KEYSPACE_LABELS_MAX).map(keep).collect();
+    /// Gives each of the oldest [`MAX_KEYSPACE_LABELS`] keyspaces its own value of the `keyspace`
+    /// metric label. Removes the counters of keyspaces that are no longer among them.
+    pub(crate) fn assign_keyspace_labels<'n>(&self, oldest_first: impl Iterator<Item = &'n str>) {
+        let names = oldest_first
+            .filter(|name| ![DEFAULT_KEYSPACE_NAME, OTHER_KEYSPACES_LABEL].contains(name));
+        let mut labeled = self.labeled.write();
+        let keep = |name: &str| (name.to_owned(), labeled.remove(name).unwrap_or_default());
+        *labeled = names.take(MAX_KEYSPACE_LABELS).map(keep).collect();
     }
 
-    /// The totals of each label. `other` is left out until a request was counted there.
-    pub(super) fn totals(&self) -> Vec<(String, RequestTotals)> {
+    /// Returns the request totals for each value of the `keyspace` label. The catch-all value
+    /// `other` is omitted until it has counted a request.
+    pub(super) fn totals_by_keyspace(&self) -> Vec<(String, RequestTotals)> {
         let mut all = Vec::new();
-        for (name, operations) in self.with_labels(&self.labelled.read()) {
+        for (name, operations) in self.counts_by_label(&self.labeled.read()) {
             let mut totals = RequestTotals::default();
-            for (at, counts) in operations.iter().enumerate() {
-                let is_read = at < Operation::Put as usize;
+            for (index, counts) in operations.iter().enumerate() {
+                let is_read = index < OperationKind::Put as usize;
                 let finished = if is_read { &mut totals.reads } else { &mut totals.writes };
-                for (sum, count) in totals.latency_buckets.iter_mut().zip(counts.latency.buckets())
+                for (sum, count) in
+                    totals.latency_buckets.iter_mut().zip(counts.latency.bucket_counts())
                 {
                     *sum += count;
                     *finished += count;
                 }
-                let failures = counts.failures().filter(|(kind, _)| is_failure_of_cluster(kind));
+                let failures = counts.error_counts().filter(|(kind, _)| is_server_error(kind));
                 totals.errors += failures.map(|(_, count)| count).sum::<u64>();
             }
-            if name != OTHER || totals != RequestTotals::default() {
+            if name != OTHER_KEYSPACES_LABEL || totals != RequestTotals::default() {
                 all.push((name.to_owned(), totals));
             }
         }
         all
     }
 
-    fn with_labels<'r>(
+    fn counts_by_label<'r>(
         &'r self,
-        labelled: &'r BTreeMap<String, Box<KeyspaceCounts>>,
+        labeled: &'r BTreeMap<String, Box<KeyspaceCounts>>,
     ) -> impl Iterator<Item = (&'r str, &'r KeyspaceCounts)> {
-        let labelled = labelled.iter().map(|(name, counts)| (name.as_str(), &**counts));
-        [(DEFAULT_NAME, &self.default)].into_iter().chain(labelled).chain([(OTHER, &self.other)])
+        let labeled = labeled.iter().map(|(name, counts)| (name.as_str(), &**counts));
+        [(DEFAULT_KEYSPACE_NAME, &self.default)]
+            .into_iter()
+            .chain(labeled)
+            .chain([(OTHER_KEYSPACES_LABEL, &self.other)])
     }
 }
 
-/// Whether the cluster failed a request. Other errors refuse the request itself: it is wrong, it is
-/// beyond its sender's rights or its keyspace's limits, or its condition does not hold.
-pub(crate) fn is_failure_of_cluster(kind: &ErrorKind) -> bool {
+/// Returns whether an error is the cluster's fault.
+///
+/// Other errors are caused by the request: it is invalid, lacks a permission, exceeds a keyspace
+/// limit, or has a condition that does not hold.
+pub(crate) fn is_server_error(kind: &ErrorKind) -> bool {
     kind.http >= 500 || kind.code == OVERLOADED
 }
 
-/// Prints the requests for Prometheus.
+/// Exports the request counters to Prometheus.
 #[derive(Debug)]
-pub(super) struct RequestSeries(pub(super) Arc<Requests>);
+pub(super) struct RequestCollector(pub(super) Arc<RequestMetrics>);
 
-impl Collector for RequestSeries {
+impl Collector for RequestCollector {
     fn encode(&self, mut encoder: DescriptorEncoder) -> fmt::Result {
-        let labelled = self.0.labelled.read();
+        let labeled = self.0.labeled.read();
         let mut series = Vec::new();
-        for (keyspace, operations) in self.0.with_labels(&labelled) {
-            let each = OPERATIONS.into_iter().zip(operations);
-            let used = each.filter(|(_, it)| keyspace == DEFAULT_NAME || it.latency.totals().0 > 0);
-            series.extend(used.map(|(op, it)| ([("keyspace", keyspace), ("operation", op)], it)));
+        for (keyspace, operations) in self.0.counts_by_label(&labeled) {
+            let all = OPERATIONS.into_iter().zip(operations);
+            let used = all.filter(|(_, counts)| {
+                keyspace == DEFAULT_KEYSPACE_NAME || counts.latency.count_and_sum_seconds().0 > 0
+            });
+            series.extend(
+                used.map(|(op, counts)| ([("keyspace", keyspace), ("operation", op)], counts)),
+            );
         }
-        let help = "Finished client requests. The result is ok, or the code of the error.";
+        let help = "Completed client requests. The result label is ok or the error code.";
         let mut family = encoder.encode_descriptor("requests", help, None, MetricType::Counter)?;
         for ([keyspace, operation], counts) in &series {
-            let failures = counts.failures().map(|(kind, count)| (kind.code, count));
+            let failures = counts.error_counts().map(|(kind, count)| (kind.code, count));
             for (result, count) in failures.chain([("ok", counts.succeeded.load(Relaxed))]) {
                 let labels = [*keyspace, *operation, ("result", result)];
                 ConstCounter::new(count).encode(family.encode_family(&labels)?)?;
             }
         }
         let name = "request_latency_seconds";
-        let help = "Time from a request to its answer.";
+        let help = "Latency of client requests in seconds.";
         let mut family = encoder.encode_descriptor(name, help, None, MetricType::Histogram)?;
-        series.iter().try_for_each(|(labels, it)| it.latency.encode(family.encode_family(labels)?))
+        series
+            .iter()
+            .try_for_each(|(labels, counts)| counts.latency.encode(family.encode_family(labels)?))
     }
 }
 
@@ -236,41 +264,58 @@ impl Collector for RequestSeries {
 mod tests {
     use super::*;
 
-    const FAST: Duration = Duration::from_micros(100);
+    const SHORT_LATENCY: Duration = Duration::from_micros(100);
 
-    fn reads(requests: &Requests, label: &str) -> Option<u64> {
-        requests.totals().into_iter().find(|(name, _)| name == label).map(|(_, it)| it.reads)
+    fn read_count_for_label(requests: &RequestMetrics, label: &str) -> Option<u64> {
+        requests
+            .totals_by_keyspace()
+            .into_iter()
+            .find(|(name, _)| name == label)
+            .map(|(_, totals)| totals.reads)
     }
 
     #[test]
-    fn only_failures_of_the_cluster_are_errors() {
-        let requests = Requests::default();
-        let mistake = RequestError::invalid("key", "is empty");
-        let unmet = RequestError::ConditionFailed { step: 0, current: None };
+    fn only_server_errors_count_toward_error_total() {
+        let requests = RequestMetrics::default();
+        let invalid = RequestError::invalid_field("key", "is empty");
+        let condition_failed = RequestError::ConditionFailed { operation_index: 0, current: None };
         let overloaded = RequestError::Overloaded { limit: "a limit", max: 1 };
-        let down = RequestError::QuorumUnavailable { required: 2, reachable: 1 };
-        for error in [mistake, unmet, overloaded, down] {
-            requests.count(None, Operation::Put, Some(&error), FAST);
+        let down = RequestError::quorum_unavailable(2, 1);
+        for error in [invalid, condition_failed, overloaded, down] {
+            requests.record(None, OperationKind::Put, Some(&error), SHORT_LATENCY);
         }
-        requests.count(Some(DEFAULT_NAME), Operation::Watch, None, Duration::from_secs(11));
+        requests.record(
+            Some(DEFAULT_KEYSPACE_NAME),
+            OperationKind::Watch,
+            None,
+            Duration::from_secs(11),
+        );
         let latency_buckets = [4, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1];
         let totals = RequestTotals { reads: 1, writes: 4, errors: 2, latency_buckets };
-        assert_eq!(requests.totals(), [(DEFAULT_NAME.to_owned(), totals)]);
+        assert_eq!(requests.totals_by_keyspace(), [(DEFAULT_KEYSPACE_NAME.to_owned(), totals)]);
     }
 
     #[test]
-    fn labels_are_bounded_and_go_with_their_keyspaces() {
-        let requests = Requests::default();
-        let names: Vec<String> = (0..=KEYSPACE_LABELS_MAX).map(|at| format!("k{at}")).collect();
-        let last = names[KEYSPACE_LABELS_MAX].as_str();
-        requests.label_keyspaces(names.iter().map(String::as_str));
+    fn keyspace_labels_are_bounded_and_removed_with_their_keyspace() {
+        let requests = RequestMetrics::default();
+        let names: Vec<String> =
+            (0..=MAX_KEYSPACE_LABELS).map(|index| format!("k{index}")).collect();
+        let last = names[MAX_KEYSPACE_LABELS].as_str();
+        requests.assign_keyspace_labels(names.iter().map(String::as_str));
         for name in ["k0", "k1", last, "unknown"] {
-            requests.count(Some(name), Operation::Get, None, FAST);
+            requests.record(Some(name), OperationKind::Get, None, SHORT_LATENCY);
         }
-        let seen = || ["k0", "k1", last, OTHER].map(|label| reads(&requests, label));
-        assert_eq!(seen(), [Some(1), Some(1), None, Some(2)]);
-        requests.label_keyspaces(names[1..].iter().map(String::as_str));
-        assert_eq!(seen(), [None, Some(1), Some(0), Some(2)]);
-        assert_eq!(requests.served(), 4, "the node's load does not fall with a keyspace");
+        let read_counts = || {
+            ["k0", "k1", last, OTHER_KEYSPACES_LABEL]
+                .map(|label| read_count_for_label(&requests, label))
+        };
+        assert_eq!(read_counts(), [Some(1), Some(1), None, Some(2)]);
+        requests.assign_keyspace_labels(names[1..].iter().map(String::as_str));
+        assert_eq!(read_counts(), [None, Some(1), Some(0), Some(2)]);
+        assert_eq!(
+            requests.successful_get_put_delete_count(),
+            4,
+            "dropping a keyspace must not lower the total"
+        );
     }
 }

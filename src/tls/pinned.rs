@@ -1,5 +1,5 @@
-//! TLS with nodes of a cluster of which only the fingerprint of its authority is known: the
-//! beginning of the trust of a client, and of a node that joins.
+//! TLS with a CA pinned by its fingerprint. Clients and joining nodes use this to establish initial
+//! trust in a cluster.
 
 use std::sync::Arc;
 
@@ -12,79 +12,93 @@ use rustls::{ClientConfig, DigitallySignedStruct, Error, RootCertStore, Signatur
 use tokio_util::either::Either;
 use webpki::EndEntityCert;
 
-use crate::tls::authority::NodeName;
-use crate::tls::{Connector, client_config, names_in, provider};
+use crate::tls::ca::NodeDnsName;
+use crate::tls::{Connector, client_config, crypto_provider, dns_names};
 use crate::types::Sha256;
 
-/// Asks a node, given as `host:port`, for the certificates of the authorities to trust from now on,
-/// in PEM.
+/// Fetches the CA certificates to trust, PEM encoded, from the node at `host:port`.
 ///
 /// # Errors
-/// Says why the node cannot be asked or trusted, or that it shows none.
-pub(crate) async fn authorities_of(
+/// Fails if the node is unreachable or untrusted, or presents no CA certificate.
+pub(crate) async fn fetch_ca_certificates(
     node: &str,
-    by: Option<Arc<ClientConfig>>,
+    config: Option<Arc<ClientConfig>>,
 ) -> Result<String, String> {
-    let text = authorities_in(&shown_by(node, by).await?);
-    if text.is_empty() { Err("it shows no authority".to_owned()) } else { Ok(text) }
+    let text = ca_certificates_in(&fetch_chain(node, config).await?);
+    if text.is_empty() {
+        Err("the node presented no CA certificate in its TLS certificate chain; pass the CA \
+         certificate with --ca"
+            .to_owned())
+    } else {
+        Ok(text)
+    }
 }
 
-/// Whether a node, given as `host:port`, has its certificate by the cluster's own authority.
-pub(crate) async fn is_by_own_authority(
+/// Returns whether the certificate of the node at `host:port` was issued by the cluster's built-in
+/// CA.
+pub(crate) async fn uses_builtin_ca(
     node: &str,
-    by: Option<Arc<ClientConfig>>,
+    config: Option<Arc<ClientConfig>>,
 ) -> Result<bool, String> {
-    Ok(names_its_cluster(&shown_by(node, by).await?))
+    Ok(is_from_builtin_ca(&fetch_chain(node, config).await?))
 }
 
-/// The certificates that a node shows, its own first; none in clear.
-async fn shown_by(
+/// Returns the certificate chain that a node presents, leaf first. Empty for a plaintext
+/// connection.
+async fn fetch_chain(
     node: &str,
-    by: Option<Arc<ClientConfig>>,
+    config: Option<Arc<ClientConfig>>,
 ) -> Result<Vec<CertificateDer<'static>>, String> {
-    let connector = Connector::new(by, Arc::default());
+    let connector = Connector::new(config, Arc::default());
     let stream = connector.connect(node).await.map_err(|error| error.to_string())?;
-    let shown = match &stream {
+    let chain = match &stream {
         Either::Right(stream) => stream.get_ref().1.peer_certificates().unwrap_or_default(),
         Either::Left(_) => &[],
     };
-    Ok(shown.to_vec())
+    Ok(chain.to_vec())
 }
 
-/// Only the cluster's own authority has a node's certificate say which cluster it is of.
-fn names_its_cluster(shown: &[CertificateDer<'_>]) -> bool {
-    shown.first().is_some_and(|node| NodeName::among(&names_in(node)).is_some())
+/// Returns whether a certificate chain was issued by the built-in CA. That is the case if the leaf
+/// certificate contains a [`NodeDnsName`], which only the built-in CA issues.
+fn is_from_builtin_ca(chain: &[CertificateDer<'_>]) -> bool {
+    chain
+        .first()
+        .is_some_and(|node| NodeDnsName::from_certificate_names(&dns_names(node)).is_some())
 }
 
-/// The authorities to trust by what a node shows. Of the cluster's own it is the present one alone,
-/// which comes first: others may have the keys of those before it.
-pub(super) fn authorities_in(shown: &[CertificateDer<'_>]) -> String {
-    let is_own = names_its_cluster(shown);
-    let key = |at: usize| {
-        let certificate = EndEntityCert::try_from(shown.get(at)?).ok()?;
+/// Extracts the CA certificates to trust from a node's certificate chain, PEM encoded. If the chain
+/// is from the built-in CA, only the current CA is returned, which comes first in the chain.
+/// Earlier CAs are not trusted, because removed nodes may still hold their private keys.
+pub(super) fn ca_certificates_in(chain: &[CertificateDer<'_>]) -> String {
+    let is_builtin = is_from_builtin_ca(chain);
+    let key = |index: usize| {
+        let certificate = EndEntityCert::try_from(chain.get(index)?).ok()?;
         Some(certificate.subject_public_key_info())
     };
-    // A link stands before the own certificate of the authority to which it leads.
-    let is_link = |at: usize| (at + 1..shown.len()).any(|later| key(later) == key(at));
-    let authorities = (1..shown.len()).filter(|at| !is_link(*at));
-    let text = |at: usize| pem::encode(&Pem::new("CERTIFICATE", shown[at].to_vec()));
-    authorities.take(if is_own { 1 } else { usize::MAX }).map(text).collect()
+    // Skip cross-certificates, in which an old CA signs the key of its successor. A certificate is
+    // a cross-certificate if a later certificate in the chain has the same public key.
+    let is_cross_cert =
+        |index: usize| (index + 1..chain.len()).any(|later| key(later) == key(index));
+    let ca_indexes = (1..chain.len()).filter(|index| !is_cross_cert(*index));
+    let text = |index: usize| pem::encode(&Pem::new("CERTIFICATE", chain[index].to_vec()));
+    ca_indexes.take(if is_builtin { 1 } else { usize::MAX }).map(text).collect()
 }
 
-/// How a client connects to nodes whose authority's certificate has this SHA-256.
-pub(crate) fn to_nodes_of(authority: Sha256) -> Result<Arc<ClientConfig>, Error> {
+/// Builds a client configuration that trusts only the CA certificate with this SHA-256 fingerprint.
+pub(crate) fn pinned_client_config(fingerprint: Sha256) -> Result<Arc<ClientConfig>, Error> {
     let mut config = ClientConfig::clone(&*client_config(&Arc::new(RootCertStore::empty()), None)?);
-    config.dangerous().set_certificate_verifier(Arc::new(Pinned { authority }));
+    config.dangerous().set_certificate_verifier(Arc::new(PinnedVerifier { fingerprint }));
     Ok(Arc::new(config))
 }
 
-/// Trusts the authority with one fingerprint, whose certificate nodes show along with their own.
+/// A server certificate verifier that trusts only the CA with a given fingerprint. It looks for
+/// that CA's certificate in the chain that the node presents.
 #[derive(Debug)]
-struct Pinned {
-    authority: Sha256,
+struct PinnedVerifier {
+    fingerprint: Sha256,
 }
 
-impl ServerCertVerifier for Pinned {
+impl ServerCertVerifier for PinnedVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -93,11 +107,14 @@ impl ServerCertVerifier for Pinned {
         ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let authority = intermediates.iter().find(|shown| Sha256::of(shown) == self.authority);
-        let unknown = || Error::General("it shows no authority with this fingerprint".to_owned());
+        let ca = intermediates
+            .iter()
+            .find(|certificate| Sha256::digest(certificate) == self.fingerprint);
+        let unknown =
+            || Error::General("node presented no CA certificate with this fingerprint".to_owned());
         let mut roots = RootCertStore::empty();
-        roots.add(authority.ok_or_else(unknown)?.clone().into_owned())?;
-        WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider())
+        roots.add(ca.ok_or_else(unknown)?.clone().into_owned())?;
+        WebPkiServerVerifier::builder_with_provider(Arc::new(roots), crypto_provider())
             .build()
             .map_err(|error| Error::General(error.to_string()))?
             .verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now)
@@ -109,7 +126,7 @@ impl ServerCertVerifier for Pinned {
         _certificate: &CertificateDer<'_>,
         _signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        Err(Error::General("only TLS 1.3 is spoken".to_owned()))
+        Err(Error::General("only TLS 1.3 is supported".to_owned()))
     }
 
     fn verify_tls13_signature(
@@ -118,11 +135,11 @@ impl ServerCertVerifier for Pinned {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let algorithms = provider().signature_verification_algorithms;
+        let algorithms = crypto_provider().signature_verification_algorithms;
         verify_tls13_signature(message, certificate, signature, &algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        provider().signature_verification_algorithms.supported_schemes()
+        crypto_provider().signature_verification_algorithms.supported_schemes()
     }
 }

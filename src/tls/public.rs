@@ -1,4 +1,4 @@
-//! Trust in servers outside the cluster, such as a bucket or a collector of traces.
+//! TLS configuration for external servers, such as object storage or a trace collector.
 
 use std::path::Path;
 
@@ -6,22 +6,26 @@ use ureq::tls::{Certificate, RootCerts, TlsConfig};
 
 use crate::tls;
 
-/// Where systems keep the certificates of public authorities: Debian, Fedora, SUSE, Alpine.
-const AUTHORITIES: [&str; 4] = [
+/// The locations of the system CA bundle on Debian, Fedora, SUSE and Alpine.
+const SYSTEM_CA_BUNDLES: [&str; 4] = [
     "/etc/ssl/certs/ca-certificates.crt",
     "/etc/pki/tls/certs/ca-bundle.crt",
     "/etc/ssl/ca-bundle.pem",
     "/etc/ssl/cert.pem",
 ];
 
-/// Has servers show a certificate by an authority in the file `ca`, or by one that the system
-/// trusts. An operator names such a file in `variable`.
-pub(crate) fn trust(ca: Option<String>, variable: &str) -> Result<TlsConfig, String> {
-    let known = || AUTHORITIES.into_iter().find(|path| Path::new(path).exists());
-    let path = ca.or_else(|| known().map(str::to_owned));
-    let path = path.ok_or(format!("needs a file with authorities: name one in {variable}"))?;
-    let authorities = tls::certificates(Path::new(&path))?;
-    let roots = authorities.iter().map(|it| Certificate::from_der(it).to_owned());
+/// Builds a configuration that trusts the CAs in the file `ca`, or the system CA bundle if it is
+/// `None`. `variable` is the environment variable that sets `ca`, for the error message.
+pub(crate) fn external_tls_config(ca: Option<String>, variable: &str) -> Result<TlsConfig, String> {
+    let system_bundle = || SYSTEM_CA_BUNDLES.into_iter().find(|path| Path::new(path).exists());
+    let path = ca.or_else(|| system_bundle().map(str::to_owned));
+    let path = path.ok_or(format!(
+        "cannot verify HTTPS servers: no CA bundle found; set {variable} to a PEM file of trusted \
+         CA certificates"
+    ))?;
+    let certificates = tls::load_certificates(Path::new(&path))?;
+    let roots =
+        certificates.iter().map(|certificate| Certificate::from_der(certificate).to_owned());
     let config = TlsConfig::builder().root_certs(RootCerts::from(roots));
-    Ok(config.unversioned_rustls_crypto_provider(tls::provider()).build())
+    Ok(config.unversioned_rustls_crypto_provider(tls::crypto_provider()).build())
 }

@@ -9,48 +9,51 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
 use super::*;
-use crate::tls::key_folder::{FreshKey, KeyFolder, fingerprint_in};
-use crate::tls::pinned::{authorities_in, to_nodes_of};
-use crate::types::tampering::tampered;
+use crate::tls::key_dir::{KeyDir, PendingKey, certificate_file_fingerprint};
+use crate::tls::pinned::{ca_certificates_in, pinned_client_config};
+use crate::types::tampering::any_tampered_copy;
 use crate::types::{ClusterId, NodeId};
 
-/// A node without TLS.
-pub(crate) fn in_clear() -> Arc<Tls> {
-    Tls::open(TlsOptions::default()).expect("no files are read")
+/// Returns the TLS state of a node with TLS disabled.
+pub(crate) fn plaintext_tls() -> Arc<NodeTls> {
+    NodeTls::open(TlsOptions::default()).expect("no files to load")
 }
 
-/// An authority, and a folder for what it signs.
-pub(crate) struct Authority {
+/// A test CA that plays the role of an operator's own CA, as opposed to the built-in one. It stores
+/// the certificates that it issues in a temporary directory.
+pub(crate) struct TestCa {
     issuer: CertifiedIssuer<'static, KeyPair>,
-    folder: TempDir,
+    dir: TempDir,
 }
 
-impl Authority {
-    pub(crate) fn new() -> Authority {
-        let mut params = CertificateParams::new([]).expect("no names");
+impl TestCa {
+    pub(crate) fn new() -> TestCa {
+        let mut params = CertificateParams::new([]).expect("create params");
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        let issuer = CertifiedIssuer::self_signed(params, KeyPair::generate().expect("a key"));
-        let authority = Authority {
-            issuer: issuer.expect("signed"),
-            folder: tempfile::tempdir().expect("made"),
+        let issuer =
+            CertifiedIssuer::self_signed(params, KeyPair::generate().expect("generate key"));
+        let ca = TestCa {
+            issuer: issuer.expect("sign certificate"),
+            dir: tempfile::tempdir().expect("create temp dir"),
         };
-        std::fs::write(authority.path("ca"), authority.issuer.pem()).expect("written");
-        authority
+        std::fs::write(ca.path("ca"), ca.issuer.pem()).expect("write file");
+        ca
     }
 
     fn path(&self, file: &str) -> PathBuf {
-        self.folder.path().join(file)
+        self.dir.path().join(file)
     }
 
-    /// Options with a certificate that bears this name, in files of that name.
-    pub(crate) fn sign(&self, name: &str) -> TlsOptions {
-        let key = KeyPair::generate().expect("a key");
-        let params = CertificateParams::new([name.to_owned()]).expect("a name");
-        let certificate = params.signed_by(&key, &self.issuer).expect("signed");
+    /// Issues a certificate for `name`, stores it in files named after it, and returns the TLS
+    /// options.
+    pub(crate) fn issue_certificate(&self, name: &str) -> TlsOptions {
+        let key = KeyPair::generate().expect("generate key");
+        let params = CertificateParams::new([name.to_owned()]).expect("create params");
+        let certificate = params.signed_by(&key, &self.issuer).expect("sign certificate");
         let cert_file = self.path(name);
         let key_file = self.path(&format!("{name}.key"));
-        std::fs::write(&cert_file, certificate.pem()).expect("written");
-        std::fs::write(&key_file, key.serialize_pem()).expect("written");
+        std::fs::write(&cert_file, certificate.pem()).expect("write file");
+        std::fs::write(&key_file, key.serialize_pem()).expect("write file");
         TlsOptions {
             cert: Some(cert_file),
             key: Some(key_file),
@@ -59,32 +62,36 @@ impl Authority {
         }
     }
 
-    /// A client with a certificate that bears this name.
-    fn client(&self, name: &str) -> Connector {
-        let TlsOptions { cert, key, .. } = self.sign(name);
-        let own = cert.as_deref().zip(key.as_deref());
-        let config = to_nodes(&self.path("ca"), own).expect("sound files");
+    /// Returns a connector with a client certificate for `name`.
+    fn client_connector(&self, name: &str) -> Connector {
+        let TlsOptions { cert, key, .. } = self.issue_certificate(name);
+        let certificate = cert.as_deref().zip(key.as_deref());
+        let config = load_client_config(&self.path("ca"), certificate).expect("load certificates");
         Connector::new(Some(config), Arc::default())
     }
 
-    fn open(&self, name: &str) -> Arc<Tls> {
-        Tls::open(self.sign(name)).expect("sound files")
+    fn open_node_tls(&self, name: &str) -> Arc<NodeTls> {
+        NodeTls::open(self.issue_certificate(name)).expect("load certificates")
     }
 }
 
-/// A client without a certificate.
-fn nameless(authority: &Authority) -> Connector {
-    let config = to_nodes(&authority.path("ca"), None).expect("an authority");
+/// Returns a connector without a client certificate.
+fn anonymous_connector(ca: &TestCa) -> Connector {
+    let config = load_client_config(&ca.path("ca"), None).expect("load CA");
     Connector::new(Some(config), Arc::default())
 }
 
-/// Has one end connect to the other and say a word; what is heard, or why nothing is.
-async fn say(to: &Tls, side: Side, mut by: Connector) -> Result<String, String> {
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-    let address = listener.local_addr().expect("bound");
-    let speak = async move {
-        let uri = format!("http://{address}/").parse().expect("an address");
-        let mut stream = by.call(uri).await?.into_inner();
+/// Connects to `to` and sends a message. Returns what the server received, or its error.
+async fn send_message_over_tls(
+    to: &NodeTls,
+    side: PortKind,
+    mut connector: Connector,
+) -> Result<String, String> {
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind");
+    let address = listener.local_addr().expect("local address");
+    let send = async move {
+        let uri = format!("http://{address}/").parse().expect("parse URI");
+        let mut stream = connector.call(uri).await?.into_inner();
         stream.write_all(b"word").await?;
         stream.shutdown().await
     };
@@ -96,350 +103,394 @@ async fn say(to: &Tls, side: Side, mut by: Connector) -> Result<String, String> 
         to.accept(stream, first[0], side).await?.read_to_string(&mut word).await?;
         Ok(word)
     };
-    // To one that is refused afterwards, all looks well.
-    let (_spoken, heard) = tokio::join!(speak, listen);
-    heard.map_err(|error: io::Error| error.to_string())
+    // In TLS 1.3 the client finishes its handshake before the server checks the client's
+    // certificate, so the client may not notice a rejection. Return the server's result instead.
+    let (_sent, received) = tokio::join!(send, listen);
+    received.map_err(|error: io::Error| error.to_string())
 }
 
 #[tokio::test]
-async fn a_port_lets_in_whom_its_authority_has_signed() {
-    let ours = Authority::new();
-    let theirs = Authority::new();
-    let node = ours.open(NODE_NAME);
-    let other = ours.open(NODE_NAME);
-    let client = ours.client("alice");
-    let stranger = theirs.open(NODE_NAME);
-    let nameless = nameless(&ours);
-    let peers = Side::Peers;
-    let clients = Side::Clients;
-    for (side, config, is_let_in) in [
-        (peers, other.to_peers(), true),
+async fn ports_accept_only_certificates_from_their_ca() {
+    let trusted_ca = TestCa::new();
+    let foreign_ca = TestCa::new();
+    let node = trusted_ca.open_node_tls(NODE_NAME);
+    let other = trusted_ca.open_node_tls(NODE_NAME);
+    let client = trusted_ca.client_connector("alice");
+    let foreign = foreign_ca.open_node_tls(NODE_NAME);
+    let anonymous = anonymous_connector(&trusted_ca);
+    let peers = PortKind::Peers;
+    let clients = PortKind::Clients;
+    for (side, config, is_accepted) in [
+        (peers, other.peer_connector(), true),
         (peers, client.clone(), false),
-        (peers, stranger.to_peers(), false),
-        (peers, nameless.clone(), false),
+        (peers, foreign.peer_connector(), false),
+        (peers, anonymous.clone(), false),
         (clients, client, true),
-        (clients, nameless, true),
-        (clients, stranger.to_peers(), false),
-        (clients, in_clear().to_peers(), true),
+        (clients, anonymous, true),
+        (clients, foreign.peer_connector(), false),
+        (clients, plaintext_tls().peer_connector(), true),
     ] {
-        let heard = say(&node, side, config).await;
-        assert_eq!(heard.is_ok(), is_let_in, "{side:?}: {heard:?}");
+        let received = send_message_over_tls(&node, side, config).await;
+        assert_eq!(received.is_ok(), is_accepted, "{side:?}: {received:?}");
     }
 }
 
 #[tokio::test]
-async fn clients_without_a_certificate_are_kept_out_where_one_is_asked_for() {
-    let ours = Authority::new();
-    let options = TlsOptions { client_certs: true, ..ours.sign(NODE_NAME) };
-    let node = Tls::open(options).expect("sound files");
-    assert!(say(&node, Side::Clients, nameless(&ours)).await.is_err());
-    assert!(say(&node, Side::Clients, ours.client("alice")).await.is_ok());
+async fn client_without_certificate_is_rejected_when_required() {
+    let trusted_ca = TestCa::new();
+    let options = TlsOptions { client_certs: true, ..trusted_ca.issue_certificate(NODE_NAME) };
+    let node = NodeTls::open(options).expect("load certificates");
+    assert!(
+        send_message_over_tls(&node, PortKind::Clients, anonymous_connector(&trusted_ca))
+            .await
+            .is_err()
+    );
+    assert!(
+        send_message_over_tls(&node, PortKind::Clients, trusted_ca.client_connector("alice"))
+            .await
+            .is_ok()
+    );
 }
 
 #[tokio::test]
 async fn replaced_certificates_are_used_without_a_restart() {
-    let before = Authority::new();
-    let after = Authority::new();
-    let options = before.sign(NODE_NAME);
-    let node = Tls::open(options.clone()).expect("sound files");
-    let following = tokio::spawn({
+    let before = TestCa::new();
+    let after = TestCa::new();
+    let options = before.issue_certificate(NODE_NAME);
+    let node = NodeTls::open(options.clone()).expect("load certificates");
+    let watcher = tokio::spawn({
         let node = Arc::clone(&node);
-        node.follow()
+        node.watch_files()
     });
-    let peer = after.open(NODE_NAME);
-    assert!(say(&node, Side::Peers, peer.to_peers()).await.is_err());
-    let TlsOptions { cert, key, ca, .. } = after.sign(NODE_NAME);
+    let peer = after.open_node_tls(NODE_NAME);
+    assert!(send_message_over_tls(&node, PortKind::Peers, peer.peer_connector()).await.is_err());
+    let TlsOptions { cert, key, ca, .. } = after.issue_certificate(NODE_NAME);
     for (old, new) in [(options.cert, cert), (options.key, key), (options.ca, ca)] {
-        let old = old.expect("a file");
-        let new = new.expect("a file");
-        std::fs::copy(new, old).expect("copied");
+        let old = old.expect("path is set");
+        let new = new.expect("path is set");
+        std::fs::copy(new, old).expect("copy file");
     }
-    while say(&node, Side::Peers, peer.to_peers()).await.is_err() {
+    while send_message_over_tls(&node, PortKind::Peers, peer.peer_connector()).await.is_err() {
         tokio::task::yield_now().await;
     }
-    following.abort();
+    watcher.abort();
 }
 
 #[tokio::test]
-async fn a_node_that_shows_an_authority_must_have_its_certificate_from_it() {
-    let ours = Authority::new();
-    let theirs = Authority::new();
-    let fingerprint = fingerprint_in(&ours.path("ca")).expect("an authority");
-    for (signer, is_trusted) in [(&ours, true), (&theirs, false)] {
-        let options = signer.sign(NODE_NAME);
-        let shown = std::fs::read_to_string(signer.path(NODE_NAME)).expect("written");
-        std::fs::write(signer.path(NODE_NAME), shown + &ours.issuer.pem()).expect("written");
-        let node = Tls::open(options).expect("sound files");
-        let config = to_nodes_of(fingerprint).expect("a configuration");
-        let heard = say(&node, Side::Clients, Connector::new(Some(config), Arc::default())).await;
-        assert_eq!(heard.is_ok(), is_trusted, "{heard:?}");
+async fn certificate_not_issued_by_pinned_ca_is_rejected() {
+    let trusted_ca = TestCa::new();
+    let foreign_ca = TestCa::new();
+    let fingerprint = certificate_file_fingerprint(&trusted_ca.path("ca")).expect("load CA");
+    for (signer, is_trusted) in [(&trusted_ca, true), (&foreign_ca, false)] {
+        let options = signer.issue_certificate(NODE_NAME);
+        let chain = std::fs::read_to_string(signer.path(NODE_NAME)).expect("read file");
+        std::fs::write(signer.path(NODE_NAME), chain + &trusted_ca.issuer.pem())
+            .expect("write file");
+        let node = NodeTls::open(options).expect("load certificates");
+        let config = pinned_client_config(fingerprint).expect("build client config");
+        let received = send_message_over_tls(
+            &node,
+            PortKind::Clients,
+            Connector::new(Some(config), Arc::default()),
+        )
+        .await;
+        assert_eq!(received.is_ok(), is_trusted, "{received:?}");
     }
 }
 
-/// A node with a certificate by an authority of its cluster, which shows and trusts others.
-pub(crate) fn certified(
+/// Creates the TLS state of a node with a certificate from the built-in CA `ca`. The node presents
+/// the PEM certificates in `chain` after its own, and trusts the CA certificates in `trusted`.
+pub(crate) fn node_with_certificate(
     node: u64,
-    by: &authority::Authority,
-    shown: &str,
+    ca: &ca::CertificateAuthority,
+    chain: &str,
     trusted: &str,
-) -> Arc<Tls> {
-    certified_by(Vec::new(), node, by, (shown, trusted))
+) -> Arc<NodeTls> {
+    node_with_join_secret(Vec::new(), node, ca, chain, trusted)
 }
 
-/// A node whose certificate came by this secret of a join token, which is empty for a member.
-fn certified_by(
+/// Like [`node_with_certificate`], but requests the certificate with the join token secret
+/// `secret`. An empty secret yields a member's certificate, and any other yields a joining node's.
+fn node_with_join_secret(
     secret: Vec<u8>,
     node: u64,
-    by: &authority::Authority,
-    (shown, trusted): (&str, &str),
-) -> Arc<Tls> {
-    let data_dir = tempfile::tempdir().expect("made");
-    let folder = KeyFolder::of(data_dir.path());
-    let made = FreshKey::make(NodeId(node), vec![[127, 0, 0, 1].into()], secret);
-    let (key, application) = made.expect("a key");
-    let mut papers = by.sign(&application).expect("signed");
-    papers.certificate += shown;
-    papers.authority = trusted.to_owned();
-    folder.keep(&papers, &key).expect("kept");
-    assert!(folder.has(trusted, shown) && !folder.has("", shown) && !folder.has(trusted, "-"));
-    Tls::open(folder.options().expect("files")).expect("sound files")
+    ca: &ca::CertificateAuthority,
+    chain: &str,
+    trusted: &str,
+) -> Arc<NodeTls> {
+    let data_dir = tempfile::tempdir().expect("create temp dir");
+    let dir = KeyDir::new(data_dir.path());
+    let generated = PendingKey::generate(NodeId(node), vec![[127, 0, 0, 1].into()], secret);
+    let (key, request) = generated.expect("generate key");
+    let mut issued = ca.issue_certificate(&request).expect("sign certificate");
+    issued.certificate += chain;
+    issued.ca_certificates = trusted.to_owned();
+    dir.store_certificate(&issued, &key).expect("store keys");
+    assert!(
+        dir.has_cas_and_chain(trusted, chain)
+            && !dir.has_cas_and_chain("", chain)
+            && !dir.has_cas_and_chain(trusted, "-")
+    );
+    NodeTls::open(dir.tls_options().expect("key files exist")).expect("load certificates")
 }
 
 #[tokio::test]
-async fn one_authority_replaces_another_among_nodes_and_later_among_clients() {
-    let former = authority::Authority::found(ClusterId(1)).expect("a key");
-    let (new, link) = former.successor().expect("signed");
-    let both = new.certificate.clone() + &former.certificate;
-    let shown = link + &both;
-    let behind = certified(2, &former, &former.certificate, &former.certificate);
-    let present = certified(2, &new, &shown, &both);
-    let ahead = certified(2, &new, &shown, &new.certificate);
-    let own = present.own();
-    assert!(own.leads_to(&new.certificate) && !own.leads_to(&former.certificate));
-    let data_dir = tempfile::tempdir().expect("made");
-    let client = |file: &str, authority: &str| {
+async fn ca_rotation_keeps_nodes_and_clients_connected() {
+    let previous = ca::CertificateAuthority::generate(ClusterId(1)).expect("generate key");
+    let (new, link) = previous.generate_successor().expect("sign certificate");
+    let both = new.certificate.clone() + &previous.certificate;
+    let chain = link + &both;
+    let behind = node_with_certificate(2, &previous, &previous.certificate, &previous.certificate);
+    let current = node_with_certificate(2, &new, &chain, &both);
+    let ahead = node_with_certificate(2, &new, &chain, &new.certificate);
+    let certificate = current.local_certificate();
+    assert!(
+        certificate.is_issued_by_any_of(&new.certificate)
+            && !certificate.is_issued_by_any_of(&previous.certificate)
+    );
+    let data_dir = tempfile::tempdir().expect("create temp dir");
+    let client = |file: &str, ca_pem: &str| {
         let file = data_dir.path().join(file);
-        std::fs::write(&file, authority).expect("written");
-        let pinned = to_nodes_of(fingerprint_in(&file).expect("an authority"));
-        let by_file = to_nodes(&file, None).expect("an authority");
-        [by_file, pinned.expect("sound")].map(|it| Connector::new(Some(it), Arc::default()))
+        std::fs::write(&file, ca_pem).expect("write file");
+        let pinned = pinned_client_config(certificate_file_fingerprint(&file).expect("load CA"));
+        let by_file = load_client_config(&file, None).expect("load CA");
+        [by_file, pinned.expect("build client config")]
+            .map(|item| Connector::new(Some(item), Arc::default()))
     };
-    let [old_file, old_pin] = client("former", &former.certificate);
+    let [old_file, old_pin] = client("former", &previous.certificate);
     let [new_file, new_pin] = client("new", &new.certificate);
-    for (to, side, by, expected) in [
-        (&behind, Side::Peers, present.to_peers(), true),
-        (&present, Side::Peers, behind.to_peers(), true),
-        (&present, Side::Peers, ahead.to_peers(), true),
-        (&ahead, Side::Peers, present.to_peers(), true),
-        // All members have renewed their certificates: the former one's key is worth nothing.
-        (&ahead, Side::Peers, behind.to_peers(), false),
-        (&ahead, Side::Clients, old_file, true),
-        (&ahead, Side::Clients, old_pin, true),
-        (&ahead, Side::Clients, new_file, true),
-        (&ahead, Side::Clients, new_pin, true),
+    for (to, side, connector, expected) in [
+        (&behind, PortKind::Peers, current.peer_connector(), true),
+        (&current, PortKind::Peers, behind.peer_connector(), true),
+        (&current, PortKind::Peers, ahead.peer_connector(), true),
+        (&ahead, PortKind::Peers, current.peer_connector(), true),
+        // Once all members have renewed their certificates, the previous CA is no longer trusted.
+        (&ahead, PortKind::Peers, behind.peer_connector(), false),
+        (&ahead, PortKind::Clients, old_file, true),
+        (&ahead, PortKind::Clients, old_pin, true),
+        (&ahead, PortKind::Clients, new_file, true),
+        (&ahead, PortKind::Clients, new_pin, true),
     ] {
-        let heard = say(to, side, by).await;
-        assert_eq!(heard.is_ok(), expected, "{heard:?}");
+        let received = send_message_over_tls(to, side, connector).await;
+        assert_eq!(received.is_ok(), expected, "{received:?}");
     }
 }
 
 #[tokio::test]
-async fn a_join_token_brings_a_certificate_by_which_members_know_a_node_and_clients_do_not() {
-    let authority = authority::Authority::found(ClusterId(1)).expect("a key");
-    let known = &authority.certificate;
-    let member = certified(1, &authority, known, known);
-    let joiner = certified_by(vec![7; 32], 2, &authority, (known, known));
-    let named = |node| NodeName { node: NodeId(node), cluster: ClusterId(1) };
-    assert_eq!(joiner.own().names[..], [named(2).to_string()]);
-    let data_dir = tempfile::tempdir().expect("made");
+async fn join_certificate_is_accepted_by_members_but_not_clients() {
+    let ca = ca::CertificateAuthority::generate(ClusterId(1)).expect("generate key");
+    let ca_pem = &ca.certificate;
+    let member = node_with_certificate(1, &ca, ca_pem, ca_pem);
+    let joiner = node_with_join_secret(vec![7; 32], 2, &ca, ca_pem, ca_pem);
+    let named = |node| NodeDnsName { node: NodeId(node), cluster: ClusterId(1) };
+    assert_eq!(joiner.local_certificate().names[..], [named(2).to_string()]);
+    let data_dir = tempfile::tempdir().expect("create temp dir");
     let file = data_dir.path().join("ca.pem");
-    std::fs::write(&file, known).expect("written");
-    let by_file = to_nodes(&file, None).expect("an authority");
-    let by_pin = to_nodes_of(fingerprint_in(&file).expect("an authority")).expect("sound");
-    for (to, side, by, expected) in [
-        (&member, Side::Peers, joiner.to_peers(), true),
-        (&member, Side::Peers, joiner.to_peers().expecting(named(1)), true),
-        (&joiner, Side::Peers, member.to_peers().expecting(named(2)), true),
-        (&joiner, Side::Peers, member.to_peers().expecting(named(3)), false),
-        (&joiner, Side::Peers, member.to_peers(), false),
-        (&joiner, Side::Clients, Connector::new(Some(by_file), Arc::default()), false),
-        (&joiner, Side::Clients, Connector::new(Some(by_pin), Arc::default()), false),
+    std::fs::write(&file, ca_pem).expect("write file");
+    let by_file = load_client_config(&file, None).expect("load CA");
+    let by_pin = pinned_client_config(certificate_file_fingerprint(&file).expect("load CA"))
+        .expect("build client config");
+    for (to, side, connector, expected) in [
+        (&member, PortKind::Peers, joiner.peer_connector(), true),
+        (&member, PortKind::Peers, joiner.peer_connector().with_expected_node(named(1)), true),
+        (&joiner, PortKind::Peers, member.peer_connector().with_expected_node(named(2)), true),
+        (&joiner, PortKind::Peers, member.peer_connector().with_expected_node(named(3)), false),
+        (&joiner, PortKind::Peers, member.peer_connector(), false),
+        (&joiner, PortKind::Clients, Connector::new(Some(by_file), Arc::default()), false),
+        (&joiner, PortKind::Clients, Connector::new(Some(by_pin), Arc::default()), false),
     ] {
-        let heard = say(to, side, by).await;
-        assert_eq!(heard.is_ok(), expected, "{side:?}: {heard:?}");
+        let received = send_message_over_tls(to, side, connector).await;
+        assert_eq!(received.is_ok(), expected, "{side:?}: {received:?}");
     }
 }
 
 #[test]
-fn members_are_known_by_recorded_keys_whichever_authority_of_the_cluster_signs() {
-    let former = authority::Authority::found(ClusterId(1)).expect("a key");
-    let (new, link) = former.successor().expect("signed");
+fn members_are_identified_by_recorded_public_keys() {
+    let previous = ca::CertificateAuthority::generate(ClusterId(1)).expect("generate key");
+    let (new, link) = previous.generate_successor().expect("sign certificate");
     let chain = |text: &str| -> Vec<CertificateDer<'static>> {
-        CertificateDer::pem_slice_iter(text.as_bytes()).map(|it| it.expect("PEM")).collect()
+        CertificateDer::pem_slice_iter(text.as_bytes())
+            .map(|item| item.expect("parse PEM"))
+            .collect()
     };
-    let certified = |by: &authority::Authority, after: &str| {
-        chain(&(by.sign(&application()).expect("signed").certificate + after))
+    let issue = |ca: &ca::CertificateAuthority, after: &str| {
+        chain(
+            &(ca.issue_certificate(&certificate_request()).expect("sign certificate").certificate
+                + after),
+        )
     };
-    let after = link + &new.certificate + &former.certificate;
-    let behind = certified(&former, &former.certificate);
-    let renewed = certified(&new, &after);
-    let forged = certified(&former, &after);
-    assert_eq!(chain(&authorities_in(&renewed)), chain(&new.certificate));
-    assert_eq!(chain(&authorities_in(&behind)), chain(&former.certificate));
+    let after = link + &new.certificate + &previous.certificate;
+    let behind = issue(&previous, &previous.certificate);
+    let renewed = issue(&new, &after);
+    let forged = issue(&previous, &after);
+    assert_eq!(chain(&ca_certificates_in(&renewed)), chain(&new.certificate));
+    assert_eq!(chain(&ca_certificates_in(&behind)), chain(&previous.certificate));
 
-    let [behind, renewed, forged] = [behind, renewed, forged].map(|chain| Shown::of(&chain));
-    let operators = Authority::new();
-    let file = operators.sign(NODE_NAME).cert.expect("a file");
-    let by_operator = Shown::of(&certificates(&file).expect("PEM"));
-    let keys = [(NodeId(2), vec![behind.key.expect("a key")])].into();
-    let members = MemberKeys { keys, authorities: after };
-    // The node, what it shows, and whether it may connect and is known.
-    for (node, shown, may_connect, is_known) in [
+    let [behind, renewed, forged] =
+        [behind, renewed, forged].map(|chain| PeerCertificate::from_chain(&chain));
+    let operator_ca = TestCa::new();
+    let file = operator_ca.issue_certificate(NODE_NAME).cert.expect("path is set");
+    let operator_issued =
+        PeerCertificate::from_chain(&load_certificates(&file).expect("parse PEM"));
+    let keys = [(NodeId(2), vec![behind.key_hash.expect("certificate has a key")])].into();
+    let members = MemberKeys { keys, ca_certificates: after };
+    // Each case lists the node ID, the certificate that it presents, whether it may connect, and
+    // whether its key counts as registered.
+    for (node, chain, may_connect, is_registered) in [
         (2, &behind, true, true),
         (2, &renewed, false, false),
         (2, &forged, false, false),
-        (2, &by_operator, true, true),
+        (2, &operator_issued, true, true),
         (3, &renewed, true, false),
     ] {
-        let found = (members.check(NodeId(node), shown).is_ok(), members.know(NodeId(node), shown));
-        assert_eq!(found, (may_connect, is_known), "{node} {shown:?}");
+        let found = (
+            members.check_peer_key(NodeId(node), chain).is_ok(),
+            members.is_registered(NodeId(node), chain),
+        );
+        assert_eq!(found, (may_connect, is_registered), "{node} {chain:?}");
     }
 }
 
 #[test]
-fn a_voter_finds_the_key_of_each_authority_by_its_certificate() {
-    let data_dir = tempfile::tempdir().expect("made");
-    let folder = KeyFolder::of(data_dir.path());
-    let found = |known: &authority::Authority| {
-        let found = folder.authority(ClusterId(1), &known.certificate).expect("a sound file");
+fn ca_key_is_found_by_its_certificate() {
+    let data_dir = tempfile::tempdir().expect("create temp dir");
+    let dir = KeyDir::new(data_dir.path());
+    let found = |ca: &ca::CertificateAuthority| {
+        let found = dir.load_ca(ClusterId(1), &ca.certificate).expect("load CA key");
         found.map(|found| found.key.serialize_pem())
     };
-    let former = authority::Authority::found(ClusterId(1)).expect("a key");
-    let (new, _link) = former.successor().expect("signed");
+    let previous = ca::CertificateAuthority::generate(ClusterId(1)).expect("generate key");
+    let (new, _link) = previous.generate_successor().expect("sign certificate");
     assert_eq!(found(&new), None);
-    folder.found(&former).expect("kept");
+    dir.store_ca(&previous).expect("store keys");
     assert_eq!(found(&new), None);
-    folder.found(&new).expect("kept");
-    for authority in [&new, &former] {
-        assert_eq!(found(authority), Some(authority.key.serialize_pem()));
+    dir.store_ca(&new).expect("store keys");
+    for ca in [&new, &previous] {
+        assert_eq!(found(ca), Some(ca.key.serialize_pem()));
     }
 }
 
 #[test]
-fn a_voter_whose_certificate_has_ended_signs_another_for_the_same_key() {
-    let data_dir = tempfile::tempdir().expect("made");
-    let folder = KeyFolder::of(data_dir.path());
-    let authority = authority::Authority::found(ClusterId(1)).expect("a key");
-    let made = FreshKey::make(NodeId(2), Vec::new(), Vec::new());
-    let (key, application) = made.expect("a key");
-    let mut papers = authority.sign(&application).expect("signed");
-    papers.certificate += &authority.certificate;
-    folder.keep(&papers, &key).expect("kept");
-    let own = || Tls::open(folder.options().expect("files")).expect("sound files").own();
-    let text = || std::fs::read_to_string(folder.node()).expect("written");
+fn voter_renews_expired_certificate_with_the_same_key() {
+    let data_dir = tempfile::tempdir().expect("create temp dir");
+    let dir = KeyDir::new(data_dir.path());
+    let ca = ca::CertificateAuthority::generate(ClusterId(1)).expect("generate key");
+    let generated = PendingKey::generate(NodeId(2), Vec::new(), Vec::new());
+    let (key, request) = generated.expect("generate key");
+    let mut issued = ca.issue_certificate(&request).expect("sign certificate");
+    issued.certificate += &ca.certificate;
+    dir.store_certificate(&issued, &key).expect("store keys");
+    let certificate = || {
+        NodeTls::open(dir.tls_options().expect("key files exist"))
+            .expect("load certificates")
+            .local_certificate()
+    };
+    let text = || std::fs::read_to_string(dir.node_certificate_path()).expect("read file");
     let renew = |days: u64| {
         let then = UnixTime::now().as_secs() + days * 86_400;
-        folder.renew_ended(Vec::new(), Duration::from_secs(then))
+        dir.renew_if_expired(Vec::new(), Duration::from_secs(then))
     };
     let before = text();
-    let known = own().key;
+    let key_hash = certificate().key_hash;
     assert_eq!(renew(300), Ok(false));
-    let told = renew(400).expect_err("it has no authority's key");
-    assert!(told.contains("--join-token") && text() == before, "{told}");
-    folder.found(&authority).expect("kept");
+    let message = renew(400).expect_err("renewal should need the CA key");
+    assert!(message.contains("--join-token") && text() == before, "{message}");
+    dir.store_ca(&ca).expect("store keys");
     assert_eq!(renew(400), Ok(true));
-    assert!(text() != before && known.is_some());
-    assert_eq!(own().key, known);
-    assert!(folder.has(&authority.certificate, &authority.certificate));
+    assert!(text() != before && key_hash.is_some());
+    assert_eq!(certificate().key_hash, key_hash);
+    assert!(dir.has_cas_and_chain(&ca.certificate, &ca.certificate));
 }
 
-/// The authority of a cluster, in the form in which nodes trust it, and a node's certificate by it.
+/// A root store with a built-in CA, and a node certificate issued by it.
 static SIGNED: LazyLock<(Arc<RootCertStore>, Vec<u8>)> = LazyLock::new(|| {
-    let authority = authority::Authority::found(ClusterId(1)).expect("a key");
-    let papers = authority.sign(&application()).expect("signed");
-    let der = |pem: &str| CertificateDer::from_pem_slice(pem.as_bytes()).expect("PEM");
+    let ca = ca::CertificateAuthority::generate(ClusterId(1)).expect("generate key");
+    let issued = ca.issue_certificate(&certificate_request()).expect("sign certificate");
+    let der = |pem: &str| CertificateDer::from_pem_slice(pem.as_bytes()).expect("parse PEM");
     let mut roots = RootCertStore::empty();
-    roots.add(der(&papers.authority)).expect("an authority");
+    roots.add(der(&issued.ca_certificates)).expect("load CA");
     let roots = Arc::new(roots);
-    let certificate = der(&papers.certificate);
-    check(&roots, std::slice::from_ref(&certificate), UnixTime::now()).expect("others take it");
+    let certificate = der(&issued.certificate);
+    verify_chain(&roots, std::slice::from_ref(&certificate), UnixTime::now())
+        .expect("certificate should be valid");
     (roots, certificate.to_vec())
 });
 
 #[test]
-fn no_user_can_have_a_name_that_is_in_the_certificate_of_a_node() {
-    let names = names_in(&CertificateDer::from(SIGNED.1.clone()));
-    assert!(names.len() >= 3 && names.iter().all(|name| authority::is_of_nodes(name)), "{names:?}");
+fn node_certificate_names_are_reserved() {
+    let names = dns_names(&CertificateDer::from(SIGNED.1.clone()));
+    assert!(
+        names.len() >= 3 && names.iter().all(|name| ca::is_reserved_for_nodes(name)),
+        "{names:?}"
+    );
     for name in ["alice", "my-coterie-node", "localhost.example"] {
-        assert!(!authority::is_of_nodes(name), "{name}");
+        assert!(!ca::is_reserved_for_nodes(name), "{name}");
     }
 }
 
-/// The request of a new node.
-fn application() -> authority::Application {
-    let made = FreshKey::make(NodeId(2), Vec::new(), Vec::new());
-    made.expect("a key").1
+/// Returns a certificate request for a new key.
+fn certificate_request() -> ca::CertificateRequest {
+    let generated = PendingKey::generate(NodeId(2), Vec::new(), Vec::new());
+    generated.expect("generate key").1
 }
 
 proptest! {
     #[test]
-    fn a_certificate_that_was_tampered_with_is_good_for_nothing(
-        certificate in tampered(SIGNED.1.clone()),
+    fn tampered_certificate_is_rejected(
+        certificate in any_tampered_copy(SIGNED.1.clone()),
     ) {
         let certificate = CertificateDer::from(certificate);
-        let _found = NodeName::among(&names_in(&certificate));
-        prop_assert!(check(&SIGNED.0, &[certificate], UnixTime::now()).is_err());
+        let _found = NodeDnsName::from_certificate_names(&dns_names(&certificate));
+        prop_assert!(verify_chain(&SIGNED.0, &[certificate], UnixTime::now()).is_err());
     }
 
     #[test]
-    fn what_is_no_public_key_gets_no_certificate(public_key in tampered(application().public_key)) {
-        let authority = authority::Authority::found(ClusterId(1)).expect("a key");
-        let application = authority::Application { public_key, ..application() };
-        prop_assert!(authority.sign(&application).is_err());
+    fn invalid_public_key_is_not_signed(public_key in any_tampered_copy(certificate_request().public_key)) {
+        let ca = ca::CertificateAuthority::generate(ClusterId(1)).expect("generate key");
+        let request = ca::CertificateRequest { public_key, ..certificate_request() };
+        prop_assert!(ca.issue_certificate(&request).is_err());
     }
 }
 
 #[test]
-fn a_certificate_that_is_about_to_end_is_warned_of() {
-    let ours = Authority::new();
-    let mut told = Vec::new();
+fn expiring_certificate_causes_a_warning() {
+    let trusted_ca = TestCa::new();
+    let mut warnings = Vec::new();
     for days in [0, 3, 300] {
-        let key = KeyPair::generate().expect("a key");
-        let mut params = CertificateParams::new([NODE_NAME.to_owned()]).expect("a name");
-        let ends = Duration::from_secs(UnixTime::now().as_secs() + days * 86_400 + 1_800);
-        params.not_after = (SystemTime::UNIX_EPOCH + ends).into();
-        let certificate = params.signed_by(&key, &ours.issuer).expect("signed");
-        let options = ours.sign(NODE_NAME);
-        std::fs::write(ours.path(NODE_NAME), certificate.pem()).expect("written");
-        std::fs::write(ours.path("coterie-node.key"), key.serialize_pem()).expect("written");
-        told.push(Tls::open(options).expect("sound files").warning());
+        let key = KeyPair::generate().expect("generate key");
+        let mut params = CertificateParams::new([NODE_NAME.to_owned()]).expect("create params");
+        let expiry = Duration::from_secs(UnixTime::now().as_secs() + days * 86_400 + 1_800);
+        params.not_after = (SystemTime::UNIX_EPOCH + expiry).into();
+        let certificate = params.signed_by(&key, &trusted_ca.issuer).expect("sign certificate");
+        let options = trusted_ca.issue_certificate(NODE_NAME);
+        std::fs::write(trusted_ca.path(NODE_NAME), certificate.pem()).expect("write file");
+        std::fs::write(trusted_ca.path("coterie-node.key"), key.serialize_pem())
+            .expect("write file");
+        warnings.push(NodeTls::open(options).expect("load certificates").expiry_warning());
     }
-    let says = |told: &Option<String>, left| {
-        told.as_ref().is_some_and(|told| told.contains(&format!("for {left} more")))
+    let mentions = |warning: &Option<String>, left| {
+        warning.as_ref().is_some_and(|warning| warning.contains(&format!("expires in {left};")))
     };
-    assert!(says(&told[0], "0 hours") && says(&told[1], "3 days"), "{told:?}");
-    assert_eq!(told[2], None);
+    assert!(mentions(&warnings[0], "0 hours") && mentions(&warnings[1], "3 days"), "{warnings:?}");
+    assert_eq!(warnings[2], None);
 }
 
 #[test]
-fn a_file_that_cannot_be_used_is_named() {
-    let ours = Authority::new();
-    let sound = ours.sign(NODE_NAME);
-    let alice = ours.sign("alice");
-    let strangers_ca = Authority::new();
-    let file = |name: &str| Some(ours.path(name));
-    for (options, told) in [
-        (TlsOptions { cert: file("none"), ..sound.clone() }, "cannot read"),
-        (TlsOptions { cert: sound.key.clone(), ..sound.clone() }, "has no certificate in PEM"),
-        (TlsOptions { key: sound.cert.clone(), ..sound.clone() }, "has no private key"),
-        (TlsOptions { key: alice.key.clone(), ..sound.clone() }, "cannot be used with the key"),
-        (alice, "other nodes would not take"),
-        (
-            TlsOptions { ca: Some(strangers_ca.path("ca")), ..sound.clone() },
-            "other nodes would not take",
-        ),
+fn certificate_load_error_mentions_file_name() {
+    let trusted_ca = TestCa::new();
+    let valid = trusted_ca.issue_certificate(NODE_NAME);
+    let alice = trusted_ca.issue_certificate("alice");
+    let other_ca = TestCa::new();
+    let file = |name: &str| Some(trusted_ca.path(name));
+    for (options, expected) in [
+        (TlsOptions { cert: file("none"), ..valid.clone() }, "cannot read"),
+        (TlsOptions { cert: valid.key.clone(), ..valid.clone() }, "contains no PEM certificate"),
+        (TlsOptions { key: valid.cert.clone(), ..valid.clone() }, "contains no private key"),
+        (TlsOptions { key: alice.key.clone(), ..valid.clone() }, "cannot be used with the key"),
+        (alice, "other nodes would reject"),
+        (TlsOptions { ca: Some(other_ca.path("ca")), ..valid.clone() }, "other nodes would reject"),
     ] {
-        let error = Tls::open(options).expect_err("unusable files");
-        assert!(error.contains(told) && error.contains("/"), "{error}");
+        let error = NodeTls::open(options).expect_err("loading should fail");
+        assert!(error.contains(expected) && error.contains("/"), "{error}");
     }
 }

@@ -1,5 +1,5 @@
-//! Who may do what: every call of every interface, made by every kind of user. A call that is
-//! missing from the tables in `calls` fails the test.
+//! Authorization: calls every endpoint as every kind of user. The test fails if an endpoint is
+//! missing from the tables in `calls`.
 
 pub(crate) mod calls;
 
@@ -22,72 +22,87 @@ use ring::digest::{SHA256, digest};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 
-use self::calls::{ALL, QUORUM, READ_ALL, Row, SIBLINGS, STRONG, data, grpc, rows, served};
-use crate::enrolment::refuses_to_be_clear;
-use crate::harness::{Cluster, NodeProcess, PATIENCE, coterie, wait_for, wait_until};
-use crate::tls::{Files, connect, sign};
+use self::calls::{
+    ALL, AccessCase, QUORUM, READ_ALL, SIBLINGS, STRONG, all_access_cases, data, grpc,
+    served_routes,
+};
+use crate::enrollment::assert_node_refuses_to_start_in_plaintext;
+use crate::harness::{Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_for, wait_until};
+use crate::tls::{TlsFiles, connect_tls, create_certificates};
 
-/// A connection to a node over which requests of any interface go.
-pub(crate) struct Way(http2::SendRequest<Body>);
+/// A raw HTTP/2 connection to a node, for both gRPC and HTTP requests.
+pub(crate) struct RawConnection(http2::SendRequest<Body>);
 
-impl Way {
-    pub(crate) async fn open(node: &NodeProcess, ca: &str) -> Way {
-        let stream = connect(node.spec.client_address, ca, None).await;
+impl RawConnection {
+    pub(crate) async fn open(node: &NodeProcess, ca: &str) -> RawConnection {
+        let stream = connect_tls(node.spec.client_address, ca, None).await;
         let mut builder = http2::Builder::new(TokioExecutor::new());
-        // A node sends no more than this ahead of a client that does not read.
+        // Use small HTTP/2 flow-control windows, so that the node cannot send much of a streaming
+        // response before the client reads it.
         builder.initial_stream_window_size(1 << 16).initial_connection_window_size(1 << 16);
         let (sender, connection) = builder.handshake(TokioIo::new(stream)).await.expect("HTTP/2");
         tokio::spawn(connection);
-        Way(sender)
+        RawConnection(sender)
     }
 
-    async fn send(&mut self, row: &Row, token: &str) -> hyper::Response<Incoming> {
-        self.send_body(row, token, Body::from(row.body.clone())).await
+    /// Sends the request of `case`, authenticated with `token`.
+    async fn send(&mut self, case: &AccessCase, token: &str) -> hyper::Response<Incoming> {
+        self.send_with_body(case, token, Body::from(case.body.clone())).await
     }
 
-    async fn send_body(&mut self, row: &Row, token: &str, body: Body) -> hyper::Response<Incoming> {
-        let uri = format!("https://coterie-node{}", row.path);
-        let kind = if is_grpc(row) { "application/grpc" } else { "application/json" };
-        let mut request = hyper::Request::builder().method(row.method).uri(uri);
+    async fn send_with_body(
+        &mut self,
+        case: &AccessCase,
+        token: &str,
+        body: Body,
+    ) -> hyper::Response<Incoming> {
+        let uri = format!("https://coterie-node{}", case.path);
+        let kind = if is_grpc_case(case) { "application/grpc" } else { "application/json" };
+        let mut request = hyper::Request::builder().method(case.method).uri(uri);
         request = request.header("content-type", kind);
         if !token.is_empty() {
             request = request.header("authorization", format!("Bearer {token}"));
         }
         let request = request.body(body).expect("a request");
         self.0.ready().await.expect("a connection");
-        self.0.send_request(request).await.expect("an answer")
+        self.0.send_request(request).await.expect("receive a response")
     }
 
-    /// The status with which a call of gRPC ends that a stranger makes.
-    pub(crate) async fn status(&mut self, row: &Row) -> String {
-        let (head, mut body) = self.send(row, "").await.into_parts();
+    /// Makes an unauthenticated gRPC call and returns its final status.
+    pub(crate) async fn unauthenticated_grpc_status(&mut self, case: &AccessCase) -> String {
+        let (head, mut body) = self.send(case, "").await.into_parts();
         if let Some(status) = head.headers.get("grpc-status") {
             return status.to_str().expect("a number").to_owned();
         }
         loop {
-            if let Err(status) = next(&mut body).await {
+            if let Err(status) = next_chunk(&mut body).await {
                 return status;
             }
         }
     }
 
-    /// The word by which a request is refused for its sender; empty if it is not.
-    async fn refusal(&mut self, row: &Row, token: &str) -> &'static str {
+    /// Returns the error code if the request fails authentication or authorization, or else an
+    /// empty string.
+    async fn auth_error_code_for(&mut self, case: &AccessCase, token: &str) -> &'static str {
         let response = match token {
-            // Nobody waits for the bodies of strangers, who could fill the memory by them.
-            "" if !row.who.contains("nobody") => {
+            // Send a request body that never ends. The node must reject an unauthenticated request
+            // without reading its body, because reading it would let anyone exhaust the node's
+            // memory.
+            "" if !case.allowed.contains("nobody") => {
                 let endless = Body::from_stream(stream::pending::<io::Result<Bytes>>());
-                self.send_body(row, token, endless).await
+                self.send_with_body(case, token, endless).await
             }
-            _ => self.send(row, token).await,
+            _ => self.send(case, token).await,
         };
         let (head, mut body) = response.into_parts();
-        let said = match head.headers.get("grpc-status") {
+        let status_text = match head.headers.get("grpc-status") {
             Some(status) => String::from_utf8_lossy(status.as_bytes()).into_owned(),
-            None if is_grpc(row) => next(&mut body).await.unwrap_or_else(|status| status),
+            None if is_grpc_case(case) => {
+                next_chunk(&mut body).await.unwrap_or_else(|status| status)
+            }
             None => head.status.as_str().to_owned(),
         };
-        match said.as_str() {
+        match status_text.as_str() {
             "16" | "401" => "unauthenticated",
             "7" | "403" => "permission_denied",
             _ => "",
@@ -95,12 +110,12 @@ impl Way {
     }
 }
 
-fn is_grpc(row: &Row) -> bool {
-    row.path.starts_with("/coterie.") || row.path.starts_with("/grpc.")
+fn is_grpc_case(case: &AccessCase) -> bool {
+    case.path.starts_with("/coterie.") || case.path.starts_with("/grpc.")
 }
 
-/// The next piece of a gRPC answer, or the status at its end.
-async fn next(body: &mut Incoming) -> Result<String, String> {
+/// Returns the next chunk of a gRPC response, or the final status as the error.
+async fn next_chunk(body: &mut Incoming) -> Result<String, String> {
     let frame = poll_fn(|context| Pin::new(&mut *body).poll_frame(context)).await;
     match frame.expect("a status").expect("a connection").into_data() {
         Ok(data) => Ok(String::from_utf8_lossy(&data).into_owned()),
@@ -111,61 +126,64 @@ async fn next(body: &mut Incoming) -> Result<String, String> {
     }
 }
 
-/// A person at a command line, with a home of its own.
-pub(crate) struct Person<'c> {
+/// A CLI user with a separate configuration directory.
+pub(crate) struct CliUser<'c> {
     pub(crate) home: PathBuf,
     pub(crate) cluster: &'c Cluster,
 }
 
-impl Person<'_> {
-    /// Runs a command that reads this; its exit code, stdout and stderr.
-    pub(crate) fn try_to(&self, words: &str, input: &str) -> (i32, String, String) {
+impl CliUser<'_> {
+    /// Runs a command with `input` on stdin. Returns its exit code, stdout and stderr.
+    pub(crate) fn try_run(&self, args: &str, input: &str) -> (i32, String, String) {
         let node = self.cluster.nodes[0].spec.client_address.to_string();
         let mut command = Command::new(env!("CARGO_BIN_EXE_coterie"));
-        if !words.starts_with("--node ") {
+        if !args.starts_with("--node ") {
             command.args(["--node", &node]);
         }
-        command.args(words.split(' '));
+        command.args(args.split(' '));
         command.env("XDG_CONFIG_HOME", &self.home).env_remove("COTERIE_TOKEN");
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = command.spawn().expect("the coterie binary runs");
-        let _unless_it_ended = child.stdin.take().expect("a pipe").write_all(input.as_bytes());
-        let output = child.wait_with_output().expect("a child of ours");
+        let _ignored_if_exited = child.stdin.take().expect("a pipe").write_all(input.as_bytes());
+        let output = child.wait_with_output().expect("wait for the command");
         let text = |bytes| String::from_utf8(bytes).expect("text").trim_end().to_owned();
         let code = output.status.code().expect("an exit code");
         (code, text(output.stdout), text(output.stderr))
     }
 
-    /// Runs a command that succeeds and has nothing to remark; its stdout.
+    /// Runs a command that must succeed with an empty stderr, and returns its stdout.
     #[track_caller]
-    pub(crate) fn run(&self, words: &str) -> String {
-        let (code, out, err) = self.try_to(words, "");
-        assert!(code == 0 && err.is_empty(), "{words}: {code} {out} {err}");
+    pub(crate) fn run(&self, args: &str) -> String {
+        let (code, out, err) = self.try_run(args, "");
+        assert!(code == 0 && err.is_empty(), "{args}: {code} {out} {err}");
         out
     }
 
-    /// Runs a command that fails like this.
+    /// Runs a command that must fail with the given exit code and message.
     #[track_caller]
-    fn fail(&self, words: &str, code: i32, reason: &str) {
-        let (exit, out, err) = self.try_to(words, "");
-        assert!(exit == code && err.contains(reason), "{words}: {exit} {out} {err}");
+    fn run_expecting_failure(&self, args: &str, code: i32, reason: &str) {
+        let (exit, out, err) = self.try_run(args, "");
+        assert!(exit == code && err.contains(reason), "{args}: {exit} {out} {err}");
     }
 }
 
 #[test]
-fn every_call_is_for_those_who_have_a_right_to_it() {
-    let mut cluster = Cluster::prepare(1, &["--partitions=8", "--watches-max=2"]);
-    let Files { ca, of_nodes } = sign(&cluster);
+fn every_endpoint_enforces_permissions() {
+    let mut cluster = Cluster::prepare(1, &["--partitions=8", "--max-watches=2"]);
+    let TlsFiles { ca, node_args } = create_certificates(&cluster);
     let node = &mut cluster.nodes[0];
-    node.spec.arguments.extend(of_nodes);
+    node.spec.arguments.extend(node_args);
     node.start();
-    wait_until("the node serves", PATIENCE, || match coterie(node, &["--ca", &ca, "status"]) {
-        (0, ..) => Ok(()),
-        other => Err(other),
+    wait_until("the node serves", WAIT_TIMEOUT, || {
+        match run_coterie_cli(node, &["--ca", &ca, "status"]) {
+            (0, ..) => Ok(()),
+            other => Err(other),
+        }
     });
-    let person = |name| Person { home: cluster.root.path().join(name), cluster: &cluster };
-    let admin = person("admin");
-    make_secure(&admin, &person("stranger"), &ca);
+    let cli_user = |name| CliUser { home: cluster.root.path().join(name), cluster: &cluster };
+    let admin = cli_user("admin");
+    // Enable authentication, then check every endpoint as every user.
+    enable_authentication(&admin, &cli_user("stranger"), &ca);
     let token = admin.run("token create root --expires 1d");
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     runtime.block_on(async {
@@ -174,89 +192,95 @@ fn every_call_is_for_those_who_have_a_right_to_it() {
             Client::builder().nodes([&address]).ca(&ca).token(token).connect().expect("a client")
         };
         let root = client(&token);
-        let mut tokens = make_users(&root).await;
+        let mut tokens = create_test_users(&root).await;
         tokens.insert("root", token.clone());
-        let mut way = Way::open(&cluster.nodes[0], &ca).await;
-        check_tables(&mut way, &tokens).await;
-        check_sessions(&mut way, &tokens).await;
-        check_streams(&mut way, &root, client).await;
-        check_denials(&root, client).await;
+        let mut connection = RawConnection::open(&cluster.nodes[0], &ca).await;
+        check_endpoint_permissions(&mut connection, &tokens).await;
+        check_sessions_are_per_user(&mut connection, &tokens).await;
+        check_token_revocation_ends_streams(&mut connection, &root, client).await;
+        check_deny_list(&root, client).await;
     });
-    come_and_go(&admin, &person("reader"), &ca);
+    check_login_and_rotation(&admin, &cli_user("reader"), &ca);
+    // Once the cluster is secure, a node must refuse to start with options that would allow
+    // plaintext connections.
     let node = &mut cluster.nodes[0];
     node.terminate();
     node.spec.arguments.push("--tls=optional".to_owned());
-    refuses_to_be_clear(node, "without --tls optional");
+    assert_node_refuses_to_start_in_plaintext(node, "without --tls optional");
     node.spec.arguments.truncate(1);
-    refuses_to_be_clear(node, "--tls-cert");
+    assert_node_refuses_to_start_in_plaintext(node, "--tls-cert");
 }
 
 #[test]
-fn with_certificates_of_its_operator_a_cluster_is_closed_from_its_first_start_too() {
+fn cluster_with_operator_certificates_is_secure_from_first_start() {
     let mut cluster = Cluster::prepare(2, &["--secure"]);
-    let Files { ca, of_nodes } = sign(&cluster);
+    let TlsFiles { ca, node_args } = create_certificates(&cluster);
     for node in &mut cluster.nodes {
-        node.spec.arguments.extend(of_nodes.iter().cloned());
+        node.spec.arguments.extend(node_args.iter().cloned());
         node.start();
     }
-    let person = |name| Person { home: cluster.root.path().join(name), cluster: &cluster };
+    let cli_user = |name| CliUser { home: cluster.root.path().join(name), cluster: &cluster };
     let typed = |text: &str| text.trim().strip_prefix("coterie ").map(str::to_owned);
-    let told = wait_for("the founder says how to log in", PATIENCE, || {
-        let log = cluster.nodes[0].log();
-        let told = log.lines().find(|line| line.ends_with("--login")).and_then(typed);
-        told.ok_or(log)
+    let command = wait_for("the bootstrap node logs the login command", WAIT_TIMEOUT, || {
+        let log = cluster.nodes[0].read_log();
+        let command = log.lines().find(|line| line.ends_with("--login")).and_then(typed);
+        command.ok_or(log)
     });
-    person("stranger").fail(&format!("--ca {ca} get k"), 7, "log in with `coterie login`");
-    let admin = person("admin");
-    let login = typed(&admin.run(&told)).expect("a command");
+    cli_user("stranger").run_expecting_failure(
+        &format!("--ca {ca} get k"),
+        7,
+        "log in with `coterie login`",
+    );
+    let admin = cli_user("admin");
+    let login = typed(&admin.run(&command)).expect("a command");
     admin.run(&login);
     let other = cluster.nodes[1].spec.client_address;
-    wait_until("another node joins and knows the user", PATIENCE, || {
-        match admin.try_to(&format!("--node {other} whoami"), "") {
+    wait_until("another node joins and knows the user", WAIT_TIMEOUT, || {
+        match admin.try_run(&format!("--node {other} whoami"), "") {
             (0, who, _) if who == "admin: admin" => Ok(()),
-            refused => Err(refused),
+            rejected => Err(rejected),
         }
     });
 }
 
-/// Makes an administrator while everybody may, who then closes the cluster.
-fn make_secure(admin: &Person<'_>, stranger: &Person<'_>, ca: &str) {
-    let in_the_open = |words: &str| stranger.run(&format!("--ca {ca} {words}"));
+/// Creates an administrator while authentication is off, logs in, and enables authentication.
+fn enable_authentication(admin: &CliUser<'_>, anonymous: &CliUser<'_>, ca: &str) {
+    let run_unauthenticated = |args: &str| anonymous.run(&format!("--ca {ca} {args}"));
     let strong = format!("{STRONG} --mode strong");
     let siblings = format!("{SIBLINGS} --merge siblings");
     for keyspace in [QUORUM, "spare", &strong, &siblings] {
-        in_the_open(&format!("keyspace create {keyspace}"));
+        run_unauthenticated(&format!("keyspace create {keyspace}"));
     }
-    assert_eq!(in_the_open("user create root --role admin"), "root: admin");
-    let code = code_in(&in_the_open("token create root --login"));
-    stranger.fail(&format!("--ca {ca} cluster secure --yes"), 1, "log in");
+    assert_eq!(run_unauthenticated("user create root --role admin"), "root: admin");
+    let code = extract_login_code(&run_unauthenticated("token create root --login"));
+    anonymous.run_expecting_failure(&format!("--ca {ca} cluster secure --yes"), 1, "log in");
 
-    let fingerprint = sha256(&CertificateDer::from_pem_file(ca).expect("PEM")).to_uppercase();
+    let fingerprint = sha256_hex(&CertificateDer::from_pem_file(ca).expect("PEM")).to_uppercase();
     let other = format!("login --ca-fingerprint {}", "0".repeat(64));
-    admin.fail(&other, 1, "shows no authority with this fingerprint");
+    admin.run_expecting_failure(&other, 1, "no CA certificate with this fingerprint");
     let login = format!("login --ca-fingerprint {fingerprint}");
-    let (exit, out, err) = admin.try_to(&login, &code);
+    let (exit, out, err) = admin.try_run(&login, &code);
     assert!(exit == 0 && out.starts_with("logged in as root"), "{exit} {out} {err}");
-    admin.fail(&format!("login --code {code}"), 2, "was used");
+    admin.run_expecting_failure(&format!("login --code {code}"), 2, "already used");
     assert_eq!(admin.run("whoami"), "root: admin");
 
-    admin.fail("cluster secure", 2, "give --yes");
+    admin.run_expecting_failure("cluster secure", 2, "pass --yes");
     admin.run("cluster secure --yes");
-    admin.fail("user create localhost", 2, "in the certificates of nodes");
-    stranger.fail(&format!("--ca {ca} get k"), 7, "log in with `coterie login`");
+    admin.run_expecting_failure("user create localhost", 2, "reserved for node certificates");
+    anonymous.run_expecting_failure(&format!("--ca {ca} get k"), 7, "log in with `coterie login`");
 }
 
-/// Makes all users but the administrator; their tokens.
-async fn make_users(root: &Client) -> BTreeMap<&'static str, String> {
-    let grants = |rights: &[&str], prefix: &str| -> Vec<v1::Grant> {
-        let grant = |right: &&str| {
+/// Creates all users except the administrator, and returns their tokens.
+async fn create_test_users(root: &Client) -> BTreeMap<&'static str, String> {
+    let grants = |permissions: &[&str], prefix: &str| -> Vec<v1::Grant> {
+        let grant = |permission: &&str| {
             [QUORUM, STRONG, SIBLINGS].map(|keyspace| v1::Grant {
-                right: (*right).to_owned(),
+                permission: (*permission).to_owned(),
                 keyspace: keyspace.to_owned(),
                 prefix: prefix.to_owned(),
             })
         };
-        rights.iter().flat_map(grant).collect()
+        permissions.iter().flat_map(grant).collect()
     };
     let spare = v1::Grant { keyspace: "spare".to_owned(), ..grants(&["admin"], "").remove(0) };
     let admin = root.admin();
@@ -268,7 +292,7 @@ async fn make_users(root: &Client) -> BTreeMap<&'static str, String> {
         let name = role.to_owned();
         let revoke = Vec::new();
         let request = v1::ChangeRoleRequest { name, create: true, grant, revoke };
-        admin.ask(request).await.expect("a role");
+        admin.send(request).await.expect("a role");
     }
     let mut tokens = BTreeMap::new();
     for (user, role) in [
@@ -284,45 +308,68 @@ async fn make_users(root: &Client) -> BTreeMap<&'static str, String> {
         let grant = vec![role.to_owned()];
         let revoke = Vec::new();
         let request = v1::ChangeUserRequest { name, create: true, grant, revoke };
-        admin.ask(request).await.expect("a user");
-        tokens.insert(user, token_of(root, user).await.secret);
+        admin.send(request).await.expect("a user");
+        tokens.insert(user, create_token(root, user).await.secret);
     }
     tokens
 }
 
-async fn token_of(root: &Client, user: &str) -> v1::NewToken {
+async fn create_token(root: &Client, user: &str) -> v1::NewToken {
     let request = v1::CreateTokenRequest { user: user.to_owned(), ..Default::default() };
-    root.admin().ask(request).await.expect("a token")
+    root.admin().send(request).await.expect("a token")
 }
 
-async fn check_tables(way: &mut Way, tokens: &BTreeMap<&str, String>) {
-    let rows = rows();
-    let known: BTreeSet<&str> = rows.iter().map(|row| &*row.route).collect();
-    let served = served();
-    assert!(served.iter().any(|path| path == "/metrics"), "the router is written in another way");
+async fn check_endpoint_permissions(
+    connection: &mut RawConnection,
+    tokens: &BTreeMap<&str, String>,
+) {
+    let rows = all_access_cases();
+    let known: BTreeSet<&str> = rows.iter().map(|case| &*case.route).collect();
+    let served = served_routes();
+    assert!(
+        served.iter().any(|path| path == "/metrics"),
+        "cannot parse the routes from the router's source"
+    );
     let missing: Vec<&String> = served.iter().filter(|path| !known.contains(&***path)).collect();
-    assert!(missing.is_empty(), "the tables in this file must say who may call {missing:?}");
-    let mut wrong = Vec::new();
-    for row in &rows {
+    assert!(
+        missing.is_empty(),
+        "add the allowed users for {missing:?} to the tables in access/calls.rs"
+    );
+    let mut failures = Vec::new();
+    for case in &rows {
         for user in ALL.split(' ') {
-            let expected = match row.who.split(' ').any(|allowed| allowed == user) {
+            let expected = match case.allowed.split(' ').any(|allowed| allowed == user) {
                 true => "",
                 false if user == "nobody" => "unauthenticated",
                 false => "permission_denied",
             };
-            let found = way.refusal(row, tokens.get(user).map_or("", |token| token)).await;
+            let found = connection
+                .auth_error_code_for(case, tokens.get(user).map_or("", |token| token))
+                .await;
             if found != expected {
-                let Row { method, path, .. } = row;
-                wrong.push(format!("{method} {path} by {user}: {found:?}, not {expected:?}"));
+                let AccessCase { method, path, .. } = case;
+                failures.push(format!(
+                    "{method} {path} as {user}: got {found:?}, expected {expected:?}"
+                ));
             }
         }
     }
-    assert!(wrong.is_empty(), "{} are wrong:\n{}", wrong.len(), wrong.join("\n"));
+    assert!(
+        failures.is_empty(),
+        "{} authorization checks failed:\n{}",
+        failures.len(),
+        failures.join("\n")
+    );
 }
 
-/// Has two users name one session: neither uses the other's numbers up, or is told its answers.
-async fn check_sessions(way: &mut Way, tokens: &BTreeMap<&str, String>) {
-    // User, key, number, how many are acknowledged, and whether the write is refused.
+/// Checks that two users with the same session ID do not share sequence numbers or cached
+/// responses.
+async fn check_sessions_are_per_user(
+    connection: &mut RawConnection,
+    tokens: &BTreeMap<&str, String>,
+) {
+    // Each case lists the user, the key, the session's sequence number, its acknowledged sequence
+    // number, and whether the write must be rejected.
     let cases = [
         ("root", "user:{q}boss", 1, 0, false),
         ("root", "user:{q}boss", 1, 0, false),
@@ -331,123 +378,160 @@ async fn check_sessions(way: &mut Way, tokens: &BTreeMap<&str, String>) {
         ("prefixed", "user:{q}x", 60, 59, false),
         ("root", "user:{q}boss", 2, 1, false),
     ];
-    for (user, key, sequence, acknowledged, is_refused) in cases {
+    for (user, key, sequence, acknowledged, is_rejected) in cases {
         let client = "00112233aabbccdd".to_owned();
-        let asked = v1::GetAndSetRequest {
+        let request = v1::GetAndSetRequest {
             keyspace: STRONG.to_owned(),
             key: key.to_owned(),
             data: data(),
             session: Some(v1::Session { client, sequence, acknowledged }),
             ..Default::default()
         };
-        let row = grpc("coterie.v1.Kv/GetAndSet", &asked, READ_ALL);
-        let answer = way.send(&row, &tokens[user]).await;
-        // An answer without a message has its status in the head.
-        let status = answer.headers().get("grpc-status");
-        let refused = is_refused.then_some("9");
-        let said = status.map(|status| status.to_str().expect("a number"));
-        assert_eq!(said, refused, "{user} {key} {sequence}");
+        let case = grpc("coterie.v1.Kv/GetAndSet", &request, READ_ALL);
+        let response = connection.send(&case, &tokens[user]).await;
+        // A gRPC error response has no body and carries `grpc-status` in its headers. A successful
+        // response carries it in the trailers, so the header is absent.
+        let status = response.headers().get("grpc-status");
+        let rejected = is_rejected.then_some("9");
+        let status_text = status.map(|status| status.to_str().expect("a number"));
+        assert_eq!(status_text, rejected, "{user} {key} {sequence}");
     }
 }
 
-/// Ends a token while a scan, a watch and a stream of calls are under way with it. Its user has one
-/// of two watches, and leaves the other one to others.
-async fn check_streams(way: &mut Way, root: &Client, client: impl Fn(&str) -> Client) {
+/// Revokes a token while a scan, a watch and a pipeline are using it, and checks that all three
+/// fail. Also checks the per-user watch limit: with `--max-watches=2`, a single user may open only
+/// one watch.
+async fn check_token_revocation_ends_streams(
+    connection: &mut RawConnection,
+    root: &Client,
+    client: impl Fn(&str) -> Client,
+) {
     for number in 0..6 {
         let value = "x".repeat(1 << 19);
         root.keyspace(QUORUM).put(format!("large-{number}"), value).await.expect("written");
     }
-    let made = token_of(root, "reader").await;
-    let reader = client(&made.secret);
+    let created = create_token(root, "reader").await;
+    let reader = client(&created.secret);
     let mut watch = reader.keyspace(STRONG).watch().await.expect("a watch");
     let get = || reader.keyspace(QUORUM).get("large-0");
     assert!(get().await.expect("the reader may read").is_some());
-    let refused = reader.keyspace(QUORUM).put("k", "v").await.expect_err("written");
-    assert_eq!(refused.code(), "permission_denied", "{refused}");
-    assert!(get().await.expect("the refusal ends no other call").is_some());
-    let asked = v1::WatchRequest { keyspace: STRONG.to_owned(), ..Default::default() };
-    let another = way.send(&grpc("coterie.v1.Kv/Watch", &asked, READ_ALL), &made.secret).await;
-    let said = another.headers().get("grpc-message").expect("a refusal").to_str().expect("text");
-    assert!(said.contains("watches_max%20is%202") && said.contains("reader%20has%201"), "{said}");
-    root.keyspace(STRONG).watch().await.expect("a watch of another user");
-    let asked = v1::ListRequest { keyspace: QUORUM.to_owned(), ..Default::default() };
-    let scan = grpc("coterie.v1.Kv/Scan", &asked, READ_ALL);
-    let mut scan = way.send(&scan, &made.secret).await.into_body();
-    next(&mut scan).await.expect("the beginning of a page");
+    let rejected =
+        reader.keyspace(QUORUM).put("k", "v").await.expect_err("the reader must not write");
+    assert_eq!(rejected.code(), "permission_denied", "{rejected}");
+    assert!(get().await.expect("a rejection must not affect other calls").is_some());
+    let request = v1::WatchRequest { keyspace: STRONG.to_owned(), ..Default::default() };
+    let another =
+        connection.send(&grpc("coterie.v1.Kv/Watch", &request, READ_ALL), &created.secret).await;
+    let status_text = another
+        .headers()
+        .get("grpc-message")
+        .expect("the second watch is rejected")
+        .to_str()
+        .expect("text");
+    assert!(
+        status_text.contains("is%20using%201%20of%20the%202%20slots")
+            && status_text.contains("reader"),
+        "{status_text}"
+    );
+    assert!(status_text.contains("2%20slots%20that%20--max-watches%20allows"), "{status_text}");
+    root.keyspace(STRONG).watch().await.expect("another user can still watch");
+    let request = v1::ListRequest { keyspace: QUORUM.to_owned(), ..Default::default() };
+    let scan = grpc("coterie.v1.Kv/Scan", &request, READ_ALL);
+    let mut scan = connection.send(&scan, &created.secret).await.into_body();
+    next_chunk(&mut scan).await.expect("the scan starts");
 
-    let id = made.token.unwrap_or_default().id;
-    root.admin().ask(v1::DropTokenRequest { id }).await.expect("dropped");
-    let refused = get().await.expect_err("the stream of calls went on");
-    assert_eq!(refused.code(), "unauthenticated", "{refused}");
-    // The node looks at the watch again when something happens.
+    // Revoke the token. All three streams must fail.
+    let id = created.token.unwrap_or_default().id;
+    root.admin().send(v1::DropTokenRequest { id }).await.expect("dropped");
+    let rejected = get().await.expect_err("the pipeline must fail after revocation");
+    assert_eq!(rejected.code(), "unauthenticated", "{rejected}");
+    // The node rechecks a watch's token only when it has an event to deliver, so write a key to
+    // trigger the check.
     root.keyspace(STRONG).put("k", "secret").await.expect("written");
     let ended = loop {
         match watch.next().await {
-            Ok(changes) => assert_eq!(changes.events, [], "told to nobody"),
+            Ok(changes) => {
+                assert_eq!(changes.events, [], "no events may be delivered after revocation")
+            }
             Err(error) => break error,
         }
     };
     assert_eq!(ended.code(), "unauthenticated", "{ended}");
     let status = loop {
-        if let Err(status) = next(&mut scan).await {
+        if let Err(status) = next_chunk(&mut scan).await {
             break status;
         }
     };
-    assert_eq!(status, "16", "the scan went on");
+    assert_eq!(status, "16", "the scan must fail after revocation");
 }
 
-/// Has the node deny a user, and then a token, while a watch is under way.
-async fn check_denials(root: &Client, client: impl Fn(&str) -> Client) {
-    let made = token_of(root, "reader").await;
-    let reader = client(&made.secret);
-    let id = made.token.unwrap_or_default().id;
+/// Opens a watch and adds an entry to the node's deny list: first a user, then a token. Checks that
+/// the watch and new requests fail, and that requests succeed again once the entry is removed.
+async fn check_deny_list(root: &Client, client: impl Fn(&str) -> Client) {
+    let created = create_token(root, "reader").await;
+    let reader = client(&created.secret);
+    let id = created.token.unwrap_or_default().id;
     let deny = async |kind: &str, name: &str, allow| {
         let kind = kind.to_owned();
         let name = name.to_owned();
-        root.admin().ask(v1::DenyRequest { kind, name, allow }).await.expect("an answer").node
+        root.admin()
+            .send(v1::DenyRequest { kind, name, allow })
+            .await
+            .expect("the deny request succeeds")
+            .node
     };
     for (kind, name) in [("user", "reader"), ("token", &*id)] {
         let mut watch = reader.keyspace(STRONG).watch().await.expect("a watch");
         assert_eq!(deny(kind, name, false).await, "n1");
-        let ended = watch.next().await.expect_err("the watch went on");
-        assert_eq!(ended.code(), "permission_denied", "{ended}");
-        let refused = reader.admin().ask(v1::WhoAmIRequest {}).await.expect_err("served");
-        assert!(refused.to_string().contains("user reader is denied here"), "{refused}");
+        let error = watch.next().await.expect_err("the watch must fail");
+        assert_eq!(error.code(), "permission_denied", "{error}");
+        let rejected = reader
+            .admin()
+            .send(v1::WhoAmIRequest {})
+            .await
+            .expect_err("a denied user must be rejected");
+        assert!(
+            rejected
+                .to_string()
+                .contains("user \"reader\" or its token is on this node's deny list"),
+            "{rejected}"
+        );
         deny(kind, name, true).await;
-        reader.admin().ask(v1::WhoAmIRequest {}).await.expect("served again");
+        reader.admin().send(v1::WhoAmIRequest {}).await.expect("served again");
     }
 }
 
-/// Has a user log in and out, who is no administrator, and gives a program another token.
-fn come_and_go(admin: &Person<'_>, reader: &Person<'_>, ca: &str) {
-    let code = code_in(&admin.run("token create reader --login"));
+/// Tests logging in and out as a non-administrator, and replacing a token that the CLI reads from a
+/// file.
+fn check_login_and_rotation(admin: &CliUser<'_>, reader: &CliUser<'_>, ca: &str) {
+    let code = extract_login_code(&admin.run("token create reader --login"));
     reader.run(&format!("--ca {ca} login --code {code}"));
     assert_eq!(reader.run("whoami"), "reader: reader");
-    reader.fail("put k v", 7, "needs the right to write");
-    reader.fail("user list", 7, "needs the right to admin");
-    let (exit, out, err) = reader.try_to("status", "");
-    let is_calm = exit == 0 && out.contains("CLIENTS") && !out.contains("refilling");
-    assert!(is_calm && err.contains("needs the right to observe"), "{exit} {out} {err}");
+    reader.run_expecting_failure("put k v", 7, "may not write");
+    reader.run_expecting_failure("user list", 7, "may not administer the cluster");
+    let (exit, out, err) = reader.try_run("status", "");
+    let is_healthy = exit == 0 && out.contains("CLIENT ADDRESS") && !out.contains("refilling");
+    assert!(is_healthy && err.contains("requires the observe permission"), "{exit} {out} {err}");
     assert_eq!(reader.run("logout"), "logged out");
-    reader.fail(&format!("--ca {ca} whoami"), 7, "coterie login");
+    reader.run_expecting_failure(&format!("--ca {ca} whoami"), 7, "coterie login");
 
     let file = reader.home.join("token");
     let old = admin.run("token create reader");
     std::fs::write(&file, &old).expect("written");
     let who = format!("--ca {ca} --token-file {} whoami", file.display());
     assert_eq!(reader.run(&who), "reader: reader");
-    let new = admin.run(&format!("token rotate {}", &sha256(old.as_bytes())[..8]));
-    reader.fail(&who, 7, "not valid");
+    let new = admin.run(&format!("token rotate {}", &sha256_hex(old.as_bytes())[..8]));
+    reader.run_expecting_failure(&who, 7, "invalid token");
     std::fs::write(&file, new).expect("written");
     assert_eq!(reader.run(&who), "reader: reader");
 }
 
-/// The code in a command that logs in.
-pub(crate) fn code_in(command: &str) -> String {
+/// Extracts the login code from a `coterie login` command.
+pub(crate) fn extract_login_code(command: &str) -> String {
     assert!(command.starts_with("coterie login 127.0.0.1:"), "{command}");
     command.rsplit(' ').next().unwrap_or_default().to_owned()
 }
 
-fn sha256(bytes: &[u8]) -> String {
+fn sha256_hex(bytes: &[u8]) -> String {
     digest(&SHA256, bytes).as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
 }

@@ -1,4 +1,4 @@
-//! Attacks on the port where the nodes of a secure cluster meet, while an honest client works.
+//! Attacks on the peer port of a secure cluster, while a legitimate client keeps writing.
 
 use std::fs;
 use std::future::{Ready, ready};
@@ -8,7 +8,7 @@ use std::sync::atomic::AtomicUsize;
 use std::task::{Context, Poll};
 
 use coterie::proto::cluster::peer_client::PeerClient;
-use coterie::proto::cluster::{EnrolRequest, Frame, Hello, IntroduceRequest, Read};
+use coterie::proto::cluster::{EnrollRequest, Frame, Hello, IntroduceRequest, Read};
 use coterie::protocol::access::join_token::JoinToken;
 use coterie::protocol::compatibility::ProtocolVersion;
 use hyper_util::rt::TokioIo;
@@ -22,128 +22,158 @@ use tonic::Code;
 use tonic::codegen::{Service, http::Uri};
 use tonic::transport::{Channel, Endpoint};
 
-use crate::access::Way;
+use crate::access::RawConnection;
 use crate::access::calls::grpc;
-use crate::certify::{DAY, since_1970};
-use crate::enrolment::{
-    by_owner, certify, goes_on, join_token, keep_writing, names_of, start_secure,
+use crate::certify::{DAY, unix_time};
+use crate::enrollment::{
+    certificate_names, create_join_token, run_with_node_certificate, sign_with_cluster_ca,
+    start_prepared_cluster_securely, start_writer, wait_for_more_writes,
 };
-use crate::harness::{Cluster, NodeProcess, PATIENCE, coterie, wait_until};
-use crate::tls::{acceptor, connect, sign};
-use crate::wire::{Wire, ask};
+use crate::harness::{Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_until};
+use crate::tls::{build_tls_acceptor, connect_tls, create_certificates};
+use crate::wiretap::{Wiretap, send_http_request};
 
-/// The text of a file, which is below the cluster's folder.
-fn read(cluster: &Cluster, file: &str) -> String {
+/// Reads a file relative to the cluster's root directory.
+fn read_cluster_file(cluster: &Cluster, file: &str) -> String {
     fs::read_to_string(cluster.root.path().join(file)).expect("a file")
 }
 
 #[test]
-fn only_nodes_are_let_in_where_nodes_meet_and_clients_notice_nothing() {
+fn peer_port_rejects_attackers_without_affecting_clients() {
     let mut cluster = Cluster::prepare(3, &[]);
     let log = format!("--audit-log={}", cluster.root.path().join("audit").display());
     cluster.nodes[0].spec.arguments.push(log);
-    let wire = Wire::around(&mut cluster);
-    let cluster = start_secure(cluster);
-    let founder = &cluster.nodes[0];
-    // The others dial the node with the highest id.
-    let dialled = (0..3).max_by_key(|at| names_of(&cluster.nodes[*at])).expect("three nodes");
-    let written = keep_writing(&wire.runtime, &cluster, &cluster.nodes[(dialled + 1) % 3]);
+    let wire = Wiretap::install(&mut cluster);
+    let cluster = start_prepared_cluster_securely(cluster);
+    let bootstrap_node = &cluster.nodes[0];
+    // Impersonate the node with the highest ID. Of any two nodes, the one with the lower ID opens
+    // the connection, so both other nodes will connect to the impostor.
+    let dialed =
+        (0..3).max_by_key(|index| certificate_names(&cluster.nodes[*index])).expect("three nodes");
+    let written = start_writer(&wire.runtime, &cluster, &cluster.nodes[(dialed + 1) % 3]);
 
-    sign(&cluster);
-    let foreign = read(&cluster, "cert") + &read(&cluster, "key");
-    let yesterday = since_1970() - DAY;
-    let tomorrow = since_1970() + DAY;
-    let of_node = read(&cluster, "n2/keys/node.pem");
-    let ended = certify(founder, Some(&of_node), names_of(&cluster.nodes[1]), yesterday);
-    let of_user = certify(founder, None, vec!["admin".to_owned()], tomorrow);
-    let ca = founder.spec.data_dir.join("keys/ca.pem").display().to_string();
-    let answer = |own: Option<&str>| {
+    // Connect with each kind of invalid certificate. Only a valid node certificate gets a response.
+    create_certificates(&cluster);
+    let foreign = read_cluster_file(&cluster, "cert") + &read_cluster_file(&cluster, "key");
+    let yesterday = unix_time() - DAY;
+    let tomorrow = unix_time() + DAY;
+    let node_identity = read_cluster_file(&cluster, "n2/keys/node.pem");
+    let expired = sign_with_cluster_ca(
+        bootstrap_node,
+        Some(&node_identity),
+        certificate_names(&cluster.nodes[1]),
+        yesterday,
+    );
+    let user_identity =
+        sign_with_cluster_ca(bootstrap_node, None, vec!["admin".to_owned()], tomorrow);
+    let ca = bootstrap_node.spec.data_dir.join("keys/ca.pem").display().to_string();
+    let response = |identity: Option<&str>| {
         wire.runtime.block_on(async {
-            let stream = connect(founder.spec.peer_address, &ca, own).await;
-            ask(stream, "GET / HTTP/1.1", "").await
+            let stream = connect_tls(bootstrap_node.spec.peer_address, &ca, identity).await;
+            send_http_request(stream, "GET / HTTP/1.1", "").await
         })
     };
-    assert!(answer(Some(&of_node)).contains("this port is for other nodes"));
-    for (own, shown) in [
-        (None, "nothing"),
-        (Some(&*foreign), "a certificate of another authority"),
-        (Some(&*ended), "a node's certificate that has ended"),
-        (Some(&*of_user), "a user's certificate"),
+    assert!(response(Some(&node_identity)).contains("this port is for peer traffic"));
+    for (identity, description) in [
+        (None, "no certificate"),
+        (Some(&*foreign), "a certificate from another CA"),
+        (Some(&*expired), "an expired node certificate"),
+        (Some(&*user_identity), "a user certificate"),
     ] {
-        assert_eq!(answer(own), "", "to one who shows {shown}");
+        assert_eq!(response(identity), "", "the node responded to a client with {description}");
     }
-    replay(&wire, founder);
+    replay_tls_connection(&wire, bootstrap_node);
+    // Run a command with a node's certificate. The audit log must record that command and the
+    // rejected connections above. It must also record each joining node's certificate request
+    // (enrollment).
     let second = &cluster.nodes[1];
-    assert_eq!(by_owner(second, founder, &["token", "create", "admin"]).0, 0);
-    let names = names_of(second);
+    assert_eq!(
+        run_with_node_certificate(second, bootstrap_node, &["token", "create", "admin"]).0,
+        0
+    );
+    let names = certificate_names(second);
     let id = names[0].split('.').next().expect("an id");
-    wait_until("all have their lines", PATIENCE, || {
-        let log = read(&cluster, "audit");
+    wait_until("the audit log has all events", WAIT_TIMEOUT, || {
+        let log = read_cluster_file(&cluster, "audit");
         let lines = log.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
         let lines: Vec<Value> = lines.collect();
-        let count = |is_it: &dyn Fn(&Value) -> bool| lines.iter().filter(|it| is_it(it)).count();
-        let refused = count(&|it| it["event"] == "connect_peer" && it["outcome"] == "refused");
-        let enrolled = count(&|it| {
-            let is_known = it["request"]["join_token"].is_string() && it["address"].is_string();
-            it["event"] == "Enrol" && it["outcome"] == "done" && is_known
+        let count = |predicate: &dyn Fn(&Value) -> bool| {
+            lines.iter().filter(|event| predicate(event)).count()
+        };
+        let rejected =
+            count(&|event| event["event"] == "connect_peer" && event["outcome"] == "rejected");
+        let enrolled = count(&|event| {
+            let is_known =
+                event["request"]["join_token"].is_string() && event["address"].is_string();
+            event["event"] == "Enroll" && event["outcome"] == "done" && is_known
         });
-        let by_node = count(&|it| it["user"] == format!("node {id}"));
-        if refused < 5 || enrolled < 2 || by_node < 1 { Err(log) } else { Ok(()) }
+        let by_node = count(&|event| event["user"] == format!("node {id}"));
+        if rejected < 5 || enrolled < 2 || by_node < 1 { Err(log) } else { Ok(()) }
     });
-    assert!(founder.log().contains("a connection was not let in"), "{}", founder.log());
-    goes_on(&written);
-    take_the_place_of(dialled, &foreign, &wire, &cluster, &written);
-    // The client ends before the nodes do.
+    assert!(
+        bootstrap_node.read_log().contains("rejected a TLS connection"),
+        "{}",
+        bootstrap_node.read_log()
+    );
+    wait_for_more_writes(&written);
+    check_impersonator_receives_no_data(dialed, &foreign, &wire, &cluster, &written);
+    // Stop the background writer, which runs on the wiretap's runtime, before the nodes shut down.
     drop(wire);
 }
 
-/// Sends a node again what another has once sent it.
-fn replay(wire: &Wire, node: &NodeProcess) {
-    // A handshake that begins with a ClientHello (RFC 8446, sections 4 and 5.1).
-    let is_dialled = |bytes: &[u8]| bytes.first() == Some(&0x16) && bytes.get(5) == Some(&1);
-    let sent = wire.nodes[0].find(is_dialled).expect("others have asked the founder");
+/// Replays to `node` the recorded bytes of an earlier TLS connection from one of its peers.
+fn replay_tls_connection(wire: &Wiretap, node: &NodeProcess) {
+    // Matches a handshake that starts with a ClientHello (RFC 8446, sections 4 and 5.1).
+    let is_client_hello = |bytes: &[u8]| bytes.first() == Some(&0x16) && bytes.get(5) == Some(&1);
+    let sent =
+        wire.nodes[0].find_buffer(is_client_hello).expect("a peer has dialed the bootstrap node");
     wire.runtime.block_on(async {
         let mut stream = TcpStream::connect(node.spec.peer_address).await.expect("a node");
-        let _refused = stream.write_all(&sent).await;
-        let _refused = stream.read_to_end(&mut Vec::new()).await;
+        let _ignored = stream.write_all(&sent).await;
+        let _ignored = stream.read_to_end(&mut Vec::new()).await;
     });
 }
 
-/// Has a stranger answer those who dial a node. They must tell it nothing.
-fn take_the_place_of(
+/// Impersonates a node using a certificate from another CA, and checks that the node's peers send
+/// no data to the impostor.
+fn check_impersonator_receives_no_data(
     node: usize,
     identity: &str,
-    wire: &Wire,
+    wire: &Wiretap,
     cluster: &Cluster,
     written: &AtomicUsize,
 ) {
-    wire.pose_as(node, Some(acceptor(identity)));
-    let others = [(node + 1) % 3, (node + 2) % 3].map(|at| &cluster.nodes[at]);
+    wire.set_impostor_identity(node, Some(build_tls_acceptor(identity)));
+    let others = [(node + 1) % 3, (node + 2) % 3].map(|index| &cluster.nodes[index]);
     for other in others {
-        wait_until("the others see through it", PATIENCE, || {
-            let log = other.log();
-            let told = ["cannot reach peer", "invalid peer certificate"];
-            match log.lines().any(|line| told.iter().all(|text| line.contains(text))) {
+        wait_until("the peers reject the impostor", WAIT_TIMEOUT, || {
+            let log = other.read_log();
+            let expected = ["cannot reach peer", "invalid peer certificate"];
+            match log.lines().any(|line| expected.iter().all(|text| line.contains(text))) {
                 true => Ok(()),
                 false => Err(log),
             }
         });
     }
-    goes_on(written);
-    assert_eq!(wire.confided.find(|_| true), None, "somebody has trusted a stranger");
-    wire.pose_as(node, None);
-    wait_until("the nodes meet again", PATIENCE, || {
-        match by_owner(others[0], others[0], &["put", "k", "v", "-w", "3"]) {
+    wait_for_more_writes(written);
+    assert_eq!(
+        wire.impostor_traffic.find_buffer(|_| true),
+        None,
+        "a node sent data to the impostor"
+    );
+    wire.set_impostor_identity(node, None);
+    wait_until("the nodes reconnect", WAIT_TIMEOUT, || {
+        match run_with_node_certificate(others[0], others[0], &["put", "k", "v", "-w", "3"]) {
             (0, ..) => Ok(()),
-            refused => Err(refused),
+            rejected => Err(rejected),
         }
     });
 }
 
-/// Hands out the one connection that there is.
-struct Connected(Option<TlsStream<TcpStream>>);
+/// A connector that returns one existing connection.
+struct SingleConnection(Option<TlsStream<TcpStream>>);
 
-impl Service<Uri> for Connected {
+impl Service<Uri> for SingleConnection {
     type Response = TokioIo<TlsStream<TcpStream>>;
     type Error = io::Error;
     type Future = Ready<io::Result<Self::Response>>;
@@ -158,98 +188,123 @@ impl Service<Uri> for Connected {
     }
 }
 
-/// Speaks to a node as other nodes do, and shows an identity if one is given.
-async fn peer(to: SocketAddr, ca: &str, own: Option<&str>) -> PeerClient<Channel> {
-    let stream = connect(to, ca, own).await;
+/// Connects to a node as a peer, with an optional client certificate.
+async fn connect_as_peer(to: SocketAddr, ca: &str, identity: Option<&str>) -> PeerClient<Channel> {
+    let stream = connect_tls(to, ca, identity).await;
     let node = Endpoint::from_static("http://coterie-node");
-    let channel = node.connect_with_connector(Connected(Some(stream))).await.expect("HTTP/2");
+    let channel =
+        node.connect_with_connector(SingleConnection(Some(stream))).await.expect("HTTP/2");
     PeerClient::new(channel)
 }
 
-/// Gets a stranger a certificate by a join token; it with its private key, or why there is none.
-async fn enrol(node: &NodeProcess, ca: &str, id: u64, token: &str) -> Result<String, Code> {
+/// Requests a certificate for a new node with a join token. Returns the node's private key and
+/// certificate as one PEM string, or the gRPC error code.
+async fn enroll_with_join_token(
+    node: &NodeProcess,
+    ca: &str,
+    id: u64,
+    token: &str,
+) -> Result<String, Code> {
     let token: JoinToken = token.parse().expect("a token");
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).expect("a key");
     let public_key = key.public_key_raw().to_vec().into();
     let secret = token.secret.to_vec().into();
-    let request = EnrolRequest { node_id: id, public_key, addresses: Vec::new(), secret };
-    let mut peer = peer(node.spec.client_address, ca, None).await;
-    let reply = peer.enrol(request).await.map_err(|refusal| refusal.code())?;
+    let request = EnrollRequest { node_id: id, public_key, addresses: Vec::new(), secret };
+    let mut peer = connect_as_peer(node.spec.client_address, ca, None).await;
+    let reply = peer.enroll(request).await.map_err(|status| status.code())?;
     Ok(key.serialize_pem() + &reply.into_inner().certificate)
 }
 
 #[test]
-fn join_tokens_end_with_whoever_has_made_them_and_with_every_removal() {
-    let mut cluster = start_secure(Cluster::prepare(3, &["--partitions=8"]));
+fn join_tokens_are_revoked_with_their_creator_and_on_node_removal() {
+    let mut cluster = start_prepared_cluster_securely(Cluster::prepare(3, &["--partitions=8"]));
     let path = |name: &str| cluster.root.path().join(name).display().to_string();
-    // The removal of a voter brings about another authority.
+    // This test removes a node, which rotates the CA and rewrites the CA file. Copy the original CA
+    // certificate, so that the test's clients can use the same file throughout.
     let ca = path("former-ca");
     let token_file = path("token");
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-    let [founder, _, third] = &cluster.nodes[..] else { panic!("three nodes") };
-    fs::copy(founder.spec.data_dir.join("keys/ca.pem"), &ca).expect("copied");
+    let [bootstrap_node, _, third] = &cluster.nodes[..] else { panic!("three nodes") };
+    fs::copy(bootstrap_node.spec.data_dir.join("keys/ca.pem"), &ca).expect("copied");
     let run = |command: &[&str]| {
-        let (code, out, said) = by_owner(founder, founder, command);
-        assert_eq!(code, 0, "{command:?}: {said}");
+        let (code, out, stderr) =
+            run_with_node_certificate(bootstrap_node, bootstrap_node, command);
+        assert_eq!(code, 0, "{command:?}: {stderr}");
         out
     };
-    let enters = |id, token: &str| runtime.block_on(enrol(founder, &ca, id, token));
-    let ended = Err(Code::FailedPrecondition);
+    let try_enroll =
+        |id, token: &str| runtime.block_on(enroll_with_join_token(bootstrap_node, &ca, id, token));
+    let revoked = Err(Code::FailedPrecondition);
 
+    // Dropping a user revokes the join tokens that the user created.
     run(&["user", "create", "eve", "--role", "admin"]);
     fs::write(&token_file, run(&["token", "create", "eve"])).expect("written");
     let as_eve: [&str; 6] = ["--ca", &ca, "--token-file", &token_file, "cluster", "token"];
-    let of_eve = coterie(founder, &as_eve).1;
-    assert!(enters(11, &of_eve).is_ok());
+    let eve_token = run_coterie_cli(bootstrap_node, &as_eve).1;
+    assert!(try_enroll(11, &eve_token).is_ok());
     run(&["user", "drop", "eve"]);
-    assert_eq!(enters(12, &of_eve), ended);
+    assert_eq!(try_enroll(12, &eve_token), revoked);
 
-    let dropped = join_token(&cluster, "9");
+    // A token can be revoked explicitly.
+    let dropped = create_join_token(&cluster, "9");
     let list = run(&["token", "list"]);
     let line = list.lines().find(|line| line.contains("join token for 9 more nodes"));
     let id = line.and_then(|line| line.split(' ').next()).expect("a join token");
     run(&["token", "drop", id]);
-    assert_eq!(enters(13, &dropped), ended);
+    assert_eq!(try_enroll(13, &dropped), revoked);
 
-    let of_third = by_owner(third, founder, &["cluster", "token"]).1;
-    let of_founder = join_token(&cluster, "9");
-    let stranger = enters(14, &of_founder).expect("a certificate");
+    // Removing a node revokes all join tokens, and the certificates of nodes that have not joined.
+    let third_token = run_with_node_certificate(third, bootstrap_node, &["cluster", "token"]).1;
+    let bootstrap_token = create_join_token(&cluster, "9");
+    let enrolled_identity = try_enroll(14, &bootstrap_token).expect("a certificate");
     cluster.nodes[2].terminate();
-    let founder = &cluster.nodes[0];
-    let wait_let_in = |expected: bool| {
+    let bootstrap_node = &cluster.nodes[0];
+    let wait_accepted = |expected: bool| {
         let introduced = || {
             runtime.block_on(async {
-                let mut peer = peer(founder.spec.peer_address, &ca, Some(&stranger)).await;
+                let mut peer = connect_as_peer(
+                    bootstrap_node.spec.peer_address,
+                    &ca,
+                    Some(&enrolled_identity),
+                )
+                .await;
                 peer.introduce(IntroduceRequest::default()).await.is_ok()
             })
         };
-        wait_until("a node with a certificate may join, or not", PATIENCE, || {
+        wait_until("the enrolled node is accepted or rejected as expected", WAIT_TIMEOUT, || {
             if introduced() == expected { Ok(()) } else { Err(!expected) }
         });
     };
-    wait_let_in(true);
-    let removed = by_owner(founder, founder, &["cluster", "remove", "n3", "--force"]);
+    wait_accepted(true);
+    let removed = run_with_node_certificate(
+        bootstrap_node,
+        bootstrap_node,
+        &["cluster", "remove", "n3", "--force"],
+    );
     assert!(removed.0 == 0 && removed.2.contains("coterie token list"), "{removed:?}");
-    for token in [of_third, of_founder] {
-        assert_eq!(runtime.block_on(enrol(founder, &ca, 15, &token)), ended);
+    for token in [third_token, bootstrap_token] {
+        assert_eq!(
+            runtime.block_on(enroll_with_join_token(bootstrap_node, &ca, 15, &token)),
+            revoked
+        );
     }
-    wait_let_in(false);
+    wait_accepted(false);
 }
 
 #[test]
-fn a_node_that_has_a_certificate_and_never_joins_reads_nothing() {
-    let cluster = start_secure(Cluster::prepare(1, &["--partitions=8"]));
-    let founder = &cluster.nodes[0];
-    let put = by_owner(founder, founder, &["put", "k", "v"]);
+fn enrolled_non_member_cannot_read() {
+    let cluster = start_prepared_cluster_securely(Cluster::prepare(1, &["--partitions=8"]));
+    let bootstrap_node = &cluster.nodes[0];
+    let put = run_with_node_certificate(bootstrap_node, bootstrap_node, &["put", "k", "v"]);
     assert_eq!(put.0, 0, "{put:?}");
-    let names = names_of(founder);
+    let names = certificate_names(bootstrap_node);
     let id = |part: &str| u64::from_str_radix(part, 16).expect("an id");
-    let (addressee, of_cluster) = names[0].split_once('.').expect("a node's name");
+    let (addressee, cluster_part) = names[0].split_once('.').expect("a node's name");
     let addressee = id(addressee);
-    let cluster_id = id(&of_cluster[..16]);
-    let own = vec![format!("{:016x}.{cluster_id:016x}.coterie-node", 1), names[1].clone()];
-    let own = certify(founder, None, own, since_1970() + DAY);
-    let ca = founder.spec.data_dir.join("keys/ca.pem").display().to_string();
+    let cluster_id = id(&cluster_part[..16]);
+    let identity = vec![format!("{:016x}.{cluster_id:016x}.coterie-node", 1), names[1].clone()];
+    let identity = sign_with_cluster_ca(bootstrap_node, None, identity, unix_time() + DAY);
+    let ca = bootstrap_node.spec.data_dir.join("keys/ca.pem").display().to_string();
     let hello = Hello {
         protocol_version: ProtocolVersion::NEWEST.0,
         cluster_id,
@@ -261,53 +316,68 @@ fn a_node_that_has_a_certificate_and_never_joins_reads_nothing() {
     let key = "k".into();
     let epoch = u64::MAX;
     let read = Read { request: 1, key, time_left_us: 1_000_000, epoch, ..Read::default() };
-    let said = [
+    let frames = [
         Frame { hello: Some(hello), ..Frame::default() },
         Frame { reads: vec![read], ..Frame::default() },
     ];
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-    let answer = runtime.block_on(async {
-        let mut peer = peer(founder.spec.peer_address, &ca, Some(&own)).await;
-        let said = tokio_stream::iter(said).chain(tokio_stream::pending());
-        let heard = peer.exchange(said).await.expect("a stream");
-        let mut heard = heard.into_inner();
+    let response = runtime.block_on(async {
+        let mut peer =
+            connect_as_peer(bootstrap_node.spec.peer_address, &ca, Some(&identity)).await;
+        let frames = tokio_stream::iter(frames).chain(tokio_stream::pending());
+        let replies = peer.exchange(frames).await.expect("a stream");
+        let mut replies = replies.into_inner();
         loop {
-            let frame = heard.message().await.expect("a stream").expect("an answer");
-            if let Some(answer) = frame.read_replies.into_iter().next() {
-                break answer;
+            let frame = replies.message().await.expect("a stream").expect("a read reply");
+            if let Some(response) = frame.read_replies.into_iter().next() {
+                break response;
             }
         }
     });
-    assert!(answer.refusal != 0 && answer.value.is_empty(), "{answer:?}");
-    let log = founder.log();
-    assert!(log.contains("a node that is no member was refused"), "{log}");
-    // With the authority's key, anybody can sign a certificate that names no node.
-    let nameless = certify(founder, None, vec!["coterie-node".to_owned()], since_1970() + DAY);
-    let told = runtime.block_on(async {
-        let mut peer = peer(founder.spec.peer_address, &ca, Some(&nameless)).await;
+    assert!(response.rejection != 0 && response.value.is_empty(), "{response:?}");
+    let log = bootstrap_node.read_log();
+    assert!(log.contains("rejected a request from a non-member"), "{log}");
+    // Anyone who holds the CA key can sign a certificate that names no individual node. The peer
+    // port must reject such a certificate.
+    let nameless = sign_with_cluster_ca(
+        bootstrap_node,
+        None,
+        vec!["coterie-node".to_owned()],
+        unix_time() + DAY,
+    );
+    let result = runtime.block_on(async {
+        let mut peer =
+            connect_as_peer(bootstrap_node.spec.peer_address, &ca, Some(&nameless)).await;
         peer.introduce(IntroduceRequest::default()).await
     });
-    assert_eq!(told.expect_err("a stranger").code(), Code::PermissionDenied);
+    assert_eq!(
+        result.expect_err("a certificate without a node name must be rejected").code(),
+        Code::PermissionDenied
+    );
 }
 
 #[test]
-fn a_key_that_is_none_gets_no_certificate_and_uses_no_join_token_up() {
-    let cluster = start_secure(Cluster::prepare(1, &[]));
-    let founder = &cluster.nodes[0];
-    let token: JoinToken = join_token(&cluster, "1").parse().expect("a token");
-    let ca = founder.spec.data_dir.join("keys/ca.pem").display().to_string();
+fn invalid_public_key_is_rejected_without_consuming_join_token() {
+    let cluster = start_prepared_cluster_securely(Cluster::prepare(1, &[]));
+    let bootstrap_node = &cluster.nodes[0];
+    let token: JoinToken = create_join_token(&cluster, "1").parse().expect("a token");
+    let ca = bootstrap_node.spec.data_dir.join("keys/ca.pem").display().to_string();
     let request = |public_key: &[u8]| {
         let public_key = public_key.to_vec().into();
         let secret = token.secret.to_vec().into();
-        let request = EnrolRequest { node_id: 7, public_key, addresses: Vec::new(), secret };
-        grpc("coterie.cluster.v1.Peer/Enrol", &request, "")
+        let request = EnrollRequest { node_id: 7, public_key, addresses: Vec::new(), secret };
+        grpc("coterie.cluster.v1.Peer/Enroll", &request, "")
     };
-    let sound = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).expect("a key");
+    let valid_key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).expect("a key");
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     runtime.block_on(async {
-        let mut way = Way::open(founder, &ca).await;
-        // FAILED_PRECONDITION, and OK.
-        assert_eq!(way.status(&request(&[4; 65])).await, "9");
-        assert_eq!(way.status(&request(sound.public_key_raw())).await, "0");
+        let mut connection = RawConnection::open(bootstrap_node, &ca).await;
+        // The invalid key must fail with FAILED_PRECONDITION (9). The single-use token must then
+        // still work with a valid key, which returns OK (0).
+        assert_eq!(connection.unauthenticated_grpc_status(&request(&[4; 65])).await, "9");
+        assert_eq!(
+            connection.unauthenticated_grpc_status(&request(valid_key.public_key_raw())).await,
+            "0"
+        );
     });
 }

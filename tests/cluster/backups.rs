@@ -1,5 +1,5 @@
-//! Backups of real clusters: written while nodes fail and clients write, restored elsewhere, and
-//! refused by name where files are not what they were.
+//! Backups of real clusters: backups during writes and node failures, restores into another
+//! cluster, and detection of corrupt files.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,27 +8,28 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use serde_json::Value;
 
-use crate::access::Person;
-use crate::harness::{Cluster, NodeProcess, PATIENCE, coterie, wait_for, wait_until};
+use crate::access::CliUser;
+use crate::harness::{Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_for, wait_until};
 
-/// Runs a command that succeeds; its stdout.
+/// Runs a command that must succeed, and returns its stdout.
 #[track_caller]
-fn run(node: &NodeProcess, words: &str) -> String {
-    let (code, out, error) = coterie(node, &words.split(' ').collect::<Vec<_>>());
-    assert_eq!(code, 0, "{words}: {out} {error}");
+fn run_expecting_success(node: &NodeProcess, args: &str) -> String {
+    let (code, out, error) = run_coterie_cli(node, &args.split(' ').collect::<Vec<_>>());
+    assert_eq!(code, 0, "{args}: {out} {error}");
     out
 }
 
-/// Runs a command that fails with this reason.
+/// Runs a command that must fail with the given message.
 #[track_caller]
-fn fail(node: &NodeProcess, words: &str, reason: &str) {
-    let (code, out, error) = coterie(node, &words.split(' ').collect::<Vec<_>>());
-    assert!(code != 0 && error.contains(reason), "{words}: {code} {out} {error}");
+fn run_expecting_failure(node: &NodeProcess, args: &str, reason: &str) {
+    let (code, out, error) = run_coterie_cli(node, &args.split(' ').collect::<Vec<_>>());
+    assert!(code != 0 && error.contains(reason), "{args}: {code} {out} {error}");
 }
 
-/// All keys of a keyspace with their values. Versions of strong keyspaces are not restored.
-fn rows(node: &NodeProcess, keyspace: &str, with_versions: bool) -> Vec<String> {
-    let lines = run(node, &format!("export -k {keyspace}"));
+/// Returns all rows of a keyspace as sorted JSON lines. Versions are included only if
+/// `with_versions` is set, because a restore into a strong keyspace does not preserve them.
+fn export_rows(node: &NodeProcess, keyspace: &str, with_versions: bool) -> Vec<String> {
+    let lines = run_expecting_success(node, &format!("export -k {keyspace}"));
     let row = |line: &str| {
         let mut row: Value = serde_json::from_str(line).expect("JSON");
         if !with_versions {
@@ -41,8 +42,9 @@ fn rows(node: &NodeProcess, keyspace: &str, with_versions: bool) -> Vec<String> 
     rows
 }
 
-/// Keyspaces of every kind, and whether their versions come back.
-const KINDS: [(&str, &str, bool); 5] = [
+/// One test keyspace of each kind. Each entry has the keyspace name, its options for `keyspace
+/// create`, and whether a restore preserves its row versions.
+const TEST_KEYSPACES: [(&str, &str, bool); 5] = [
     ("plain", "", true),
     ("drafts", "--merge siblings", true),
     ("hits", "--merge counter", true),
@@ -50,256 +52,293 @@ const KINDS: [(&str, &str, bool); 5] = [
     ("accounts", "--mode strong", false),
 ];
 
-/// Makes them, with some keys in each.
-fn fill(node: &NodeProcess) {
-    for (keyspace, options, _) in KINDS {
-        run(node, format!("keyspace create {keyspace} {options}").trim());
+/// Creates the keyspaces in `TEST_KEYSPACES` and writes some keys to each.
+fn create_and_fill_keyspaces(node: &NodeProcess) {
+    for (keyspace, options, _) in TEST_KEYSPACES {
+        run_expecting_success(node, format!("keyspace create {keyspace} {options}").trim());
         for number in 0..30 {
             let key = format!("k{number}");
             let path = format!("/v1/{keyspace}/k{number}");
             match keyspace {
-                "hits" => drop(run(node, &format!("incr {key} {} -k hits", number + 1))),
-                "tags" => drop(run(node, &format!("update-set {key} -a x -a {key} -k tags"))),
-                _ => wait_until("a key is written", PATIENCE, || {
+                "hits" => {
+                    drop(run_expecting_success(node, &format!("incr {key} {} -k hits", number + 1)))
+                }
+                "tags" => drop(run_expecting_success(
+                    node,
+                    &format!("update-set {key} -a x -a {key} -k tags"),
+                )),
+                _ => wait_until("a key is written", WAIT_TIMEOUT, || {
                     let reply = node.put(&path, &format!("value {number}"));
                     if reply.status == 200 { Ok(()) } else { Err(reply.text()) }
                 }),
             }
         }
         if keyspace == "accounts" {
-            // A set that ends, in the year 2100.
-            let steps = r#"{"steps":[{"key":"k1","delete":true},
+            // Replace one value with a set that expires in the year 2100.
+            let transaction = r#"{"operations":[{"key":"k1","delete":true},
                 {"key":"k1","change_set":{"add":["b","a"]}},
                 {"key":"k1","expires_at_ms":4102444800000}]}"#;
-            node.http("POST", "/v1/accounts", &[], steps.as_bytes()).expect(200);
+            node.http_request("POST", "/v1/accounts", &[], transaction.as_bytes())
+                .expect_status(200);
         }
-        // What was deleted does not come back.
-        run(node, &format!("del k0 -k {keyspace}"));
+        // A deleted key must not be restored.
+        run_expecting_success(node, &format!("del k0 -k {keyspace}"));
     }
 }
 
-/// The files of a backup's rows.
-fn pieces(place: &Path) -> Vec<PathBuf> {
-    let backups = fs::read_dir(place).into_iter().flatten().flatten();
-    let folders = backups.filter_map(|backup| fs::read_dir(backup.path().join("rows")).ok());
-    let mut pieces: Vec<PathBuf> = folders.flatten().flatten().map(|file| file.path()).collect();
-    pieces.sort();
-    pieces
+/// Returns the chunk files of all backups at `destination`.
+fn chunk_files(destination: &Path) -> Vec<PathBuf> {
+    let backups = fs::read_dir(destination).into_iter().flatten().flatten();
+    let directories = backups.filter_map(|backup| fs::read_dir(backup.path().join("rows")).ok());
+    let mut chunk_files: Vec<PathBuf> =
+        directories.flatten().flatten().map(|file| file.path()).collect();
+    chunk_files.sort();
+    chunk_files
 }
 
 #[test]
-fn a_backup_outlives_its_conductor_and_fits_into_another_cluster() {
+fn backup_survives_coordinator_failure_and_restores_elsewhere() {
     let cluster = Cluster::start_with(3, &["--partitions=32"]);
-    let [node, other, conductor] = [0, 1, 2].map(|number| &cluster.nodes[number]);
-    fill(node);
-    let place = cluster.root.path().join("backups");
-    fs::create_dir(&place).expect("a directory");
-    let at = place.display().to_string();
-    let is_over = AtomicBool::new(false);
+    let [node, other, coordinator] = [0, 1, 2].map(|number| &cluster.nodes[number]);
+    create_and_fill_keyspaces(node);
+    let destination = cluster.root.path().join("backups");
+    fs::create_dir(&destination).expect("a directory");
+    let path = destination.display().to_string();
+    let stop = AtomicBool::new(false);
+    // Start a backup under write load, and kill its coordinator midway.
     let written = std::thread::scope(|scope| {
         scope.spawn(|| {
-            let mut numbers = (0..100_000).take_while(|_| !is_over.load(Ordering::Relaxed));
+            let mut numbers = (0..100_000).take_while(|_| !stop.load(Ordering::Relaxed));
             numbers.all(|number| node.put(&format!("/kv/load-{number}"), "v").status > 0)
         });
-        let before = wait_for("there is some load", PATIENCE, || {
-            let rows = rows(other, "default", true);
+        let before = wait_for("the first writes are visible", WAIT_TIMEOUT, || {
+            let rows = export_rows(other, "default", true);
             if rows.is_empty() { Err("nothing is written") } else { Ok(rows) }
         });
-        let backup = scope.spawn(|| coterie(conductor, &["backup", "create", &at, "--name=first"]));
-        wait_until("some rows are written", PATIENCE, || match pieces(&place).is_empty() {
-            true => Err("none yet"),
-            false => Ok(()),
+        let backup = scope
+            .spawn(|| run_coterie_cli(coordinator, &["backup", "create", &path, "--name=first"]));
+        wait_until("the backup has written a chunk", WAIT_TIMEOUT, || {
+            match chunk_files(&destination).is_empty() {
+                true => Err("none yet"),
+                false => Ok(()),
+            }
         });
-        conductor.signal("KILL");
-        let (code, told, error) = backup.join().expect("an answer");
-        is_over.store(true, Ordering::Relaxed);
-        assert!(code == 0 && told.starts_with("wrote first: "), "{told} {error}");
+        coordinator.send_signal("KILL");
+        let (code, out, error) = backup.join().expect("a response");
+        stop.store(true, Ordering::Relaxed);
+        assert!(code == 0 && out.starts_with("wrote first: "), "{out} {error}");
         before
     });
-    let read = run(node, &format!("backup verify {at}"));
+    let read = run_expecting_success(node, &format!("backup verify {path}"));
     assert!(read.starts_with("read first: "), "{read}");
-    assert_eq!(run(node, &format!("backup verify {at} --offline")), read);
+    assert_eq!(run_expecting_success(node, &format!("backup verify {path} --offline")), read);
 
+    // Restore into a cluster with a different number of nodes and partitions.
     let small = Cluster::start_with(1, &["--partitions=8"]);
     let restored = &small.nodes[0];
-    run(restored, &format!("restore {at}"));
-    for (keyspace, _, with_versions) in KINDS {
-        let expected = rows(node, keyspace, with_versions);
+    run_expecting_success(restored, &format!("restore {path}"));
+    for (keyspace, _, with_versions) in TEST_KEYSPACES {
+        let expected = export_rows(node, keyspace, with_versions);
         assert_eq!(expected.len(), 29, "{keyspace}");
-        assert_eq!(rows(restored, keyspace, with_versions), expected, "{keyspace}");
+        assert_eq!(export_rows(restored, keyspace, with_versions), expected, "{keyspace}");
     }
-    let default = rows(restored, "default", true);
-    assert!(written.iter().all(|row| default.binary_search(row).is_ok()), "written before");
-    fail(restored, &format!("restore {at} -k plain"), "--into NAME");
-    run(restored, &format!("restore {at} -k plain --into copy"));
-    assert_eq!(rows(restored, "copy", true), rows(restored, "plain", true));
+    let default = export_rows(restored, "default", true);
+    assert!(
+        written.iter().all(|row| default.binary_search(row).is_ok()),
+        "rows written before the backup must be restored"
+    );
+    run_expecting_failure(restored, &format!("restore {path} -k plain"), "--into NAME");
+    run_expecting_success(restored, &format!("restore {path} -k plain --into copy"));
+    assert_eq!(export_rows(restored, "copy", true), export_rows(restored, "plain", true));
     for (keyspace, is_quorum) in [("plain", true), ("accounts", false)] {
-        let (code, _, notes) = coterie(restored, &["restore", &at, "-k", keyspace, "--overwrite"]);
+        let (code, _, notes) =
+            run_coterie_cli(restored, &["restore", &path, "-k", keyspace, "--overwrite"]);
         assert_eq!((code, notes.contains("in quorum keyspaces")), (0, is_quorum), "{notes}");
     }
 }
 
 #[test]
-fn what_is_not_as_it_was_written_is_named_and_nothing_is_restored_by_half_unseen() {
+fn corrupt_backups_and_partial_restores_are_reported() {
     let cluster = Cluster::start_with(1, &["--partitions=4"]);
     let node = &cluster.nodes[0];
-    let place = cluster.root.path().join("backups");
-    let at = place.display().to_string();
-    fail(node, &format!("backup create {at}"), "there is no such directory");
-    fs::create_dir(&place).expect("a directory");
-    fail(node, &format!("restore {at}"), "there is no complete backup");
-    run(node, "put k v");
-    run(node, &format!("backup create {at} --name a"));
-    fail(node, &format!("backup create {at} --name a"), "choose another name");
-    let piece = pieces(&place).remove(0);
-    let manifest = place.join("a/manifest.json");
-    let [rows_of, told] = [&piece, &manifest].map(|file| fs::read(file).expect("a file"));
-    let mut changed = rows_of.clone();
+    let destination = cluster.root.path().join("backups");
+    let path = destination.display().to_string();
+    run_expecting_failure(node, &format!("backup create {path}"), "directory does not exist");
+    fs::create_dir(&destination).expect("a directory");
+    run_expecting_failure(node, &format!("restore {path}"), "no complete backup found");
+    run_expecting_success(node, "put k v");
+    run_expecting_success(node, &format!("backup create {path} --name a"));
+    run_expecting_failure(node, &format!("backup create {path} --name a"), "choose another name");
+    // Verification detects a truncated or modified chunk.
+    let chunk = chunk_files(&destination).remove(0);
+    let manifest = destination.join("a/manifest.json");
+    let [chunk_bytes, manifest_bytes] =
+        [&chunk, &manifest].map(|file| fs::read(file).expect("a file"));
+    let mut changed = chunk_bytes.clone();
     changed[20] ^= 1;
     let verify = |reason| {
-        fail(node, &format!("backup verify {at} --name a"), reason);
-        fail(node, &format!("backup verify {at} --name a --offline"), reason);
+        run_expecting_failure(node, &format!("backup verify {path} --name a"), reason);
+        run_expecting_failure(node, &format!("backup verify {path} --name a --offline"), reason);
     };
-    for (bytes, reason) in [(&rows_of[1..], "it was cut short"), (&changed[..], "was changed")] {
-        fs::write(&piece, bytes).expect("written");
+    for (bytes, reason) in
+        [(&chunk_bytes[1..], "it was truncated"), (&changed[..], "it was modified")]
+    {
+        fs::write(&chunk, bytes).expect("written");
         verify(reason);
     }
-    fs::remove_file(&piece).expect("removed");
-    let restore = format!("restore {at} --into other");
-    fail(node, &restore, "the same command goes on");
-    assert!(run(node, "status --verbose").contains("not all rows of keyspace other are restored"));
-    fs::write(&piece, &rows_of).expect("written");
-    run(node, &restore);
-    assert!(!run(node, "status --verbose").contains("not all rows"));
-    assert_eq!(run(node, "get k -k other"), "v");
-    fail(node, &restore, "a keyspace of that name exists");
-    for (text, reason) in [("{}", "is another kind of file"), ("{", "is damaged")] {
+    // A restore that fails midway is reported in the status and can be resumed.
+    fs::remove_file(&chunk).expect("removed");
+    let restore = format!("restore {path} --into other");
+    run_expecting_failure(node, &restore, "run the same command again to resume");
+    assert!(
+        run_expecting_success(node, "status --verbose")
+            .contains("keyspace other is only partially restored")
+    );
+    fs::write(&chunk, &chunk_bytes).expect("written");
+    run_expecting_success(node, &restore);
+    assert!(!run_expecting_success(node, "status --verbose").contains("partially restored"));
+    assert_eq!(run_expecting_success(node, "get k -k other"), "v");
+    run_expecting_failure(node, &restore, "the keyspace already exists");
+    for (text, reason) in [("{}", "is not a Coterie backup file"), ("{", "is corrupt")] {
         fs::write(&manifest, text).expect("written");
         verify(reason);
     }
-    fs::write(&manifest, told).expect("written");
+    fs::write(&manifest, manifest_bytes).expect("written");
 
-    run(node, "put k w");
-    run(node, &format!("backup create {at} --name b --incremental"));
-    fail(node, &format!("backup delete {at} a"), "\"b\" builds on \"a\"");
-    run(node, &format!("restore {at} -k default --into newer"));
-    assert_eq!(run(node, "get k -k newer"), "w");
-    run(node, &format!("backup delete {at} b"));
-    run(node, &format!("backup delete {at} a"));
-    assert_eq!(fs::read_dir(&place).expect("a directory").count(), 0);
+    // A base backup cannot be deleted before the incremental backup that depends on it.
+    run_expecting_success(node, "put k w");
+    run_expecting_success(node, &format!("backup create {path} --name b --incremental"));
+    run_expecting_failure(node, &format!("backup delete {path} a"), "\"b\" depends on \"a\"");
+    run_expecting_success(node, &format!("restore {path} -k default --into newer"));
+    assert_eq!(run_expecting_success(node, "get k -k newer"), "w");
+    run_expecting_success(node, &format!("backup delete {path} b"));
+    run_expecting_success(node, &format!("backup delete {path} a"));
+    assert_eq!(fs::read_dir(&destination).expect("a directory").count(), 0);
 }
 
 #[test]
-fn a_backup_that_was_broken_off_goes_on_without_what_was_dropped_meanwhile() {
+fn resumed_backup_omits_dropped_keyspace() {
     let cluster = Cluster::start_with(1, &["--partitions=4"]);
     let node = &cluster.nodes[0];
-    let place = cluster.root.path().join("backups");
-    let at = place.display().to_string();
-    fs::create_dir(&place).expect("a directory");
-    run(node, "keyspace create brief");
-    run(node, "put k v");
-    let create = format!("backup create {at} --name c");
-    run(node, &create);
-    fs::remove_file(place.join("c/manifest.json")).expect("removed");
-    fail(node, &format!("{create} -k default"), "was begun with all keyspaces");
-    run(node, "keyspace drop brief --yes");
-    run(node, &create);
-    let listed = run(node, &format!("backup list {at}"));
-    assert!(!listed.contains("brief") && !listed.contains("not complete"), "{listed}");
-    fs::create_dir(place.join("z")).expect("a directory");
-    fs::write(place.join("z/manifest.json"), "{").expect("written");
-    assert!(run(node, &format!("backup verify {at}")).starts_with("read c: 1 rows"));
+    let destination = cluster.root.path().join("backups");
+    let path = destination.display().to_string();
+    fs::create_dir(&destination).expect("a directory");
+    run_expecting_success(node, "keyspace create brief");
+    run_expecting_success(node, "put k v");
+    let create = format!("backup create {path} --name c");
+    run_expecting_success(node, &create);
+    fs::remove_file(destination.join("c/manifest.json")).expect("removed");
+    run_expecting_failure(node, &format!("{create} -k default"), "was started for all keyspaces");
+    run_expecting_success(node, "keyspace drop brief --yes");
+    run_expecting_success(node, &create);
+    let listed = run_expecting_success(node, &format!("backup list {path}"));
+    assert!(!listed.contains("brief") && !listed.contains("incomplete"), "{listed}");
+    fs::create_dir(destination.join("z")).expect("a directory");
+    fs::write(destination.join("z/manifest.json"), "{").expect("written");
+    assert!(
+        run_expecting_success(node, &format!("backup verify {path}")).starts_with("read c: 1 rows")
+    );
 }
 
 #[test]
-fn restored_rows_are_in_the_next_backup_though_they_are_old() {
+fn incremental_backup_includes_restored_rows() {
     let cluster = Cluster::start_with(1, &["--partitions=4"]);
     let node = &cluster.nodes[0];
-    let place = cluster.root.path().join("backups");
-    let at = place.display().to_string();
-    fs::create_dir(&place).expect("a directory");
-    run(node, "put k v");
-    run(node, &format!("backup create {at} --name a"));
-    run(node, &format!("restore {at} --into copy"));
-    run(node, &format!("backup create {at} --name b --incremental"));
-    run(node, &format!("restore {at} --name b -k copy --into again"));
-    assert_eq!(run(node, "get k -k again"), "v");
+    let destination = cluster.root.path().join("backups");
+    let path = destination.display().to_string();
+    fs::create_dir(&destination).expect("a directory");
+    run_expecting_success(node, "put k v");
+    run_expecting_success(node, &format!("backup create {path} --name a"));
+    run_expecting_success(node, &format!("restore {path} --into copy"));
+    run_expecting_success(node, &format!("backup create {path} --name b --incremental"));
+    run_expecting_success(node, &format!("restore {path} --name b -k copy --into again"));
+    assert_eq!(run_expecting_success(node, "get k -k again"), "v");
 }
 
 #[test]
-fn a_restoration_gives_way_to_a_later_one_into_its_keyspace() {
+fn later_restore_cancels_earlier_one() {
     let cluster = Cluster::start_with(1, &["--partitions=4"]);
     let node = &cluster.nodes[0];
-    let place = cluster.root.path().join("backups");
-    let at = place.display().to_string();
-    fs::create_dir(&place).expect("a directory");
-    run(node, "put k v");
-    run(node, &format!("backup create {at} --name a"));
-    // Nobody writes to this pipe, so the first restoration stands still.
-    let piece = pieces(&place).remove(0);
-    fs::remove_file(&piece).expect("removed");
-    assert!(Command::new("mkfifo").arg(&piece).status().expect("mkfifo runs").success());
-    run(node, &format!("backup create {at} --name b"));
+    let destination = cluster.root.path().join("backups");
+    let path = destination.display().to_string();
+    fs::create_dir(&destination).expect("a directory");
+    run_expecting_success(node, "put k v");
+    run_expecting_success(node, &format!("backup create {path} --name a"));
+    // Replace the backup's chunk file with a FIFO that has no writer. Reading it blocks, so the
+    // first restore stalls until the second one cancels it.
+    let chunk = chunk_files(&destination).remove(0);
+    fs::remove_file(&chunk).expect("removed");
+    assert!(Command::new("mkfifo").arg(&chunk).status().expect("mkfifo runs").success());
+    run_expecting_success(node, &format!("backup create {path} --name b"));
     std::thread::scope(|scope| {
-        let first = format!("restore {at} --name a --into other");
-        scope.spawn(move || fail(node, &first, "another restoration into the same keyspace"));
-        wait_until("the first one has begun", PATIENCE, || {
-            let status = run(node, "status --verbose");
+        let first = format!("restore {path} --name a --into other");
+        scope.spawn(move || {
+            run_expecting_failure(node, &first, "another restore into the same keyspace")
+        });
+        wait_until("the first restore has started", WAIT_TIMEOUT, || {
+            let status = run_expecting_success(node, "status --verbose");
             if status.contains("restored from a in") { Ok(()) } else { Err(status) }
         });
-        run(node, &format!("restore {at} --name b --into other --overwrite"));
+        run_expecting_success(node, &format!("restore {path} --name b --into other --overwrite"));
     });
-    assert_eq!(run(node, "get k -k other"), "v");
-    assert!(!run(node, "status --verbose").contains("not all rows"));
+    assert_eq!(run_expecting_success(node, "get k -k other"), "v");
+    assert!(!run_expecting_success(node, "status --verbose").contains("partially restored"));
 }
 
 #[test]
-fn a_cluster_keeps_its_schedule() {
+fn backups_are_taken_on_schedule() {
     let cluster = Cluster::start_with(1, &["--partitions=4"]);
     let node = &cluster.nodes[0];
-    let place = cluster.root.path().join("backups");
-    let at = place.display().to_string();
-    fail(node, &format!("backup schedule {at} --every 1d"), "there is no such directory");
-    fs::create_dir(&place).expect("a directory");
-    run(node, "put k v");
-    run(node, &format!("backup schedule {at} --every 1d --keep 1"));
-    let status = wait_for("the first one is made", PATIENCE, || {
-        let status = run(node, "status --verbose");
-        if status.contains("none is made yet") { Err(status) } else { Ok(status) }
+    let destination = cluster.root.path().join("backups");
+    let path = destination.display().to_string();
+    run_expecting_failure(
+        node,
+        &format!("backup schedule {path} --every 1d"),
+        "directory does not exist",
+    );
+    fs::create_dir(&destination).expect("a directory");
+    run_expecting_success(node, "put k v");
+    run_expecting_success(node, &format!("backup schedule {path} --every 1d --keep 1"));
+    let status = wait_for("the first scheduled backup completes", WAIT_TIMEOUT, || {
+        let status = run_expecting_success(node, "status --verbose");
+        if status.contains("no successful backup yet") { Err(status) } else { Ok(status) }
     });
-    assert!(status.contains(&format!("to {at} every 1d, the last one made was due ")), "{status}");
-    let listed = run(node, &format!("backup list {at} --output json"));
+    assert!(
+        status.contains(&format!("to {path} every 1d, the last successful backup was scheduled ")),
+        "{status}"
+    );
+    let listed = run_expecting_success(node, &format!("backup list {path} --output json"));
     let listed: Value = serde_json::from_str(&listed).expect("JSON");
     let backup = &listed["backups"][0];
-    assert!(backup["name"].as_str().is_some_and(|it| it.starts_with("scheduled-")), "{listed}");
+    assert!(backup["name"].as_str().is_some_and(|name| name.starts_with("scheduled-")), "{listed}");
     assert_eq!((&backup["rows"], &backup["keyspaces"][0]), (&1.into(), &"default".into()));
     let metrics = node.get("/metrics").text();
-    assert!(metrics.contains(&format!("coterie_backup_age_seconds{{destination=\"{at}\"}}")));
-    assert!(run(node, "backup schedule").contains("  due "));
-    run(node, &format!("backup schedule {at} --drop"));
-    assert!(!run(node, "status --verbose").contains("every 1d"));
+    assert!(metrics.contains(&format!("coterie_backup_age_seconds{{destination=\"{path}\"}}")));
+    assert!(run_expecting_success(node, "backup schedule").contains("  scheduled "));
+    run_expecting_success(node, &format!("backup schedule {path} --drop"));
+    assert!(!run_expecting_success(node, "status --verbose").contains("every 1d"));
 }
 
 #[test]
-fn exported_keys_are_imported_once_however_often() {
+fn import_is_idempotent() {
     let cluster = Cluster::start_with(1, &["--partitions=4"]);
     let node = &cluster.nodes[0];
-    fill(node);
-    let person = Person { home: cluster.root.path().join("home"), cluster: &cluster };
-    for (keyspace, options, _) in KINDS {
-        run(node, format!("keyspace create {keyspace}-2 {options}").trim());
-        let lines = run(node, &format!("export -k {keyspace}"));
+    create_and_fill_keyspaces(node);
+    let cli_user = CliUser { home: cluster.root.path().join("home"), cluster: &cluster };
+    for (keyspace, options, _) in TEST_KEYSPACES {
+        run_expecting_success(node, format!("keyspace create {keyspace}-2 {options}").trim());
+        let lines = run_expecting_success(node, &format!("export -k {keyspace}"));
         for _ in 0..2 {
-            let (code, out, error) = person.try_to(&format!("import -k {keyspace}-2"), &lines);
-            assert_eq!((code, out.as_str()), (0, "wrote 29 keys"), "{error}");
+            let (code, out, error) = cli_user.try_run(&format!("import -k {keyspace}-2"), &lines);
+            assert_eq!((code, out.as_str()), (0, "imported 29 keys"), "{error}");
         }
-        let copied = rows(node, &format!("{keyspace}-2"), false);
-        assert_eq!(copied, rows(node, keyspace, false), "{keyspace}");
+        let copied = export_rows(node, &format!("{keyspace}-2"), false);
+        assert_eq!(copied, export_rows(node, keyspace, false), "{keyspace}");
     }
-    let (code, _, error) = person.try_to("import -k hits", r#"{"key":"k","value":"many"}"#);
-    assert!(code == 2 && error.contains("\"k\" is not a number"), "{code}: {error}");
-    let keys = run(node, "scan -k plain --keys-only --output json");
-    let (code, _, error) = person.try_to("import -k plain", &keys);
+    let (code, _, error) = cli_user.try_run("import -k hits", r#"{"key":"k","value":"many"}"#);
+    assert!(code == 2 && error.contains("\"k\" is not an integer"), "{code}: {error}");
+    let keys = run_expecting_success(node, "scan -k plain --keys-only --output json");
+    let (code, _, error) = cli_user.try_run("import -k plain", &keys);
     assert!(code == 2 && error.contains("line 1: missing field `value`"), "{code}: {error}");
-    assert_eq!(run(node, "get k1 -k plain"), "value 1");
+    assert_eq!(run_expecting_success(node, "get k1 -k plain"), "value 1");
 }

@@ -1,39 +1,43 @@
-//! Batches: every item with its own outcome, within limits of count and bytes.
+//! Batch requests: per-item results, and limits on item count and size.
 
 use coterie::proto::v1::{self, batch_get_result, batch_put_item};
 use serde_json::{Value, json};
 use tonic::{Code, Status};
 
-use crate::harness::{Cluster, Grpc, NodeProcess};
+use crate::harness::{Cluster, GrpcClients, NodeProcess};
 
-fn item(key: &str, value: &str) -> v1::BatchPutItem {
+fn batch_put_text_item(key: &str, value: &str) -> v1::BatchPutItem {
     let data = Some(batch_put_item::Data::Value(value.to_owned()));
     v1::BatchPutItem { key: key.to_owned(), data, ttl_ms: None }
 }
 
-fn put(grpc: &Grpc, items: Vec<v1::BatchPutItem>) -> Result<Vec<v1::BatchPutResult>, Status> {
+fn batch_put(
+    grpc: &GrpcClients,
+    items: Vec<v1::BatchPutItem>,
+) -> Result<Vec<v1::BatchPutResult>, Status> {
     let request = v1::BatchPutRequest { items, ..v1::BatchPutRequest::default() };
-    Ok(grpc.wait(grpc.kv().batch_put(request))?.into_inner().results)
+    Ok(grpc.block_on(grpc.kv().batch_put(request))?.into_inner().results)
 }
 
-fn get(grpc: &Grpc, keys: &[&str]) -> Result<Vec<v1::BatchGetResult>, Status> {
+fn batch_get(grpc: &GrpcClients, keys: &[&str]) -> Result<Vec<v1::BatchGetResult>, Status> {
     let keys = keys.iter().map(|&key| key.to_owned()).collect();
     let request = v1::BatchGetRequest { keys, ..v1::BatchGetRequest::default() };
-    Ok(grpc.wait(grpc.kv().batch_get(request))?.into_inner().results)
+    Ok(grpc.block_on(grpc.kv().batch_get(request))?.into_inner().results)
 }
 
 #[test]
-fn results_come_in_the_order_of_the_items_each_with_its_receipt() {
+fn batch_results_are_in_item_order_with_receipts() {
     let cluster = Cluster::start(1);
-    let grpc = cluster.nodes[0].grpc();
+    let grpc = cluster.nodes[0].grpc_clients();
     let names: Vec<String> = (0..1000).map(|number| format!("k{number}")).collect();
-    let items = names.iter().map(|name| item(name, &format!("value of {name}"))).collect();
-    for (result, name) in put(&grpc, items).expect("written").iter().zip(&names) {
+    let items =
+        names.iter().map(|name| batch_put_text_item(name, &format!("value of {name}"))).collect();
+    for (result, name) in batch_put(&grpc, items).expect("written").iter().zip(&names) {
         assert_eq!((&result.key, &result.error), (name, &None));
         assert!(!result.receipt.as_ref().expect("a receipt").version.is_empty());
     }
     let keys: Vec<&str> = names.iter().map(String::as_str).collect();
-    for (result, name) in get(&grpc, &keys).expect("read").iter().zip(&names) {
+    for (result, name) in batch_get(&grpc, &keys).expect("read").iter().zip(&names) {
         let value = batch_get_result::Data::Value(format!("value of {name}"));
         assert_eq!((&result.key, result.found), (name, true));
         assert_eq!(result.data, Some(value));
@@ -41,12 +45,16 @@ fn results_come_in_the_order_of_the_items_each_with_its_receipt() {
 }
 
 #[test]
-fn one_bad_item_spoils_no_other() {
+fn invalid_batch_item_does_not_affect_other_items() {
     let cluster = Cluster::start(1);
-    let grpc = cluster.nodes[0].grpc();
+    let grpc = cluster.nodes[0].grpc_clients();
     let absent = v1::BatchPutItem { key: "b".to_owned(), data: None, ttl_ms: None };
-    let big = item("c", &"x".repeat((1 << 20) + 1));
-    let results = put(&grpc, vec![item("a", "1"), absent, big, item("", "4")]).expect("answered");
+    let big = batch_put_text_item("c", &"x".repeat((1 << 20) + 1));
+    let results = batch_put(
+        &grpc,
+        vec![batch_put_text_item("a", "1"), absent, big, batch_put_text_item("", "4")],
+    )
+    .expect("the batch succeeds");
     let codes: Vec<&str> = results
         .iter()
         .map(|result| result.error.as_ref().map_or("", |error| error.code.as_str()))
@@ -54,65 +62,73 @@ fn one_bad_item_spoils_no_other() {
     assert_eq!(codes, ["", "invalid_argument", "too_large", "invalid_argument"]);
     let errors = results.iter().filter_map(|result| result.error.as_ref());
     errors.for_each(|error| assert_eq!(error.outcome, "not-attempted"));
-    let read = get(&grpc, &["a", "b", "a"]).expect("answered");
+    let read = batch_get(&grpc, &["a", "b", "a"]).expect("the batch succeeds");
     let found: Vec<bool> = read.iter().map(|result| result.found).collect();
     assert_eq!(found, [true, false, true]);
     assert!(read.iter().all(|result| result.error.is_none() && result.receipt.is_some()));
 }
 
 #[test]
-fn too_many_items_are_refused_with_limit_and_count() {
+fn batch_with_too_many_items_is_rejected_with_limit_and_count() {
     let cluster = Cluster::start(1);
-    let grpc = cluster.nodes[0].grpc();
-    let status = get(&grpc, &["k"; 1001]).expect_err("too many");
+    let grpc = cluster.nodes[0].grpc_clients();
+    let status = batch_get(&grpc, &["k"; 1001]).expect_err("too many");
     assert_eq!(status.code(), Code::InvalidArgument);
-    assert!(status.message().contains("batch_keys_max is 1000; got 1001"), "{status:?}");
-    let status = put(&grpc, vec![item("k", "v"); 1001]).expect_err("too many");
-    assert!(status.message().starts_with("items: batch_keys_max"), "{status:?}");
-    assert!(get(&grpc, &[]).expect("nothing asked").is_empty());
+    assert!(status.message().contains("--max-batch-keys is 1000, got 1001"), "{status:?}");
+    let status = batch_put(&grpc, vec![batch_put_text_item("k", "v"); 1001]).expect_err("too many");
+    assert!(status.message().starts_with("items: too many items: --max-batch-keys"), "{status:?}");
+    assert!(batch_get(&grpc, &[]).expect("an empty batch succeeds").is_empty());
 }
 
 #[test]
-fn a_reply_stays_within_what_clients_take_and_says_what_it_left_out() {
+fn oversized_batch_reply_reports_omitted_values() {
     let cluster = Cluster::start(1);
-    let grpc = cluster.nodes[0].grpc();
+    let grpc = cluster.nodes[0].grpc_clients();
     let names: Vec<String> = (0..8).map(|number| format!("big{number}")).collect();
     for name in &names {
-        let results = put(&grpc, vec![item(name, &"x".repeat(1 << 20))]).expect("written");
+        let results = batch_put(&grpc, vec![batch_put_text_item(name, &"x".repeat(1 << 20))])
+            .expect("written");
         assert_eq!(results[0].error, None);
     }
     let keys: Vec<&str> = names.iter().map(String::as_str).collect();
-    // The client's own limit is 4 MiB, which this call would break if the server did not mind it.
-    let results = get(&grpc, &keys).expect("a reply that fits");
+    // The client's message limit is 4 MiB, so this call fails unless the server limits its reply.
+    let results = batch_get(&grpc, &keys).expect("a reply that fits");
     let found = results.iter().filter(|result| result.found).count();
     assert!((1..=4).contains(&found), "{found} values of 1 MiB");
     for error in results.iter().filter_map(|result| result.error.as_ref()) {
         assert_eq!(error.code, "too_large");
-        assert!(error.message.starts_with("batch_bytes_max is 4194304 bytes"), "{error:?}");
+        assert!(
+            error.message.contains("exceeds the batch size limit (4194304 bytes)"),
+            "{error:?}"
+        );
     }
     assert_eq!(results.iter().filter(|result| result.error.is_some()).count(), 8 - found);
 }
 
-/// The results of a batch over HTTP.
-pub(crate) fn operate(node: &NodeProcess, keyspace: &str, operations: &Value) -> Vec<Value> {
+/// Sends a batch over HTTP and returns its results.
+pub(crate) fn send_http_batch(
+    node: &NodeProcess,
+    keyspace: &str,
+    operations: &Value,
+) -> Vec<Value> {
     let body = json!({ "operations": operations }).to_string();
     let path = format!("/v1/{keyspace}?op=batch");
-    let answer = node.http("POST", &path, &[], body.as_bytes()).expect(200);
-    assert_eq!(answer.header("content-type"), "application/json");
-    answer.json()["results"].as_array().expect("results").clone()
+    let response = node.http_request("POST", &path, &[], body.as_bytes()).expect_status(200);
+    assert_eq!(response.header("content-type"), "application/json");
+    response.json()["results"].as_array().expect("results").clone()
 }
 
-/// One field of each result.
-pub(crate) fn each(results: &[Value], field: &str) -> Value {
+/// Returns a JSON array with the value of `field` from each batch result.
+pub(crate) fn field_of_each_result(results: &[Value], field: &str) -> Value {
     results.iter().map(|result| result[field].clone()).collect()
 }
 
 #[test]
-fn over_http_each_operation_has_the_answer_that_it_has_alone() {
+fn http_batch_results_match_single_requests() {
     let cluster = Cluster::start(3);
     let node = &cluster.nodes[0];
     let raw = [("content-type", "application/octet-stream")];
-    node.http("PUT", "/kv/raw", &raw, &[0xff]).expect(200);
+    node.http_request("PUT", "/kv/raw", &raw, &[0xff]).expect_status(200);
     let operations = json!([
         { "op": "put", "key": "a", "value": "1" },
         { "op": "get", "key": "a" },
@@ -126,80 +142,88 @@ fn over_http_each_operation_has_the_answer_that_it_has_alone() {
         { "op": "put", "key": "", "value": "x" },
         { "op": "put", "key": "c", "value": "x".repeat((1 << 20) + 1) },
     ]);
-    let results = operate(node, "default", &operations);
+    let results = send_http_batch(node, "default", &operations);
     let statuses = json!([200, 200, 200, 200, 200, 404, 200, 200, 400, 400, 413]);
-    assert_eq!(each(&results, "status"), statuses, "{results:?}");
-    assert_eq!(each(&results, "key"), each(operations.as_array().expect("a list"), "key"));
+    assert_eq!(field_of_each_result(&results, "status"), statuses, "{results:?}");
+    assert_eq!(
+        field_of_each_result(&results, "key"),
+        field_of_each_result(operations.as_array().expect("a list"), "key")
+    );
     let values = json!([null, "1", null, "2", null, null, null, null, null, null, null]);
-    assert_eq!(each(&results, "value"), values);
+    assert_eq!(field_of_each_result(&results, "value"), values);
     assert_eq!((&results[6]["value_hex"], results[7].get("value_hex")), (&json!("ff"), None));
     assert!(results[3]["expires_at_ms"].is_u64(), "{results:?}");
     let codes = json!(["not_found", null, null, "not_available", "invalid_argument", "too_large"]);
-    assert_eq!(each(&results[5..], "code"), codes);
-    assert_eq!(each(&results[8..], "outcome"), json!(vec!["not-attempted"; 3]));
-    // The receipt of each, also where there is no value.
-    assert!(results[..8].iter().all(|it| it["required"] == 2 && it["version"].is_string()));
-    let alone = node.get("/kv/a").expect(404).json();
+    assert_eq!(field_of_each_result(&results[5..], "code"), codes);
+    assert_eq!(field_of_each_result(&results[8..], "outcome"), json!(vec!["not-attempted"; 3]));
+    // The first eight operations were executed, so each of their results must report the quorum
+    // size and a version, even if its key is absent.
+    assert!(
+        results[..8].iter().all(|result| result["required"] == 2 && result["version"].is_string())
+    );
+    let single = node.get("/kv/a").expect_status(404).json();
     assert_eq!(
-        (&alone["error"], &alone["version"]),
+        (&single["error"], &single["version"]),
         (&results[5]["error"], &results[5]["version"])
     );
 }
 
 #[test]
-fn writes_of_one_key_in_a_batch_follow_one_another() {
+fn batch_writes_to_one_key_are_applied_in_order() {
     let cluster = Cluster::start(3);
     let node = &cluster.nodes[0];
     let names: Vec<String> = (0..20).map(|number| number.to_string()).collect();
     let write = |name: &String| json!({ "op": "put", "key": "k", "value": name });
-    let results = operate(node, "default", &names.iter().map(write).collect());
+    let results = send_http_batch(node, "default", &names.iter().map(write).collect());
     let versions: Vec<&str> =
-        results.iter().map(|it| it["version"].as_str().expect("a version")).collect();
+        results.iter().map(|result| result["version"].as_str().expect("a version")).collect();
     assert!(versions.is_sorted(), "{versions:?}");
-    assert_eq!(node.get("/kv/k").expect(200).json()["value"], "19");
-    let items = names.iter().map(|name| item("k", name)).collect();
-    put(&node.grpc(), items).expect("written");
-    assert_eq!(node.get("/kv/k").expect(200).json()["value"], "19");
+    assert_eq!(node.get("/kv/k").expect_status(200).json()["value"], "19");
+    let items = names.iter().map(|name| batch_put_text_item("k", name)).collect();
+    batch_put(&node.grpc_clients(), items).expect("written");
+    assert_eq!(node.get("/kv/k").expect_status(200).json()["value"], "19");
 }
 
 #[test]
-fn a_batch_over_http_that_is_not_clear_changes_nothing() {
+fn malformed_http_batch_changes_nothing() {
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];
     let put = r#"{"op":"put","key":"k","value":"v"}"#;
-    let sound = format!(r#"{{"operations":[{put}]}}"#);
-    let unclear = format!(r#"{{"operations":[{put},{{"op":"putt","key":"k"}}]}}"#);
+    let valid = format!(r#"{{"operations":[{put}]}}"#);
+    let malformed = format!(r#"{{"operations":[{put},{{"op":"putt","key":"k"}}]}}"#);
     let tag = ("if-match", "*");
     let none = ("accept", "*/*");
-    for (query, header, body, said) in [
-        ("?op=batch", none, &unclear, r#"operations: [1] is {"key":"k","op":"putt"}: unknown"#),
-        ("?op=all", none, &sound, "op: \"all\" is unknown; use one of batch"),
-        ("?op=batch&w=2", none, &sound, "query: \"w\" is not a parameter here; a batch takes op"),
-        ("?op=batch", tag, &sound, "if-match: belongs to one key; a batch takes none"),
+    for (query, header, body, expected) in [
+        ("?op=batch", none, &malformed, "operations: invalid operation at index 1: unknown"),
+        ("?op=all", none, &valid, "op: unknown operation \"all\"; use one of batch"),
+        ("?op=batch&w=2", none, &valid, "query: unknown parameter \"w\"; a batch accepts op"),
+        ("?op=batch", tag, &valid, "if-match: only applies to single-key requests, not to a batch"),
     ] {
         let path = format!("/v1/default{query}");
-        let refused = node.http("POST", &path, &[header], body.as_bytes()).expect(400).json();
-        let error = refused["error"].as_str().expect("text");
-        assert!(error.starts_with(said), "{query}: {error}");
+        let rejected =
+            node.http_request("POST", &path, &[header], body.as_bytes()).expect_status(400).json();
+        let error = rejected["error"].as_str().expect("text");
+        assert!(error.starts_with(expected), "{query}: {error}");
+        assert!(body != &malformed || error.contains(r#"{"key":"k","op":"putt"}"#), "{error}");
     }
-    node.get("/kv/k").expect(404);
+    node.get("/kv/k").expect_status(404);
 }
 
 #[test]
-fn a_reply_over_http_stays_within_its_limit_and_writes_go_on() {
+fn http_batch_executes_writes_after_reaching_reply_size_limit() {
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];
     let names: Vec<String> = (0..8).map(|number| format!("big{number}")).collect();
     for name in &names {
-        node.put(&format!("/kv/{name}"), &"x".repeat(1 << 20)).expect(200);
+        node.put(&format!("/kv/{name}"), &"x".repeat(1 << 20)).expect_status(200);
     }
     let mut operations: Vec<Value> =
         names.iter().map(|name| json!({ "op": "get", "key": name })).collect();
     operations.push(json!({ "op": "put", "key": "small", "value": "v" }));
-    let results = operate(node, "default", &operations.into());
+    let results = send_http_batch(node, "default", &operations.into());
     let (reads, writes) = results.split_at(names.len());
-    let found = reads.iter().filter(|it| it["status"] == 200).count();
+    let found = reads.iter().filter(|result| result["status"] == 200).count();
     assert!((1..=4).contains(&found), "{found} values of 1 MiB");
-    assert_eq!(reads.iter().filter(|it| it["code"] == "too_large").count(), 8 - found);
-    assert_eq!(each(writes, "status"), json!([200]));
+    assert_eq!(reads.iter().filter(|result| result["code"] == "too_large").count(), 8 - found);
+    assert_eq!(field_of_each_result(writes, "status"), json!([200]));
 }

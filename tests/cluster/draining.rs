@@ -1,4 +1,4 @@
-//! Nodes that are stopped cleanly or drained while clients are at work, who notice nothing of it.
+//! Graceful shutdown and draining under load, which must not fail any client request.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -9,104 +9,112 @@ use parking_lot::Mutex;
 use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
 
-use crate::harness::{Cluster, PATIENCE, coterie, wait_until};
+use crate::harness::{Cluster, WAIT_TIMEOUT, run_coterie_cli, wait_until};
 
-/// Writers of each keyspace.
-const WRITERS: usize = 3;
-/// Writes that are waited for before, while, and after a node is away.
-const WRITES: usize = 300;
+/// The number of writers per keyspace.
+const WRITERS_PER_KEYSPACE: usize = 3;
+/// The number of successful writes to wait for in each phase: before a node is stopped or drained,
+/// while it is away, and after it is back.
+const WRITES_PER_PHASE: usize = 300;
 
+/// The write count, the errors and the stop flag that all writer tasks share.
 #[derive(Default)]
-struct Told {
+struct WriterState {
     writes: AtomicUsize,
     failures: Mutex<Vec<String>>,
-    is_over: AtomicBool,
+    stop: AtomicBool,
 }
 
-async fn write(keyspace: Keyspace, told: Arc<Told>, number: usize) {
+async fn write_until_stopped(keyspace: Keyspace, workload: Arc<WriterState>, number: usize) {
     let mut count = 0;
-    while !told.is_over.load(Ordering::Relaxed) {
+    while !workload.stop.load(Ordering::Relaxed) {
         count += 1;
         let key = format!("{number}-{}", count % 100);
         if let Err(error) = keyspace.put(key, count.to_string()).await {
-            return told.failures.lock().push(format!("{}: {error:?}", keyspace.name()));
+            return workload.failures.lock().push(format!("{}: {error:?}", keyspace.name()));
         }
-        told.writes.fetch_add(1, Ordering::Relaxed);
+        workload.writes.fetch_add(1, Ordering::Relaxed);
     }
 }
 
-/// Has clients write to a quorum keyspace and to a strong one.
-fn start_writers(cluster: &Cluster, runtime: &Runtime, told: &Arc<Told>) -> Vec<JoinHandle<()>> {
+/// Starts writers on a quorum keyspace and on a strong keyspace.
+fn start_writers(
+    cluster: &Cluster,
+    runtime: &Runtime,
+    workload: &Arc<WriterState>,
+) -> Vec<JoinHandle<()>> {
     let nodes = cluster.nodes.iter().map(|node| node.spec.client_address.to_string());
-    let client = Client::builder().nodes(nodes).timeout(PATIENCE).connect().expect("a client");
+    let client = Client::builder().nodes(nodes).timeout(WAIT_TIMEOUT).connect().expect("a client");
     let writer = |number: usize| {
-        let keyspace = client.keyspace(if number < WRITERS { "firm" } else { "default" });
-        runtime.spawn(write(keyspace, told.clone(), number))
+        let keyspace =
+            client.keyspace(if number < WRITERS_PER_KEYSPACE { "firm" } else { "default" });
+        runtime.spawn(write_until_stopped(keyspace, workload.clone(), number))
     };
-    (0..2 * WRITERS).map(writer).collect()
+    (0..2 * WRITERS_PER_KEYSPACE).map(writer).collect()
 }
 
-fn wait_written(told: &Told) {
-    let due = told.writes.load(Ordering::Relaxed) + WRITES;
-    wait_until("writers go on", PATIENCE, || {
-        assert_eq!(*told.failures.lock(), Vec::<String>::new());
-        let writes = told.writes.load(Ordering::Relaxed);
-        if writes >= due { Ok(()) } else { Err(writes) }
+fn wait_for_more_writes(workload: &WriterState) {
+    let target = workload.writes.load(Ordering::Relaxed) + WRITES_PER_PHASE;
+    wait_until("the writers make progress", WAIT_TIMEOUT, || {
+        assert_eq!(*workload.failures.lock(), Vec::<String>::new());
+        let writes = workload.writes.load(Ordering::Relaxed);
+        if writes >= target { Ok(()) } else { Err(writes) }
     });
 }
 
-fn wait_leads(cluster: &Cluster, node: usize) {
-    wait_until("the node leads some groups", PATIENCE, || {
+fn wait_until_node_leads_a_group(cluster: &Cluster, node: usize) {
+    wait_until("the node leads some groups", WAIT_TIMEOUT, || {
         let raft = cluster.nodes[node].status()?["raft"].clone();
         if raft["led"].as_u64() > Some(0) { Ok(()) } else { Err(raft.to_string()) }
     });
 }
 
-/// A node that is drained for a while refuses clients, and acknowledges what others write.
-fn drain_and_resume(cluster: &Cluster, told: &Told) {
+/// Checks that a drained node rejects clients but still acknowledges writes as a replica.
+fn check_drain_and_resume(cluster: &Cluster, workload: &WriterState) {
     let [drained, other] = [0, 1].map(|number| &cluster.nodes[number]);
-    wait_leads(cluster, 0);
-    let (code, out, error) = coterie(other, &["node", "drain", "n1"]);
+    wait_until_node_leads_a_group(cluster, 0);
+    let (code, out, error) = run_coterie_cli(other, &["node", "drain", "n1"]);
     assert!(code == 0 && out.ends_with("is drained\n"), "{code}: {out}{error}");
-    drained.get("/readyz").expect(503);
-    let refused = drained.put("/kv/k", "v").expect(503);
-    assert_eq!(refused.json()["code"], "not_serving", "{}", refused.text());
-    other.put("/kv/k?level=all", "v").expect(200);
-    wait_until("others know that it is drained", PATIENCE, || {
-        let member = other.member("n1")?;
-        if member["standing"] == "drained" { Ok(()) } else { Err(member.to_string()) }
+    drained.get("/readyz").expect_status(503);
+    let rejected = drained.put("/kv/k", "v").expect_status(503);
+    assert_eq!(rejected.json()["code"], "not_serving", "{}", rejected.text());
+    other.put("/kv/k?level=all", "v").expect_status(200);
+    wait_until("others know that it is drained", WAIT_TIMEOUT, || {
+        let member = other.member_status("n1")?;
+        if member["ring_state"] == "drained" { Ok(()) } else { Err(member.to_string()) }
     });
     assert!(drained.get("/metrics").text().contains("coterie_drained 1"));
-    wait_written(told);
-    let (code, _, error) = coterie(drained, &["node", "resume"]);
+    wait_for_more_writes(workload);
+    let (code, _, error) = run_coterie_cli(drained, &["node", "resume"]);
     assert_eq!(code, 0, "{error}");
-    drained.get("/readyz").expect(200);
-    drained.put("/kv/k", "w").expect(200);
+    drained.get("/readyz").expect_status(200);
+    drained.put("/kv/k", "w").expect_status(200);
 }
 
 #[test]
-fn nodes_are_stopped_one_by_one_and_no_request_fails() {
+fn no_request_fails_during_rolling_restart() {
     let mut cluster = Cluster::start_with(3, &["--partitions=8"]);
     let create = ["keyspace", "create", "firm", "--mode", "strong"];
-    assert_eq!(coterie(&cluster.nodes[0], &create).0, 0);
+    assert_eq!(run_coterie_cli(&cluster.nodes[0], &create).0, 0);
     let runtime = Runtime::new().expect("a runtime");
-    let told = Arc::<Told>::default();
-    let writers = start_writers(&cluster, &runtime, &told);
-    wait_written(&told);
+    let workload = Arc::<WriterState>::default();
+    let writers = start_writers(&cluster, &runtime, &workload);
+    wait_for_more_writes(&workload);
+    // Restart each node in turn while it leads Raft groups.
     for node in 0..3 {
-        wait_leads(&cluster, node);
+        wait_until_node_leads_a_group(&cluster, node);
         assert!(cluster.nodes[node].terminate().success());
-        let log = cluster.nodes[node].log();
+        let log = cluster.nodes[node].read_log();
         assert!(log.contains("drained leaders_left=0 requests_left=0"), "{log}");
-        wait_written(&told);
+        wait_for_more_writes(&workload);
         cluster.nodes[node].start();
-        cluster.wait_formed();
-        wait_written(&told);
+        cluster.wait_until_formed();
+        wait_for_more_writes(&workload);
     }
-    drain_and_resume(&cluster, &told);
-    told.is_over.store(true, Ordering::Relaxed);
+    check_drain_and_resume(&cluster, &workload);
+    workload.stop.store(true, Ordering::Relaxed);
     for writer in writers {
-        runtime.block_on(writer).expect("a writer ends");
+        runtime.block_on(writer).expect("the writer finishes");
     }
-    assert_eq!(*told.failures.lock(), Vec::<String>::new());
+    assert_eq!(*workload.failures.lock(), Vec::<String>::new());
 }

@@ -1,4 +1,4 @@
-//! Nodes that encrypt their data directories.
+//! Encryption at rest.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
@@ -6,157 +6,173 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use crate::harness::{Cluster, NodeProcess, PATIENCE, coterie, wait_until};
+use crate::harness::{Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_until};
 
 const VALUE: &str = "a-value-that-nobody-else-may-read";
 
-/// How long old rows may take to be encrypted: that work gives way to all other on the machine.
-const REWRITING_TIME_MAX: Duration = Duration::from_secs(120);
+/// How long to wait for a node to encrypt its existing rows. It is long because that work has the
+/// lowest priority on the machine.
+const ENCRYPTION_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Writes a key file of one digit repeated; returns the argument that names it.
-fn key_file(cluster: &Cluster, digit: char) -> String {
+/// Writes an encryption key file and returns the `--encryption-key-file` flag for that file. The
+/// key is `digit` repeated 64 times.
+fn write_key_file(cluster: &Cluster, digit: char) -> String {
     let path = cluster.root.path().join(format!("key-{digit}"));
     fs::write(&path, digit.to_string().repeat(64)).expect("written");
     fs::set_permissions(&path, Permissions::from_mode(0o600)).expect("a file of ours");
     format!("--encryption-key-file={}", path.display())
 }
 
-/// Waits until a node's encryption at rest is in that state, for that reason.
+/// Waits until the "encryption at rest" entry in the node's status has the given state, and a
+/// detail text that contains `reason`.
 #[track_caller]
-fn wait_encryption(node: &NodeProcess, state: &str, reason: &str) {
-    wait_until(&format!("{} is {state}: {reason}", node.spec.name), REWRITING_TIME_MAX, || {
+fn wait_for_encryption_state(node: &NodeProcess, state: &str, reason: &str) {
+    wait_until(&format!("{} is {state}: {reason}", node.spec.name), ENCRYPTION_TIMEOUT, || {
         let activities = node.status()?["activities"].as_array().cloned().unwrap_or_default();
-        let found = activities.into_iter().find(|it| it["name"] == "encryption at rest");
+        let found =
+            activities.into_iter().find(|activity| activity["name"] == "encryption at rest");
         let found = found.ok_or("no such activity")?;
-        let is_it = found["state"] == state && found["detail"].to_string().contains(reason);
-        if is_it { Ok(()) } else { Err(found.to_string()) }
+        let matches = found["state"] == state && found["detail"].to_string().contains(reason);
+        if matches { Ok(()) } else { Err(found.to_string()) }
     });
 }
 
-/// The files in a folder, and in those below it, that hold the text.
-pub(crate) fn files_with(folder: &Path, text: &str) -> Vec<String> {
-    let searched = Command::new("grep").args(["-rlaF", "--", text]).arg(folder).output();
+/// Returns the files under `directory` that contain `text`.
+pub(crate) fn files_containing(directory: &Path, text: &str) -> Vec<String> {
+    let searched = Command::new("grep").args(["-rlaF", "--", text]).arg(directory).output();
     let found = searched.expect("grep").stdout;
     String::from_utf8_lossy(&found).lines().map(str::to_owned).collect()
 }
 
 #[test]
-fn no_file_of_an_encrypted_node_holds_a_value() {
-    let mut cluster = Cluster::prepare(3, &["--memtable-age-max=500ms"]);
-    let key = key_file(&cluster, '7');
+fn encrypted_node_stores_no_plaintext_values() {
+    let mut cluster = Cluster::prepare(3, &["--max-memtable-age=500ms"]);
+    let key = write_key_file(&cluster, '7');
     for node in &mut cluster.nodes {
         node.spec.arguments.push(key.clone());
         node.start();
     }
-    cluster.wait_formed();
-    let created = coterie(&cluster.nodes[0], &["keyspace", "create", "s", "--mode", "strong"]);
+    cluster.wait_until_formed();
+    let created =
+        run_coterie_cli(&cluster.nodes[0], &["keyspace", "create", "s", "--mode", "strong"]);
     assert_eq!(created.0, 0, "{created:?}");
     let large = VALUE.repeat(10_000);
     let put = |node: &NodeProcess, number: usize| {
-        node.put(&format!("/kv/some-key-{number}"), VALUE).expect(200);
-        node.put(&format!("/kv/large-{number}"), &large).expect(200);
-        node.put(&format!("/v1/s/some-key-{number}?timeout=20s"), VALUE).expect(200);
+        node.put(&format!("/kv/some-key-{number}"), VALUE).expect_status(200);
+        node.put(&format!("/kv/large-{number}"), &large).expect_status(200);
+        node.put(&format!("/v1/s/some-key-{number}?timeout=20s"), VALUE).expect_status(200);
     };
+    // Put values into the WAL, the Raft logs and, with one node down, the hint log.
     put(&cluster.nodes[0], 1);
     cluster.nodes[2].kill();
-    cluster.wait_state(0, 2, "down");
+    cluster.wait_for_member_state(0, 2, "down");
     put(&cluster.nodes[0], 2);
-    wait_until("hints are kept", PATIENCE, || {
-        let bytes = cluster.nodes[0].member("n3")?["hint_bytes"].as_u64();
+    wait_until("hints are stored", WAIT_TIMEOUT, || {
+        let bytes = cluster.nodes[0].member_status("n3")?["hint_bytes"].as_u64();
         if bytes > Some(0) { Ok(()) } else { Err(format!("{bytes:?}")) }
     });
-    let search = |cluster: &Cluster| {
+    let assert_no_plaintext = |cluster: &Cluster| {
         for node in &cluster.nodes {
-            assert_eq!(files_with(&node.spec.data_dir, VALUE), [""; 0]);
+            assert_eq!(files_containing(&node.spec.data_dir, VALUE), [""; 0]);
         }
     };
-    search(&cluster);
-    for at in [0, 1] {
-        cluster.nodes[at].terminate();
-        let folder = cluster.nodes[at].spec.data_dir.join("engine");
-        assert_ne!(files_with(&folder, "some-key-"), [""; 0], "names of keys are readable");
-        search(&cluster);
-        cluster.nodes[at].start();
+    assert_no_plaintext(&cluster);
+    // A clean shutdown flushes the values to the engine.
+    for index in [0, 1] {
+        cluster.nodes[index].terminate();
+        let directory = cluster.nodes[index].spec.data_dir.join("engine");
+        assert_ne!(
+            files_containing(&directory, "some-key-"),
+            [""; 0],
+            "keys are stored in plaintext"
+        );
+        assert_no_plaintext(&cluster);
+        cluster.nodes[index].start();
     }
     cluster.nodes[2].start();
-    cluster.wait_formed();
+    cluster.wait_until_formed();
     for (node, path) in [(0, "/kv/large-1"), (1, "/kv/large-2"), (2, "/kv/some-key-2")] {
-        let value = cluster.nodes[node].get(path).expect(200).json()["value"].clone();
+        let value = cluster.nodes[node].get(path).expect_status(200).json()["value"].clone();
         assert!(value.as_str().is_some_and(|value| value.starts_with(VALUE)), "{path}");
     }
-    assert_eq!(cluster.nodes[1].get("/v1/s/some-key-2").expect(200).json()["value"], VALUE);
+    assert_eq!(cluster.nodes[1].get("/v1/s/some-key-2").expect_status(200).json()["value"], VALUE);
     cluster.nodes.iter_mut().for_each(|node| {
         node.terminate();
     });
-    search(&cluster);
+    assert_no_plaintext(&cluster);
 }
 
 #[test]
-fn a_node_in_clear_is_encrypted_while_it_serves_and_then_needs_its_key() {
-    let mut cluster = Cluster::start_with(1, &["--memtable-age-max=500ms"]);
-    let right = key_file(&cluster, '7');
-    let wrong = key_file(&cluster, '8');
+fn existing_data_is_encrypted_while_serving_and_then_requires_the_key() {
+    let mut cluster = Cluster::start_with(1, &["--max-memtable-age=500ms"]);
+    let correct = write_key_file(&cluster, '7');
+    let wrong = write_key_file(&cluster, '8');
     let node = &mut cluster.nodes[0];
-    node.put("/kv/old", VALUE).expect(200);
+    node.put("/kv/old", VALUE).expect_status(200);
     node.terminate();
-    assert_ne!(files_with(&node.spec.data_dir, VALUE), [""; 0]);
+    assert_ne!(files_containing(&node.spec.data_dir, VALUE), [""; 0]);
     let hints = node.spec.data_dir.join("hints");
     fs::create_dir_all(&hints).expect("a folder");
     fs::write(hints.join("some.hints.damaged"), VALUE).expect("written");
     let without = node.spec.arguments.clone();
     let with = |key: &String| [without.clone(), vec![key.clone()]].concat();
-    node.spec.arguments = with(&right);
+    node.spec.arguments = with(&correct);
     node.start();
     node.wait_ready();
-    assert_eq!(node.get("/kv/old").expect(200).json()["value"], VALUE);
-    // Though nobody writes.
-    wait_encryption(node, "idle", "the present key is");
-    node.put("/kv/new", VALUE).expect(200);
-    for folder in [node.spec.data_dir.join("wal"), hints] {
-        assert_eq!(files_with(&folder, VALUE), [""; 0]);
+    assert_eq!(node.get("/kv/old").expect_status(200).json()["value"], VALUE);
+    // The node must finish encrypting its existing data even though it receives no new writes.
+    wait_for_encryption_state(node, "idle", "the current key is");
+    node.put("/kv/new", VALUE).expect_status(200);
+    for directory in [node.spec.data_dir.join("wal"), hints] {
+        assert_eq!(files_containing(&directory, VALUE), [""; 0]);
     }
     node.terminate();
-    let cases = [(without.clone(), "it is encrypted"), (with(&wrong), "with another key")];
+    // The node must not start without the key or with a wrong one.
+    let cases = [
+        (without.clone(), "the data directory is encrypted"),
+        (with(&wrong), "with a different key"),
+    ];
     for (arguments, reason) in cases {
         node.spec.arguments = arguments;
         node.start();
-        wait_until("the node refuses to start", PATIENCE, || {
-            node.exited().map(drop).ok_or_else(|| "it runs".to_owned())
+        wait_until("the node exits", WAIT_TIMEOUT, || {
+            node.exit_status().map(drop).ok_or_else(|| "still running".to_owned())
         });
         node.kill();
-        assert!(node.log().contains(reason), "{reason}");
+        assert!(node.read_log().contains(reason), "{reason}");
     }
-    node.spec.arguments = with(&right);
+    node.spec.arguments = with(&correct);
     node.start();
     node.wait_ready();
     for path in ["/kv/old", "/kv/new"] {
-        assert_eq!(node.get(path).expect(200).json()["value"], VALUE);
+        assert_eq!(node.get(path).expect_status(200).json()["value"], VALUE);
     }
     assert!(!node.spec.data_dir.join("engine.quarantined-1").exists());
 }
 
 #[test]
-fn a_key_file_is_replaced_while_the_node_serves() {
+fn encryption_key_file_is_rotated_online() {
     let mut cluster = Cluster::prepare(1, &[]);
-    let argument = key_file(&cluster, '7');
+    let argument = write_key_file(&cluster, '7');
     let path = cluster.root.path().join("key-7");
     let node = &mut cluster.nodes[0];
     node.spec.arguments.push(argument);
     node.start();
     node.wait_ready();
-    node.put("/kv/old", VALUE).expect(200);
+    node.put("/kv/old", VALUE).expect_status(200);
     let [old, new] = ["7", "8"].map(|digit| digit.repeat(64));
+    // The new key alone cannot decrypt the data. Rotation needs both keys in the file.
     fs::write(&path, &new).expect("written");
-    wait_encryption(node, "failed", "with another key");
+    wait_for_encryption_state(node, "failed", "with a different key");
     fs::write(&path, format!("{new}\n{old}")).expect("written");
-    node.signal("HUP");
-    wait_encryption(node, "idle", "the present key is");
-    node.put("/kv/new", VALUE).expect(200);
+    node.send_signal("HUP");
+    wait_for_encryption_state(node, "idle", "the current key is");
+    node.put("/kv/new", VALUE).expect_status(200);
     fs::write(&path, &new).expect("written");
     node.kill();
     node.start();
     node.wait_ready();
     for path in ["/kv/old", "/kv/new"] {
-        assert_eq!(node.get(path).expect(200).json()["value"], VALUE);
+        assert_eq!(node.get(path).expect_status(200).json()["value"], VALUE);
     }
 }

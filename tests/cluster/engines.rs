@@ -1,4 +1,4 @@
-//! Nodes with different storage engines in one cluster, and the way from one engine to the other.
+//! Clusters with mixed storage engines, engine migration and offline compaction.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
@@ -8,32 +8,32 @@ use crate::harness::{Cluster, NodeProcess};
 const KEYS: usize = 50;
 
 #[test]
-fn a_stopped_node_is_migrated_and_has_its_rows_without_the_others() {
+fn offline_engine_migration_preserves_rows() {
     let mut cluster = Cluster::prepare(2, &["--partitions=16", "--replication-factor=2"]);
     let key_file = cluster.nodes[1].spec.data_dir.with_extension("key");
     fs::write(&key_file, "5a".repeat(32)).expect("a key");
     fs::set_permissions(&key_file, Permissions::from_mode(0o600)).expect("a file of ours");
     let encrypted = format!("--encryption-key-file={}", key_file.display());
     cluster.nodes[1].spec.arguments.extend([encrypted, "--engine=sled".to_owned()]);
-    cluster.nodes[0].spec.arguments.push("--engine=fjall".to_owned());
+    cluster.nodes[0].spec.arguments.push("--engine=lsm".to_owned());
     cluster.nodes.iter_mut().for_each(NodeProcess::start);
-    cluster.wait_formed();
+    cluster.wait_until_formed();
     for key in 0..KEYS {
-        cluster.nodes[0].put(&format!("/kv/{key}?level=all"), &key.to_string()).expect(200);
+        cluster.nodes[0].put(&format!("/kv/{key}?level=all"), &key.to_string()).expect_status(200);
     }
-    let (code, _, said) = migrate(&cluster.nodes[1]);
-    assert!(code == 1 && said.contains("another process"), "{code}: {said}");
+    let (code, _, stderr) = migrate_to_lsm(&cluster.nodes[1]);
+    assert!(code == 1 && stderr.contains("another process"), "{code}: {stderr}");
     cluster.nodes.iter_mut().for_each(|node| assert!(node.terminate().success()));
 
     let node = &mut cluster.nodes[1];
-    assert!(migrate(node).1.contains("has fjall now"));
-    assert!(migrate(node).1.contains("has fjall already"));
+    assert!(migrate_to_lsm(node).1.contains(" to lsm: "));
+    assert!(migrate_to_lsm(node).1.contains("already uses lsm"));
     node.spec.arguments.pop();
     node.start();
     node.wait_ready();
     for key in 0..KEYS {
         assert_eq!(
-            node.get(&format!("/kv/{key}?level=one")).expect(200).json()["value"],
+            node.get(&format!("/kv/{key}?level=one")).expect_status(200).json()["value"],
             key.to_string()
         );
     }
@@ -41,11 +41,11 @@ fn a_stopped_node_is_migrated_and_has_its_rows_without_the_others() {
 }
 
 #[test]
-fn a_compaction_gives_back_the_room_of_rows_that_were_deleted_from_sled() {
+fn sled_compaction_reclaims_space_of_deleted_rows() {
     let mut cluster = Cluster::start_with(1, &["--replication-factor=1", "--engine=sled"]);
     let node = &mut cluster.nodes[0];
     for key in 0..KEYS {
-        node.put(&format!("/kv/{key}"), &"v".repeat(500_000)).expect(200);
+        node.put(&format!("/kv/{key}"), &"v".repeat(500_000)).expect_status(200);
     }
     assert!(node.terminate().success());
     node.start();
@@ -58,20 +58,21 @@ fn a_compaction_gives_back_the_room_of_rows_that_were_deleted_from_sled() {
     let file = node.spec.data_dir.join("engine/db");
     let file_bytes = || file.metadata().expect("sled's file").len();
     let before = file_bytes();
-    let (code, out, said) = engine(node, &["compact"]);
-    assert!(code == 0 && out.contains("has new files now"), "{code}: {out} {said}");
-    assert!(file_bytes() < before / 2, "{} bytes of {before} stay", file_bytes());
+    let (code, out, stderr) = run_engine_command(node, &["compact"]);
+    assert!(code == 0 && out.contains("compacted "), "{code}: {out} {stderr}");
+    assert!(file_bytes() < before / 2, "{} of {before} bytes remain", file_bytes());
     node.start();
     node.wait_ready();
-    assert_eq!(node.get("/kv/0").expect(200).json()["value"], "v".repeat(500_000));
-    node.get("/kv/1").expect(404);
+    assert_eq!(node.get("/kv/0").expect_status(200).json()["value"], "v".repeat(500_000));
+    node.get("/kv/1").expect_status(404);
 }
 
-fn migrate(node: &NodeProcess) -> (i32, String, String) {
-    engine(node, &["migrate", "--to", "fjall"])
+fn migrate_to_lsm(node: &NodeProcess) -> (i32, String, String) {
+    run_engine_command(node, &["migrate", "--to", "lsm"])
 }
 
-fn engine(node: &NodeProcess, arguments: &[&str]) -> (i32, String, String) {
+/// Runs a `coterie` storage engine command for `node`. Returns its exit code, stdout and stderr.
+fn run_engine_command(node: &NodeProcess, arguments: &[&str]) -> (i32, String, String) {
     let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_coterie"));
     command.arg("engine").args(arguments).arg("--data-dir").arg(&node.spec.data_dir);
     let output = command.output().expect("the coterie binary runs");

@@ -1,4 +1,4 @@
-//! One of three nodes dies or hangs: what goes on, what is refused, what is caught up.
+//! Availability and catch-up when one of three nodes crashes or hangs.
 
 use std::time::Duration;
 
@@ -6,25 +6,25 @@ use coterie::proto::v1;
 use serde_json::Value;
 use tonic::Code;
 
-use crate::grpc::put_text;
-use crate::harness::{Cluster, HttpReply, NodeProcess, PATIENCE, wait_for, wait_until};
+use crate::grpc::put_text_request;
+use crate::harness::{Cluster, HttpReply, NodeProcess, WAIT_TIMEOUT, wait_for, wait_until};
 
-/// Keys written while a node is away.
-const MISSED: usize = 500;
-const DEAD: usize = 2;
+/// The number of keys written while a node is down.
+const MISSED_KEYS: usize = 500;
+const FAILED_NODE: usize = 2;
 
-fn write_while_away(cluster: &Cluster) {
-    for number in 0..MISSED {
+fn write_keys_while_node_is_down(cluster: &Cluster) {
+    for number in 0..MISSED_KEYS {
         let coordinator = &cluster.nodes[number % 2];
         let path = format!("/kv/missed-{number}");
-        coordinator.put(&path, &format!("value {number}")).expect(200);
+        coordinator.put(&path, &format!("value {number}")).expect_status(200);
     }
 }
 
-/// Whether a refusal says what an absent replica must lead to: nothing attempted at 503, unknown
-/// at 504, and nothing else.
+/// Checks that a failure due to a missing replica is either a 503 with outcome `not-attempted` or a
+/// 504 with outcome `unknown`.
 #[track_caller]
-fn check_refusal(reply: &HttpReply) {
+fn check_missing_replica_error(reply: &HttpReply) {
     let body = reply.json();
     let expected = match reply.status {
         503 => "not-attempted",
@@ -35,78 +35,89 @@ fn check_refusal(reply: &HttpReply) {
 }
 
 #[test]
-fn quorum_goes_on_when_one_of_three_is_killed_and_all_is_refused_unattempted() {
+fn quorum_succeeds_and_level_all_fails_with_one_node_down() {
     let mut cluster = Cluster::start(3);
-    cluster.nodes[DEAD].kill();
-    write_while_away(&cluster);
+    cluster.nodes[FAILED_NODE].kill();
+    write_keys_while_node_is_down(&cluster);
     let node = &cluster.nodes[0];
-    wait_until("writes at ALL are refused before they are sent", PATIENCE, || {
+    wait_until("writes at level all are rejected without being sent", WAIT_TIMEOUT, || {
         let reply = node.put("/kv/k?level=all&timeout=500ms", "v");
-        check_refusal(&reply);
+        check_missing_replica_error(&reply);
         if reply.status == 503 { Ok(()) } else { Err(reply.text()) }
     });
-    let refused = node.get("/kv/missed-0?level=all").expect(503).json();
+    let rejected = node.get("/kv/missed-0?level=all").expect_status(503).json();
     let expected = ("quorum_unavailable", "not-attempted");
-    assert_eq!((&refused["code"], &refused["outcome"]), (&expected.0.into(), &expected.1.into()));
-    let grpc = node.grpc();
-    let all = v1::PutRequest { level: v1::Level::All.into(), ..put_text("k", "v") };
-    let status = grpc.wait(grpc.kv().put(all)).expect_err("one is missing");
+    assert_eq!((&rejected["code"], &rejected["outcome"]), (&expected.0.into(), &expected.1.into()));
+    let grpc = node.grpc_clients();
+    let all = v1::PutRequest { level: v1::Level::All.into(), ..put_text_request("k", "v") };
+    let status = grpc.block_on(grpc.kv().put(all)).expect_err("one replica is down");
     assert_eq!(status.code(), Code::Unavailable);
     assert_eq!(status.metadata().get("coterie-outcome").expect("a trailer"), "not-attempted");
-    let receipt = node.put("/kv/k?level=quorum", "v").expect(200).json();
+    let receipt = node.put("/kv/k?level=quorum", "v").expect_status(200).json();
     assert_eq!((&receipt["required"], &receipt["replicas"]), (&2.into(), &3.into()), "{receipt}");
 }
 
 #[test]
-fn writes_for_an_absent_node_are_hinted_and_delivered_when_it_returns() {
+fn hints_are_delivered_when_node_returns() {
     let mut cluster = Cluster::start(3);
-    let id = cluster.nodes[DEAD].node_id();
-    cluster.nodes[DEAD].kill();
-    cluster.wait_state(0, DEAD, "down");
-    cluster.wait_state(1, DEAD, "down");
-    let receipt = cluster.nodes[0].put("/kv/hinted", "v").expect(200).json();
+    let id = cluster.nodes[FAILED_NODE].node_id();
+    cluster.nodes[FAILED_NODE].kill();
+    cluster.wait_for_member_state(0, FAILED_NODE, "down");
+    cluster.wait_for_member_state(1, FAILED_NODE, "down");
+    let receipt = cluster.nodes[0].put("/kv/hinted", "v").expect_status(200).json();
     assert_eq!(receipt["hinted"], serde_json::json!([id]), "{receipt}");
-    write_while_away(&cluster);
-    assert!(hint_bytes(&cluster).expect("a status") > 0);
-    assert!(hint_gauges(&cluster, &id).iter().any(|bytes| *bytes > 0));
-    cluster.nodes[DEAD].start();
-    cluster.wait_formed();
-    wait_until("all hints are delivered", PATIENCE, || match hint_bytes(&cluster)? {
-        0 => Ok(()),
-        bytes => Err(format!("{bytes} bytes of hints")),
+    write_keys_while_node_is_down(&cluster);
+    assert!(hint_bytes_for_failed_node(&cluster).expect("a status") > 0);
+    assert!(hint_bytes_metric_per_node(&cluster, &id).iter().any(|bytes| *bytes > 0));
+    cluster.nodes[FAILED_NODE].start();
+    cluster.wait_until_formed();
+    wait_until("all hints are delivered", WAIT_TIMEOUT, || {
+        match hint_bytes_for_failed_node(&cluster)? {
+            0 => Ok(()),
+            bytes => Err(format!("{bytes} bytes of hints")),
+        }
     });
-    assert_eq!(hint_gauges(&cluster, &id), [0, 0], "metrics go on telling of hints");
-    // Alone, the returned node can only answer from what it holds itself.
+    assert_eq!(
+        hint_bytes_metric_per_node(&cluster, &id),
+        [0, 0],
+        "the hint gauges must return to zero"
+    );
+    // Kill the other nodes, so that the restarted node can serve the reads only from its own store.
     cluster.nodes[0].kill();
     cluster.nodes[1].kill();
-    for number in 0..MISSED {
-        check_held(&cluster.nodes[DEAD], &format!("/kv/missed-{number}?level=one"), number);
+    for number in 0..MISSED_KEYS {
+        check_stored_value(
+            &cluster.nodes[FAILED_NODE],
+            &format!("/kv/missed-{number}?level=one"),
+            number,
+        );
     }
 }
 
-fn hint_bytes(cluster: &Cluster) -> Result<u64, String> {
-    let name = &cluster.nodes[DEAD].spec.name;
+fn hint_bytes_for_failed_node(cluster: &Cluster) -> Result<u64, String> {
+    let name = &cluster.nodes[FAILED_NODE].spec.name;
     let mut bytes = 0;
-    for node in &cluster.nodes[..DEAD] {
-        bytes += node.member(name)?["hint_bytes"].as_u64().ok_or("no hint_bytes")?;
+    for node in &cluster.nodes[..FAILED_NODE] {
+        bytes += node.member_status(name)?["hint_bytes"].as_u64().ok_or("no hint_bytes")?;
     }
     Ok(bytes)
 }
 
-/// What the metrics of those who stayed say of hints for a node.
-fn hint_gauges(cluster: &Cluster, id: &str) -> Vec<u64> {
-    let begins = format!("coterie_hint_bytes{{peer=\"{id}\",");
+/// Returns, for each surviving node, the value of its metric for the bytes of hints that it stores
+/// for the node `id`.
+fn hint_bytes_metric_per_node(cluster: &Cluster, id: &str) -> Vec<u64> {
+    let prefix = format!("coterie_hint_bytes{{peer=\"{id}\",");
     let gauge = |node: &NodeProcess| -> u64 {
-        let text = node.get("/metrics").expect(200).text();
-        let line = text.lines().find_map(|line| line.strip_prefix(&begins)).map(str::to_owned);
-        let line = line.expect("a gauge of every member");
+        let text = node.get("/metrics").expect_status(200).text();
+        let line = text.lines().find_map(|line| line.strip_prefix(&prefix)).map(str::to_owned);
+        let line = line.expect("every member has a gauge");
         line.rsplit(' ').next().and_then(|bytes| bytes.parse().ok()).expect("a whole number")
     };
-    cluster.nodes[..DEAD].iter().map(gauge).collect()
+    cluster.nodes[..FAILED_NODE].iter().map(gauge).collect()
 }
 
-fn check_held(node: &NodeProcess, path: &str, number: usize) {
-    let body: Value = wait_for(&format!("{path} is read"), PATIENCE, || {
+fn check_stored_value(node: &NodeProcess, path: &str, number: usize) {
+    let body: Value = wait_for(&format!("{path} is read"), WAIT_TIMEOUT, || {
         let reply = node.get(path);
         if reply.status == 504 || reply.status == 503 {
             Err(reply.text())
@@ -118,50 +129,52 @@ fn check_held(node: &NodeProcess, path: &str, number: usize) {
 }
 
 #[test]
-fn a_paused_node_holds_up_no_quorum_and_an_unmet_all_is_unknown() {
+fn paused_node_does_not_block_quorum() {
     let cluster = Cluster::start(3);
     let node = &cluster.nodes[0];
-    cluster.nodes[DEAD].pause();
+    cluster.nodes[FAILED_NODE].pause();
     let unmet = node.put("/kv/k?level=all&timeout=300ms", "v");
-    check_refusal(&unmet);
+    check_missing_replica_error(&unmet);
     for number in 0..50 {
-        node.put(&format!("/kv/k{number}?timeout=2s"), "v").expect(200);
-        node.get(&format!("/kv/k{number}?timeout=2s")).expect(200);
+        node.put(&format!("/kv/k{number}?timeout=2s"), "v").expect_status(200);
+        node.get(&format!("/kv/k{number}?timeout=2s")).expect_status(200);
     }
-    cluster.nodes[DEAD].resume();
-    wait_until("ALL is met again", PATIENCE, || {
+    cluster.nodes[FAILED_NODE].resume();
+    wait_until("writes at level all succeed again", WAIT_TIMEOUT, || {
         let reply = node.put("/kv/k?level=all", "w");
         if reply.status == 200 { Ok(()) } else { Err(reply.text()) }
     });
 }
 
 #[test]
-fn a_request_ends_at_its_own_deadline() {
+fn request_ends_at_its_deadline() {
     let cluster = Cluster::start(3);
     cluster.nodes[1].pause();
     cluster.nodes[2].pause();
-    let mut request = tonic::Request::new(put_text("k", "v"));
-    // The client reads the header too. The node answers a little earlier; on a busy machine the
-    // client's own timer may be first all the same.
+    let mut request = tonic::Request::new(put_text_request("k", "v"));
+    // Set a 200 ms deadline. The gRPC client enforces this header too. The node responds slightly
+    // before the deadline, but on a busy machine the client's timer may fire first, so several
+    // status codes are acceptable.
     request.metadata_mut().insert("grpc-timeout", "200m".parse().expect("ascii"));
-    let grpc = cluster.nodes[0].grpc();
+    let grpc = cluster.nodes[0].grpc_clients();
     let call = async { tokio::time::timeout(Duration::from_secs(2), grpc.kv().put(request)).await };
-    let status = grpc.wait(call).expect("well before two seconds").expect_err("no quorum");
-    let ended = [Code::DeadlineExceeded, Code::Unavailable, Code::Cancelled];
-    assert!(ended.contains(&status.code()), "{status:?}");
+    let status =
+        grpc.block_on(call).expect("the call ends within two seconds").expect_err("no quorum");
+    let expected_codes = [Code::DeadlineExceeded, Code::Unavailable, Code::Cancelled];
+    assert!(expected_codes.contains(&status.code()), "{status:?}");
     cluster.nodes[1].resume();
     cluster.nodes[2].resume();
 }
 
 #[test]
-fn deletes_reach_a_node_that_was_away() {
+fn deletes_reach_node_that_was_down() {
     let mut cluster = Cluster::start(3);
-    cluster.nodes[0].put("/kv/k?level=all", "v").expect(200);
-    cluster.nodes[DEAD].kill();
-    cluster.nodes[1].delete("/kv/k").expect(200);
-    cluster.nodes[DEAD].start();
-    cluster.wait_formed();
+    cluster.nodes[0].put("/kv/k?level=all", "v").expect_status(200);
+    cluster.nodes[FAILED_NODE].kill();
+    cluster.nodes[1].delete("/kv/k").expect_status(200);
+    cluster.nodes[FAILED_NODE].start();
+    cluster.wait_until_formed();
     for node in &cluster.nodes {
-        assert_eq!(node.get("/kv/k").expect(404).json()["code"], "not_found");
+        assert_eq!(node.get("/kv/k").expect_status(404).json()["code"], "not_found");
     }
 }

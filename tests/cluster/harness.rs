@@ -1,7 +1,9 @@
-//! Starts, stops, kills and pauses real nodes, and speaks to them.
-//! Other test binaries include this file by `#[path]`, so it stands alone, and none uses all of it.
-#![allow(dead_code, reason = "each test binary uses its own part")]
-#![allow(clippy::disallowed_methods, reason = "real processes live by the real clock")]
+//! Test harness that starts, stops, kills, pauses and queries real node processes.
+//!
+//! Other test binaries include this file with `#[path]`, so it must be self-contained. None of them
+//! uses all of it.
+#![allow(dead_code, reason = "each test binary uses only part of the harness")]
+#![allow(clippy::disallowed_methods, reason = "real processes use the real clock")]
 
 #[path = "signals.rs"]
 pub(crate) mod signals;
@@ -23,18 +25,18 @@ use tokio::runtime::Runtime;
 use tonic::transport::{Channel, Endpoint};
 use ureq::http::{HeaderMap, Request};
 
-/// How long a node may take to serve, or a condition to come true, on a busy machine.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
-/// How long a command may take; some wait until partitions have arrived.
-const COMMAND_PATIENCE: Duration = Duration::from_secs(180);
-/// How often a condition is looked at.
+/// The default timeout for a node to start or a condition to hold on a busy machine.
+pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
+/// The timeout for a CLI command. Some commands wait for partition transfers.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(180);
+/// How often a condition is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// How long one HTTP request may take: longer than any request's default timeout.
+/// The timeout for one HTTP request. It is longer than the server's default request timeout.
 pub(crate) const HTTP_TIMEOUT: Duration = Duration::from_secs(10);
-/// Lines of each node's log that a failed test prints.
+/// The number of log lines per node that a failed test prints.
 const LOG_LINES_SHOWN: usize = 40;
 
-/// What a node is started with.
+/// The configuration for starting a node.
 #[derive(Clone, Debug)]
 pub(crate) struct NodeSpec {
     pub(crate) name: String,
@@ -43,16 +45,18 @@ pub(crate) struct NodeSpec {
     pub(crate) client_address: SocketAddr,
     pub(crate) peer_address: SocketAddr,
     pub(crate) seeds: Vec<SocketAddr>,
-    /// Further arguments of `coterie serve`.
+    /// Additional arguments for `coterie serve`.
     pub(crate) arguments: Vec<String>,
-    /// Variables that are added to the environment.
+    /// Additional environment variables.
     pub(crate) environment: Vec<(String, String)>,
-    /// A program, with its arguments, that starts the node's.
-    pub(crate) starter: &'static [&'static str],
+    /// A wrapper program and its arguments, used to launch the node's binary. An example is a shell
+    /// that sets a `ulimit`. If empty, the binary is launched directly.
+    pub(crate) wrapper: &'static [&'static str],
 }
 
 impl NodeSpec {
-    /// A node on free ports with its own directory below `root`; without seeds it founds a cluster.
+    /// Creates a spec with free ports and a data directory under `root`. A node without seeds
+    /// bootstraps a new cluster.
     pub(crate) fn new(root: &Path, name: &str, seeds: &[SocketAddr]) -> Self {
         NodeSpec {
             name: name.to_owned(),
@@ -63,14 +67,15 @@ impl NodeSpec {
             seeds: seeds.to_vec(),
             arguments: Vec::new(),
             environment: Vec::new(),
-            starter: &[],
+            wrapper: &[],
         }
     }
 
-    fn command(&self) -> Command {
-        let mut words = self.starter.iter().chain([&env!("CARGO_BIN_EXE_coterie")]);
-        let mut command = Command::new(words.next().expect("a program"));
-        command.args(words).args(["serve", "--name", &self.name, "--data-dir"]).arg(&self.data_dir);
+    /// Builds the command that starts a node with this configuration.
+    fn serve_command(&self) -> Command {
+        let mut argv = self.wrapper.iter().chain([&env!("CARGO_BIN_EXE_coterie")]);
+        let mut command = Command::new(argv.next().expect("a program"));
+        command.args(argv).args(["serve", "--name", &self.name, "--data-dir"]).arg(&self.data_dir);
         command.args(["--listen", &self.client_address.to_string()]);
         command.args(["--peer-listen", &self.peer_address.to_string()]);
         command.args(self.seeds.iter().map(|seed| format!("--seeds={seed}")));
@@ -79,8 +84,8 @@ impl NodeSpec {
     }
 }
 
-/// An address whose port is free for TCP and UDP, and below those that the kernel gives to
-/// outgoing connections, so that it is still free when a node is started again.
+/// Returns an address whose port is free for TCP and UDP. The port is below the ephemeral range, so
+/// it is still free when the node restarts.
 pub(crate) fn free_address() -> SocketAddr {
     const FIRST: u32 = 10_000;
     const COUNT: u32 = 20_000;
@@ -97,103 +102,105 @@ pub(crate) fn free_address() -> SocketAddr {
     panic!("no free port between {FIRST} and {}", FIRST + COUNT);
 }
 
-/// One node's process; killed when dropped.
+/// A node process, which is killed on drop.
 pub(crate) struct NodeProcess {
     pub(crate) spec: NodeSpec,
     child: Option<Child>,
 }
 
 impl NodeProcess {
-    /// A node that has not been started yet.
+    /// Creates a node without starting it.
     pub(crate) fn new(spec: NodeSpec) -> Self {
         NodeProcess { spec, child: None }
     }
 
-    /// Starts the process; its output is appended to the node's log.
+    /// Starts the process and appends its output to the node's log.
     pub(crate) fn start(&mut self) {
-        assert!(self.child.is_none(), "{} runs already", self.spec.name);
+        assert!(self.child.is_none(), "{} is already running", self.spec.name);
         let log = File::options().create(true).append(true).open(&self.spec.log).expect("a log");
         let errors = log.try_clone().expect("a second handle");
-        let child = self.spec.command().stdout(log).stderr(errors).spawn();
+        let child = self.spec.serve_command().stdout(log).stderr(errors).spawn();
         self.child = Some(child.expect("the coterie binary runs"));
     }
 
-    /// Waits until the node serves; fails at once if its process has ended.
+    /// Waits until the node is ready. Panics immediately if the process exits.
     pub(crate) fn wait_ready(&mut self) {
         let name = self.spec.name.clone();
-        wait_until(&format!("{name} is ready"), PATIENCE, || {
-            if let Some(status) = self.exited() {
-                panic!("{name} ended with {status} before it was ready");
+        wait_until(&format!("{name} is ready"), WAIT_TIMEOUT, || {
+            if let Some(status) = self.exit_status() {
+                panic!("{name} exited with {status} before it was ready");
             }
-            let reply = self.try_http("GET", "/readyz", &[], b"").map_err(|e| e.to_string())?;
+            let reply = self
+                .try_http_request("GET", "/readyz", &[], b"")
+                .map_err(|error| error.to_string())?;
             if reply.status == 200 { Ok(()) } else { Err(reply.text()) }
         });
     }
 
-    /// The exit status, if the process has ended by itself.
-    pub(crate) fn exited(&mut self) -> Option<ExitStatus> {
-        self.child.as_mut().and_then(|child| child.try_wait().expect("a child of ours"))
+    /// Returns the exit status if the process has exited.
+    pub(crate) fn exit_status(&mut self) -> Option<ExitStatus> {
+        self.child.as_mut().and_then(|child| child.try_wait().expect("poll the node process"))
     }
 
-    /// Ends the process by SIGKILL and waits until it is gone.
+    /// Sends SIGKILL and waits for the process to exit.
     pub(crate) fn kill(&mut self) {
         if let Some(mut child) = self.child.take() {
-            // Fails only when the process has ended already.
+            // Ignore the result: `kill` fails only if the process has already exited.
             let _ = child.kill();
-            child.wait().expect("a child of ours");
+            child.wait().expect("wait for the node process");
         }
     }
 
-    /// Sends SIGTERM and waits for the process to end by itself.
+    /// Sends SIGTERM and waits for the process to exit.
     pub(crate) fn terminate(&mut self) -> ExitStatus {
-        self.signal("TERM");
+        self.send_signal("TERM");
         let name = self.spec.name.clone();
-        let status = wait_for(&format!("{name} stops"), PATIENCE, || {
-            self.exited().ok_or_else(|| "it still runs".to_owned())
+        let status = wait_for(&format!("{name} stops"), WAIT_TIMEOUT, || {
+            self.exit_status().ok_or_else(|| "still running".to_owned())
         });
         self.child = None;
         status
     }
 
-    /// Stops the process where it is, as a long pause of the machine would.
+    /// Suspends the process, to simulate a long machine pause.
     pub(crate) fn pause(&self) {
-        self.signal("STOP");
+        self.send_signal("STOP");
     }
 
-    /// Lets a paused process go on.
+    /// Resumes a paused process.
     pub(crate) fn resume(&self) {
-        self.signal("CONT");
+        self.send_signal("CONT");
     }
 
-    /// The process id.
+    /// Returns the process ID.
     pub(crate) fn pid(&self) -> u32 {
         self.child.as_ref().expect("the node runs").id()
     }
 
-    /// Sends the process the signal of that name.
-    pub(crate) fn signal(&self, name: &str) {
-        signals::signal(self.pid(), name);
+    /// Sends the named signal to the process.
+    pub(crate) fn send_signal(&self, name: &str) {
+        signals::send_signal(self.pid(), name);
     }
 
-    /// The URL of a path on this node.
+    /// Returns the URL of `path` on this node.
     pub(crate) fn url(&self, path: &str) -> String {
         format!("http://{}{path}", self.spec.client_address)
     }
 
-    /// One HTTP request, which must be answered.
-    pub(crate) fn http(
+    /// Sends an HTTP request. Panics if there is no response.
+    pub(crate) fn http_request(
         &self,
         method: &str,
         path: &str,
         headers: &[(&str, &str)],
         body: &[u8],
     ) -> HttpReply {
-        let reply = self.try_http(method, path, headers, body);
+        let reply = self.try_http_request(method, path, headers, body);
         reply.unwrap_or_else(|error| panic!("{} {method} {path}: {error}", self.spec.name))
     }
 
-    /// One HTTP request; any status is a reply.
-    pub(crate) fn try_http(
+    /// Sends an HTTP request. A response with any status is `Ok`.
+    pub(crate) fn try_http_request(
         &self,
         method: &str,
         path: &str,
@@ -204,45 +211,46 @@ impl NodeProcess {
         for (name, value) in headers {
             request = request.header(*name, *value);
         }
-        let answer = if body.is_empty() && method != "PUT" && method != "POST" {
-            agent().run(request.body(()).expect("a request"))?
+        let response = if body.is_empty() && method != "PUT" && method != "POST" {
+            http_agent().run(request.body(()).expect("a request"))?
         } else {
-            agent().run(request.body(body).expect("a request"))?
+            http_agent().run(request.body(body).expect("a request"))?
         };
-        HttpReply::read(answer)
+        HttpReply::read_from_response(response)
     }
 
-    /// `GET` of a path without headers.
+    /// Sends a `GET` request.
     pub(crate) fn get(&self, path: &str) -> HttpReply {
-        self.http("GET", path, &[], b"")
+        self.http_request("GET", path, &[], b"")
     }
 
-    /// `PUT` of a text in JSON.
+    /// Sends a `PUT` request with a text value in a JSON body.
     pub(crate) fn put(&self, path: &str, text: &str) -> HttpReply {
         let body = serde_json::json!({ "value": text }).to_string();
-        self.http("PUT", path, &[("content-type", "application/json")], body.as_bytes())
+        self.http_request("PUT", path, &[("content-type", "application/json")], body.as_bytes())
     }
 
-    /// `DELETE` of a path.
+    /// Sends a `DELETE` request.
     pub(crate) fn delete(&self, path: &str) -> HttpReply {
-        self.http("DELETE", path, &[], b"")
+        self.http_request("DELETE", path, &[], b"")
     }
 
-    /// The node's `/status`, or why there is none.
+    /// Fetches the node's `/status`.
     pub(crate) fn status(&self) -> Result<Value, String> {
-        let reply = self.try_http("GET", "/status", &[], b"").map_err(|error| error.to_string())?;
+        let reply =
+            self.try_http_request("GET", "/status", &[], b"").map_err(|error| error.to_string())?;
         serde_json::from_slice(&reply.body).map_err(|error| format!("{error}: {}", reply.text()))
     }
 
-    /// What this node says of the member of that name.
-    pub(crate) fn member(&self, name: &str) -> Result<Value, String> {
+    /// Returns the entry for the named member from this node's `/status`.
+    pub(crate) fn member_status(&self, name: &str) -> Result<Value, String> {
         let status = self.status()?;
         let members = status["members"].as_array().cloned().unwrap_or_default();
         let found = members.into_iter().find(|member| member["name"] == name);
-        found.ok_or_else(|| format!("{} knows no member {name}", self.spec.name))
+        found.ok_or_else(|| format!("{} has no member named {name}", self.spec.name))
     }
 
-    /// The states of all members by name, as this node sees them.
+    /// Returns the name and state of every member as seen by this node, sorted by name.
     pub(crate) fn member_states(&self) -> Result<Vec<(String, String)>, String> {
         let status = self.status()?;
         let members = status["members"].as_array().cloned().unwrap_or_default();
@@ -253,19 +261,19 @@ impl NodeProcess {
         Ok(states)
     }
 
-    /// The node's id.
+    /// Returns the node's ID.
     pub(crate) fn node_id(&self) -> String {
         let status = self.status().expect("a status");
         status["node_id"].as_str().expect("an id").to_owned()
     }
 
-    /// gRPC clients of this node.
-    pub(crate) fn grpc(&self) -> Grpc {
-        Grpc::connect(self.spec.client_address)
+    /// Returns gRPC clients for this node.
+    pub(crate) fn grpc_clients(&self) -> GrpcClients {
+        GrpcClients::connect(self.spec.client_address)
     }
 
-    /// Everything that the node has logged so far.
-    pub(crate) fn log(&self) -> String {
+    /// Returns the node's log so far.
+    pub(crate) fn read_log(&self) -> String {
         fs::read_to_string(&self.spec.log).unwrap_or_default()
     }
 }
@@ -274,7 +282,7 @@ impl Drop for NodeProcess {
     fn drop(&mut self) {
         self.kill();
         if std::thread::panicking() {
-            let log = self.log();
+            let log = self.read_log();
             let lines: Vec<&str> = log.lines().collect();
             let tail = &lines[lines.len().saturating_sub(LOG_LINES_SHOWN)..];
             eprintln!("--- log of {} ---\n{}", self.spec.name, tail.join("\n"));
@@ -282,20 +290,24 @@ impl Drop for NodeProcess {
     }
 }
 
-/// Nodes `n1`, `n2`, … of one cluster. `n1` founds it; the others have it as their seed.
+/// A cluster of nodes named `n1`, `n2`, and so on. `n1` bootstraps it and is the seed of the
+/// others.
 pub(crate) struct Cluster {
     pub(crate) nodes: Vec<NodeProcess>,
     pub(crate) root: TempDir,
 }
 
 impl Cluster {
-    /// Nodes that have not been started yet.
+    /// Creates `count` nodes without starting them.
     pub(crate) fn prepare(count: usize, arguments: &[&str]) -> Self {
         let root = tempfile::tempdir().expect("a temporary directory");
         let mut nodes: Vec<NodeProcess> = Vec::new();
         for number in 1..=count {
-            let seeds: Vec<SocketAddr> =
-                nodes.first().map(|founder| founder.spec.peer_address).into_iter().collect();
+            let seeds: Vec<SocketAddr> = nodes
+                .first()
+                .map(|bootstrap_node| bootstrap_node.spec.peer_address)
+                .into_iter()
+                .collect();
             let mut spec = NodeSpec::new(root.path(), &format!("n{number}"), &seeds);
             spec.arguments = arguments.iter().map(|&argument| argument.to_owned()).collect();
             nodes.push(NodeProcess::new(spec));
@@ -303,39 +315,41 @@ impl Cluster {
         Cluster { nodes, root }
     }
 
-    /// Starts that many nodes and waits until all serve and see each other.
+    /// Starts `count` nodes and waits until the cluster has formed.
     pub(crate) fn start(count: usize) -> Self {
         Self::start_with(count, &[])
     }
 
-    /// The same with further arguments of `coterie serve`.
+    /// Like [`Cluster::start`], with additional arguments for `coterie serve`.
     pub(crate) fn start_with(count: usize, arguments: &[&str]) -> Self {
         let mut cluster = Self::prepare(count, arguments);
         cluster.nodes.iter_mut().for_each(NodeProcess::start);
-        cluster.wait_formed();
+        cluster.wait_until_formed();
         cluster
     }
 
-    /// Waits until all nodes serve, each sees all of them up and connected, and every partition is
-    /// where it is to lie.
-    pub(crate) fn wait_formed(&mut self) {
+    /// Waits until all nodes are ready, see each other as up and connected, and have no partitions
+    /// to transfer.
+    pub(crate) fn wait_until_formed(&mut self) {
         self.nodes.iter_mut().for_each(NodeProcess::wait_ready);
-        wait_until("all nodes see each other", PATIENCE, || self.check_formed());
+        wait_until("all nodes see each other", WAIT_TIMEOUT, || self.check_formed());
     }
 
+    /// Returns an error unless the cluster has formed, as defined by
+    /// [`Cluster::wait_until_formed`].
     pub(crate) fn check_formed(&self) -> Result<(), String> {
         for node in &self.nodes {
             for other in &self.nodes {
                 let viewer = &node.spec.name;
                 let name = &other.spec.name;
-                let member = node.member(name)?;
+                let member = node.member_status(name)?;
                 let connected = member["connected"] == true || viewer == name;
                 if member["state"] != "up" || !connected || member["agrees"] != true {
                     return Err(format!("{viewer} sees {member}"));
                 }
             }
             let status = node.status()?;
-            if status["ring"]["unsettled"] != 0 {
+            if status["ring"]["moving"] != 0 {
                 return Err(format!("{} sees {}", node.spec.name, status["ring"]));
             }
             let members = node.member_states()?.len();
@@ -346,19 +360,20 @@ impl Cluster {
         Ok(())
     }
 
-    /// Waits until `viewer` sees the member in that state.
-    pub(crate) fn wait_state(&self, viewer: usize, member: usize, state: &str) {
+    /// Waits until the node at index `viewer` reports the node at index `member` in the given
+    /// state, such as `down`.
+    pub(crate) fn wait_for_member_state(&self, viewer: usize, member: usize, state: &str) {
         let viewer = &self.nodes[viewer];
         let name = &self.nodes[member].spec.name;
         let what = format!("{} sees {name} {state}", viewer.spec.name);
-        wait_until(&what, PATIENCE, || {
-            let seen = viewer.member(name)?;
+        wait_until(&what, WAIT_TIMEOUT, || {
+            let seen = viewer.member_status(name)?;
             if seen["state"] == state { Ok(()) } else { Err(seen.to_string()) }
         });
     }
 }
 
-/// An HTTP answer, read to its end.
+/// An HTTP response with its complete body.
 #[derive(Clone, Debug)]
 pub(crate) struct HttpReply {
     pub(crate) status: u16,
@@ -367,57 +382,60 @@ pub(crate) struct HttpReply {
 }
 
 impl HttpReply {
-    fn read(mut answer: ureq::http::Response<ureq::Body>) -> Result<Self, ureq::Error> {
-        let body = answer.body_mut().with_config().limit(u64::MAX).read_to_vec()?;
-        let status = answer.status().as_u16();
-        let headers = answer.headers().clone();
+    fn read_from_response(
+        mut response: ureq::http::Response<ureq::Body>,
+    ) -> Result<Self, ureq::Error> {
+        let body = response.body_mut().with_config().limit(u64::MAX).read_to_vec()?;
+        let status = response.status().as_u16();
+        let headers = response.headers().clone();
         Ok(HttpReply { status, headers, body })
     }
 
-    /// The body as text.
+    /// Returns the body as text.
     pub(crate) fn text(&self) -> String {
         String::from_utf8_lossy(&self.body).into_owned()
     }
 
-    /// The body as JSON.
+    /// Parses the body as JSON.
     pub(crate) fn json(&self) -> Value {
         serde_json::from_slice(&self.body)
             .unwrap_or_else(|error| panic!("{error} in {} {:?}", self.status, self.text()))
     }
 
-    /// A header, or the empty text.
+    /// Returns a header's value, or an empty string if it is absent.
     pub(crate) fn header(&self, name: &str) -> &str {
         self.headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
     }
 
-    /// This reply, if it has that status.
+    /// Asserts that the response has the given status, and returns it.
     #[track_caller]
-    pub(crate) fn expect(self, status: u16) -> Self {
+    pub(crate) fn expect_status(self, status: u16) -> Self {
         assert_eq!(self.status, status, "{}", self.text());
         self
     }
 }
 
-/// A client without a pool: no reply can come from a process that was killed and replaced.
-fn agent() -> ureq::Agent {
+/// Returns an HTTP client without connection pooling, so that it never reuses a connection to a
+/// killed process.
+fn http_agent() -> ureq::Agent {
     let config = ureq::Agent::config_builder()
         .http_status_as_error(false)
         .timeout_global(Some(HTTP_TIMEOUT))
-        // 300 is an answer like any other.
+        // Return 3xx responses instead of following them.
         .max_redirects(0)
         .max_idle_connections(0)
         .build();
     config.into()
 }
 
-/// gRPC clients of one node, and the runtime that drives them.
-pub(crate) struct Grpc {
+/// gRPC clients for one node, and the runtime that drives them.
+pub(crate) struct GrpcClients {
     runtime: Runtime,
     pub(crate) channel: Channel,
 }
 
-impl Grpc {
-    /// Clients that connect when first used.
+impl GrpcClients {
+    /// Creates clients that connect on first use.
     pub(crate) fn connect(address: SocketAddr) -> Self {
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)
@@ -426,76 +444,76 @@ impl Grpc {
             .expect("a runtime");
         let endpoint = Endpoint::from_shared(format!("http://{address}")).expect("a URI");
         let channel = runtime.block_on(async { endpoint.connect_lazy() });
-        Grpc { runtime, channel }
+        GrpcClients { runtime, channel }
     }
 
-    /// The data service.
+    /// Returns a client for the data service.
     pub(crate) fn kv(&self) -> KvClient<Channel> {
         KvClient::new(self.channel.clone())
     }
 
-    /// The operators' service.
+    /// Returns a client for the admin service.
     pub(crate) fn admin(&self) -> AdminClient<Channel> {
         AdminClient::new(self.channel.clone())
     }
 
-    /// Runs a call to its end.
-    pub(crate) fn wait<F: Future>(&self, call: F) -> F::Output {
+    /// Blocks until a call completes.
+    pub(crate) fn block_on<F: Future>(&self, call: F) -> F::Output {
         self.runtime.block_on(call)
     }
 }
 
-/// Runs `coterie` against a node to its end, which must come in time; its exit code, stdout and
-/// stderr.
+/// Runs the `coterie` CLI against a node, and returns its exit code, stdout and stderr. Panics on
+/// timeout.
 #[track_caller]
-pub(crate) fn coterie(node: &NodeProcess, arguments: &[&str]) -> (i32, String, String) {
+pub(crate) fn run_coterie_cli(node: &NodeProcess, arguments: &[&str]) -> (i32, String, String) {
     let outputs = tempfile::tempdir().expect("a temporary directory");
     let path = |name| outputs.path().join(name);
-    let file = |name| File::create(path(name)).expect("a file for what is said");
+    let file = |name| File::create(path(name)).expect("create an output file");
     let address = node.spec.client_address.to_string();
     let mut command = Command::new(env!("CARGO_BIN_EXE_coterie"));
     command.args(["--node", &address]).args(arguments).stdin(Stdio::null());
     command.stdout(file("out")).stderr(file("err"));
     let mut child = command.spawn().expect("the coterie binary runs");
-    let said = |name| fs::read_to_string(path(name)).expect("text");
+    let output = |name| fs::read_to_string(path(name)).expect("text");
     let started = Instant::now();
     let status = loop {
-        if let Some(status) = child.try_wait().expect("a child of ours") {
+        if let Some(status) = child.try_wait().expect("poll the command") {
             break status;
         }
-        if started.elapsed() > COMMAND_PATIENCE {
+        if started.elapsed() > COMMAND_TIMEOUT {
             let _ = child.kill();
             let _ = child.wait();
-            panic!("{arguments:?} has not ended; it said: {} {}", said("out"), said("err"));
+            panic!("{arguments:?} timed out; output: {} {}", output("out"), output("err"));
         }
         std::thread::sleep(POLL_INTERVAL);
     };
-    (status.code().expect("an exit code"), said("out"), said("err"))
+    (status.code().expect("an exit code"), output("out"), output("err"))
 }
 
-/// Waits until a condition holds, and fails with what was last seen instead.
+/// Polls until `check` succeeds. Panics with its last error on timeout.
 #[track_caller]
 pub(crate) fn wait_until<E: Debug>(
     what: &str,
-    patience: Duration,
+    timeout: Duration,
     check: impl FnMut() -> Result<(), E>,
 ) {
-    wait_for(what, patience, check);
+    wait_for(what, timeout, check);
 }
 
-/// Waits until a value can be had, and fails with what was last seen instead.
+/// Polls until `check` returns a value. Panics with its last error on timeout.
 #[track_caller]
 pub(crate) fn wait_for<T, E: Debug>(
     what: &str,
-    patience: Duration,
-    mut look: impl FnMut() -> Result<T, E>,
+    timeout: Duration,
+    mut check: impl FnMut() -> Result<T, E>,
 ) -> T {
     let started = Instant::now();
     loop {
-        match look() {
+        match check() {
             Ok(value) => return value,
-            Err(seen) if started.elapsed() > patience => {
-                panic!("waited {patience:?} until {what}; last seen: {seen:?}")
+            Err(error) if started.elapsed() > timeout => {
+                panic!("timed out after {timeout:?} waiting until {what}; last error: {error:?}")
             }
             Err(_) => std::thread::sleep(POLL_INTERVAL),
         }

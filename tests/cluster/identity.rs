@@ -1,20 +1,24 @@
-//! Nodes that may not be who they take themselves for, and nodes that leave.
+//! Node identity: wrong clusters, lost or copied data directories, bootstrapping and leaving.
 
 use std::fs;
 use std::net::SocketAddr;
 use std::path::Path;
 
-use crate::harness::{Cluster, NodeProcess, NodeSpec, PATIENCE, coterie, free_address, wait_until};
+use crate::harness::{
+    Cluster, NodeProcess, NodeSpec, WAIT_TIMEOUT, free_address, run_coterie_cli, wait_until,
+};
 
-/// Waits until a node does not serve and says so in these words, at `/readyz` and to clients.
-fn wait_refuses(node: &NodeProcess, words: &[&str]) {
-    let says = |text: &str| words.iter().all(|word| text.contains(word));
-    wait_until(&format!("{} does not serve", node.spec.name), PATIENCE, || {
-        let ready = node.try_http("GET", "/readyz", &[], b"").map_err(|error| error.to_string())?;
-        if ready.status == 503 && says(&ready.text()) { Ok(()) } else { Err(ready.text()) }
+/// Waits until a node is not serving. Then checks its `/readyz` response and its error for a client
+/// request. Each must contain every string in `fragments`.
+fn wait_until_not_serving(node: &NodeProcess, fragments: &[&str]) {
+    let contains_all = |text: &str| fragments.iter().all(|fragment| text.contains(fragment));
+    wait_until(&format!("{} does not serve", node.spec.name), WAIT_TIMEOUT, || {
+        let ready =
+            node.try_http_request("GET", "/readyz", &[], b"").map_err(|error| error.to_string())?;
+        if ready.status == 503 && contains_all(&ready.text()) { Ok(()) } else { Err(ready.text()) }
     });
-    let refused = node.get("/kv/k").expect(503).text();
-    assert!(says(&refused), "{refused}");
+    let rejected = node.get("/kv/k").expect_status(503).text();
+    assert!(contains_all(&rejected), "{rejected}");
 }
 
 fn cluster_id(node: &NodeProcess) -> String {
@@ -22,19 +26,19 @@ fn cluster_id(node: &NodeProcess) -> String {
     status["cluster_id"].as_str().expect("a cluster").to_owned()
 }
 
-/// Kills a node, and takes its disk away.
-fn wipe(node: &mut NodeProcess) {
+/// Kills a node and deletes its data directory.
+fn wipe_node(node: &mut NodeProcess) {
     node.kill();
     fs::remove_dir_all(&node.spec.data_dir).expect("a data directory");
 }
 
-pub(crate) fn copy(from: &Path, to: &Path) {
+pub(crate) fn copy_directory(from: &Path, to: &Path) {
     fs::create_dir_all(to).expect("a folder");
     for entry in fs::read_dir(from).expect("a folder") {
         let path = entry.expect("an entry").path();
         let target = to.join(path.file_name().expect("a name"));
         if path.is_dir() {
-            copy(&path, &target);
+            copy_directory(&path, &target);
         } else {
             fs::copy(&path, &target).expect("a copy");
         }
@@ -42,38 +46,44 @@ pub(crate) fn copy(from: &Path, to: &Path) {
 }
 
 #[test]
-fn a_node_that_founded_a_cluster_by_mistake_does_not_serve_it_and_says_what_to_do() {
+fn accidentally_bootstrapped_node_stops_serving() {
     let cluster = Cluster::start(1);
     let ours = &cluster.nodes[0];
-    ours.put("/kv/k", "v").expect(200);
-    let mut stranger = NodeProcess::new(NodeSpec::new(cluster.root.path(), "stranger", &[]));
-    stranger.start();
-    stranger.wait_ready();
+    ours.put("/kv/k", "v").expect_status(200);
+    let mut outsider = NodeProcess::new(NodeSpec::new(cluster.root.path(), "stranger", &[]));
+    outsider.start();
+    outsider.wait_ready();
     let our_id = cluster_id(ours);
-    let their_id = cluster_id(&stranger);
+    let their_id = cluster_id(&outsider);
     assert_ne!(our_id, their_id);
-    stranger.kill();
-    // Alone because nobody else is up, it goes on.
-    stranger.spec.seeds = vec![free_address()];
-    stranger.start();
-    stranger.wait_ready();
-    stranger.kill();
-    stranger.spec.seeds = vec![ours.spec.peer_address];
-    stranger.start();
-    wait_refuses(&stranger, &[&our_id, &their_id, "empty its data directory"]);
+    outsider.kill();
+    // The `outsider` node has bootstrapped a separate cluster. When it is restarted with an
+    // unreachable seed, it must keep serving that cluster.
+    outsider.spec.seeds = vec![free_address()];
+    outsider.start();
+    outsider.wait_ready();
+    outsider.kill();
+    // When the `outsider` node is restarted with a seed from the first cluster, it must notice that
+    // the cluster IDs differ and stop serving.
+    outsider.spec.seeds = vec![ours.spec.peer_address];
+    outsider.start();
+    wait_until_not_serving(&outsider, &[&our_id, &their_id, "empty the data directory"]);
     assert_eq!(ours.member_states().expect("a status").len(), 1);
-    assert_eq!(ours.get("/kv/k").expect(200).json()["value"], "v");
-    let said = |node: &NodeProcess| node.log().lines().filter(|it| it.contains(&our_id)).count();
-    assert_eq!(said(&stranger), 1, "it says it once");
-    wipe(&mut stranger);
-    stranger.start();
-    stranger.wait_ready();
-    assert_eq!(stranger.get("/kv/k?level=all").expect(200).json()["value"], "v");
+    assert_eq!(ours.get("/kv/k").expect_status(200).json()["value"], "v");
+    let count_mentions =
+        |node: &NodeProcess| node.read_log().lines().filter(|line| line.contains(&our_id)).count();
+    assert_eq!(count_mentions(&outsider), 1, "the error must be logged once");
+    wipe_node(&mut outsider);
+    outsider.start();
+    outsider.wait_ready();
+    assert_eq!(outsider.get("/kv/k?level=all").expect_status(200).json()["value"], "v");
 }
 
-/// Its members may be right and its seeds wrong, so that nobody but an operator can tell.
+/// A node of a multi-node cluster is given an additional seed that belongs to another cluster. It
+/// must warn but keep serving, because only an operator can decide whether its membership or its
+/// seed list is wrong.
 #[test]
-fn a_cluster_of_several_nodes_says_that_a_seed_belongs_to_another() {
+fn seed_from_another_cluster_causes_warning() {
     let mut cluster = Cluster::start(2);
     let other = Cluster::start(1);
     let seed = other.nodes[0].spec.peer_address;
@@ -82,126 +92,138 @@ fn a_cluster_of_several_nodes_says_that_a_seed_belongs_to_another() {
     node.spec.seeds.push(seed);
     node.start();
     node.wait_ready();
-    let expected = format!("the seed {seed} belongs to cluster {}", cluster_id(&other.nodes[0]));
-    wait_until("status warns of the seed", PATIENCE, || {
-        let (_, out, _) = coterie(node, &["status", "--verbose"]);
+    let expected = format!("seed {seed} belongs to cluster {}", cluster_id(&other.nodes[0]));
+    wait_until("status warns of the seed", WAIT_TIMEOUT, || {
+        let (_, out, _) = run_coterie_cli(node, &["status", "--verbose"]);
         if out.contains(&expected) { Ok(()) } else { Err(out) }
     });
 }
 
 #[test]
-fn nodes_that_lost_their_disks_name_who_they_were_and_come_back_by_one_command() {
+fn wiped_node_rejoins_after_old_member_is_removed() {
     let mut cluster = Cluster::start(3);
-    cluster.nodes[0].put("/kv/k?level=all", "v").expect(200);
-    let back = |cluster: &mut Cluster, lost: usize, helper: usize, id: &str| {
+    cluster.nodes[0].put("/kv/k?level=all", "v").expect_status(200);
+    let rejoin = |cluster: &mut Cluster, lost: usize, helper: usize, id: &str| {
         let command = format!("coterie cluster remove {id}");
-        wait_refuses(&cluster.nodes[lost], &[&command, &cluster.nodes[lost].spec.name]);
-        cluster.wait_state(helper, lost, "down");
+        wait_until_not_serving(&cluster.nodes[lost], &[&command, &cluster.nodes[lost].spec.name]);
+        cluster.wait_for_member_state(helper, lost, "down");
         let remove = ["cluster", "remove", id];
-        wait_until("the lost member is removed", PATIENCE, || {
-            match coterie(&cluster.nodes[helper], &remove) {
+        wait_until("the lost member is removed", WAIT_TIMEOUT, || {
+            match run_coterie_cli(&cluster.nodes[helper], &remove) {
                 (0, ..) => Ok(()),
                 failed => Err(failed),
             }
         });
-        cluster.wait_formed();
-        assert_eq!(cluster.nodes[lost].get("/kv/k?level=one").expect(200).json()["value"], "v");
-        assert!(!cluster.nodes[lost].log().contains("directory copied"));
+        cluster.wait_until_formed();
+        assert_eq!(
+            cluster.nodes[lost].get("/kv/k?level=one").expect_status(200).json()["value"],
+            "v"
+        );
+        assert!(!cluster.nodes[lost].read_log().contains("directory copied"));
     };
     let id = cluster.nodes[2].node_id();
-    wipe(&mut cluster.nodes[2]);
+    wipe_node(&mut cluster.nodes[2]);
     cluster.nodes[2].start();
-    back(&mut cluster, 2, 0, &id);
-    wait_until("all three vote in the system group", PATIENCE, || {
-        let (_, page, said) = coterie(&cluster.nodes[0], &["cluster", "members"]);
-        let votes = page.matches(" voter ").count() + page.matches(" leader ").count();
-        if votes == 3 { Ok(()) } else { Err(format!("{page}{said}")) }
+    rejoin(&mut cluster, 2, 0, &id);
+    wait_until("all three vote in the system group", WAIT_TIMEOUT, || {
+        let (_, stdout, stderr) = run_coterie_cli(&cluster.nodes[0], &["cluster", "members"]);
+        let votes = stdout.matches(" voter ").count() + stdout.matches(" leader ").count();
+        if votes == 3 { Ok(()) } else { Err(format!("{stdout}{stderr}")) }
     });
-    // The founder has no seeds: it founds another cluster, until the others find it.
+    // Now wipe the bootstrap node. It has no seeds, so it bootstraps a new cluster, and serves it
+    // until the members of the old cluster contact it.
     let id = cluster.nodes[0].node_id();
     let ours = cluster_id(&cluster.nodes[1]);
-    wipe(&mut cluster.nodes[0]);
+    wipe_node(&mut cluster.nodes[0]);
     cluster.nodes[0].start();
-    wait_refuses(&cluster.nodes[0], &[&ours, &id, "--seeds"]);
-    wipe(&mut cluster.nodes[0]);
+    wait_until_not_serving(&cluster.nodes[0], &[&ours, &id, "--seeds"]);
+    wipe_node(&mut cluster.nodes[0]);
     cluster.nodes[0].spec.seeds = vec![cluster.nodes[1].spec.peer_address];
     cluster.nodes[0].start();
-    back(&mut cluster, 0, 1, &id);
+    rejoin(&mut cluster, 0, 1, &id);
 }
 
-/// Waits until a node has asked a seed in vain.
-fn wait_asked(node: &NodeProcess, seed: SocketAddr) {
-    wait_refuses(node, &["it waits for a seed", &seed.to_string()]);
+/// Waits until a node reports that it is waiting for `seed`.
+fn wait_for_seed_error(node: &NodeProcess, seed: SocketAddr) {
+    wait_until_not_serving(node, &["waiting for a seed", &seed.to_string()]);
 }
 
 #[test]
-fn a_named_founder_founds_only_when_every_seed_is_another_new_node() {
-    let mut cluster = Cluster::prepare(3, &["--founder=n1", "--partitions=8"]);
-    let seeds: Vec<SocketAddr> = cluster.nodes.iter().map(|it| it.spec.peer_address).collect();
+fn bootstrap_node_waits_until_every_seed_is_a_distinct_new_node() {
+    let mut cluster = Cluster::prepare(3, &["--bootstrap-node=n1", "--partitions=8"]);
+    let seeds: Vec<SocketAddr> = cluster.nodes.iter().map(|node| node.spec.peer_address).collect();
     cluster.nodes.iter_mut().for_each(|node| node.spec.seeds.clone_from(&seeds));
     cluster.nodes[1].start();
-    wait_asked(&cluster.nodes[1], seeds[2]);
-    // The name of n3 leads to n2, as an outdated one may.
+    wait_for_seed_error(&cluster.nodes[1], seeds[2]);
+    // In n1's seed list, replace the address of n3 with that of n2, as a stale DNS name might. n1
+    // must not bootstrap, because two of its seeds are the same node.
     cluster.nodes[0].spec.seeds[2] = seeds[1];
     cluster.nodes[0].start();
-    wait_asked(&cluster.nodes[0], seeds[1]);
+    wait_for_seed_error(&cluster.nodes[0], seeds[1]);
     cluster.nodes[0].kill();
-    // Now n3 is silent.
+    // Correct n1's seed list. n1 must still wait instead of bootstrapping, because its seed n3 is
+    // not running yet.
     cluster.nodes[0].spec.seeds[2] = seeds[2];
     cluster.nodes[0].start();
-    wait_asked(&cluster.nodes[0], seeds[2]);
+    wait_for_seed_error(&cluster.nodes[0], seeds[2]);
     cluster.nodes[2].start();
-    cluster.wait_formed();
+    cluster.wait_until_formed();
 
+    // After losing its data, the bootstrap node must not bootstrap a second cluster.
     let id = cluster.nodes[0].node_id();
-    wipe(&mut cluster.nodes[0]);
+    wipe_node(&mut cluster.nodes[0]);
     cluster.nodes[0].spec.peer_address = free_address();
     cluster.nodes[0].spec.seeds[0] = cluster.nodes[0].spec.peer_address;
     cluster.nodes[0].start();
-    wait_refuses(&cluster.nodes[0], &["member n1", &format!("coterie cluster remove {id}")]);
+    wait_until_not_serving(
+        &cluster.nodes[0],
+        &["member n1", &format!("coterie cluster remove {id}")],
+    );
 }
 
 #[test]
-fn a_copied_data_directory_does_not_serve_and_leaves_the_original_alone() {
+fn node_with_copied_data_directory_does_not_serve() {
     let mut cluster = Cluster::start_with(3, &["--partitions", "8"]);
     let create = ["keyspace", "create", "orders", "--mode", "strong"];
-    let (code, _, said) = coterie(&cluster.nodes[0], &create);
-    assert_eq!(code, 0, "{said}");
+    let (code, _, stderr) = run_coterie_cli(&cluster.nodes[0], &create);
+    assert_eq!(code, 0, "{stderr}");
     let mut spec = NodeSpec::new(cluster.root.path(), "copy", &[]);
     spec.seeds = cluster.nodes[2].spec.seeds.clone();
     cluster.nodes[2].terminate();
-    copy(&cluster.nodes[2].spec.data_dir, &spec.data_dir);
+    copy_directory(&cluster.nodes[2].spec.data_dir, &spec.data_dir);
     cluster.nodes[2].start();
-    cluster.wait_formed();
+    cluster.wait_until_formed();
     let mut copied = NodeProcess::new(spec);
     copied.start();
     let original = cluster.nodes[2].spec.peer_address.to_string();
-    wait_refuses(&copied, &[&original, &cluster.nodes[2].node_id(), "copy"]);
+    wait_until_not_serving(&copied, &[&original, &cluster.nodes[2].node_id(), "copy"]);
     for number in 0..20 {
-        cluster.nodes[1].put(&format!("/kv/k{number}?level=all"), "v").expect(200);
-        cluster.nodes[2].put(&format!("/v1/orders/k{number}"), "v").expect(200);
+        cluster.nodes[1].put(&format!("/kv/k{number}?level=all"), "v").expect_status(200);
+        cluster.nodes[2].put(&format!("/v1/orders/k{number}"), "v").expect_status(200);
     }
-    cluster.wait_formed();
-    // Whoever is there first is the member: the original finds a copy in its place.
-    wipe(&mut copied);
+    cluster.wait_until_formed();
+    // Of two processes with the same data directory, the one that starts first is accepted as the
+    // member. Start the copy first this time, so the original must be rejected.
+    wipe_node(&mut copied);
     cluster.nodes[2].terminate();
-    copy(&cluster.nodes[2].spec.data_dir, &copied.spec.data_dir);
+    copy_directory(&cluster.nodes[2].spec.data_dir, &copied.spec.data_dir);
     copied.start();
     copied.wait_ready();
     cluster.nodes[2].start();
-    let there = copied.spec.peer_address.to_string();
-    wait_refuses(&cluster.nodes[2], &[&there, "copy"]);
-    cluster.nodes[1].put("/kv/k?level=all", "v").expect(200);
-    let logs = cluster.nodes.iter().chain([&copied]).map(NodeProcess::log);
+    let copy_address = copied.spec.peer_address.to_string();
+    wait_until_not_serving(&cluster.nodes[2], &[&copy_address, "copy"]);
+    cluster.nodes[1].put("/kv/k?level=all", "v").expect_status(200);
+    let logs = cluster.nodes.iter().chain([&copied]).map(NodeProcess::read_log);
     assert!(logs.into_iter().all(|log| !log.contains("panicked")));
 }
 
 #[test]
-fn replication_that_the_cluster_decided_holds_whatever_a_node_is_started_with() {
+fn cluster_replication_settings_override_flags() {
     let mut cluster = Cluster::start(1);
-    let (code, _, said) = coterie(&cluster.nodes[0], &["keyspace", "alter", "default", "-r", "1"]);
-    assert_eq!(code, 0, "{said}");
-    for (given, is_noted) in [("1", false), ("2", true)] {
+    let (code, _, stderr) =
+        run_coterie_cli(&cluster.nodes[0], &["keyspace", "alter", "default", "-r", "1"]);
+    assert_eq!(code, 0, "{stderr}");
+    for (given, is_warned) in [("1", false), ("2", true)] {
         let node = &mut cluster.nodes[0];
         node.terminate();
         node.spec.arguments = vec!["--read-quorum".to_owned(), given.to_owned()];
@@ -209,35 +231,40 @@ fn replication_that_the_cluster_decided_holds_whatever_a_node_is_started_with() 
         node.wait_ready();
         let status = node.status().expect("a status");
         assert_eq!(status["replication"]["read_quorum"], 1, "{status}");
-        let note = "started with N=3 R=2 W=2, but the default keyspace has N=3 R=1 W=2";
-        assert_eq!(status["warnings"].to_string().contains(note), is_noted, "{status}");
-        wait_until("the log says so, too", PATIENCE, || {
-            let log = node.log();
-            if log.contains(note) == is_noted { Ok(()) } else { Err(log) }
+        let note = "the replication flags (N=3 R=2 W=2) are ignored: the default keyspace already has \
+             N=3 R=1 W=2";
+        assert_eq!(status["warnings"].to_string().contains(note), is_warned, "{status}");
+        wait_until("the log has the same warning", WAIT_TIMEOUT, || {
+            let log = node.read_log();
+            if log.contains(note) == is_warned { Ok(()) } else { Err(log) }
         });
     }
 }
 
 #[test]
-fn a_node_that_leaves_says_so_and_ends_its_own_leave() {
+fn leave_command_sent_to_the_leaving_node_completes() {
     let cluster = Cluster::start(4);
-    let stays = &cluster.nodes[0];
-    let leaves = &cluster.nodes[3];
-    let (code, _, said) = std::thread::scope(|scope| {
-        let leave = || coterie(leaves, &["cluster", "leave", "n4", "--wait"]);
+    let staying_node = &cluster.nodes[0];
+    let leaving_node = &cluster.nodes[3];
+    let (code, _, stderr) = std::thread::scope(|scope| {
+        let leave = || run_coterie_cli(leaving_node, &["cluster", "leave", "n4", "--wait"]);
         let leaving = scope.spawn(leave);
-        wait_until("n4 is seen to hand over what lies on it", PATIENCE, || {
-            let member = stays.member("n4")?;
-            let holds = member["partitions"].as_u64() > Some(0);
-            if member["standing"] == "leaving" && holds { Ok(()) } else { Err(member.to_string()) }
+        wait_until("n4 is leaving and still owns partitions", WAIT_TIMEOUT, || {
+            let member = staying_node.member_status("n4")?;
+            let owns_partitions = member["partitions"].as_u64() > Some(0);
+            if member["ring_state"] == "leaving" && owns_partitions {
+                Ok(())
+            } else {
+                Err(member.to_string())
+            }
         });
-        leaving.join().expect("a command that ends")
+        leaving.join().expect("the command finishes")
     });
-    assert_eq!(code, 0, "{said}");
-    assert_eq!(stays.member_states().expect("a status").len(), 3);
-    wait_refuses(leaves, &["has left its cluster"]);
-    let (code, page, said) = coterie(leaves, &["cluster", "members"]);
-    assert!(code == 4 && said.contains("has left its cluster"), "{code} {page} {said}");
-    let log = leaves.log();
+    assert_eq!(code, 0, "{stderr}");
+    assert_eq!(staying_node.member_states().expect("a status").len(), 3);
+    wait_until_not_serving(leaving_node, &["has left the cluster"]);
+    let (code, stdout, stderr) = run_coterie_cli(leaving_node, &["cluster", "members"]);
+    assert!(code == 4 && stderr.contains("has left the cluster"), "{code} {stdout} {stderr}");
+    let log = leaving_node.read_log();
     assert!(!log.contains("ERROR"), "{log}");
 }

@@ -1,4 +1,4 @@
-//! Raft groups as operators see them, and leaders that are handed on.
+//! Tests of Raft group status reporting and leadership transfer.
 
 use std::collections::BTreeSet;
 
@@ -6,19 +6,20 @@ use coterie::proto::v1;
 use serde_json::Value;
 use tonic::{Code, Status};
 
-use crate::harness::{Cluster, NodeProcess, PATIENCE, coterie, wait_for, wait_until};
+use crate::harness::{Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_for, wait_until};
 
-pub(crate) const SYSTEM: u32 = 65_535;
+pub(crate) const SYSTEM_GROUP_ID: u32 = 65_535;
 
-/// Three nodes with a strong keyspace in few partitions, each of which has a leader.
-pub(crate) fn strong_cluster() -> Cluster {
+/// Starts three nodes with a strong keyspace and 8 partitions, and waits until every group has a
+/// leader.
+pub(crate) fn start_strong_cluster() -> Cluster {
     let cluster = Cluster::start_with(3, &["--partitions", "8"]);
     let (code, _, error) =
-        coterie(&cluster.nodes[0], &["keyspace", "create", "s", "--mode", "strong"]);
+        run_coterie_cli(&cluster.nodes[0], &["keyspace", "create", "s", "--mode", "strong"]);
     assert_eq!(code, 0, "{error}");
     for node in &cluster.nodes {
-        wait_until("every group has a leader", PATIENCE, || {
-            let groups = groups(node);
+        wait_until("every group has a leader", WAIT_TIMEOUT, || {
+            let groups = fetch_raft_groups(node);
             let led = groups.iter().filter(|group| !group.leader.is_empty()).count();
             if led == 9 { Ok(()) } else { Err(format!("{led} of {}", groups.len())) }
         });
@@ -26,26 +27,26 @@ pub(crate) fn strong_cluster() -> Cluster {
     cluster
 }
 
-pub(crate) fn groups(node: &NodeProcess) -> Vec<v1::Group> {
-    let grpc = node.grpc();
-    let answer = grpc.wait(grpc.admin().groups(v1::GroupsRequest { group: None }));
-    answer.expect("the groups").into_inner().groups
+pub(crate) fn fetch_raft_groups(node: &NodeProcess) -> Vec<v1::Group> {
+    let grpc = node.grpc_clients();
+    let response = grpc.block_on(grpc.admin().groups(v1::GroupsRequest { group: None }));
+    response.expect("the groups").into_inner().groups
 }
 
 fn leader_of(node: &NodeProcess, group: u32) -> String {
-    let found = groups(node).into_iter().find(|view| view.group == group);
+    let found = fetch_raft_groups(node).into_iter().find(|view| view.group == group);
     found.expect("the node has a replica").leader
 }
 
-fn transfer(by: &NodeProcess, group: u32, node: &str) -> Result<(), Status> {
-    let grpc = by.grpc();
+fn transfer_leadership(via: &NodeProcess, group: u32, node: &str) -> Result<(), Status> {
+    let grpc = via.grpc_clients();
     let request = v1::TransferLeaderRequest { group, node: node.to_owned() };
-    grpc.wait(grpc.admin().transfer_leader(request)).map(drop)
+    grpc.block_on(grpc.admin().transfer_leader(request)).map(drop)
 }
 
-/// The node that leads a group once its word is the same everywhere.
-fn agreed_leader(cluster: &Cluster, group: u32) -> usize {
-    wait_for("all nodes agree on the leader", PATIENCE, || {
+/// Waits until all nodes agree on the leader of `group`, and returns the leader's index.
+fn wait_for_agreed_leader(cluster: &Cluster, group: u32) -> usize {
+    wait_for("all nodes agree on the leader", WAIT_TIMEOUT, || {
         let leaders: Vec<String> =
             cluster.nodes.iter().map(|node| leader_of(node, group)).collect();
         let leads = |node: &NodeProcess| leaders.iter().all(|leader| *leader == node.node_id());
@@ -53,156 +54,175 @@ fn agreed_leader(cluster: &Cluster, group: u32) -> usize {
     })
 }
 
-/// The node that leads a partition's group when nobody wants it otherwise.
-fn preferred(cluster: &Cluster, group: u32) -> String {
+/// Returns the ID of the node that automatic leader balancing prefers as the leader of a
+/// partition's Raft group.
+fn preferred_leader(cluster: &Cluster, group: u32) -> String {
     let ids: BTreeSet<String> = cluster.nodes.iter().map(NodeProcess::node_id).collect();
     ids.into_iter().nth(group as usize % 3).expect("three members")
 }
 
-/// Waits until those groups are led by the nodes that are to lead them.
-fn await_spread(cluster: &Cluster, groups: &[u32]) {
-    wait_until("leaders are spread", PATIENCE, || {
+/// Waits until each of `groups` is led by its preferred leader.
+fn wait_for_balanced_leaders(cluster: &Cluster, groups: &[u32]) {
+    wait_until("leaders are balanced", WAIT_TIMEOUT, || {
         let leads = |group: &u32| leader_of(&cluster.nodes[0], *group);
         let leaders: Vec<String> = groups.iter().map(leads).collect();
-        let wanted: Vec<String> = groups.iter().map(|group| preferred(cluster, *group)).collect();
-        if leaders == wanted { Ok(()) } else { Err((leaders, wanted)) }
+        let expected: Vec<String> =
+            groups.iter().map(|group| preferred_leader(cluster, *group)).collect();
+        if leaders == expected { Ok(()) } else { Err((leaders, expected)) }
     });
 }
 
 #[test]
-fn every_node_tells_of_its_groups() {
-    let cluster = strong_cluster();
+fn every_node_reports_its_groups() {
+    let cluster = start_strong_cluster();
     for node in &cluster.nodes {
-        let groups = groups(node);
+        let groups = fetch_raft_groups(node);
         let numbers: Vec<u32> = groups.iter().map(|group| group.group).collect();
-        assert_eq!(numbers, [0, 1, 2, 3, 4, 5, 6, 7, SYSTEM]);
+        assert_eq!(numbers, [0, 1, 2, 3, 4, 5, 6, 7, SYSTEM_GROUP_ID]);
         for group in &groups {
             assert_eq!(group.replicas.len(), 3, "{group:?}");
             assert_eq!(group.role == "leader", group.leader == node.node_id(), "{group:?}");
             assert!(group.applied <= group.commit && group.commit <= group.last_index, "{group:?}");
         }
     }
-    wait_until("status counts the groups", PATIENCE, || {
+    wait_until("status counts the groups", WAIT_TIMEOUT, || {
         let counts = |node: &NodeProcess| {
             let status = node.status().expect("a status");
             let count = |name: &str| status["raft"][name].as_u64().unwrap_or_default();
             (count("groups"), count("led"), count("leaderless"))
         };
         let all: Vec<_> = cluster.nodes.iter().map(counts).collect();
-        let right = all.iter().all(|(groups, _, leaderless)| (*groups, *leaderless) == (9, 0))
+        let is_correct = all.iter().all(|(groups, _, leaderless)| (*groups, *leaderless) == (9, 0))
             && all.iter().map(|(_, led, _)| led).sum::<u64>() == 9;
-        if right { Ok(()) } else { Err(all) }
+        if is_correct { Ok(()) } else { Err(all) }
     });
-    let metrics = cluster.nodes[0].get("/metrics").expect(200).text();
+    let metrics = cluster.nodes[0].get("/metrics").expect_status(200).text();
     assert!(metrics.contains("coterie_groups 9"), "{metrics}");
-    let ring = cluster.nodes[0].get("/ring").expect(200).json();
+    let ring = cluster.nodes[0].get("/ring").expect_status(200).json();
     assert!(ring["partitions"][0]["leader"].is_string(), "{ring}");
 }
 
 #[test]
-fn a_leader_hands_on_and_others_say_who_leads() {
-    let cluster = strong_cluster();
-    await_spread(&cluster, &[3]);
-    for group in [3, SYSTEM] {
-        let from = agreed_leader(&cluster, group);
+fn only_leader_accepts_leadership_transfer_and_followers_report_leader() {
+    let cluster = start_strong_cluster();
+    wait_for_balanced_leaders(&cluster, &[3]);
+    for group in [3, SYSTEM_GROUP_ID] {
+        let from = wait_for_agreed_leader(&cluster, group);
         let to = (from + 1) % 3;
         let name = &cluster.nodes[to].spec.name;
         let id = cluster.nodes[to].node_id();
-        let refused = transfer(&cluster.nodes[to], group, name).expect_err("it does not lead");
-        assert_eq!(refused.code(), Code::FailedPrecondition, "{refused:?}");
-        let leader = cluster.nodes[from].node_id();
-        assert!(refused.message().contains(&format!("node {leader} does")), "{refused:?}");
-        let unknown = transfer(&cluster.nodes[from], group, "n9").expect_err("no such member");
+        let rejection = transfer_leadership(&cluster.nodes[to], group, name)
+            .expect_err("a follower cannot transfer leadership");
+        assert_eq!(rejection.code(), Code::FailedPrecondition, "{rejection:?}");
+        let leader = &cluster.nodes[from].spec.name;
+        assert!(
+            rejection.message().contains(&format!("the leader is node {leader}")),
+            "{rejection:?}"
+        );
+        let unknown =
+            transfer_leadership(&cluster.nodes[from], group, "n9").expect_err("no such member");
         assert_eq!(unknown.code(), Code::InvalidArgument, "{unknown:?}");
-        transfer(&cluster.nodes[from], group, &id).expect("it hands on");
-        wait_until("the other node leads", PATIENCE, || {
+        transfer_leadership(&cluster.nodes[from], group, &id)
+            .expect("the leader must accept the transfer");
+        wait_until("the target node is the leader", WAIT_TIMEOUT, || {
             let leader = leader_of(&cluster.nodes[from], group);
             if leader == id { Ok(()) } else { Err(leader) }
         });
     }
-    let refused = transfer(&cluster.nodes[0], 70_000, "n1").expect_err("no such group");
-    assert_eq!(refused.code(), Code::InvalidArgument, "{refused:?}");
+    let rejection =
+        transfer_leadership(&cluster.nodes[0], 70_000, "n1").expect_err("no such group");
+    assert_eq!(rejection.code(), Code::InvalidArgument, "{rejection:?}");
 }
 
 #[test]
-fn a_group_that_was_ordered_elsewhere_while_its_first_node_was_down_stays_there() {
-    let mut cluster = strong_cluster();
+fn manually_chosen_leader_stays_when_preferred_leader_returns() {
+    let mut cluster = start_strong_cluster();
     let partitions: Vec<u32> = (0..8).collect();
-    await_spread(&cluster, &partitions);
-    // Those that group 5 prefers, in turn.
+    wait_for_balanced_leaders(&cluster, &partitions);
+    // Automatic leader balancing ranks the nodes for each Raft group. Find the indexes of its
+    // first, second and third choice for group 5. The ranking rotates with the group number, so
+    // these nodes are the first choices for groups 5, 6 and 7.
     let position = |id: String| cluster.nodes.iter().position(|node| node.node_id() == id);
     let [first, second, third] =
-        [5, 6, 7].map(|turn| position(preferred(&cluster, turn)).expect("a member"));
+        [5, 6, 7].map(|group| position(preferred_leader(&cluster, group)).expect("a member"));
     let id = cluster.nodes[second].node_id();
     cluster.nodes[first].kill();
-    wait_until("the second leads", PATIENCE, || {
+    wait_until("the second choice is the leader", WAIT_TIMEOUT, || {
         let leaders = [second, third].map(|n| leader_of(&cluster.nodes[n], 5));
         if leaders.iter().all(|leader| *leader == id) { Ok(()) } else { Err(leaders) }
     });
-    for viewer in [second, third] {
-        cluster.wait_state(viewer, first, "down");
+    for observer in [second, third] {
+        cluster.wait_for_member_state(observer, first, "down");
     }
-    // There and back: what only the order keeps there is where it would lie without the first.
+    // Make the second-choice node the leader through a manual transfer. It already leads, so
+    // transfer leadership to the third choice and back. Automatic balancing must respect a manual
+    // transfer, so this node must remain leader when the first-choice node returns.
     for to in [third, second] {
         let name = &cluster.nodes[to].spec.name;
-        let (code, _, error) = coterie(&cluster.nodes[to], &["leader", "transfer", "5", name]);
+        let (code, _, error) =
+            run_coterie_cli(&cluster.nodes[to], &["leader", "transfer", "5", name]);
         assert_eq!(code, 0, "{error}");
     }
     cluster.nodes[first].start();
     cluster.nodes[first].wait_ready();
-    await_spread(&cluster, &[0, 1, 2, 3, 4, 6, 7]);
+    wait_for_balanced_leaders(&cluster, &[0, 1, 2, 3, 4, 6, 7]);
     assert_eq!(leader_of(&cluster.nodes[first], 5), id);
 }
 
 #[test]
-fn the_command_line_finds_the_leader_whichever_node_is_asked() {
-    let cluster = strong_cluster();
-    let from = agreed_leader(&cluster, 5);
+fn cli_finds_leader_through_any_node() {
+    let cluster = start_strong_cluster();
+    let from = wait_for_agreed_leader(&cluster, 5);
     let to = &cluster.nodes[(from + 1) % 3].spec.name;
     let other = &cluster.nodes[(from + 2) % 3];
-    let (code, out, error) = coterie(other, &["leader", "transfer", "5", to]);
-    assert_eq!((code, out), (0, format!("{to} leads group 5\n")), "{error}");
-    let (code, out, error) = coterie(other, &["raft", "status"]);
-    assert!(code == 0 && out.contains("8 groups of partitions"), "{out}{error}");
-    let (code, out, _) = coterie(other, &["raft", "status", "5"]);
-    assert!(code == 0 && out.starts_with(&format!("group 5: led by {to}, term ")), "{out}");
-    let (_, out, _) = coterie(other, &["raft", "status", "system", "--output", "json"]);
+    let (code, out, error) = run_coterie_cli(other, &["leader", "transfer", "5", to]);
+    assert_eq!((code, out), (0, format!("{to} is the leader of group 5\n")), "{error}");
+    let (code, out, error) = run_coterie_cli(other, &["raft", "status"]);
+    assert!(code == 0 && out.contains("8 partition groups"), "{out}{error}");
+    let (code, out, _) = run_coterie_cli(other, &["raft", "status", "5"]);
+    assert!(code == 0 && out.starts_with(&format!("group 5: leader {to}, term ")), "{out}");
+    let (_, out, _) = run_coterie_cli(other, &["raft", "status", "system", "--output", "json"]);
     let system: Value = serde_json::from_str(&out).expect("JSON");
     assert_eq!(system["groups"][0]["views"].as_array().map(Vec::len), Some(3), "{out}");
-    let (code, _, error) = coterie(other, &["raft", "status", "8"]);
-    assert!(code == 1 && error.contains("no node that was asked"), "{code}: {error}");
-    let (code, out, _) = coterie(other, &["cluster", "members"]);
+    let (code, _, error) = run_coterie_cli(other, &["raft", "status", "8"]);
+    assert!(code == 1 && error.contains("no reachable node has a replica"), "{code}: {error}");
+    let (code, out, _) = run_coterie_cli(other, &["cluster", "members"]);
     assert!(code == 0 && out.matches("voter").count() == 2, "{out}");
 }
 
 #[test]
-fn the_readmes_commands_for_keyspaces_run_as_printed() {
-    let held = run_section(include_str!("../../README.md"), "## Which keyspace to choose");
-    assert!(held.len() >= 10, "{held:?}");
+fn readme_keyspace_commands_succeed() {
+    let outputs = run_documented_commands(include_str!("../../README.md"), "## Keyspaces");
+    assert!(outputs.len() >= 10, "{outputs:?}");
 }
 
 #[test]
-fn the_commands_for_strong_keyspaces_run_as_printed() {
-    let held = run_section(include_str!("../../docs/clients.md"), "## Strong keyspaces");
-    assert!(held.len() >= 5 && held.contains(&"paid".to_owned()), "{held:?}");
+fn documented_strong_keyspace_commands_succeed() {
+    let outputs = run_documented_commands(
+        include_str!("../../docs/how-to/use-strong-keyspaces.md"),
+        "## From the command line",
+    );
+    assert!(outputs.len() >= 5 && outputs.contains(&"paid".to_owned()), "{outputs:?}");
 }
 
-/// Runs the commands in a section of a page against a new cluster; what each has printed.
-fn run_section(page: &str, heading: &str) -> Vec<String> {
+/// Runs the commands in one section of a Markdown page against a new cluster, and returns the
+/// output of each.
+fn run_documented_commands(page: &str, heading: &str) -> Vec<String> {
     let cluster = Cluster::start(3);
     let (_, section) = page.split_once(heading).expect("the section");
     let section = section.split("\n## ").next().expect("its text");
     let commands = section.lines().filter_map(|line| line.strip_prefix("coterie "));
-    // A watch ends when it is interrupted.
+    // Skip `watch`, which runs until it is interrupted.
     let commands = commands.filter(|line| !line.starts_with("watch "));
-    let mut held = Vec::new();
+    let mut outputs = Vec::new();
     for line in commands {
-        let asked = line.strip_prefix("--node 127.0.0.1:7420 ");
-        let node = &cluster.nodes[if asked.is_some() { 2 } else { 0 }];
-        let words = asked.unwrap_or(line).split(' ').map(|word| word.trim_matches('\''));
-        let (code, out, error) = coterie(node, &words.collect::<Vec<_>>());
+        let third_node_command = line.strip_prefix("--node 127.0.0.1:7420 ");
+        let node = &cluster.nodes[if third_node_command.is_some() { 2 } else { 0 }];
+        let words =
+            third_node_command.unwrap_or(line).split(' ').map(|word| word.trim_matches('\''));
+        let (code, out, error) = run_coterie_cli(node, &words.collect::<Vec<_>>());
         assert_eq!(code, 0, "{line}: {out}{error}");
-        held.push(out);
+        outputs.push(out);
     }
-    held
+    outputs
 }

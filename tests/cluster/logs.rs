@@ -1,4 +1,4 @@
-//! What a node prints is for people, and nothing may depend on their reading it.
+//! Tests that a node keeps working when its log output cannot be written.
 
 use std::fs::File;
 use std::io::Write;
@@ -7,57 +7,58 @@ use std::process::Command;
 
 use crate::harness::{NodeProcess, NodeSpec};
 
-/// Bytes that a new pipe holds.
+/// The default capacity of a pipe on Linux. Writing this many bytes fills the pipe.
 const PIPE_BYTES: usize = 64 << 10;
 
-/// What becomes of the log that a node writes.
+/// The way in which the log destination fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Fate {
-    /// Its reader ends once the node has started.
-    ReaderGone,
-    /// Its reader reads nothing, and the pipe between them is full.
-    ReaderStandsStill,
-    /// The disk that it is written to has no room.
-    NoRoom,
+enum LogFault {
+    /// The reader closes the pipe once the node has started.
+    ReaderClosed,
+    /// The reader never reads, and the pipe is full.
+    ReaderStalled,
+    /// The log is written to a full disk.
+    DiskFull,
 }
 
-fn check(fate: Fate) {
+fn assert_node_survives_log_fault(fault: LogFault) {
     let root = tempfile::tempdir().expect("a temporary directory");
     let mut spec = NodeSpec::new(root.path(), "n1", &[]);
     spec.arguments.push("--log-level=debug".to_owned());
     let mut reader = None;
-    if fate == Fate::NoRoom {
+    if fault == LogFault::DiskFull {
         spec.log = PathBuf::from("/dev/full");
     } else {
         assert!(Command::new("mkfifo").arg(&spec.log).status().expect("mkfifo runs").success());
-        // For writing as well, or opening waits for a writer.
+        // Open for writing too, because a read-only open would block until there is a writer.
         let mut pipe = File::options().read(true).write(true).open(&spec.log).expect("a pipe");
-        if fate == Fate::ReaderStandsStill {
-            pipe.write_all(&[b'x'; PIPE_BYTES]).expect("so many bytes fit");
+        if fault == LogFault::ReaderStalled {
+            pipe.write_all(&[b'x'; PIPE_BYTES]).expect("the pipe must have this capacity");
         }
         reader = Some(pipe);
     }
     let mut node = NodeProcess::new(spec);
     node.start();
-    let _reader = reader.filter(|_| fate == Fate::ReaderStandsStill);
-    // A failed test shows the end of the log, for which it would wait.
+    let _reader = reader.filter(|_| fault == LogFault::ReaderStalled);
+    // Point the harness at a log file that does not exist. If the test fails, the harness reads the
+    // log to print it, and reading the pipe would block.
     node.spec.log = root.path().join("none");
     node.wait_ready();
-    node.put("/kv/k", "v").expect(200);
-    assert!(node.terminate().success(), "{fate:?}");
+    node.put("/kv/k", "v").expect_status(200);
+    assert!(node.terminate().success(), "{fault:?}");
 }
 
 #[test]
-fn a_node_outlives_the_reader_of_its_log() {
-    check(Fate::ReaderGone);
+fn node_survives_closed_log_pipe() {
+    assert_node_survives_log_fault(LogFault::ReaderClosed);
 }
 
 #[test]
-fn a_reader_that_stands_still_stops_no_node() {
-    check(Fate::ReaderStandsStill);
+fn node_survives_stalled_log_reader() {
+    assert_node_survives_log_fault(LogFault::ReaderStalled);
 }
 
 #[test]
-fn a_log_without_room_stops_no_node() {
-    check(Fate::NoRoom);
+fn node_survives_full_log_disk() {
+    assert_node_survives_log_fault(LogFault::DiskFull);
 }

@@ -1,8 +1,8 @@
-//! Black-box tests of the interfaces: real `coterie serve` processes, driven over HTTP and gRPC.
+//! Black-box tests that drive real `coterie serve` processes over their client interfaces.
 //!
-//! Each test starts its own nodes on free loopback ports with data in a temporary directory, and
-//! waits for conditions, never for a fixed time. When one fails, the tails of its nodes' logs are
-//! printed.
+//! Each test starts its own nodes on free loopback ports, with data in a temporary directory. Tests
+//! wait for conditions and never sleep for a fixed time. When a test fails, the end of each node's
+//! log is printed.
 
 mod access;
 mod attacks;
@@ -11,10 +11,12 @@ mod backups;
 mod batches;
 mod certify;
 mod connections;
+mod crdts;
 mod draining;
 mod encryption;
 mod engines;
-mod enrolment;
+mod enrollment;
+mod error_messages;
 mod expiry;
 mod failures;
 mod growth;
@@ -32,7 +34,6 @@ mod listing;
 mod logs;
 mod membership;
 mod memory;
-mod mergeable;
 mod monitoring;
 mod overload;
 mod overview;
@@ -41,11 +42,11 @@ mod pipeline;
 mod recovery;
 mod redis;
 mod repair;
-mod returning;
+mod restart_auth;
 mod settings;
 mod siblings;
 mod strong;
 mod tls;
 mod traces;
 mod upgrade;
-mod wire;
+mod wiretap;

@@ -1,6 +1,6 @@
-//! A node stays below `--memory` while it takes and serves more data than that.
+//! Tests that a node stays below `--memory` while it stores and serves more data than that.
 //!
-//! Decision 0034 names the loads under which it does not.
+//! Decision 0034 lists the workloads for which this does not hold.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
@@ -9,160 +9,185 @@ use std::time::Duration;
 use bytes::Bytes;
 use coterie::client::{ClientError, Keyspace};
 use coterie::proto::v1;
-use coterie::proto::v1::step::Action;
+use coterie::proto::v1::operation::Action;
 use futures_util::future::join_all;
 use tonic::Code;
 
-use crate::harness::{Cluster, NodeProcess, PATIENCE, coterie};
+use crate::harness::{Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli};
 
-/// With the least that a node may be given, 256 MiB, sled comes too near the limit for a test.
+/// The node's `--memory` limit in these tests, in MiB. At the smallest allowed limit of 256 MiB,
+/// the sled engine comes too close to the limit for a reliable test.
 const MEMORY_MIB: u64 = 384;
 
-/// How long the node may refuse one request for having too much to do.
-const REFUSED_TIME_MAX: Duration = Duration::from_secs(300);
+/// How long one request is retried while the node rejects it as overloaded.
+const MAX_RETRY_TIME: Duration = Duration::from_secs(300);
 
-const RETRY_AFTER: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// Each caller has one request under way. They share so many connections.
+/// The number of client connections that a workload's concurrent callers share. Each caller has one
+/// request in flight.
 const CLIENTS: usize = 4;
 
+/// The size and concurrency of a load under which a node's memory use is measured.
 #[derive(Clone, Copy, Debug)]
-struct Load {
+struct Workload {
     value_bytes: usize,
     rows: usize,
     callers: usize,
     mode: &'static str,
 }
 
-/// Many small rows, whose overhead is greatest, and large ones that many callers want at once.
-const LOADS: [Load; 4] = [
-    Load { value_bytes: 100, rows: 200_000, callers: 256, mode: "quorum" },
-    Load { value_bytes: 16 << 10, rows: 26_000, callers: 64, mode: "quorum" },
-    Load { value_bytes: 512 << 10, rows: 900, callers: 300, mode: "quorum" },
-    Load { value_bytes: 512 << 10, rows: 900, callers: 300, mode: "strong" },
+/// The workloads under which memory use is measured. One writes many small rows, which have the
+/// highest overhead per byte. The others write large rows with high concurrency.
+const WORKLOADS: [Workload; 4] = [
+    Workload { value_bytes: 100, rows: 200_000, callers: 256, mode: "quorum" },
+    Workload { value_bytes: 16 << 10, rows: 26_000, callers: 64, mode: "quorum" },
+    Workload { value_bytes: 512 << 10, rows: 900, callers: 300, mode: "quorum" },
+    Workload { value_bytes: 512 << 10, rows: 900, callers: 300, mode: "strong" },
 ];
 
 const KEYSPACE: &str = "much";
 
 #[test]
-#[ignore = "takes long; .ci/run names it"]
-fn a_node_with_sled_stays_below_its_memory() {
-    stays_below("sled", &LOADS);
+#[ignore = "slow; run explicitly by .ci/run"]
+fn sled_node_stays_below_memory_limit() {
+    assert_peak_memory_stays_below_limit("sled", &WORKLOADS);
 }
 
 #[test]
-#[ignore = "takes long; .ci/run names it"]
-fn a_node_with_fjall_stays_below_its_memory() {
-    stays_below("fjall", &LOADS);
+#[ignore = "slow; run explicitly by .ci/run"]
+fn lsm_node_stays_below_memory_limit() {
+    assert_peak_memory_stays_below_limit("lsm", &WORKLOADS);
 }
 
-/// Each watcher used to get its line, of six bytes for each byte of this value, whatever it took.
+/// Regression test: when many watchers stop reading, the node must end some of their watches
+/// instead of exceeding its memory limit. It used to buffer an event for every watcher regardless
+/// of memory. The value in this test grows sixfold when it is encoded as JSON.
 #[test]
-fn watchers_that_do_not_read_are_ended_before_they_fill_the_memory() {
+fn stalled_watchers_are_terminated_before_memory_limit() {
     const WATCHERS: usize = 80;
-    let cluster = start("sled", "strong");
+    let cluster = start_node_with_keyspace("sled", "strong");
     let node = &cluster.nodes[0];
     let watch = |_| {
         let mut socket = TcpStream::connect(node.spec.client_address).expect("the node listens");
-        socket.set_read_timeout(Some(PATIENCE)).expect("a socket");
-        socket.write_all(b"GET /v1/much/k?watch=true HTTP/1.0\r\n\r\n").expect("it is sent");
-        let mut answer = BufReader::new(socket);
-        let mut lines = (&mut answer).lines().map(|line| line.expect("a line"));
-        assert!(lines.any(|line| line.contains("created")), "the watch has not begun");
-        answer
+        socket.set_read_timeout(Some(WAIT_TIMEOUT)).expect("a socket");
+        socket
+            .write_all(b"GET /v1/much/k?watch=true HTTP/1.0\r\n\r\n")
+            .expect("failed to send the request");
+        let mut response = BufReader::new(socket);
+        let mut lines = (&mut response).lines().map(|line| line.expect("a line"));
+        assert!(lines.any(|line| line.contains("created")), "the watch was not created");
+        response
     };
     let mut watchers: Vec<_> = (0..WATCHERS).map(watch).collect();
-    // The answer to the write may find no room either.
-    node.http("PUT", "/v1/much/k", &[("content-type", "application/octet-stream")], &[1; 1 << 20]);
-    let beginning = |watcher: &mut BufReader<TcpStream>| {
+    // Ignore the status, because the response to the write may also exceed the memory budget.
+    node.http_request(
+        "PUT",
+        "/v1/much/k",
+        &[("content-type", "application/octet-stream")],
+        &[1; 1 << 20],
+    );
+    // Reads a watcher's stream, skipping progress messages, and returns whether the next message
+    // ends the watch.
+    let was_terminated = |watcher: &mut BufReader<TcpStream>| {
         loop {
             let mut text = [0; 12];
-            watcher.read_exact(&mut text).expect("the next line begins");
+            watcher.read_exact(&mut text).expect("the start of the next line");
             match &text[9..] {
-                b"pro" => watcher.skip_until(b'\n').expect("a line of progress"),
+                b"pro" => watcher.skip_until(b'\n').expect("a progress line"),
                 kind => return kind == b"end",
             };
         }
     };
-    let ended = watchers.iter_mut().map(beginning).filter(|has_ended| *has_ended).count();
-    assert!((1..WATCHERS).contains(&ended), "{ended} watches have ended");
-    assert!(peak_mib(node) < MEMORY_MIB, "the node took {} MiB", peak_mib(node));
+    let ended = watchers.iter_mut().map(was_terminated).filter(|has_ended| *has_ended).count();
+    assert!((1..WATCHERS).contains(&ended), "{ended} watches were terminated");
+    assert!(peak_memory_mib(node) < MEMORY_MIB, "the node used {} MiB", peak_memory_mib(node));
 }
 
-/// Their answers and rows used to be made all at once, whatever memory that took.
+/// Regression test: many concurrent batch reads and transactions on large values must not exceed
+/// the memory limit. The node used to build the responses and rows of all requests at the same
+/// time, regardless of memory.
 #[test]
-#[ignore = "takes long; .ci/run names it"]
-fn small_requests_for_large_values_stay_below_the_memory() {
+#[ignore = "slow; run explicitly by .ci/run"]
+fn requests_with_large_responses_stay_below_memory_limit() {
     const TAGS: usize = 50;
-    let cluster = start("fjall", "strong");
+    let cluster = start_node_with_keyspace("lsm", "strong");
     let node = &cluster.nodes[0];
     let keyspace = || KEYSPACE.to_owned();
     let keys = |tag: usize| (0..10).map(move |row| format!("{{{}}}{row}", tag % TAGS));
-    let grpc = node.grpc();
+    let grpc = node.grpc_clients();
     let value = Bytes::from(vec![7; 1_000_000]);
-    grpc.wait(async {
-        let client = connect(node);
+    grpc.block_on(async {
+        let client = connect_to_keyspace(node);
         for key in (0..TAGS).flat_map(keys) {
-            until_taken(async || client.put(&key, value.clone()).await).await;
+            retry_until_accepted(async || client.put(&key, value.clone()).await).await;
         }
     });
     let transaction = async |tag, action: Action| {
-        let step = |key| v1::Step { key, action: Some(action.clone()) };
+        let step = |key| v1::Operation { key, action: Some(action.clone()) };
         let keyspace = keyspace();
-        let steps = keys(tag).map(step).collect();
-        grpc.kv().transact(v1::TransactRequest { keyspace, steps, session: None }).await.map(drop)
+        let operations = keys(tag).map(step).collect();
+        grpc.kv()
+            .transact(v1::TransactRequest { keyspace, operations, session: None })
+            .await
+            .map(drop)
     };
     let batch = async |tag| {
         let keyspace = keyspace();
         let keys = keys(tag).collect();
-        let asked = v1::BatchGetRequest { keyspace, keys, ..Default::default() };
-        grpc.kv().batch_get(asked).await.map(drop)
+        let request = v1::BatchGetRequest { keyspace, keys, ..Default::default() };
+        grpc.kv().batch_get(request).await.map(drop)
     };
-    println!("puts: {} MiB", peak_mib(node));
-    let mut outcomes = grpc.wait(join_all((0..200).map(batch)));
-    println!("batches: {} MiB", peak_mib(node));
+    println!("puts: {} MiB", peak_memory_mib(node));
+    let mut results = grpc.block_on(join_all((0..200).map(batch)));
+    println!("batches: {} MiB", peak_memory_mib(node));
     for action in [Action::Read(true), Action::Append(Bytes::from("x"))] {
-        outcomes.extend(grpc.wait(join_all((0..50).map(|tag| transaction(tag, action.clone())))));
-        println!("{action:?}: {} MiB", peak_mib(node));
+        results
+            .extend(grpc.block_on(join_all((0..50).map(|tag| transaction(tag, action.clone())))));
+        println!("{action:?}: {} MiB", peak_memory_mib(node));
     }
-    for refusal in outcomes.into_iter().filter_map(Result::err) {
-        // This client takes no answer above 4 MiB.
-        let is_too_large = refusal.code() == Code::OutOfRange;
-        assert!(is_too_large || refusal.message().contains("overloaded"), "{refusal}");
+    for error in results.into_iter().filter_map(Result::err) {
+        // The test's gRPC client rejects responses larger than 4 MiB with `OutOfRange`. That is not
+        // a server error, so accept it.
+        let is_too_large = error.code() == Code::OutOfRange;
+        assert!(is_too_large || error.message().contains("overloaded"), "{error}");
     }
-    assert!(peak_mib(node) < MEMORY_MIB, "the node took {} MiB", peak_mib(node));
+    assert!(peak_memory_mib(node) < MEMORY_MIB, "the node used {} MiB", peak_memory_mib(node));
 }
 
-/// One node with a keyspace of a mode.
-fn start(engine: &str, mode: &str) -> Cluster {
+/// Starts a single node and creates a keyspace with the given mode.
+fn start_node_with_keyspace(engine: &str, mode: &str) -> Cluster {
     let memory = format!("--memory={MEMORY_MIB}MiB");
     let settings = ["--replication-factor=1", "--request-timeout=60s", &memory, "--engine", engine];
     let cluster = Cluster::start_with(1, &settings);
-    assert_eq!(coterie(&cluster.nodes[0], &["keyspace", "create", KEYSPACE, "--mode", mode]).0, 0);
+    assert_eq!(
+        run_coterie_cli(&cluster.nodes[0], &["keyspace", "create", KEYSPACE, "--mode", mode]).0,
+        0
+    );
     cluster
 }
 
-fn connect(node: &NodeProcess) -> Keyspace {
+fn connect_to_keyspace(node: &NodeProcess) -> Keyspace {
     let nodes = [node.spec.client_address.to_string()];
     let client = coterie::Client::builder().nodes(nodes).timeout(Duration::from_secs(60));
     client.connect().expect("a client").keyspace(KEYSPACE)
 }
 
-fn stays_below(engine: &str, loads: &[Load]) {
+fn assert_peak_memory_stays_below_limit(engine: &str, loads: &[Workload]) {
     let peaks = loads.iter().map(|&load| {
-        let cluster = start(engine, load.mode);
+        let cluster = start_node_with_keyspace(engine, load.mode);
         let node = &cluster.nodes[0];
-        node.grpc().wait(put_and_get(node, load));
-        let peak = peak_mib(node);
+        node.grpc_clients().block_on(write_then_read_all_rows(node, load));
+        let peak = peak_memory_mib(node);
         println!("{engine}, {load:?}: {peak} MiB");
         peak
     });
     let peaks: Vec<u64> = peaks.collect();
-    assert!(peaks.iter().all(|peak| *peak < MEMORY_MIB), "{engine} took {peaks:?} MiB");
+    assert!(peaks.iter().all(|peak| *peak < MEMORY_MIB), "{engine} used {peaks:?} MiB");
 }
 
-async fn put_and_get(node: &NodeProcess, load: Load) {
-    let clients: [Keyspace; CLIENTS] = std::array::from_fn(|_| connect(node));
+async fn write_then_read_all_rows(node: &NodeProcess, load: Workload) {
+    let clients: [Keyspace; CLIENTS] = std::array::from_fn(|_| connect_to_keyspace(node));
     let value = Bytes::from(vec![7; load.value_bytes]);
     for reads in [false, true] {
         let clients = &clients;
@@ -171,10 +196,10 @@ async fn put_and_get(node: &NodeProcess, load: Load) {
             let keyspace = &clients[caller % CLIENTS];
             for key in (caller..load.rows).step_by(load.callers).map(|row| row.to_string()) {
                 if reads {
-                    let found = until_taken(async || keyspace.get(&key).await).await;
+                    let found = retry_until_accepted(async || keyspace.get(&key).await).await;
                     assert!(found.is_some(), "{key} is missing");
                 } else {
-                    until_taken(async || keyspace.put(&key, value.clone()).await).await;
+                    retry_until_accepted(async || keyspace.put(&key, value.clone()).await).await;
                 }
             }
         }))
@@ -182,22 +207,24 @@ async fn put_and_get(node: &NodeProcess, load: Load) {
     }
 }
 
-/// A node keeps to its memory by refusing requests. They are sent again.
-#[allow(clippy::disallowed_methods, reason = "real processes live by the real clock")]
-async fn until_taken<T>(call: impl AsyncFn() -> Result<T, ClientError>) -> T {
-    let began = tokio::time::Instant::now();
+/// Retries `call` until it succeeds. A node enforces its memory limit by rejecting requests.
+#[allow(clippy::disallowed_methods, reason = "real processes use the real clock")]
+async fn retry_until_accepted<T>(call: impl AsyncFn() -> Result<T, ClientError>) -> T {
+    let started = tokio::time::Instant::now();
     loop {
         match call().await {
-            Ok(done) => return done,
-            Err(error) => assert!(began.elapsed() < REFUSED_TIME_MAX, "{error}"),
+            Ok(value) => return value,
+            Err(error) => assert!(started.elapsed() < MAX_RETRY_TIME, "{error}"),
         }
-        tokio::time::sleep(RETRY_AFTER).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
-/// The most memory that the node has had resident.
-fn peak_mib(node: &NodeProcess) -> u64 {
-    let status = std::fs::read_to_string(format!("/proc/{}/status", node.pid())).expect("it runs");
-    let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).expect("Linux tells it");
+/// Returns the node's peak resident set size.
+fn peak_memory_mib(node: &NodeProcess) -> u64 {
+    let status = std::fs::read_to_string(format!("/proc/{}/status", node.pid()))
+        .expect("the node must be running");
+    let line =
+        status.lines().find_map(|line| line.strip_prefix("VmHWM:")).expect("Linux reports VmHWM");
     line.trim_end_matches("kB").trim().parse::<u64>().expect("a number") / 1024
 }

@@ -1,4 +1,5 @@
-//! Alert rules, dashboard and documentation, held against the metrics that a node serves.
+//! Checks the alert rules, the dashboard and the documentation against the metrics that a node
+//! exports.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -7,85 +8,91 @@ use std::path::Path;
 use coterie::telemetry::Metrics;
 use coterie::types::PartitionId;
 
-use crate::harness::{Cluster, NodeProcess, PATIENCE, coterie, wait_until};
+use crate::harness::{Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_until};
 
 const ALERTS: &str = include_str!("../../docker/alerts.yml");
 const DASHBOARD: &str = include_str!("../../docker/grafana/dashboards/coterie.json");
-const OPERATIONS: &str = include_str!("../../docs/operations.md");
+const RUNBOOKS: &str = include_str!("../../docs/how-to/runbooks.md");
 
-/// The names of the metrics in a text.
-fn metrics_in(text: &str) -> BTreeSet<&str> {
-    let words = text.split(|at: char| !at.is_ascii_alphanumeric() && at != '_');
+/// Returns the metric names mentioned in `text`.
+fn metric_names_in(text: &str) -> BTreeSet<&str> {
+    let words =
+        text.split(|character: char| !character.is_ascii_alphanumeric() && character != '_');
     let is_metric = |word: &&str| word.starts_with("coterie_") || word.starts_with("process_");
     words.filter(is_metric).filter(|word| !word.ends_with('_')).collect()
 }
 
-/// The names under which a node declares metrics, and those of the parts of its histograms.
-fn served(node: &NodeProcess) -> BTreeSet<String> {
-    let text = node.get("/metrics").expect(200).text();
+/// Returns the metric names that a node exports, including the series of its histograms.
+fn exported_metrics(node: &NodeProcess) -> BTreeSet<String> {
+    let text = node.get("/metrics").expect_status(200).text();
     let mut names = BTreeSet::new();
     for declared in text.lines().filter_map(|line| line.strip_prefix("# TYPE ")) {
         let (name, kind) = declared.split_once(' ').expect("a name and a type");
-        let ends = if kind == "histogram" { &["", "_bucket", "_sum", "_count"][..] } else { &[""] };
-        names.extend(ends.iter().map(|end| format!("{name}{end}")));
+        let suffixes =
+            if kind == "histogram" { &["", "_bucket", "_sum", "_count"][..] } else { &[""] };
+        names.extend(suffixes.iter().map(|suffix| format!("{name}{suffix}")));
     }
-    // These families are left out until something has happened.
-    let rare = Metrics::default();
-    rare.note_divergence(PartitionId(0), 1);
-    rare.backup_age_seconds.get_or_create(&[("destination", String::new())]).set(1);
-    rare.background_held_back.get_or_create(&[("class", "")]).inc();
-    let text = rare.text();
+    // A node omits some labeled metrics from its output until they have a sample. Record a sample
+    // for each of them in a separate registry, to learn their names.
+    let lazy_metrics = Metrics::default();
+    lazy_metrics.record_divergence(PartitionId(0), 1);
+    lazy_metrics.backup_age_seconds.get_or_create(&[("destination", String::new())]).set(1);
+    lazy_metrics.background_tasks_deferred.get_or_create(&[("class", "")]).inc();
+    let text = lazy_metrics.encode_open_metrics();
     names.extend(text.lines().filter_map(|line| Some(line.split_once('{')?.0.to_owned())));
     names
 }
 
 #[test]
-fn every_metric_that_is_named_is_served() {
+fn every_referenced_metric_is_exported() {
     let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs");
     let mut texts = vec![ALERTS.to_owned(), DASHBOARD.to_owned()];
-    for folder in [docs.join("design"), docs] {
-        let pages = fs::read_dir(folder).expect("a folder").flatten();
+    for dir in [docs.join("internals"), docs.join("how-to"), docs.join("concepts"), docs] {
+        let pages = fs::read_dir(dir).expect("a directory").flatten();
         texts.extend(pages.filter_map(|page| fs::read_to_string(page.path()).ok()));
     }
     let cluster = Cluster::start_with(2, &["--partitions=2"]);
-    let served = served(&cluster.nodes[0]);
-    let named = texts.iter().flat_map(|text| metrics_in(text));
-    let missing: BTreeSet<&str> = named.filter(|name| !served.contains(*name)).collect();
-    assert!(missing.is_empty(), "no node serves {missing:?}");
+    let exported = exported_metrics(&cluster.nodes[0]);
+    let referenced = texts.iter().flat_map(|text| metric_names_in(text));
+    let missing: BTreeSet<&str> = referenced.filter(|name| !exported.contains(*name)).collect();
+    assert!(missing.is_empty(), "metrics are referenced but not exported: {missing:?}");
 }
 
 #[test]
-fn every_alert_has_a_section_and_a_panel() {
+fn every_alert_has_runbook_and_dashboard_panel() {
     let anchor = |title: &str| title.to_lowercase().replace(' ', "-").replace([',', '\''], "");
     let sections: BTreeSet<String> =
-        OPERATIONS.lines().filter_map(|line| line.strip_prefix("## ")).map(anchor).collect();
+        RUNBOOKS.lines().filter_map(|line| line.strip_prefix("## ")).map(anchor).collect();
     let dashboard: serde_json::Value = serde_json::from_str(DASHBOARD).expect("JSON");
     let panels = dashboard["panels"].as_array().expect("panels").iter();
     let queries: String = panels.map(|panel| panel["targets"].to_string()).collect();
     let alerts: Vec<&str> = ALERTS.split("- alert: ").skip(1).collect();
     assert!(!alerts.is_empty());
     for alert in alerts {
-        let link = alert.split_once("runbook_url: docs/operations.md#").map(|(_, rest)| rest);
+        let link = alert.split_once("runbook_url: docs/how-to/runbooks.md#").map(|(_, rest)| rest);
         let section = link.and_then(|rest| rest.lines().next()).unwrap_or_default();
         assert!(sections.contains(section), "no section {section:?} for {alert}");
-        assert!(metrics_in(alert).is_subset(&metrics_in(&queries)), "no panel for {alert}");
+        assert!(
+            metric_names_in(alert).is_subset(&metric_names_in(&queries)),
+            "no panel for {alert}"
+        );
     }
 }
 
 #[test]
-fn a_keyspace_has_a_label_until_it_is_dropped() {
+fn metric_label_is_removed_when_keyspace_is_dropped() {
     let cluster = Cluster::start_with(1, &["--partitions=2"]);
     let node = &cluster.nodes[0];
-    assert_eq!(coterie(node, &["keyspace", "create", "carts"]).0, 0);
-    wait_until("a write is counted under its keyspace", PATIENCE, || {
-        node.put("/v1/carts/k", "v").expect(200);
+    assert_eq!(run_coterie_cli(node, &["keyspace", "create", "carts"]).0, 0);
+    wait_until("a write is counted under its keyspace", WAIT_TIMEOUT, || {
+        node.put("/v1/carts/k", "v").expect_status(200);
         let text = node.get("/metrics").text();
         let is_counted = text.contains(r#"{keyspace="carts",operation="put",result="ok"}"#);
         if is_counted { Ok(()) } else { Err(text) }
     });
     assert!(!node.get("/metrics").text().contains("coterie_wal_sync_seconds_count 0"));
-    assert_eq!(coterie(node, &["keyspace", "drop", "carts", "--yes"]).0, 0);
-    wait_until("the label is gone", PATIENCE, || {
+    assert_eq!(run_coterie_cli(node, &["keyspace", "drop", "carts", "--yes"]).0, 0);
+    wait_until("the label is removed", WAIT_TIMEOUT, || {
         node.get("/v1/carts/k");
         let text = node.get("/metrics").text();
         let is_other = text.contains(r#"{keyspace="other",operation="get",result="unknown_"#);

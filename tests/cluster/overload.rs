@@ -1,30 +1,38 @@
-//! Nodes that have too much to do: who is refused, and what those are told.
+//! Tests of overload protection and rate limits: which requests are rejected, and with what
+//! response.
 
 use std::thread::{self, Scope, ScopedJoinHandle};
 use std::time::Duration;
 
 use tonic::Code;
 
-use crate::grpc::get_of;
-use crate::harness::{Cluster, HttpReply, NodeProcess, PATIENCE, coterie, wait_for, wait_until};
+use crate::grpc::get_request;
+use crate::harness::{
+    Cluster, HttpReply, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_for, wait_until,
+};
 
-/// Counted from the first such delete on.
-const REFUSED_DELETES: &str = r#"{keyspace="default",operation="delete",result="overloaded"}"#;
+/// The labels of the metric series that counts deletes rejected because of overload. The series
+/// appears in `/metrics` only after the first such rejection.
+const REJECTED_DELETE_LABELS: &str =
+    r#"{keyspace="default",operation="delete",result="overloaded"}"#;
 
-/// Two nodes of which one stands still, so that a write to both keeps the other one busy.
-fn busy_cluster() -> Cluster {
-    let cluster = Cluster::start_with(2, &["--requests-in-flight-max", "1"]);
+/// Starts two nodes and pauses the second. Each node allows one request in flight. If a write needs
+/// both nodes, it stays in flight on the first node, and that node rejects all other requests.
+fn cluster_with_one_request_slot() -> Cluster {
+    let cluster = Cluster::start_with(2, &["--max-requests-in-flight", "1"]);
     cluster.nodes[1].pause();
     cluster
 }
 
-/// A write that keeps the node busy, once it does.
-fn busied<'scope>(
+/// Starts a write that stays in flight on `node` and uses up its request limit, and waits until the
+/// node rejects other requests. Returns the thread that runs the write.
+fn occupy_only_request_slot<'scope>(
     scope: &'scope Scope<'scope, '_>,
     node: &'scope NodeProcess,
 ) -> ScopedJoinHandle<'scope, HttpReply> {
-    // The first writes may be refused themselves, for the reads that ask whether it is busy yet.
-    let writing = scope.spawn(|| {
+    // The loop below polls the node with reads. One of those reads may hold the node's only request
+    // slot and cause this write to be rejected, so retry the write.
+    let writer = scope.spawn(|| {
         loop {
             let reply = node.put("/kv/k?w=2&timeout=8s", "v");
             if reply.status != 429 {
@@ -32,111 +40,120 @@ fn busied<'scope>(
             }
         }
     });
-    wait_until("the node is busy", PATIENCE, || {
-        let refused = node.get("/kv/other?r=1");
-        if refused.status == 429 { Ok(()) } else { Err(refused.status) }
+    wait_until("the node is busy", WAIT_TIMEOUT, || {
+        let rejected = node.get("/kv/other?r=1");
+        if rejected.status == 429 { Ok(()) } else { Err(rejected.status) }
     });
-    writing
+    writer
 }
 
 #[test]
-fn whoever_is_refused_is_told_when_to_come_again() {
-    let cluster = busy_cluster();
+fn overload_rejection_includes_retry_delay() {
+    let cluster = cluster_with_one_request_slot();
     let node = &cluster.nodes[0];
     thread::scope(|scope| {
-        let writing = busied(scope, node);
-        let refused = node.get("/kv/other?r=1").expect(429);
-        assert_eq!(refused.header("retry-after"), "1");
-        assert_eq!(refused.header("retry-after-ms"), "50");
-        assert_eq!(refused.json()["error"], "overloaded: requests_in_flight_max is 1");
-        let grpc = node.grpc();
-        let status = grpc.wait(grpc.kv().get(get_of("other"))).expect_err("busy");
+        let writer = occupy_only_request_slot(scope, node);
+        let rejected = node.get("/kv/other?r=1").expect_status(429);
+        assert_eq!(rejected.header("retry-after"), "1");
+        assert_eq!(rejected.header("retry-after-ms"), "50");
+        assert_eq!(
+            rejected.json()["error"],
+            "node is overloaded: --max-requests-in-flight (1) reached; retry later"
+        );
+        let grpc = node.grpc_clients();
+        let status =
+            grpc.block_on(grpc.kv().get(get_request("other"))).expect_err("the node is overloaded");
         assert_eq!(status.code(), Code::ResourceExhausted);
-        let told = |name| status.metadata().get(name).and_then(|value| value.to_str().ok());
-        assert_eq!(told("retry-after-ms"), Some("50"));
-        assert_eq!(told("grpc-retry-pushback-ms"), Some("50"));
+        let metadata = |name| status.metadata().get(name).and_then(|value| value.to_str().ok());
+        assert_eq!(metadata("retry-after-ms"), Some("50"));
+        assert_eq!(metadata("grpc-retry-pushback-ms"), Some("50"));
         cluster.nodes[1].resume();
-        writing.join().expect("no panic").expect(200);
+        writer.join().expect("no panic").expect_status(200);
     });
 }
 
 #[test]
-fn the_client_comes_again_when_it_was_told_to() {
-    let cluster = busy_cluster();
+fn client_retries_after_overload() {
+    let cluster = cluster_with_one_request_slot();
     let node = &cluster.nodes[0];
     thread::scope(|scope| {
-        let writing = busied(scope, node);
+        let writer = occupy_only_request_slot(scope, node);
         let nodes = [node.spec.client_address.to_string()];
         let client = coterie::Client::builder().nodes(nodes).connect().expect("a client");
         let keyspace = client.keyspace("default");
         let delete = keyspace.delete("other").timeout(Duration::from_secs(20));
-        let waiting = scope.spawn(|| {
+        let deleter = scope.spawn(|| {
             let runtime = tokio::runtime::Runtime::new().expect("a runtime");
             runtime.block_on(delete.send())
         });
-        wait_until("the client was refused", PATIENCE, || {
+        wait_until("the client has been rejected once", WAIT_TIMEOUT, || {
             let metrics = node.get("/metrics").text();
-            if metrics.contains(REFUSED_DELETES) { Ok(()) } else { Err(metrics) }
+            if metrics.contains(REJECTED_DELETE_LABELS) { Ok(()) } else { Err(metrics) }
         });
         cluster.nodes[1].resume();
-        writing.join().expect("no panic").expect(200);
-        waiting.join().expect("no panic").expect("deleted after a rest");
+        writer.join().expect("no panic").expect_status(200);
+        deleter.join().expect("no panic").expect("the delete must succeed after a backoff");
     });
 }
 
 #[test]
-fn a_keyspace_is_kept_to_its_limits_until_they_are_lifted() {
+fn keyspace_is_rate_limited_until_limits_are_removed() {
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];
     for name in ["limited", "free"] {
-        assert_eq!(coterie(node, &["keyspace", "create", name]).0, 0, "{name}");
+        assert_eq!(run_coterie_cli(node, &["keyspace", "create", name]).0, 0, "{name}");
     }
     let alter = |limits: &[&str]| {
-        let (code, out, err) = coterie(node, &[&["keyspace", "alter", "limited"], limits].concat());
+        let (code, out, err) =
+            run_coterie_cli(node, &[&["keyspace", "alter", "limited"], limits].concat());
         assert_eq!(code, 0, "{err}");
         out
     };
     let out = alter(&["--limit-operations", "2", "--limit-bytes", "1MiB"]);
-    assert!(out.contains("at most 2 ops/s and 1MiB/s on each node"), "{out}");
-    let refused = wait_for("the keyspace has used its limit up", PATIENCE, || {
+    assert!(out.contains("limited to 2 ops/s and 1MiB/s per node"), "{out}");
+    let rejected = wait_for("the rate limit is exceeded", WAIT_TIMEOUT, || {
         let reply = node.put("/v1/limited/k", "v");
         if reply.status == 429 { Ok(reply) } else { Err(reply.status) }
     });
-    let error = refused.json()["error"].as_str().expect("an error").to_owned();
-    let named = "keyspace \"limited\" is limited: limit_operations_per_second is 2 on each node; \
-                 got 1 more; try again in ";
-    assert!(error.starts_with(named), "{error}");
-    assert_eq!(refused.json()["code"], "rate_limited");
-    assert_eq!(refused.json()["outcome"], "not-attempted");
-    assert_eq!(refused.header("retry-after"), "1");
-    let ms: u64 = refused.header("retry-after-ms").parse().expect("milliseconds");
+    let error = rejected.json()["error"].as_str().expect("an error").to_owned();
+    let expected_prefix = "rate limit exceeded for keyspace \"limited\": limit_operations_per_second is 2 per \
+         node, and the request needs 1 more; retry in";
+    assert!(error.starts_with(expected_prefix), "{error}");
+    assert_eq!(rejected.json()["code"], "rate_limited");
+    assert_eq!(rejected.json()["outcome"], "not-attempted");
+    assert_eq!(rejected.header("retry-after"), "1");
+    let ms: u64 = rejected.header("retry-after-ms").parse().expect("milliseconds");
     assert!((1..=500).contains(&ms), "{ms}");
     for _ in 0..20 {
-        node.put("/v1/free/k", "v").expect(200);
+        node.put("/v1/free/k", "v").expect_status(200);
     }
-    // The command line's client waits as it is told, or says so.
-    wait_until("there is something left again", PATIENCE, || {
-        let (code, _, err) = coterie(node, &["put", "-k", "limited", "k", "v"]);
+    // A rate-limited CLI write either succeeds after the retry delay or fails with the rate limit
+    // error. Repeat it until it succeeds.
+    wait_until("the rate limit has refilled", WAIT_TIMEOUT, || {
+        let (code, _, err) = run_coterie_cli(node, &["put", "-k", "limited", "k", "v"]);
         if code == 0 { Ok(()) } else { Err(err) }
     });
     let out = alter(&["--limit-operations", "0", "--limit-bytes", "0"]);
-    assert!(!out.contains("at most"), "{out}");
+    assert!(!out.contains("limited to"), "{out}");
     for _ in 0..20 {
-        node.put("/v1/limited/k", "v").expect(200);
+        node.put("/v1/limited/k", "v").expect_status(200);
     }
 }
 
 #[test]
-fn bytes_that_were_read_count_too() {
+fn bytes_returned_by_reads_count_toward_rate_limit() {
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];
-    let created = coterie(node, &["keyspace", "create", "k", "--limit-bytes", "100000"]);
+    let created = run_coterie_cli(node, &["keyspace", "create", "k", "--limit-bytes", "100000"]);
     assert_eq!(created.0, 0, "{created:?}");
-    node.put("/v1/k/large", &"x".repeat(50_000)).expect(200);
-    let refused = wait_for("the keyspace has used its limit up", PATIENCE, || {
+    node.put("/v1/k/large", &"x".repeat(50_000)).expect_status(200);
+    let rejected = wait_for("the rate limit is exceeded", WAIT_TIMEOUT, || {
         let reply = node.get("/v1/k/large");
         if reply.status == 429 { Ok(reply) } else { Err(reply.status) }
     });
-    let error = refused.json()["error"].as_str().expect("an error").to_owned();
-    assert!(error.contains("limit_bytes_per_second is 100000 on each node; got 5 more"), "{error}");
+    let error = rejected.json()["error"].as_str().expect("an error").to_owned();
+    assert!(
+        error.contains("limit_bytes_per_second is 100000 per node, and the request needs 5 more"),
+        "{error}"
+    );
 }

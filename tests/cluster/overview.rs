@@ -1,56 +1,60 @@
-//! `coterie status` and `coterie top`: whichever node is asked names the cause of a fault.
+//! Tests of `coterie status` and `coterie top`. Any node must be able to report the cause of a
+//! fault.
 
 use std::process::Command;
 
 use serde_json::{Value, json};
 
-use crate::enrolment::{by_owner, start_secure};
-use crate::harness::{Cluster, NodeProcess, PATIENCE, coterie, wait_for, wait_until};
+use crate::enrollment::{run_with_node_certificate, start_prepared_cluster_securely};
+use crate::harness::{Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_for, wait_until};
 
-/// Waits until `coterie status` ends with this code and has these words; its page.
-fn await_status(node: &NodeProcess, code: i32, words: &[&str]) -> String {
-    wait_for(&format!("status says {words:?}"), PATIENCE, || {
-        let (ended, page, said) = coterie(node, &["status"]);
-        let is_said = ended == code && words.iter().all(|it| page.contains(it));
-        if is_said { Ok(page) } else { Err(format!("{ended}: {page}{said}")) }
+/// Waits until `coterie status` exits with `code` and prints all `fragments`. Returns its output.
+fn wait_for_status(node: &NodeProcess, code: i32, fragments: &[&str]) -> String {
+    wait_for(&format!("status contains {fragments:?}"), WAIT_TIMEOUT, || {
+        let (exit_code, stdout, stderr) = run_coterie_cli(node, &["status"]);
+        let is_match = exit_code == code && fragments.iter().all(|item| stdout.contains(item));
+        if is_match { Ok(stdout) } else { Err(format!("{exit_code}: {stdout}{stderr}")) }
     })
 }
 
-fn figures(node: &NodeProcess) -> Value {
-    let (_, out, said) = coterie(node, &["status", "--output", "json"]);
-    serde_json::from_str(&out).unwrap_or_else(|_| panic!("{out}{said}"))
+fn status_json(node: &NodeProcess) -> Value {
+    let (_, out, stderr) = run_coterie_cli(node, &["status", "--output", "json"]);
+    serde_json::from_str(&out).unwrap_or_else(|_| panic!("{out}{stderr}"))
 }
 
 #[test]
-fn the_first_line_follows_nodes_that_stand_still_and_die() {
+fn status_tracks_paused_and_killed_nodes() {
     let mut cluster = Cluster::start(3);
-    let whole = "\nAll 256 partitions can be read and written at QUORUM.\n";
-    await_status(&cluster.nodes[0], 0, &["All is well: all 3 nodes are up", whole]);
+    let all_available = "\nAll 256 partitions are readable and writable at QUORUM.\n";
+    wait_for_status(&cluster.nodes[0], 0, &["OK: all 3 nodes are up", all_available]);
     cluster.nodes[2].pause();
-    // It is silent at first, and down once its connections have ended.
-    await_status(&cluster.nodes[0], 0, &["WARNING: n3 is ", whole]);
+    // The status may describe the paused node as unresponsive or, once its connections have closed,
+    // as down. Accept either by matching only the start of the warning.
+    wait_for_status(&cluster.nodes[0], 0, &["WARNING: n3 is ", all_available]);
     cluster.nodes[2].kill();
-    let served = "256 without n3: served by the other replicas";
-    await_status(&cluster.nodes[0], 0, &["WARNING: n3 is down", whole, served]);
-    cluster.nodes[0].get("/readyz?quorum=true").expect(200);
+    let degraded = "256 without n3: still available";
+    wait_for_status(&cluster.nodes[0], 0, &["WARNING: n3 is down", all_available, degraded]);
+    cluster.nodes[0].get("/readyz?quorum=true").expect_status(200);
 
     cluster.nodes[1].kill();
-    let lacking = "At QUORUM 0 of 256 partitions can be read, and 0 can be written.";
-    let words = [lacking, "OUTAGE:  n2 and n3 are down", "256 without n2 and n3: not served"];
-    assert!(await_status(&cluster.nodes[0], 4, &words).starts_with("OUTAGE"));
-    let told = figures(&cluster.nodes[0]);
-    assert_eq!(told["findings"][0], json!({ "kind": "down", "nodes": ["n2", "n3"] }));
-    assert_eq!((&told["health"], &told["partitions_writable"]), (&json!("outage"), &json!(0)));
-    // It still serves what needs one replica, so that requests are rightly sent to it.
-    cluster.nodes[0].get("/readyz").expect(200);
-    let not_ready = cluster.nodes[0].get("/readyz?quorum=true").expect(503).json();
-    let reason = "at QUORUM 0 of 256 partitions can be read, and 0 written; missing: n2, n3";
+    let unavailable = "0 of 256 partitions are readable and 0 are writable at QUORUM.";
+    let fragments =
+        [unavailable, "OUTAGE:  n2 and n3 are down", "256 without n2 and n3: unavailable"];
+    assert!(wait_for_status(&cluster.nodes[0], 4, &fragments).starts_with("OUTAGE"));
+    let status = status_json(&cluster.nodes[0]);
+    assert_eq!(status["findings"][0], json!({ "kind": "down", "nodes": ["n2", "n3"] }));
+    assert_eq!((&status["health"], &status["partitions_writable"]), (&json!("outage"), &json!(0)));
+    // Two of three nodes are down, but the survivor can still serve requests that need only one
+    // replica. It must therefore report ready, unless the check asks for a quorum.
+    cluster.nodes[0].get("/readyz").expect_status(200);
+    let not_ready = cluster.nodes[0].get("/readyz?quorum=true").expect_status(503).json();
+    let reason = "0 of 256 partitions are readable and 0 are writable at QUORUM; missing: n2, n3";
     assert_eq!(not_ready["reason"], reason);
     assert!(cluster.nodes[0].get("/metrics").text().contains("partitions_without_quorum 256"));
 }
 
 #[test]
-fn a_sound_node_names_the_slow_disk_the_late_clock_and_the_full_disk_of_others() {
+fn healthy_node_reports_disk_and_clock_faults_of_peers() {
     let mut cluster = Cluster::start_with(4, &["--partitions=8"]);
     let library = cluster.root.path().join("sick.so");
     let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cluster/overview/sick.c");
@@ -58,7 +62,7 @@ fn a_sound_node_names_the_slow_disk_the_late_clock_and_the_full_disk_of_others()
     compiler.args(["-shared", "-fPIC", source, "-o"]).arg(&library);
     assert!(compiler.status().expect("a C compiler named cc").success());
     let faults =
-        [("SICK_SYNC_MS", "150"), ("SICK_LATE_S", "200"), ("COTERIE_DISK_RESERVE_BYTES", "900TiB")];
+        [("SICK_SYNC_MS", "150"), ("SICK_LATE_S", "200"), ("COTERIE_DISK_RESERVE", "900TiB")];
     for (node, (name, value)) in cluster.nodes[1..].iter_mut().zip(faults) {
         node.kill();
         node.spec.environment.push(("LD_PRELOAD".to_owned(), library.display().to_string()));
@@ -66,105 +70,112 @@ fn a_sound_node_names_the_slow_disk_the_late_clock_and_the_full_disk_of_others()
         node.start();
     }
     let causes = [("disk_slow", "n2"), ("clock", "n3"), ("disk_full", "n4")];
-    wait_until("all causes are named", PATIENCE, || {
-        // A disk shows its pace only when it is written to.
+    wait_until("all faults are reported", WAIT_TIMEOUT, || {
+        // A node measures its disk latency only when it writes, so send some writes to expose the
+        // slow disk.
         for key in 0..4 {
             cluster.nodes[0].put(&format!("/kv/{key}?level=one"), "v");
         }
-        let findings = figures(&cluster.nodes[0])["findings"].take();
-        let is_named = |(kind, node): &(&str, &str)| {
+        let findings = status_json(&cluster.nodes[0])["findings"].take();
+        let is_reported = |(kind, node): &(&str, &str)| {
             let finding = json!({ "kind": kind, "nodes": [node] });
             findings.as_array().is_some_and(|all| all.contains(&finding))
         };
-        if causes.iter().all(is_named) { Ok(()) } else { Err(findings) }
+        if causes.iter().all(is_reported) { Ok(()) } else { Err(findings) }
     });
 }
 
 #[test]
-fn full_disks_that_leave_no_write_quorum_are_an_outage() {
+fn status_reports_outage_when_full_disks_prevent_write_quorum() {
     let cluster = Cluster::start_with(3, &["--partitions=8"]);
     for node in &cluster.nodes[1..] {
         let reserve = u64::MAX.to_string();
-        assert_eq!(coterie(node, &["config", "set", "disk-reserve-bytes", &reserve]).0, 0);
+        assert_eq!(run_coterie_cli(node, &["config", "set", "disk-reserve", &reserve]).0, 0);
     }
-    let words = ["OUTAGE:  the disk of n2 is full", "8 without n2 and n3: not writable"];
-    await_status(&cluster.nodes[0], 4, &words);
+    let fragments = ["OUTAGE:  the disk of n2 is full", "8 without n2 and n3: not writable"];
+    wait_for_status(&cluster.nodes[0], 4, &fragments);
 }
 
 #[test]
-fn hot_keys_are_named_only_to_those_who_may_read_them() {
-    let cluster = start_secure(Cluster::prepare(1, &["--partitions=4"]));
+fn viewing_hot_keys_requires_read_permission() {
+    let cluster = start_prepared_cluster_securely(Cluster::prepare(1, &["--partitions=4"]));
     let node = &cluster.nodes[0];
-    let run = |command: &str| by_owner(node, node, &command.split(' ').collect::<Vec<_>>()).1;
+    let run = |command: &str| {
+        run_with_node_certificate(node, node, &command.split(' ').collect::<Vec<_>>()).1
+    };
     run("user create watcher --role observer");
     let token = cluster.root.path().join("token").display().to_string();
     std::fs::write(&token, run("token create watcher")).expect("a file");
     let ca = node.spec.data_dir.join("keys/ca.pem").display().to_string();
-    wait_until("the owner sees a hot key, and the observer does not", PATIENCE, || {
+    wait_until("the owner sees a hot key, and the observer does not", WAIT_TIMEOUT, || {
         run("bench -k default --keys 1 --op get --operations 500 --warmup 0s -c 4");
         let before = run("status --verbose");
-        let observed = coterie(node, &["--ca", &ca, "--token-file", &token, "status", "-v"]).1;
-        assert!(observed.contains("In the background") && !observed.contains("Hot keys"));
-        let is_hot = [before, run("status --verbose")].iter().all(|it| it.contains("Hot keys"));
+        let observed =
+            run_coterie_cli(node, &["--ca", &ca, "--token-file", &token, "status", "-v"]).1;
+        assert!(observed.contains("Background work") && !observed.contains("Hot keys"));
+        let is_hot = [before, run("status --verbose")].iter().all(|item| item.contains("Hot keys"));
         if is_hot { Ok(()) } else { Err(observed) }
     });
 }
 
 #[test]
-fn keys_are_counted_once_by_keyspace_and_top_shows_their_load() {
+fn status_command_counts_each_key_once_and_top_command_shows_load() {
     let cluster = Cluster::start_with(3, &["--partitions=8"]);
     let node = &cluster.nodes[0];
-    for made in [["orders", "--mode", "strong"], ["hits", "--merge", "counter"]] {
-        assert_eq!(coterie(node, &[&["keyspace", "create"], &made[..]].concat()).0, 0);
+    for args in [["orders", "--mode", "strong"], ["hits", "--merge", "counter"]] {
+        assert_eq!(run_coterie_cli(node, &[&["keyspace", "create"], &args[..]].concat()).0, 0);
     }
     for key in 10..30 {
-        node.put(&format!("/kv/{key}?level=all"), "12345678").expect(200);
-        node.put(&format!("/v1/orders/{key}"), "123").expect(200);
-        node.http("POST", &format!("/v1/hits/{key}?op=increment&level=all"), &[], b"").expect(200);
+        node.put(&format!("/kv/{key}?level=all"), "12345678").expect_status(200);
+        node.put(&format!("/v1/orders/{key}"), "123").expect_status(200);
+        node.http_request("POST", &format!("/v1/hits/{key}?op=increment&level=all"), &[], b"")
+            .expect_status(200);
     }
     for deleted in ["/kv/10?level=all", "/v1/orders/10", "/v1/orders/11", "/v1/hits/10?level=all"] {
-        node.delete(deleted).expect(200);
+        node.delete(deleted).expect_status(200);
     }
-    wait_until("all keys are counted", PATIENCE, || {
-        let told = figures(&cluster.nodes[1]);
-        let each = |list: &str, field: &str| -> Value {
-            told[list].as_array().into_iter().flatten().map(|it| it[field].clone()).collect()
+    wait_until("all keys are counted", WAIT_TIMEOUT, || {
+        let status = status_json(&cluster.nodes[1]);
+        let column = |list: &str, field: &str| -> Value {
+            status[list].as_array().into_iter().flatten().map(|item| item[field].clone()).collect()
         };
-        let bytes = each("keyspaces", "data_bytes");
-        let seen = json!([each("keyspaces", "keys"), each("nodes", "keys"), bytes[0]]);
-        if seen == json!([[19, 19, 18], [56, 56, 56], 190]) { Ok(()) } else { Err(seen) }
+        let bytes = column("keyspaces", "data_bytes");
+        let counts = json!([column("keyspaces", "keys"), column("nodes", "keys"), bytes[0]]);
+        if counts == json!([[19, 19, 18], [56, 56, 56], 190]) { Ok(()) } else { Err(counts) }
     });
     let metrics = node.get("/metrics").text();
     assert!(metrics.contains("coterie_keyspace_keys{keyspace=\"orders\"} 18\n"), "{metrics}");
 
-    wait_until("top has the busiest keyspace first", PATIENCE, || {
+    wait_until("top lists the busiest keyspace first", WAIT_TIMEOUT, || {
         for _ in 0..10 {
-            node.get("/v1/orders/20").expect(200);
+            node.get("/v1/orders/20").expect_status(200);
         }
-        let (_, picture, said) = coterie(&cluster.nodes[2], &["top", "--count", "1"]);
-        let mut rows = picture.lines().skip_while(|line| !line.starts_with("KEYSPACE"));
+        let (_, screen, stderr) = run_coterie_cli(&cluster.nodes[2], &["top", "--count", "1"]);
+        let mut rows = screen.lines().skip_while(|line| !line.starts_with("KEYSPACE"));
         let cells: Vec<&str> = rows.nth(1).unwrap_or_default().split_whitespace().collect();
         let is_read = matches!(cells[..], ["orders", "strong", reads, "0", ..] if reads != "0");
-        if is_read { Ok(()) } else { Err(picture + &said) }
+        if is_read { Ok(()) } else { Err(screen + &stderr) }
     });
 }
 
 #[test]
-fn a_transfer_shows_its_bytes_its_rate_and_its_time_left() {
-    let slowly = ["--partitions=128", "--transfer-bytes-per-second=128KiB"];
-    let mut cluster = Cluster::prepare(2, &slowly);
+fn transfer_reports_bytes_rate_and_remaining_time() {
+    let throttled = ["--partitions=128", "--transfer-bytes-per-second=128KiB"];
+    let mut cluster = Cluster::prepare(2, &throttled);
     cluster.nodes[0].start();
     cluster.nodes[0].wait_ready();
     for key in 0..512 {
-        cluster.nodes[0].put(&format!("/kv/{key}"), &"v".repeat(4 << 10)).expect(200);
+        cluster.nodes[0].put(&format!("/kv/{key}"), &"v".repeat(4 << 10)).expect_status(200);
     }
     cluster.nodes[1].start();
-    wait_until("the transfer has a pace", PATIENCE, || {
-        let work = figures(&cluster.nodes[0])["work"].take();
-        let transfer = work.as_array().into_iter().flatten().find(|it| it["kind"] == "transfer");
-        let has =
-            |field: &&str| transfer.and_then(|it| it[field].as_u64()).is_some_and(|it| it > 0);
-        let fields = ["bytes", "bytes_per_second", "left_ms"];
-        if fields.iter().all(has) { Ok(()) } else { Err(work) }
+    wait_until("the transfer reports its progress", WAIT_TIMEOUT, || {
+        let tasks = status_json(&cluster.nodes[0])["tasks"].take();
+        let transfer =
+            tasks.as_array().into_iter().flatten().find(|item| item["kind"] == "transfer");
+        let is_positive = |field: &&str| {
+            transfer.and_then(|item| item[field].as_u64()).is_some_and(|item| item > 0)
+        };
+        let fields = ["bytes", "bytes_per_second", "remaining_ms"];
+        if fields.iter().all(is_positive) { Ok(()) } else { Err(tasks) }
     });
 }

@@ -1,17 +1,17 @@
-//! The ring page in a headless Chromium, which is driven by WebDriver (Debian's `chromium` and
-//! `chromium-driver`).
+//! Tests of the web console in headless Chromium, driven through WebDriver. Requires the Debian
+//! packages `chromium` and `chromium-driver`.
 
 use std::process::{Child, Command, Stdio};
 
 use serde_json::{Value, json};
 
-use crate::enrolment::{by_owner, start_secure};
-use crate::harness::{Cluster, PATIENCE, coterie, free_address, wait_for, wait_until};
+use crate::enrollment::{run_with_node_certificate, start_prepared_cluster_securely};
+use crate::harness::{Cluster, WAIT_TIMEOUT, free_address, run_coterie_cli, wait_for, wait_until};
 
-/// A browser with one window.
+/// A browser session with one window.
 struct Browser {
     driver: Child,
-    /// The address of its session.
+    /// The URL of the WebDriver session.
     session: String,
 }
 
@@ -23,55 +23,66 @@ impl Browser {
         let driver = driver.spawn().expect("chromedriver is installed");
         let mut browser = Browser { driver, session: format!("http://{address}/session") };
         let arguments = ["--headless", "--no-sandbox", "--disable-dev-shm-usage"];
-        // The cluster's own authority is unknown to a new browser.
-        let wanted = json!({
+        // Accept invalid certificates, because the browser does not trust the cluster's CA.
+        let capabilities = json!({
             "acceptInsecureCerts": true,
             "goog:chromeOptions": { "args": arguments },
             "goog:loggingPrefs": { "browser": "SEVERE" },
         });
-        let wanted = json!({ "capabilities": { "alwaysMatch": wanted } });
-        let made = wait_for("a browser runs", PATIENCE, || browser.post("", &wanted));
-        browser.session += &format!("/{}", made["sessionId"].as_str().expect("a session"));
-        browser.post("/url", &json!({ "url": url })).expect("the page is loaded");
+        let capabilities = json!({ "capabilities": { "alwaysMatch": capabilities } });
+        let session = wait_for("the browser has started", WAIT_TIMEOUT, || {
+            browser.post_webdriver_command("", &capabilities)
+        });
+        browser.session += &format!("/{}", session["sessionId"].as_str().expect("a session"));
+        browser.post_webdriver_command("/url", &json!({ "url": url })).expect("the page is loaded");
         browser
     }
 
-    fn post(&self, path: &str, body: &Value) -> Result<Value, String> {
-        let answer = ureq::post(format!("{}{path}", self.session)).send(body.to_string());
-        let text = answer.and_then(|mut it| it.body_mut().read_to_string());
+    fn post_webdriver_command(&self, path: &str, body: &Value) -> Result<Value, String> {
+        let response = ureq::post(format!("{}{path}", self.session)).send(body.to_string());
+        let text = response.and_then(|mut response| response.body_mut().read_to_string());
         let text = text.map_err(|error| error.to_string())?;
         Ok(serde_json::from_str::<Value>(&text).expect("JSON")["value"].take())
     }
 
-    fn evaluate(&self, expression: &str) -> Value {
+    fn evaluate_javascript(&self, expression: &str) -> Value {
         let script = json!({ "script": format!("return {expression}"), "args": [] });
-        self.post("/execute/sync", &script).expect("the script runs")
+        self.post_webdriver_command("/execute/sync", &script).expect("the script runs")
     }
 
-    /// Waits until an element is visible and has these words.
+    /// Waits until the element `id` is visible and contains `expected`.
     #[track_caller]
-    fn await_text(&self, id: &str, words: &str) {
+    fn wait_for_text(&self, id: &str, expected: &str) {
         let element = format!("document.getElementById('{id}')");
-        wait_until(&format!("#{id} says {words:?}"), PATIENCE, || {
-            let text =
-                self.evaluate(&format!("{element}.checkVisibility() && {element}.innerText"));
-            if text.as_str().is_some_and(|it| it.contains(words)) { Ok(()) } else { Err(text) }
+        wait_until(&format!("#{id} contains {expected:?}"), WAIT_TIMEOUT, || {
+            let text = self.evaluate_javascript(&format!(
+                "{element}.checkVisibility() && {element}.innerText"
+            ));
+            if text.as_str().is_some_and(|content| content.contains(expected)) {
+                Ok(())
+            } else {
+                Err(text)
+            }
         });
     }
 
-    /// Fills a field in, and sends its form.
-    fn enter(&self, id: &str, text: &str) {
+    /// Fills in a field and submits its form.
+    fn submit_form(&self, id: &str, text: &str) {
         let field = format!("document.getElementById('{id}')");
-        self.evaluate(&format!("({field}.value = {}, {field}.form.requestSubmit())", json!(text)));
+        self.evaluate_javascript(&format!(
+            "({field}.value = {}, {field}.form.requestSubmit())",
+            json!(text)
+        ));
     }
 
-    fn count(&self, selector: &str) -> Value {
-        self.evaluate(&format!("document.querySelectorAll('{selector}').length"))
+    fn count_elements(&self, selector: &str) -> Value {
+        self.evaluate_javascript(&format!("document.querySelectorAll('{selector}').length"))
     }
 
-    /// Fails if the page's script has thrown, or has offended against its own policy.
-    fn check_log(&self) {
-        let log = self.post("/se/log", &json!({ "type": "browser" })).expect("the log");
+    /// Fails if the page threw an exception or violated its content security policy.
+    fn assert_no_script_errors(&self) {
+        let log =
+            self.post_webdriver_command("/se/log", &json!({ "type": "browser" })).expect("the log");
         let mut entries = log.as_array().expect("a list").iter();
         assert!(entries.all(|entry| entry["source"] == "network"), "{log}");
     }
@@ -86,46 +97,53 @@ impl Drop for Browser {
 }
 
 #[test]
-#[ignore = "needs Chromium and its driver"]
-fn the_page_follows_nodes_that_die_while_it_stands_open() {
+#[ignore = "requires Chromium and chromedriver"]
+fn open_console_tracks_node_failures() {
     let mut cluster = Cluster::start_with(3, &["--partitions=16"]);
-    let hostile = "<img src=x>";
-    assert_eq!(coterie(&cluster.nodes[0], &["put", hostile, "12345", "--level", "all"]).0, 0);
+    let xss_key = "<img src=x>";
+    assert_eq!(
+        run_coterie_cli(&cluster.nodes[0], &["put", xss_key, "12345", "--level", "all"]).0,
+        0
+    );
     let browser = Browser::open(&cluster.nodes[0].url("/ui"));
-    browser.await_text("verdict", "All is well: all 3 nodes are up");
-    browser.await_text("keyspaces", "default\tlast write wins\t3\t1\t16 B");
-    assert_eq!(browser.count("#ring [data-node]"), 3);
-    browser.enter("key", hostile);
-    browser.await_text("replicas", "5 B");
-    assert_eq!((browser.count("#replicas tbody tr"), browser.count("img")), (json!(3), json!(0)));
+    browser.wait_for_text("health", "Healthy: all 3 nodes are up");
+    browser.wait_for_text("keyspaces", "default\tlast write wins\t3\t1\t16 B");
+    assert_eq!(browser.count_elements("#ring [data-node]"), 3);
+    browser.submit_form("key", xss_key);
+    browser.wait_for_text("replicas", "5 B");
+    assert_eq!(
+        (browser.count_elements("#replicas tbody tr"), browser.count_elements("img")),
+        (json!(3), json!(0))
+    );
 
-    // A phone shows all of it without scrolling sideways.
+    // The page must fit a phone screen without horizontal scrolling.
     let phone = json!({ "width": 360, "height": 740, "deviceScaleFactor": 1, "mobile": true });
-    let order = json!({ "cmd": "Emulation.setDeviceMetricsOverride", "params": phone });
-    browser.post("/goog/cdp/execute", &order).expect("a small screen");
-    assert_eq!(browser.evaluate("document.documentElement.scrollWidth"), 360);
+    let command = json!({ "cmd": "Emulation.setDeviceMetricsOverride", "params": phone });
+    browser.post_webdriver_command("/goog/cdp/execute", &command).expect("a small screen");
+    assert_eq!(browser.evaluate_javascript("document.documentElement.scrollWidth"), 360);
 
     cluster.nodes[2].kill();
-    browser.await_text("verdict", "Warning: n3 is down");
+    browser.wait_for_text("health", "Warning: n3 is down");
     cluster.nodes[1].kill();
-    browser.await_text("verdict", "Outage: n2 and n3 are down");
-    assert_eq!(browser.count("#ring [data-mark=\"no quorum\"]"), 1);
+    browser.wait_for_text("health", "Outage: n2 and n3 are down");
+    assert_eq!(browser.count_elements("#ring [data-mark=\"no quorum\"]"), 1);
     cluster.nodes[0].kill();
-    browser.await_text("trouble", "n1 does not answer this page");
+    browser.wait_for_text("connection-error", "n1 is not responding");
     cluster.nodes.iter_mut().for_each(|node| node.start());
-    browser.await_text("verdict", "All is well");
-    assert_eq!(browser.count("#trouble[hidden]"), 1);
-    browser.check_log();
+    browser.wait_for_text("health", "Healthy");
+    assert_eq!(browser.count_elements("#connection-error[hidden]"), 1);
+    browser.assert_no_script_errors();
 }
 
 #[test]
-#[ignore = "needs Chromium and its driver"]
-fn the_page_shows_no_more_than_its_user_may_see() {
-    let cluster = start_secure(Cluster::prepare(1, &["--partitions=4"]));
+#[ignore = "requires Chromium and chromedriver"]
+fn console_respects_user_permissions() {
+    let cluster = start_prepared_cluster_securely(Cluster::prepare(1, &["--partitions=4"]));
     let node = &cluster.nodes[0];
     let run = |command: &str| {
-        let (code, out, said) = by_owner(node, node, &command.split(' ').collect::<Vec<_>>());
-        assert_eq!(code, 0, "{said}");
+        let (code, out, stderr) =
+            run_with_node_certificate(node, node, &command.split(' ').collect::<Vec<_>>());
+        assert_eq!(code, 0, "{stderr}");
         out.trim().to_owned()
     };
     run("put k 12345");
@@ -134,20 +152,20 @@ fn the_page_shows_no_more_than_its_user_may_see() {
         run(&format!("token create {role}"))
     });
     let browser = Browser::open(&node.url("/ui").replace("http:", "https:"));
-    browser.await_text("login", "serves only its users");
-    assert_eq!(browser.count("#nodes tr"), 0);
+    browser.wait_for_text("login", "requires authentication");
+    assert_eq!(browser.count_elements("#nodes tr"), 0);
 
-    browser.enter("token", &reader);
-    browser.await_text("login", "right to observe");
-    browser.enter("key", "k");
-    browser.await_text("replicas", "5 B");
-    assert_eq!(browser.count("#nodes tr"), 0);
+    browser.submit_form("token", &reader);
+    browser.wait_for_text("login", "may not observe the cluster");
+    browser.submit_form("key", "k");
+    browser.wait_for_text("replicas", "5 B");
+    assert_eq!(browser.count_elements("#nodes tr"), 0);
 
-    browser.enter("token", &observer);
-    browser.await_text("nodes", "n1");
-    browser.enter("key", "k");
-    browser.await_text("found", "right to read");
-    assert_eq!(browser.count("#replicas tr"), 0);
-    assert_eq!(browser.evaluate("localStorage.length + sessionStorage.length"), 0);
-    browser.check_log();
+    browser.submit_form("token", &observer);
+    browser.wait_for_text("nodes", "n1");
+    browser.submit_form("key", "k");
+    browser.wait_for_text("lookup-result", "may not read");
+    assert_eq!(browser.count_elements("#replicas tr"), 0);
+    assert_eq!(browser.evaluate_javascript("localStorage.length + sessionStorage.length"), 0);
+    browser.assert_no_script_errors();
 }

@@ -1,220 +1,230 @@
-//! Many calls over one stream, as any client of gRPC makes them.
+//! Tests of pipelining many calls over one stream, using a plain gRPC client.
 
 use coterie::proto::v1;
-use coterie::proto::v1::any_request::Request as Asked;
-use coterie::proto::v1::any_response::Response as Told;
-use coterie::proto::v1::pipelined_answer::Answer;
+use coterie::proto::v1::any_request::Request as RequestKind;
+use coterie::proto::v1::any_response::Response as ResponseKind;
+use coterie::proto::v1::pipelined_result::Outcome;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Streaming};
 
-use crate::grpc::{get_of, put_text};
-use crate::harness::{Cluster, Grpc, PATIENCE, coterie, wait_until};
+use crate::grpc::{get_request, put_text_request};
+use crate::harness::{Cluster, GrpcClients, WAIT_TIMEOUT, run_coterie_cli, wait_until};
 
-struct Calls<'g> {
-    grpc: &'g Grpc,
+/// The client side of a raw `Kv/Pipeline` stream.
+struct PipelineStream<'g> {
+    grpc: &'g GrpcClients,
     requests: mpsc::Sender<v1::PipelineRequest>,
     responses: Streaming<v1::PipelineResponse>,
-    /// Answers that came and were not looked at, and whether the node wants the stream to end.
-    answers: Vec<v1::PipelinedAnswer>,
+    /// The results that were received but not yet consumed.
+    results: Vec<v1::PipelinedResult>,
+    /// Whether the node has requested that the client close the stream.
     is_closing: bool,
 }
 
-impl Calls<'_> {
-    fn open(grpc: &Grpc) -> Calls<'_> {
-        let (requests, sent) = mpsc::channel(8);
-        let opened = grpc.wait(grpc.kv().pipeline(ReceiverStream::new(sent)));
+impl PipelineStream<'_> {
+    fn open(grpc: &GrpcClients) -> PipelineStream<'_> {
+        let (requests, receiver) = mpsc::channel(8);
+        let opened = grpc.block_on(grpc.kv().pipeline(ReceiverStream::new(receiver)));
         let responses = opened.expect("a stream").into_inner();
-        Calls { grpc, requests, responses, answers: Vec::new(), is_closing: false }
+        PipelineStream { grpc, requests, responses, results: Vec::new(), is_closing: false }
     }
 
-    /// Sends requests together. They have their places as their numbers.
-    fn send(&self, requests: Vec<Asked>, timeout_ms: u64) {
+    /// Sends `requests` in one pipeline message. Each call's number is its index in `requests`.
+    fn send(&self, requests: Vec<RequestKind>, timeout_ms: u64) {
         let call = |(number, request)| v1::PipelinedCall {
             number,
             timeout_ms,
             request: Some(v1::AnyRequest { request: Some(request) }.into()),
         };
         let calls = (0..).zip(requests).map(call).collect();
-        let message = v1::PipelineRequest { calls, at_once: false };
-        self.grpc.wait(self.requests.send(message)).expect("the stream is open");
+        let message = v1::PipelineRequest { calls, unordered: false };
+        self.grpc.block_on(self.requests.send(message)).expect("the stream is open");
     }
 
-    /// Takes the next message; false at the end.
-    fn receive(&mut self) -> bool {
-        let Some(response) = self.grpc.wait(self.responses.message()).expect("no error") else {
+    /// Receives the next message. Returns `false` at the end of the stream.
+    fn receive_next_message(&mut self) -> bool {
+        let Some(response) = self.grpc.block_on(self.responses.message()).expect("no error") else {
             return false;
         };
         self.is_closing |= response.closing;
-        self.answers.extend(response.answers);
+        self.results.extend(response.results);
         true
     }
 
-    /// The next answers, as they came.
-    fn answers(&mut self, count: usize) -> Vec<v1::PipelinedAnswer> {
-        while self.answers.len() < count {
-            assert!(self.receive(), "the stream ended after {:?}", self.answers);
+    /// Returns the next `count` results in arrival order.
+    fn next_results(&mut self, count: usize) -> Vec<v1::PipelinedResult> {
+        while self.results.len() < count {
+            assert!(self.receive_next_message(), "the stream ended after {:?}", self.results);
         }
-        self.answers.drain(..count).collect()
+        self.results.drain(..count).collect()
     }
 }
 
-fn append(key: &str, value: usize) -> Asked {
+fn append_request(key: &str, value: usize) -> RequestKind {
     let data = Some(v1::append_request::Data::Value(value.to_string()));
     let key = key.to_owned();
     let keyspace = "firm".to_owned();
-    Asked::Append(v1::AppendRequest { key, data, keyspace, ..Default::default() })
+    RequestKind::Append(v1::AppendRequest { key, data, keyspace, ..Default::default() })
 }
 
-fn value_in(answer: &v1::PipelinedAnswer) -> &v1::get_response::Data {
-    let Some(Answer::Response(response)) = &answer.answer else { panic!("{answer:?}") };
-    let Some(Told::Get(read)) = &response.response else { panic!("{answer:?}") };
+fn value_of_get_result(result: &v1::PipelinedResult) -> &v1::get_response::Data {
+    let Some(Outcome::Response(response)) = &result.outcome else { panic!("{result:?}") };
+    let Some(ResponseKind::Get(read)) = &response.response else { panic!("{result:?}") };
     read.data.as_ref().expect("a value")
 }
 
 #[test]
-fn calls_for_one_key_take_effect_in_their_order() {
+fn calls_for_same_key_apply_in_order() {
     let cluster = Cluster::start(3);
     let (code, _, error) =
-        coterie(&cluster.nodes[0], &["keyspace", "create", "firm", "--mode", "strong"]);
+        run_coterie_cli(&cluster.nodes[0], &["keyspace", "create", "firm", "--mode", "strong"]);
     assert_eq!(code, 0, "{error}");
-    let grpc = cluster.nodes[1].grpc();
-    let mut calls = Calls::open(&grpc);
+    let grpc = cluster.nodes[1].grpc_clients();
+    let mut calls = PipelineStream::open(&grpc);
     for round in 1..4 {
-        let mut requests: Vec<Asked> =
-            (0..20).map(|number| append(["a", "b"][number % 2], number)).collect();
-        let read = v1::GetRequest { keyspace: "firm".to_owned(), ..get_of("a") };
-        requests.push(Asked::Get(read));
+        let mut requests: Vec<RequestKind> =
+            (0..20).map(|number| append_request(["a", "b"][number % 2], number)).collect();
+        let read = v1::GetRequest { keyspace: "firm".to_owned(), ..get_request("a") };
+        requests.push(RequestKind::Get(read));
         calls.send(requests, 0);
-        let answers = calls.answers(21);
-        let read = answers.iter().find(|answer| answer.number == 20).expect("the last call");
+        let results = calls.next_results(21);
+        let read = results.iter().find(|result| result.number == 20).expect("the last call");
         let expected = "024681012141618".repeat(round);
-        assert_eq!(*value_in(read), v1::get_response::Data::Value(expected));
+        assert_eq!(*value_of_get_result(read), v1::get_response::Data::Value(expected));
     }
 }
 
 #[test]
-fn a_slow_call_holds_up_no_other() {
+fn slow_call_does_not_block_other_calls() {
     let cluster = Cluster::start(3);
-    let grpc = cluster.nodes[0].grpc();
-    let mut calls = Calls::open(&grpc);
+    let grpc = cluster.nodes[0].grpc_clients();
+    let mut calls = PipelineStream::open(&grpc);
     cluster.nodes[2].pause();
-    let by_all = v1::PutRequest { w: 3, sloppy: Some(false), ..put_text("slow", "v") };
-    let by_one = v1::PutRequest { w: 1, ..put_text("quick", "v") };
-    calls.send(vec![Asked::Put(by_all), Asked::Put(by_one)], 2000);
-    let numbers: Vec<u64> = calls.answers(2).iter().map(|answer| answer.number).collect();
+    let write_all = v1::PutRequest { w: 3, sloppy: Some(false), ..put_text_request("slow", "v") };
+    let write_one = v1::PutRequest { w: 1, ..put_text_request("quick", "v") };
+    calls.send(vec![RequestKind::Put(write_all), RequestKind::Put(write_one)], 2000);
+    let numbers: Vec<u64> = calls.next_results(2).iter().map(|result| result.number).collect();
     cluster.nodes[2].resume();
     assert_eq!(numbers, [1, 0]);
 }
 
 #[test]
-fn calls_that_waited_beyond_their_time_are_not_begun() {
+fn timed_out_queued_calls_are_not_attempted() {
     let cluster = Cluster::start(3);
-    let grpc = cluster.nodes[0].grpc();
-    let mut calls = Calls::open(&grpc);
+    let grpc = cluster.nodes[0].grpc_clients();
+    let mut calls = PipelineStream::open(&grpc);
     cluster.nodes[2].pause();
-    let by_all = |_| Asked::Put(v1::PutRequest { w: 3, sloppy: Some(false), ..put_text("k", "v") });
-    calls.send((0..3).map(by_all).collect(), 500);
-    let answers = calls.answers(3);
+    let write_all = |_| {
+        RequestKind::Put(v1::PutRequest { w: 3, sloppy: Some(false), ..put_text_request("k", "v") })
+    };
+    calls.send((0..3).map(write_all).collect(), 500);
+    let results = calls.next_results(3);
     cluster.nodes[2].resume();
-    for answer in &answers[1..] {
-        assert_eq!(answer.metadata["coterie-code"], "timeout", "{answer:?}");
-        assert_eq!(answer.metadata["coterie-outcome"], "not-attempted", "{answer:?}");
+    for result in &results[1..] {
+        assert_eq!(result.metadata["coterie-code"], "timeout", "{result:?}");
+        assert_eq!(result.metadata["coterie-outcome"], "not-attempted", "{result:?}");
     }
 }
 
-/// Nodes that hold two values of the largest size at once.
-const NARROW: [&str; 4] = ["--pending-bytes-max=1", "--value-bytes-max=1MiB", "--partitions", "8"];
-const LARGE_BYTES: usize = 1_000_000;
+/// Node settings under which a node can buffer only two maximum-size values of pending requests and
+/// responses at a time.
+const LOW_MEMORY_ARGS: [&str; 4] =
+    ["--max-pending-bytes=1", "--max-value-size=1MiB", "--partitions", "8"];
+const LARGE_VALUE_BYTES: usize = 1_000_000;
 
 #[test]
-fn a_message_that_is_refused_takes_no_other_call_along() {
-    let cluster = Cluster::start_with(3, &NARROW);
-    let grpc = cluster.nodes[0].grpc();
-    let mut calls = Calls::open(&grpc);
+fn rejected_message_does_not_affect_earlier_calls() {
+    let cluster = Cluster::start_with(3, &LOW_MEMORY_ARGS);
+    let grpc = cluster.nodes[0].grpc_clients();
+    let mut calls = PipelineStream::open(&grpc);
     cluster.nodes[2].pause();
-    let by_all = v1::PutRequest { w: 3, sloppy: Some(false), ..put_text("slow", "v") };
-    calls.send(vec![Asked::Put(by_all)], 2000);
-    let large = |key| Asked::Put(put_text(key, &"x".repeat(LARGE_BYTES)));
+    let write_all = v1::PutRequest { w: 3, sloppy: Some(false), ..put_text_request("slow", "v") };
+    calls.send(vec![RequestKind::Put(write_all)], 2000);
+    let large = |key| RequestKind::Put(put_text_request(key, &"x".repeat(LARGE_VALUE_BYTES)));
     calls.send(["a", "b", "c"].map(large).into(), 2000);
-    let answers = calls.answers(1);
-    let refused = grpc.wait(calls.responses.message()).expect_err("too much for the node");
+    let results = calls.next_results(1);
+    let rejected = grpc
+        .block_on(calls.responses.message())
+        .expect_err("the message exceeds the memory budget");
     cluster.nodes[2].resume();
-    assert_eq!(answers[0].number, 0);
-    assert_eq!(refused.code(), Code::ResourceExhausted, "{refused:?}");
-    let outcome = refused.metadata().get("coterie-outcome").expect("a trailer");
-    assert_eq!(outcome, "not-attempted", "{refused:?}");
-    cluster.nodes[1].get("/kv/a").expect(404);
+    assert_eq!(results[0].number, 0);
+    assert_eq!(rejected.code(), Code::ResourceExhausted, "{rejected:?}");
+    let outcome = rejected.metadata().get("coterie-outcome").expect("a trailer");
+    assert_eq!(outcome, "not-attempted", "{rejected:?}");
+    cluster.nodes[1].get("/kv/a").expect_status(404);
 }
 
 #[test]
-fn a_message_of_too_many_calls_is_refused() {
+fn message_with_too_many_calls_is_rejected() {
     let cluster = Cluster::start(1);
-    let grpc = cluster.nodes[0].grpc();
-    let mut calls = Calls::open(&grpc);
-    calls.send(vec![Asked::Get(get_of("k")); 1025], 0);
-    let refused = grpc.wait(calls.responses.message()).expect_err("too many calls");
-    assert_eq!(refused.code(), Code::InvalidArgument);
-    assert!(refused.message().contains("1024 at most; got 1025"), "{refused:?}");
+    let grpc = cluster.nodes[0].grpc_clients();
+    let mut calls = PipelineStream::open(&grpc);
+    calls.send(vec![RequestKind::Get(get_request("k")); 1025], 0);
+    let rejected = grpc.block_on(calls.responses.message()).expect_err("too many calls");
+    assert_eq!(rejected.code(), Code::InvalidArgument);
+    assert!(rejected.message().contains("the limit is 1024, got 1025"), "{rejected:?}");
 }
 
 #[test]
-fn unread_answers_are_bounded_and_writes_are_not_said_to_be_undone() {
+fn unread_results_beyond_memory_limit_report_unknown_outcome() {
     const KEYS: usize = 12;
-    let cluster = Cluster::start_with(3, &NARROW);
+    let cluster = Cluster::start_with(3, &LOW_MEMORY_ARGS);
     let (code, _, error) =
-        coterie(&cluster.nodes[0], &["keyspace", "create", "firm", "--mode", "strong"]);
+        run_coterie_cli(&cluster.nodes[0], &["keyspace", "create", "firm", "--mode", "strong"]);
     assert_eq!(code, 0, "{error}");
     let path = |number| format!("/v1/firm/{number}");
     for number in 0..KEYS {
-        wait_until("the keyspace is served", PATIENCE, || {
-            let written = cluster.nodes[1].put(&path(number), &"x".repeat(LARGE_BYTES));
+        wait_until("the keyspace is available", WAIT_TIMEOUT, || {
+            let written = cluster.nodes[1].put(&path(number), &"x".repeat(LARGE_VALUE_BYTES));
             if written.status == 200 { Ok(()) } else { Err(written.text()) }
         });
     }
-    let grpc = cluster.nodes[0].grpc();
-    let mut calls = Calls::open(&grpc);
+    let grpc = cluster.nodes[0].grpc_clients();
+    let mut calls = PipelineStream::open(&grpc);
     let swap = |number: usize| {
         let data = Some(v1::get_and_set_request::Data::Value("new".to_owned()));
         let key = number.to_string();
         let keyspace = "firm".to_owned();
-        Asked::GetAndSet(v1::GetAndSetRequest { key, data, keyspace, ..Default::default() })
+        RequestKind::GetAndSet(v1::GetAndSetRequest { key, data, keyspace, ..Default::default() })
     };
     calls.send((0..KEYS).map(swap).collect(), 10_000);
-    // Nobody reads an answer before all is done. Another node has room to tell.
+    // Leave the large results unread until all writes are done, so that the results exceed the
+    // memory budget of the node serving the pipeline. That node then has no memory left for
+    // responses, so poll a different node for the new values.
     for number in 0..KEYS {
-        wait_until("the value is replaced", PATIENCE, || {
+        wait_until("the value is replaced", WAIT_TIMEOUT, || {
             let value = cluster.nodes[1].get(&path(number)).json()["value"].clone();
             if value == "new" { Ok(()) } else { Err(number) }
         });
     }
-    let answers = calls.answers(KEYS);
-    let refused: Vec<_> =
-        answers.iter().filter(|it| matches!(it.answer, Some(Answer::Error(_)))).collect();
-    assert!(!refused.is_empty(), "all were held");
-    for answer in refused {
-        assert_eq!(answer.metadata["coterie-code"], "unfinished", "{answer:?}");
-        assert_eq!(answer.metadata["coterie-outcome"], "unknown", "{answer:?}");
+    let results = calls.next_results(KEYS);
+    let rejected: Vec<_> =
+        results.iter().filter(|result| matches!(result.outcome, Some(Outcome::Error(_)))).collect();
+    assert!(!rejected.is_empty(), "all results were buffered");
+    for result in rejected {
+        assert_eq!(result.metadata["coterie-code"], "unfinished", "{result:?}");
+        assert_eq!(result.metadata["coterie-outcome"], "unknown", "{result:?}");
     }
 }
 
 #[test]
-fn a_drained_node_has_clients_end_their_streams() {
+fn drained_node_signals_clients_to_close_streams() {
     let cluster = Cluster::start(3);
-    let grpc = cluster.nodes[0].grpc();
-    let mut calls = Calls::open(&grpc);
-    calls.send(vec![Asked::Put(put_text("k", "v"))], 0);
-    assert!(matches!(calls.answers(1)[0].answer, Some(Answer::Response(_))));
-    let (code, out, error) = coterie(&cluster.nodes[1], &["node", "drain", "n1"]);
+    let grpc = cluster.nodes[0].grpc_clients();
+    let mut calls = PipelineStream::open(&grpc);
+    calls.send(vec![RequestKind::Put(put_text_request("k", "v"))], 0);
+    assert!(matches!(calls.next_results(1)[0].outcome, Some(Outcome::Response(_))));
+    let (code, out, error) = run_coterie_cli(&cluster.nodes[1], &["node", "drain", "n1"]);
     assert_eq!(code, 0, "{out}{error}");
     while !calls.is_closing {
-        assert!(calls.receive(), "the stream was cut off");
+        assert!(calls.receive_next_message(), "the stream ended without a closing notice");
     }
-    calls.send(vec![Asked::Put(put_text("k", "w"))], 0);
-    let answer = calls.answers(1).remove(0);
-    assert_eq!(answer.metadata["coterie-code"], "not_serving", "{answer:?}");
-    assert_eq!(answer.metadata["coterie-outcome"], "not-attempted", "{answer:?}");
-    let Calls { requests, mut responses, .. } = calls;
+    calls.send(vec![RequestKind::Put(put_text_request("k", "w"))], 0);
+    let result = calls.next_results(1).remove(0);
+    assert_eq!(result.metadata["coterie-code"], "not_serving", "{result:?}");
+    assert_eq!(result.metadata["coterie-outcome"], "not-attempted", "{result:?}");
+    let PipelineStream { requests, mut responses, .. } = calls;
     drop(requests);
-    assert_eq!(grpc.wait(responses.message()).expect("no error"), None);
+    assert_eq!(grpc.block_on(responses.message()).expect("no error"), None);
 }

@@ -1,7 +1,8 @@
-//! Redis's protocol on the client port: order, cut and broken requests, lives, tokens.
+//! Tests of the Redis protocol (RESP) on the client port: ordering, fragmented and malformed
+//! requests, TTLs and authentication.
 //!
-//! `redis/differential.rs` compares replies with those of a real Redis, and `redis/clients.py`
-//! works as users of redis-py do. Both need programs that `.ci/run` installs.
+//! `redis/differential.rs` compares replies with a real Redis server, and `redis/clients.py`
+//! exercises redis-py. Both need software that `.ci/run` installs.
 
 mod differential;
 
@@ -10,17 +11,19 @@ use std::net::{SocketAddr, TcpStream};
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::enrolment::{by_owner, start_secure};
-use crate::expiry::wall_ms;
-use crate::harness::{Cluster, HTTP_TIMEOUT, PATIENCE, wait_until};
-use crate::strong::start_with;
-use crate::tls::connect;
+use crate::enrollment::{run_with_node_certificate, start_prepared_cluster_securely};
+use crate::expiry::unix_time_ms;
+use crate::harness::{Cluster, HTTP_TIMEOUT, WAIT_TIMEOUT, wait_until};
+use crate::strong::start_strong_cluster_with_arguments;
+use crate::tls::connect_tls;
 
-/// Has new connections use the strong keyspace that [`start_with`] makes.
-const STRONG: &str = "--redis-keyspace=lists";
+/// A `coterie serve` flag that selects the keyspace for new Redis connections. It names the strong
+/// keyspace created by [`start_strong_cluster_with_arguments`].
+const STRONG_KEYSPACE_FLAG: &str = "--redis-keyspace=lists";
 
-/// A command as it travels. A space ends a word, so two of them have an empty one between them.
-fn encode(command: impl AsRef<[u8]>) -> Vec<u8> {
+/// Encodes a command as RESP. Arguments are split on single spaces, so two spaces produce an empty
+/// argument.
+fn encode_command(command: impl AsRef<[u8]>) -> Vec<u8> {
     let words: Vec<&[u8]> = command.as_ref().split(|byte| *byte == b' ').collect();
     let mut bytes = format!("*{}\r\n", words.len()).into_bytes();
     for word in words {
@@ -31,79 +34,84 @@ fn encode(command: impl AsRef<[u8]>) -> Vec<u8> {
     bytes
 }
 
-/// A reply, in which bytes beyond ASCII are escaped.
+/// A RESP reply, with non-ASCII bytes escaped.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Reply {
-    /// A status, an error, a number or nothing: all of the line, with the sign of its type.
+pub(crate) enum RespReply {
+    /// A status, error, integer or null: the whole line, including its type prefix.
     Line(String),
-    Text(String),
-    /// An array, a set or a map, with the sign of its type.
-    Many(char, Vec<Reply>),
+    Bulk(String),
+    /// An array, set or map, with its type prefix.
+    Aggregate(char, Vec<RespReply>),
 }
 
-impl PartialEq<&str> for Reply {
+impl PartialEq<&str> for RespReply {
     fn eq(&self, other: &&str) -> bool {
-        matches!(self, Reply::Line(text) | Reply::Text(text) if text == other)
+        matches!(self, RespReply::Line(text) | RespReply::Bulk(text) if text == other)
     }
 }
 
-/// A client's connection.
-pub(crate) struct Connection(BufReader<TcpStream>);
+/// A blocking RESP client connection.
+pub(crate) struct RespConnection(BufReader<TcpStream>);
 
-impl Connection {
-    pub(crate) fn open(to: SocketAddr) -> Self {
-        let stream = TcpStream::connect(to).expect("a server");
+impl RespConnection {
+    pub(crate) fn open(address: SocketAddr) -> Self {
+        let stream = TcpStream::connect(address).expect("a server");
         stream.set_nodelay(true).expect("an open socket");
-        stream.set_read_timeout(Some(HTTP_TIMEOUT)).expect("not zero");
-        Connection(BufReader::new(stream))
+        stream.set_read_timeout(Some(HTTP_TIMEOUT)).expect("a nonzero timeout");
+        RespConnection(BufReader::new(stream))
     }
 
     fn send(&mut self, bytes: &[u8]) {
-        // The missing reply tells of a connection that has ended.
-        let _unless_ended = self.0.get_mut().write_all(bytes);
+        // Ignore write errors. If the node has closed the connection, the test notices it as a
+        // missing reply.
+        let _result = self.0.get_mut().write_all(bytes);
     }
 
-    /// The next reply; an empty line if none comes.
-    fn reply(&mut self) -> Reply {
+    /// Reads the next reply. Returns an empty `RespReply::Line` if the connection is closed or the
+    /// read times out.
+    fn read_reply(&mut self) -> RespReply {
         let mut line = Vec::new();
-        let _unless_ended = self.0.read_until(b'\n', &mut line);
+        let _result = self.0.read_until(b'\n', &mut line);
         let line = line.trim_ascii_end().escape_ascii().to_string();
         let count = line.get(1..).and_then(|count| count.parse::<usize>().ok());
         match (line.chars().next(), count) {
             (Some('$'), Some(length)) => {
                 let mut text = vec![0; length + 2];
-                self.0.read_exact(&mut text).expect("a whole text");
-                Reply::Text(text[..length].escape_ascii().to_string())
+                self.0.read_exact(&mut text).expect("a complete bulk string");
+                RespReply::Bulk(text[..length].escape_ascii().to_string())
             }
-            (Some(sign @ ('*' | '~' | '%')), Some(count)) => {
-                let count = if sign == '%' { 2 * count } else { count };
-                Reply::Many(sign, (0..count).map(|_| self.reply()).collect())
+            (Some(prefix @ ('*' | '~' | '%')), Some(count)) => {
+                let count = if prefix == '%' { 2 * count } else { count };
+                RespReply::Aggregate(prefix, (0..count).map(|_| self.read_reply()).collect())
             }
-            _ => Reply::Line(line),
+            _ => RespReply::Line(line),
         }
     }
 
-    pub(crate) fn ask(&mut self, command: impl AsRef<[u8]>) -> Reply {
-        self.send(&encode(command));
-        self.reply()
+    /// Sends a command and reads its reply.
+    pub(crate) fn call(&mut self, command: impl AsRef<[u8]>) -> RespReply {
+        self.send(&encode_command(command));
+        self.read_reply()
     }
 }
 
 #[test]
-fn connections_keep_their_order_and_values_their_lives() {
-    let cluster = start_with(&[STRONG, "--redis-multi=refuse"]);
-    let nodes: Vec<SocketAddr> = cluster.nodes.iter().map(|it| it.spec.client_address).collect();
-    check_order(nodes[0]);
-    check_cuts(nodes[0]);
-    check_nonsense(nodes[0]);
-    check_transactions(nodes[0]);
-    check_lives(nodes[0], nodes[1]);
+fn redis_api_preserves_reply_order_and_honors_ttls() {
+    let cluster =
+        start_strong_cluster_with_arguments(&[STRONG_KEYSPACE_FLAG, "--redis-multi=reject"]);
+    let nodes: Vec<SocketAddr> =
+        cluster.nodes.iter().map(|node| node.spec.client_address).collect();
+    check_pipelined_reply_order(nodes[0]);
+    check_fragmented_requests(nodes[0]);
+    check_malformed_requests(nodes[0]);
+    check_cross_partition_transaction_is_rejected(nodes[0]);
+    check_ttls(nodes[0], nodes[1]);
 }
 
-/// Sends a thousand commands at once.
-fn check_order(node: SocketAddr) {
-    let mut connection = Connection::open(node);
-    let asked = (1..=250).flat_map(|n| {
+/// Pipelines 1,000 commands and checks the order of the replies.
+fn check_pipelined_reply_order(node: SocketAddr) {
+    let mut connection = RespConnection::open(node);
+    let requests = (1..=250).flat_map(|n| {
         let key = n % 7;
         let commands = [
             "INCR counter".to_owned(),
@@ -111,39 +119,46 @@ fn check_order(node: SocketAddr) {
             format!("get k{key}"),
             format!("ECHO {n}"),
         ];
-        commands.into_iter().flat_map(encode)
+        commands.into_iter().flat_map(encode_command)
     });
-    connection.send(&asked.collect::<Vec<u8>>());
+    connection.send(&requests.collect::<Vec<u8>>());
     for n in 1..=250 {
         for expected in [format!(":{n}"), "+OK".to_owned(), n.to_string(), n.to_string()] {
-            assert_eq!(connection.reply(), &*expected, "in round {n}");
+            assert_eq!(connection.read_reply(), &*expected, "in round {n}");
         }
     }
 }
 
-/// Has a request arrive in two pieces, cut at each of its bytes.
-fn check_cuts(node: SocketAddr) {
-    let mut connection = Connection::open(node);
-    // The first byte of a connection, alone, must not pass for HTTP.
-    encode("PING").iter().for_each(|byte| connection.send(&[*byte]));
-    assert_eq!(connection.reply(), "+PONG");
-    let request = encode(b"APPEND cut \xff\r\n");
-    for at in 0..request.len() {
-        // Once the PING is answered, the node has read the piece behind it, too.
-        connection.send(&[&encode("PING")[..], &request[..at]].concat());
-        assert_eq!(connection.reply(), "+PONG", "cut at {at}");
-        connection.send(&request[at..]);
-        assert_eq!(connection.reply(), &*format!(":{}", 3 * (at + 1)), "cut at {at}");
+/// Sends a request in two fragments, split at every possible offset.
+fn check_fragmented_requests(node: SocketAddr) {
+    let mut connection = RespConnection::open(node);
+    // Send the first command one byte at a time. The node detects the protocol from the first
+    // bytes, and must not mistake a single byte of RESP for HTTP.
+    encode_command("PING").iter().for_each(|byte| connection.send(&[*byte]));
+    assert_eq!(connection.read_reply(), "+PONG");
+    let request = encode_command(b"APPEND cut \xff\r\n");
+    for offset in 0..request.len() {
+        // Send a PING and the first fragment of the request in one write. Once the reply to the
+        // PING arrives, the node has also read that fragment, so it must receive the rest of the
+        // request in a separate read.
+        connection.send(&[&encode_command("PING")[..], &request[..offset]].concat());
+        assert_eq!(connection.read_reply(), "+PONG", "split at {offset}");
+        connection.send(&request[offset..]);
+        assert_eq!(
+            connection.read_reply(),
+            &*format!(":{}", 3 * (offset + 1)),
+            "split at {offset}"
+        );
     }
     let value = "\\xff\\r\\n".repeat(request.len());
-    assert_eq!(connection.ask("GET cut"), &*value);
+    assert_eq!(connection.call("GET cut"), &*value);
 }
 
-/// Breaks the protocol, which ends the connection and no other.
-fn check_nonsense(node: SocketAddr) {
-    let mut other = Connection::open(node);
-    assert_eq!(other.ask("PING"), "+PONG");
-    for nonsense in [
+/// Checks that a protocol error closes only the connection that caused it.
+fn check_malformed_requests(node: SocketAddr) {
+    let mut other = RespConnection::open(node);
+    assert_eq!(other.call("PING"), "+PONG");
+    for malformed in [
         "*1\r\n!PING\r\n",
         "*x\r\n",
         "*99999999999\r\n",
@@ -151,66 +166,70 @@ fn check_nonsense(node: SocketAddr) {
         "*1\r\n$1099511627776\r\n",
         "*2\r\n$3\r\nGET\r\n$99999999999999999999\r\n",
     ] {
-        let mut connection = Connection::open(node);
-        connection.send(&[&encode("PING")[..], nonsense.as_bytes()].concat());
-        assert_eq!(connection.reply(), "+PONG");
-        let mut told = String::new();
-        let ended = connection.0.read_to_string(&mut told);
-        let is_refused = told.starts_with("-ERR ") && told.lines().count() == 1;
-        assert!(ended.is_ok() && is_refused, "{nonsense:?}: {ended:?} {told:?}");
-        assert_eq!(other.ask("PING"), "+PONG", "after {nonsense:?}");
+        let mut connection = RespConnection::open(node);
+        connection.send(&[&encode_command("PING")[..], malformed.as_bytes()].concat());
+        assert_eq!(connection.read_reply(), "+PONG");
+        let mut output = String::new();
+        let read_result = connection.0.read_to_string(&mut output);
+        let is_rejected = output.starts_with("-ERR ") && output.lines().count() == 1;
+        assert!(read_result.is_ok() && is_rejected, "{malformed:?}: {read_result:?} {output:?}");
+        assert_eq!(other.call("PING"), "+PONG", "after {malformed:?}");
     }
 }
 
-/// Writes to several partitions in one transaction, which this node refuses as a whole.
-fn check_transactions(node: SocketAddr) {
-    let mut connection = Connection::open(node);
+/// Checks that a transaction that spans partitions is rejected entirely.
+fn check_cross_partition_transaction_is_rejected(node: SocketAddr) {
+    let mut connection = RespConnection::open(node);
     let keys: Vec<String> = (0..16).map(|n| format!("spread-{n}")).collect();
-    assert_eq!(connection.ask("MULTI"), "+OK");
+    assert_eq!(connection.call("MULTI"), "+OK");
     for key in &keys {
-        connection.ask(format!("SET {key} v"));
+        connection.call(format!("SET {key} v"));
     }
-    let refused = connection.ask("EXEC");
-    assert!(matches!(&refused, Reply::Line(it) if it.starts_with('-')), "{refused:?}");
-    assert_eq!(connection.ask(format!("EXISTS {}", keys.join(" "))), ":0");
+    let reply = connection.call("EXEC");
+    assert!(matches!(&reply, RespReply::Line(line) if line.starts_with('-')), "{reply:?}");
+    assert_eq!(connection.call(format!("EXISTS {}", keys.join(" "))), ":0");
 }
 
-/// Lets a value end, and a lock pass to a client of another node when its first holder's life ends.
-fn check_lives(node: SocketAddr, other: SocketAddr) {
-    const LIFE_MS: u64 = 300;
-    let mut holder = Connection::open(node);
-    let mut waiter = Connection::open(other);
-    let asked_ms = wall_ms();
-    assert_eq!(holder.ask(format!("SET lock holder NX PX {LIFE_MS}")), "+OK");
-    wait_until("the lock is free", PATIENCE, || match waiter.ask("SET lock waiter NX") {
-        taken if taken == "+OK" => Ok(()),
-        refused => Err(refused),
+/// Checks that values expire. Also checks that, once a lock's TTL has elapsed, a client of another
+/// node can acquire the lock.
+fn check_ttls(node: SocketAddr, other: SocketAddr) {
+    const TTL_MS: u64 = 300;
+    let mut holder = RespConnection::open(node);
+    let mut waiter = RespConnection::open(other);
+    let requested_ms = unix_time_ms();
+    assert_eq!(holder.call(format!("SET lock holder NX PX {TTL_MS}")), "+OK");
+    wait_until("the lock is free", WAIT_TIMEOUT, || match waiter.call("SET lock waiter NX") {
+        reply if reply == "+OK" => Ok(()),
+        reply => Err(reply),
     });
-    assert!(wall_ms() >= asked_ms + LIFE_MS, "two have held the lock");
-    assert_eq!(holder.ask("GET lock"), "waiter");
-    assert_eq!(holder.ask("SET short v PX 50"), "+OK");
-    wait_until("the value has ended", PATIENCE, || match waiter.ask("GET short") {
+    assert!(unix_time_ms() >= requested_ms + TTL_MS, "two clients held the lock at the same time");
+    assert_eq!(holder.call("GET lock"), "waiter");
+    assert_eq!(holder.call("SET short v PX 50"), "+OK");
+    wait_until("the value has expired", WAIT_TIMEOUT, || match waiter.call("GET short") {
         none if none == "$-1" => Ok(()),
         value => Err(value),
     });
-    assert_eq!(holder.ask("PTTL short"), ":-2");
-    // A life that a transaction gives is counted from its end.
-    assert_eq!(holder.ask("SET timer v PX 2000"), "+OK");
-    assert_eq!(holder.ask("MULTI"), "+OK");
-    assert_eq!(holder.ask("SET late v PX 2000"), "+QUEUED");
-    wait_until("the timer has ended", PATIENCE, || match waiter.ask("GET timer") {
+    assert_eq!(holder.call("PTTL short"), ":-2");
+    // A TTL set in a transaction counts from EXEC, not from when the command was queued.
+    assert_eq!(holder.call("SET timer v PX 2000"), "+OK");
+    assert_eq!(holder.call("MULTI"), "+OK");
+    assert_eq!(holder.call("SET late v PX 2000"), "+QUEUED");
+    wait_until("the timer key has expired", WAIT_TIMEOUT, || match waiter.call("GET timer") {
         none if none == "$-1" => Ok(()),
         value => Err(value),
     });
-    assert_eq!(holder.ask("EXEC"), Reply::Many('*', vec![Reply::Line("+OK".to_owned())]));
-    assert_eq!(holder.ask("GET late"), "v");
+    assert_eq!(
+        holder.call("EXEC"),
+        RespReply::Aggregate('*', vec![RespReply::Line("+OK".to_owned())])
+    );
+    assert_eq!(holder.call("GET late"), "v");
 }
 
 #[test]
-fn a_secure_cluster_asks_for_a_token() {
-    let cluster = start_secure(Cluster::prepare(1, &["--partitions=8"]));
+fn secure_cluster_requires_auth() {
+    let cluster = start_prepared_cluster_securely(Cluster::prepare(1, &["--partitions=8"]));
     let node = &cluster.nodes[0];
-    let (code, token, error) = by_owner(node, node, &["token", "create", "admin"]);
+    let (code, token, error) = run_with_node_certificate(node, node, &["token", "create", "admin"]);
     assert_eq!(code, 0, "{error}");
     let token = token.trim();
     let ca = node.spec.data_dir.join("keys/ca.pem").display().to_string();
@@ -221,19 +240,20 @@ fn a_secure_cluster_asks_for_a_token() {
         (format!("AUTH stranger {token}"), "-WRONGPASS -NOAUTH +OK"),
         (format!("AUTH {token}"), "+OK $-1 +OK"),
         (format!("AUTH admin {token}"), "+OK $-1 +OK"),
-        // The name that clients give when they were told none.
+        // Redis clients send the user name "default" when none is configured, so it must be
+        // accepted with the admin's token.
         (format!("AUTH default {token}"), "+OK $-1 +OK"),
     ] {
-        let mut told = Vec::new();
+        let mut output = Vec::new();
         runtime.block_on(async {
-            let mut stream = connect(node.spec.client_address, &ca, None).await;
-            let asked = [&*first, "GET k", "QUIT"].map(encode).concat();
-            stream.write_all(&asked).await.expect("a node that reads");
-            stream.flush().await.expect("a node that reads");
-            let _ended = stream.read_to_end(&mut told).await;
+            let mut stream = connect_tls(node.spec.client_address, &ca, None).await;
+            let requests = [&*first, "GET k", "QUIT"].map(encode_command).concat();
+            stream.write_all(&requests).await.expect("failed to write the request");
+            stream.flush().await.expect("failed to flush the request");
+            let _result = stream.read_to_end(&mut output).await;
         });
-        let told = String::from_utf8(told).expect("text");
-        let words: Vec<&str> = told.lines().filter_map(|line| line.split(' ').next()).collect();
-        assert_eq!(words.join(" "), expected, "{}: {told}", first.replace(token, "TOKEN"));
+        let output = String::from_utf8(output).expect("text");
+        let words: Vec<&str> = output.lines().filter_map(|line| line.split(' ').next()).collect();
+        assert_eq!(words.join(" "), expected, "{}: {output}", first.replace(token, "TOKEN"));
     }
 }

@@ -1,52 +1,58 @@
-//! A node that missed writes, and that nobody kept hints for, gets them when replicas are compared.
+//! Tests that anti-entropy repairs a node when the node has missed writes and no hints were stored
+//! for them.
 
 use serde_json::Value;
 
-use crate::harness::{Cluster, PATIENCE, coterie, wait_until};
+use crate::harness::{Cluster, WAIT_TIMEOUT, run_coterie_cli, wait_until};
 
-const MISSED: u64 = 100;
-const DEAD: usize = 2;
+const MISSED_WRITES: u64 = 100;
+const STALE_NODE: usize = 2;
 
-/// `coterie repair` with these arguments; what each node reports.
-fn repair(cluster: &Cluster, arguments: &[&str]) -> Vec<Value> {
+/// Runs `coterie repair` with `arguments` and returns the report of each node.
+fn run_repair(cluster: &Cluster, arguments: &[&str]) -> Vec<Value> {
     let all = [&["repair", "--output", "json"], arguments].concat();
-    let (code, out, error) = coterie(&cluster.nodes[0], &all);
+    let (code, out, error) = run_coterie_cli(&cluster.nodes[0], &all);
     assert_eq!(code, 0, "{out} {error}");
     let report: Value = serde_json::from_str(&out).expect("JSON");
     report["nodes"].as_array().expect("a list").clone()
 }
 
-fn sum(reports: &[Value], field: &str) -> u64 {
+fn sum_report_field(reports: &[Value], field: &str) -> u64 {
     reports.iter().map(|report| report[field].as_u64().unwrap_or_default()).sum()
 }
 
-/// Three nodes of which one lacks rows, deletes among them.
-fn diverged(arguments: &[&str]) -> Cluster {
+/// Returns a three-node cluster in which one node has missed writes and a delete.
+fn start_diverged_cluster(arguments: &[&str]) -> Cluster {
     let mut cluster = Cluster::start_with(3, arguments);
-    cluster.nodes[0].put("/kv/gone", "v").expect(200);
-    cluster.nodes[DEAD].kill();
-    cluster.wait_state(0, DEAD, "down");
-    for number in 0..MISSED - 1 {
-        cluster.nodes[0].put(&format!("/kv/missed-{number}"), "value").expect(200);
+    cluster.nodes[0].put("/kv/gone", "v").expect_status(200);
+    cluster.nodes[STALE_NODE].kill();
+    cluster.wait_for_member_state(0, STALE_NODE, "down");
+    for number in 0..MISSED_WRITES - 1 {
+        cluster.nodes[0].put(&format!("/kv/missed-{number}"), "value").expect_status(200);
     }
-    cluster.nodes[0].delete("/kv/gone").expect(200);
-    cluster.nodes[DEAD].start();
-    cluster.wait_formed();
+    cluster.nodes[0].delete("/kv/gone").expect_status(200);
+    cluster.nodes[STALE_NODE].start();
+    cluster.wait_until_formed();
     cluster
 }
 
 #[test]
-fn repair_on_demand_copies_what_a_node_missed() {
-    let never = ["--anti-entropy-interval", "0s", "--hint-bytes-per-target-max", "0"];
-    let cluster = diverged(&never);
-    let reports = repair(&cluster, &[]);
-    assert_eq!((reports.len(), sum(&reports, "failed")), (3, 0), "{reports:?}");
-    let copied = sum(&reports, "rows_sent") + sum(&reports, "rows_fetched");
-    assert!(copied >= MISSED, "{reports:?}");
-    let again = repair(&cluster, &["-k", "default"]);
-    assert_eq!((sum(&again, "rows_differing"), sum(&again, "failed")), (0, 0), "{again:?}");
+fn manual_repair_copies_missed_rows() {
+    let no_anti_entropy = ["--anti-entropy-interval", "0s", "--max-hint-size-per-node", "0"];
+    let cluster = start_diverged_cluster(&no_anti_entropy);
+    let reports = run_repair(&cluster, &[]);
+    assert_eq!((reports.len(), sum_report_field(&reports, "failed")), (3, 0), "{reports:?}");
+    let copied =
+        sum_report_field(&reports, "rows_sent") + sum_report_field(&reports, "rows_fetched");
+    assert!(copied >= MISSED_WRITES, "{reports:?}");
+    let second_run = run_repair(&cluster, &["-k", "default"]);
+    assert_eq!(
+        (sum_report_field(&second_run, "rows_differing"), sum_report_field(&second_run, "failed")),
+        (0, 0),
+        "{second_run:?}"
+    );
     assert!(
-        cluster.nodes[DEAD].status().expect("a status")["activities"]
+        cluster.nodes[STALE_NODE].status().expect("a status")["activities"]
             .as_array()
             .expect("activities")
             .iter()
@@ -55,32 +61,37 @@ fn repair_on_demand_copies_what_a_node_missed() {
 }
 
 #[test]
-fn replicas_are_compared_unasked_where_hints_were_lost() {
-    // The ordinary turn of a partition comes long after this test.
-    let seldom = ["--anti-entropy-interval", "3h", "--hint-bytes-per-target-max", "0"];
-    let cluster = diverged(&seldom);
-    wait_until("what was missed is sent", PATIENCE, || {
-        let sent: u64 =
-            cluster.nodes.iter().map(|node| rows_sent(&node.get("/metrics").text())).sum();
-        if sent >= MISSED { Ok(()) } else { Err(format!("{sent} rows were sent")) }
+fn lost_hints_trigger_anti_entropy() {
+    // Schedule periodic anti-entropy long after this test ends, and set the hint size limit to 0,
+    // so that all hints are dropped. Any repair must then have been triggered by dropping those
+    // hints.
+    let rare_anti_entropy = ["--anti-entropy-interval", "3h", "--max-hint-size-per-node", "0"];
+    let cluster = start_diverged_cluster(&rare_anti_entropy);
+    wait_until("the missed rows are sent", WAIT_TIMEOUT, || {
+        let sent: u64 = cluster
+            .nodes
+            .iter()
+            .map(|node| anti_entropy_rows_sent(&node.get("/metrics").text()))
+            .sum();
+        if sent >= MISSED_WRITES { Ok(()) } else { Err(format!("{sent} rows were sent")) }
     });
 }
 
-fn rows_sent(metrics: &str) -> u64 {
+fn anti_entropy_rows_sent(metrics: &str) -> u64 {
     let counter = "coterie_anti_entropy_rows_sent_total ";
     let line = metrics.lines().find_map(|line| line.strip_prefix(counter));
     line.and_then(|count| count.parse().ok()).unwrap_or_default()
 }
 
 #[test]
-fn what_is_not_there_is_not_repaired() {
+fn repair_rejects_unknown_partition_or_keyspace() {
     let cluster = Cluster::start(1);
-    for (arguments, told) in [
-        (["--partition", "256"], "there is no partition 256; give 0 to 255"),
-        (["--keyspace", "nowhere"], "there is no keyspace named \"nowhere\""),
+    for (arguments, expected) in [
+        (["--partition", "256"], "partition 256 does not exist; expected 0 to 255"),
+        (["--keyspace", "nowhere"], "keyspace \"nowhere\" does not exist"),
     ] {
         let all = [&["repair"][..], &arguments[..]].concat();
-        let (code, _, error) = coterie(&cluster.nodes[0], &all);
-        assert!(code != 0 && error.contains(told), "{error}");
+        let (code, _, error) = run_coterie_cli(&cluster.nodes[0], &all);
+        assert!(code != 0 && error.contains(expected), "{error}");
     }
 }

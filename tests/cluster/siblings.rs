@@ -1,19 +1,20 @@
-//! Keyspaces that keep what was written concurrently.
+//! Tests of keyspaces that keep concurrent writes as siblings.
 
 use coterie::proto::v1;
 use coterie::proto::v1::get_response::Data;
 use serde_json::{Value, json};
 
-use crate::harness::{Cluster, HttpReply, NodeProcess, PATIENCE, coterie, wait_until};
+use crate::harness::{Cluster, HttpReply, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_until};
 
-/// So many nodes with a keyspace that merges so, of which all have heard.
-pub(crate) fn merging(nodes: usize, name: &str, merge: &str) -> Cluster {
+/// Starts `nodes` nodes, creates a keyspace with the given merge strategy, and waits until every
+/// node knows it.
+pub(crate) fn start_cluster_with_merge_strategy(nodes: usize, name: &str, merge: &str) -> Cluster {
     let cluster = Cluster::start(nodes);
     let create = ["keyspace", "create", name, "--merge", merge];
-    let (code, text, said) = coterie(&cluster.nodes[0], &create);
-    assert!(code == 0 && text.contains(merge), "{text} {said}");
+    let (code, text, stderr) = run_coterie_cli(&cluster.nodes[0], &create);
+    assert!(code == 0 && text.contains(merge), "{text} {stderr}");
     for node in &cluster.nodes {
-        wait_until("every node has heard of the keyspace", PATIENCE, || {
+        wait_until("every node knows the keyspace", WAIT_TIMEOUT, || {
             let listed = node.get(&format!("/v1/{name}"));
             if listed.status == 200 { Ok(()) } else { Err(listed.text()) }
         });
@@ -21,67 +22,77 @@ pub(crate) fn merging(nodes: usize, name: &str, merge: &str) -> Cluster {
     cluster
 }
 
-/// Three nodes, or five so that some own no copy of a key, with a keyspace of carts.
-fn carts(nodes: usize) -> Cluster {
-    merging(nodes, "carts", "siblings")
+/// Starts a cluster of `nodes` nodes with a siblings keyspace named `carts`. Use five nodes to
+/// include coordinators that are not replicas of the test key.
+fn start_carts_cluster(nodes: usize) -> Cluster {
+    start_cluster_with_merge_strategy(nodes, "carts", "siblings")
 }
 
-fn put(node: &NodeProcess, value: &str, context: Option<&str>) -> Value {
+fn put_cart(node: &NodeProcess, value: &str, context: Option<&str>) -> Value {
     let body = json!({ "value": value }).to_string();
     let mut headers = vec![("content-type", "application/json")];
     headers.extend(context.map(|context| ("x-coterie-context", context)));
-    node.http("PUT", "/v1/carts/k", &headers, body.as_bytes()).expect(200).json()
+    node.http_request("PUT", "/v1/carts/k", &headers, body.as_bytes()).expect_status(200).json()
 }
 
-fn get(node: &NodeProcess) -> HttpReply {
+fn get_cart(node: &NodeProcess) -> HttpReply {
     node.get("/v1/carts/k")
 }
 
-fn values(reply: &HttpReply) -> Vec<String> {
+fn sibling_values(reply: &HttpReply) -> Vec<String> {
     let body = reply.json();
-    let values = body["values"].as_array().unwrap_or_else(|| panic!("no values in {body}"));
-    values.iter().map(|value| value["value"].as_str().expect("text").to_owned()).collect()
+    let sibling_values = body["values"].as_array().unwrap_or_else(|| panic!("no values in {body}"));
+    sibling_values.iter().map(|value| value["value"].as_str().expect("text").to_owned()).collect()
 }
 
 #[test]
-fn what_was_written_concurrently_stands_until_a_write_that_has_seen_it() {
-    let cluster = carts(5);
-    let first = put(&cluster.nodes[0], "milk", None);
+fn siblings_remain_until_a_write_observes_them() {
+    let cluster = start_carts_cluster(5);
+    let first = put_cart(&cluster.nodes[0], "milk", None);
     assert_eq!(first["siblings"], 1);
-    let second = put(&cluster.nodes[1], "bread", None);
+    let second = put_cart(&cluster.nodes[1], "bread", None);
     assert_eq!(second["siblings"], 2);
-    assert!(second["context"].is_null(), "its writer has not seen the other: {second}");
+    assert!(second["context"].is_null(), "the writer has not observed the other sibling: {second}");
 
     for node in &cluster.nodes {
-        let several = get(node).expect(300);
-        assert_eq!(values(&several), ["milk", "bread"]);
-        assert_eq!(several.header("x-coterie-context"), several.json()["context"]);
+        let conflict = get_cart(node).expect_status(300);
+        assert_eq!(sibling_values(&conflict), ["milk", "bread"]);
+        assert_eq!(conflict.header("x-coterie-context"), conflict.json()["context"]);
     }
-    let one = cluster.nodes[2].get("/v1/carts/k?one=true").expect(409).json();
+    let one = cluster.nodes[2].get("/v1/carts/k?one=true").expect_status(409).json();
     assert_eq!(one["code"], "several_siblings", "{one}");
 
-    let context = get(&cluster.nodes[3]).header("x-coterie-context").to_owned();
-    let merged = put(&cluster.nodes[3], "milk and bread", Some(&context));
+    let context = get_cart(&cluster.nodes[3]).header("x-coterie-context").to_owned();
+    let merged = put_cart(&cluster.nodes[3], "milk and bread", Some(&context));
     assert_eq!(merged["siblings"], 1);
     for node in &cluster.nodes {
-        assert_eq!(get(node).expect(200).json()["value"], "milk and bread");
+        assert_eq!(get_cart(node).expect_status(200).json()["value"], "milk and bread");
     }
-    // Whoever has seen only what was before adds to it.
-    put(&cluster.nodes[4], "eggs", Some(&context));
-    assert_eq!(values(&get(&cluster.nodes[0]).expect(300)), ["milk and bread", "eggs"]);
-    // The writer's own answer is a context as long as nobody wrote beside it.
-    let known = merged["context"].as_str().expect("a context").to_owned();
-    put(&cluster.nodes[0], "milk, bread", Some(&known));
-    assert_eq!(values(&get(&cluster.nodes[1]).expect(300)), ["eggs", "milk, bread"]);
+    // This causal context was read before the merged value was written. The write therefore does
+    // not supersede the merged value, and becomes its sibling.
+    put_cart(&cluster.nodes[4], "eggs", Some(&context));
+    assert_eq!(
+        sibling_values(&get_cart(&cluster.nodes[0]).expect_status(300)),
+        ["milk and bread", "eggs"]
+    );
+    // The response to the merging write included a causal context, because that write left no other
+    // siblings. A new write with that context must supersede only the merged value, and not "eggs",
+    // which was written later.
+    let write_context = merged["context"].as_str().expect("a context").to_owned();
+    put_cart(&cluster.nodes[0], "milk, bread", Some(&write_context));
+    assert_eq!(
+        sibling_values(&get_cart(&cluster.nodes[1]).expect_status(300)),
+        ["eggs", "milk, bread"]
+    );
 }
 
 #[test]
-fn deletes_take_what_they_have_seen_and_listings_tell_of_siblings() {
-    let cluster = carts(3);
+fn delete_removes_observed_siblings_and_list_counts_them() {
+    let cluster = start_carts_cluster(3);
     let node = &cluster.nodes[0];
-    let first = put(node, "a", None);
-    put(&cluster.nodes[1], "b", None);
-    let listed = node.get("/v1/carts?prefix=k").expect(200).json();
+    let first = put_cart(node, "a", None);
+    put_cart(&cluster.nodes[1], "b", None);
+    let listed = node.get("/v1/carts?prefix=k").expect_status(200).json();
     let row = &listed["rows"][0];
     assert_eq!(
         (&row["key"], &row["value"], &row["siblings"]),
@@ -90,72 +101,85 @@ fn deletes_take_what_they_have_seen_and_listings_tell_of_siblings() {
 
     let context = first["context"].as_str().expect("a context");
     let path = format!("/v1/carts/k?context={context}");
-    cluster.nodes[2].delete(&path).expect(200);
-    assert_eq!(get(node).expect(200).json()["value"], "b");
-    node.delete("/v1/carts/k").expect(200);
-    let gone = get(&cluster.nodes[1]).expect(404);
-    assert_eq!(gone.json()["siblings"], 0);
-    let context = gone.header("x-coterie-context").to_owned();
-    assert!(!context.is_empty(), "a delete is something to have seen");
+    cluster.nodes[2].delete(&path).expect_status(200);
+    assert_eq!(get_cart(node).expect_status(200).json()["value"], "b");
+    node.delete("/v1/carts/k").expect_status(200);
+    let deleted = get_cart(&cluster.nodes[1]).expect_status(404);
+    assert_eq!(deleted.json()["siblings"], 0);
+    let context = deleted.header("x-coterie-context").to_owned();
+    assert!(!context.is_empty(), "a deleted key must still have a context");
     for keys_only in ["", "&keys_only=true"] {
-        let listed = node.get(&format!("/v1/carts?prefix=k{keys_only}")).expect(200).json();
+        let listed = node.get(&format!("/v1/carts?prefix=k{keys_only}")).expect_status(200).json();
         assert_eq!(listed["rows"], json!([]));
     }
-    put(node, "c", Some(&context));
-    assert_eq!(get(&cluster.nodes[2]).expect(200).json()["value"], "c");
+    put_cart(node, "c", Some(&context));
+    assert_eq!(get_cart(&cluster.nodes[2]).expect_status(200).json()["value"], "c");
 }
 
 #[test]
-fn contexts_of_other_keys_and_other_keyspaces_are_refused_by_name() {
-    let cluster = carts(1);
+fn context_from_other_key_or_keyspace_is_rejected() {
+    let cluster = start_carts_cluster(1);
     let node = &cluster.nodes[0];
-    let receipt = put(node, "a", None);
+    let receipt = put_cart(node, "a", None);
     let version = receipt["version"].as_str().expect("a version");
-    let context = receipt["context"].as_str().expect("one");
-    let refusals = [
-        (format!("/v1/carts/k?context={version}"), "joins copies"),
+    let context = receipt["context"].as_str().expect("a context");
+    let cases = [
+        (format!("/v1/carts/k?context={version}"), "expected a causal context"),
         (format!("/v1/carts/other?context={context}"), "another key"),
-        (format!("/kv/k?context={context}"), "does not: give a version"),
+        (format!("/kv/k?context={context}"), "expected a version"),
     ];
-    for (path, why) in refusals {
-        let refused = node.get(&path).expect(400).json();
-        assert!(refused["error"].as_str().is_some_and(|it| it.contains(why)), "{path}: {refused}");
+    for (path, expected) in cases {
+        let rejected = node.get(&path).expect_status(400).json();
+        assert!(
+            rejected["error"].as_str().is_some_and(|error| error.contains(expected)),
+            "{path}: {rejected}"
+        );
     }
-    let read = node.get(&format!("/v1/carts/k?context={context}&level=one")).expect(200).json();
+    let read =
+        node.get(&format!("/v1/carts/k?context={context}&level=one")).expect_status(200).json();
     assert_eq!(read["value"], "a");
     let body = json!({ "value": "v" }).to_string();
     let json = [("content-type", "application/json")];
-    let ends = node.http("PUT", "/v1/carts/k?ttl=5s", &json, body.as_bytes()).expect(400).json();
-    assert!(ends["error"].as_str().is_some_and(|it| it.starts_with("ttl: ")), "{ends}");
-    let (code, _, said) =
-        coterie(node, &["keyspace", "create", "s", "--mode", "strong", "--merge", "siblings"]);
-    assert!(code != 0 && said.contains("merge"), "{said}");
+    let with_ttl = node
+        .http_request("PUT", "/v1/carts/k?ttl=5s", &json, body.as_bytes())
+        .expect_status(400)
+        .json();
+    assert!(
+        with_ttl["error"].as_str().is_some_and(|error| error.starts_with("ttl: ")),
+        "{with_ttl}"
+    );
+    let (code, _, stderr) = run_coterie_cli(
+        node,
+        &["keyspace", "create", "s", "--mode", "strong", "--merge", "siblings"],
+    );
+    assert!(code != 0 && stderr.contains("merge"), "{stderr}");
 }
 
 #[test]
-fn a_key_holds_fifty_siblings_and_no_more() {
-    let cluster = carts(1);
+fn key_is_limited_to_fifty_siblings() {
+    let cluster = start_carts_cluster(1);
     let node = &cluster.nodes[0];
     for count in 0..50 {
-        put(node, &format!("v{count}"), None);
+        put_cart(node, &format!("v{count}"), None);
     }
     let body = json!({ "value": "one more" }).to_string();
     let json = [("content-type", "application/json")];
-    let refused = node.http("PUT", "/v1/carts/k", &json, body.as_bytes()).expect(409).json();
+    let rejected =
+        node.http_request("PUT", "/v1/carts/k", &json, body.as_bytes()).expect_status(409).json();
     assert_eq!(
-        (&refused["code"], &refused["outcome"]),
+        (&rejected["code"], &rejected["outcome"]),
         (&"too_many_siblings".into(), &"failed".into())
     );
-    let several = get(node).expect(300);
-    assert_eq!(values(&several).len(), 50);
-    put(node, "merged", Some(several.header("x-coterie-context")));
-    assert_eq!(get(node).expect(200).json()["value"], "merged");
+    let conflict = get_cart(node).expect_status(300);
+    assert_eq!(sibling_values(&conflict).len(), 50);
+    put_cart(node, "merged", Some(conflict.header("x-coterie-context")));
+    assert_eq!(get_cart(node).expect_status(200).json()["value"], "merged");
 }
 
 #[test]
-fn grpc_the_client_and_the_command_line_have_all_siblings() {
-    let cluster = carts(3);
-    let grpc = cluster.nodes[0].grpc();
+fn grpc_client_and_cli_return_all_siblings() {
+    let cluster = start_carts_cluster(3);
+    let grpc = cluster.nodes[0].grpc_clients();
     let write = |value: &str, context: String| {
         let request = v1::PutRequest {
             key: "k".to_owned(),
@@ -164,38 +188,40 @@ fn grpc_the_client_and_the_command_line_have_all_siblings() {
             context,
             ..v1::PutRequest::default()
         };
-        let put = grpc.wait(grpc.kv().put(request)).expect("written").into_inner();
+        let put = grpc.block_on(grpc.kv().put(request)).expect("written").into_inner();
         put.receipt.expect("a receipt")
     };
     assert_eq!(write("a", String::new()).siblings, Some(1));
     assert_eq!(write("b", String::new()).siblings, Some(2));
-    let asked = v1::GetRequest {
+    let request = v1::GetRequest {
         key: "k".to_owned(),
         keyspace: "carts".to_owned(),
         ..v1::GetRequest::default()
     };
-    let read = grpc.wait(grpc.kv().get(asked.clone())).expect("read").into_inner();
+    let read = grpc.block_on(grpc.kv().get(request.clone())).expect("read").into_inner();
     assert_eq!((read.siblings.len(), &read.data), (2, &Some(Data::Value("b".to_owned()))));
-    let refused = grpc.wait(grpc.kv().get(v1::GetRequest { one: true, ..asked }));
-    let refused = refused.expect_err("one is not all");
-    assert_eq!(refused.metadata().get("coterie-code").expect("a word"), "several_siblings");
+    let rejected = grpc.block_on(grpc.kv().get(v1::GetRequest { one: true, ..request }));
+    let rejected = rejected.expect_err("the key has two siblings");
+    assert_eq!(rejected.metadata().get("coterie-code").expect("an error code"), "several_siblings");
 
-    let (code, text, said) = coterie(&cluster.nodes[1], &["get", "k", "--keyspace", "carts"]);
-    assert_eq!((code, text.as_str()), (0, "a\nb\n"), "{said}");
-    assert!(said.contains("2 siblings"), "{said}");
-    let (code, _, said) = coterie(&cluster.nodes[1], &["get", "k", "--keyspace", "carts", "--one"]);
-    assert!(code != 0 && said.contains("2 siblings"), "{said}");
+    let (code, text, stderr) =
+        run_coterie_cli(&cluster.nodes[1], &["get", "k", "--keyspace", "carts"]);
+    assert_eq!((code, text.as_str()), (0, "a\nb\n"), "{stderr}");
+    assert!(stderr.contains("2 siblings"), "{stderr}");
+    let (code, _, stderr) =
+        run_coterie_cli(&cluster.nodes[1], &["get", "k", "--keyspace", "carts", "--one"]);
+    assert!(code != 0 && stderr.contains("2 siblings"), "{stderr}");
     let context = read.receipt.and_then(|receipt| receipt.context).expect("a context");
     let merge = ["put", "k", "ab", "--keyspace", "carts", "--context", &context];
-    let (code, text, said) = coterie(&cluster.nodes[2], &merge);
-    assert_eq!(code, 0, "{text} {said}");
+    let (code, text, stderr) = run_coterie_cli(&cluster.nodes[2], &merge);
+    assert_eq!(code, 0, "{text} {stderr}");
 
     let address = cluster.nodes[2].spec.client_address;
-    let found = grpc.wait(async {
+    let found = grpc.block_on(async {
         let client =
             coterie::Client::builder().nodes([address.to_string()]).connect().expect("a client");
         client.keyspace("carts").get("k").await
     });
-    let found = found.expect("read").expect("it has a value");
+    let found = found.expect("read").expect("the key must have a value");
     assert_eq!(found.siblings, ["ab"]);
 }

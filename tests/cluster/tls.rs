@@ -1,4 +1,4 @@
-//! Clusters whose connections are encrypted, as their clients meet them.
+//! Tests of TLS from the client's side, and TLS helpers for other tests.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -14,17 +14,18 @@ use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
-use crate::harness::{Cluster, PATIENCE, coterie, wait_until};
+use crate::harness::{Cluster, WAIT_TIMEOUT, run_coterie_cli, wait_until};
 
-/// The files of an authority and of one certificate for all nodes.
-pub(crate) struct Files {
+/// The files of a CA and of one certificate that all nodes share.
+pub(crate) struct TlsFiles {
     pub(crate) ca: String,
-    /// Arguments of `coterie serve`.
-    pub(crate) of_nodes: Vec<String>,
+    /// The `coterie serve` arguments that point to the files.
+    pub(crate) node_args: Vec<String>,
 }
 
-/// Signs a certificate for nodes, in the cluster's folder. They show their authority, too.
-pub(crate) fn sign(cluster: &Cluster) -> Files {
+/// Creates a CA and a node certificate in the cluster's directory. The certificate chain includes
+/// the CA.
+pub(crate) fn create_certificates(cluster: &Cluster) -> TlsFiles {
     let path = |file: &str| -> PathBuf { cluster.root.path().join(file) };
     let mut params = CertificateParams::new([]).expect("no names");
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -38,80 +39,95 @@ pub(crate) fn sign(cluster: &Cluster) -> Files {
         ("cert", certificate.expect("signed").pem() + &issuer.pem()),
         ("key", key.serialize_pem()),
     ];
-    let mut of_nodes = Vec::new();
+    let mut node_args = Vec::new();
     for (name, pem) in pems {
         std::fs::write(path(name), pem).expect("written");
-        of_nodes.push(format!("--tls-{name}={}", path(name).display()));
+        node_args.push(format!("--tls-{name}={}", path(name).display()));
     }
-    Files { ca: path("ca").display().to_string(), of_nodes }
+    TlsFiles { ca: path("ca").display().to_string(), node_args }
 }
 
-fn provider() -> Arc<CryptoProvider> {
-    #[expect(deprecated, reason = "as nodes have it")]
+fn crypto_provider() -> Arc<CryptoProvider> {
+    #[expect(deprecated, reason = "matches the provider that nodes use")]
     Arc::new(rustls::crypto::ring::default_provider())
 }
 
-/// The certificates in a text of PEM, and the private key that is there, too.
-fn identity(pem: &str) -> (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>) {
+/// Parses the certificates and the private key in a PEM string.
+fn parse_certificates_and_key(pem: &str) -> (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>) {
     let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem.as_bytes()).collect();
     let key = PrivateKeyDer::from_pem_slice(pem.as_bytes());
     (certificates.expect("PEM"), key.expect("a private key"))
 }
 
-/// Connects to a node whose certificate is by the authority in a file, and shows an identity if one
-/// is given. A node that does not take it says so only later.
-pub(crate) async fn connect(to: SocketAddr, ca: &str, own: Option<&str>) -> TlsStream<TcpStream> {
+/// Opens a TLS connection to a node whose certificate is signed by the CA in the file `ca`. If
+/// `identity_pem` is given, presents it as the client certificate.
+///
+/// This function succeeds even if the node rejects the client certificate. In TLS 1.3, the client
+/// sees that error only when it uses the connection.
+pub(crate) async fn connect_tls(
+    address: SocketAddr,
+    ca: &str,
+    identity_pem: Option<&str>,
+) -> TlsStream<TcpStream> {
     let mut roots = RootCertStore::empty();
-    roots.add(CertificateDer::from_pem_file(ca).expect("PEM")).expect("an authority");
-    let config = ClientConfig::builder_with_provider(provider());
+    roots.add(CertificateDer::from_pem_file(ca).expect("PEM")).expect("a CA certificate");
+    let config = ClientConfig::builder_with_provider(crypto_provider());
     let config = config.with_protocol_versions(&[&TLS13]).expect("TLS 1.3");
     let config = config.with_root_certificates(roots);
-    let config = match own.map(identity) {
-        Some((chain, key)) => config.with_client_auth_cert(chain, key).expect("a key that fits"),
+    let config = match identity_pem.map(parse_certificates_and_key) {
+        Some((chain, key)) => config.with_client_auth_cert(chain, key).expect("a matching key"),
         None => config.with_no_client_auth(),
     };
-    let stream = TcpStream::connect(to).await.expect("a connection");
+    let stream = TcpStream::connect(address).await.expect("a connection");
     let name = ServerName::try_from("coterie-node").expect("a name");
     TlsConnector::from(Arc::new(config)).connect(name, stream).await.expect("a handshake")
 }
 
-/// Takes connections as a server with this identity.
-pub(crate) fn acceptor(own: &str) -> TlsAcceptor {
-    let (chain, key) = identity(own);
-    let config = ServerConfig::builder_with_provider(provider());
+/// Returns a TLS acceptor that uses the certificate and key in `identity_pem`.
+pub(crate) fn build_tls_acceptor(identity_pem: &str) -> TlsAcceptor {
+    let (chain, key) = parse_certificates_and_key(identity_pem);
+    let config = ServerConfig::builder_with_provider(crypto_provider());
     let config = config.with_protocol_versions(&[&TLS13]).expect("TLS 1.3");
     let config = config.with_no_client_auth().with_single_cert(chain, key);
-    Arc::new(config.expect("a key that fits")).into()
+    Arc::new(config.expect("a matching key")).into()
 }
 
 #[test]
-fn a_cluster_goes_over_to_tls_node_by_node_and_then_takes_nothing_else() {
+fn rolling_tls_migration_ends_with_plaintext_rejected() {
     let mut cluster = Cluster::start(3);
-    cluster.nodes[0].put("/kv/k", "v").expect(200);
-    let Files { ca, of_nodes } = sign(&cluster);
-    for usage in ["--tls=optional", "--tls=required"] {
-        for at in 0..3 {
-            let node = &mut cluster.nodes[at];
+    cluster.nodes[0].put("/kv/k", "v").expect_status(200);
+    let TlsFiles { ca, node_args } = create_certificates(&cluster);
+    // Do two rolling restarts of the cluster. The first makes nodes accept TLS as well as
+    // plaintext, and the second makes them require TLS.
+    for tls_mode in ["--tls=optional", "--tls=required"] {
+        for index in 0..3 {
+            let node = &mut cluster.nodes[index];
             node.terminate();
-            node.spec.arguments = of_nodes.iter().cloned().chain([usage.to_owned()]).collect();
+            node.spec.arguments = node_args.iter().cloned().chain([tls_mode.to_owned()]).collect();
             node.start();
-            let other = (at + 1) % 3;
-            wait_until("a quorum reads by way of another node", PATIENCE, || {
-                let read = coterie(&cluster.nodes[other], &["--ca", &ca, "get", "k", "--raw"]);
-                let clear = coterie(&cluster.nodes[other], &["get", "k", "--raw"]);
-                let all_up = coterie(&cluster.nodes[at], &["--ca", &ca, "get", "k", "-r", "3"]);
-                match read.0 == 0 || clear.0 == 0 {
+            let other = (index + 1) % 3;
+            wait_until("a quorum read succeeds through another node", WAIT_TIMEOUT, || {
+                let read =
+                    run_coterie_cli(&cluster.nodes[other], &["--ca", &ca, "get", "k", "--raw"]);
+                let plaintext = run_coterie_cli(&cluster.nodes[other], &["get", "k", "--raw"]);
+                let all_up =
+                    run_coterie_cli(&cluster.nodes[index], &["--ca", &ca, "get", "k", "-r", "3"]);
+                match read.0 == 0 || plaintext.0 == 0 {
                     true if all_up.0 == 0 => Ok(()),
-                    _ => Err(format!("{read:?} {clear:?} {all_up:?}")),
+                    _ => Err(format!("{read:?} {plaintext:?} {all_up:?}")),
                 }
             });
         }
     }
     let node = &cluster.nodes[1];
-    let in_clear = coterie(node, &["get", "k"]);
-    assert!(in_clear.0 != 0 && in_clear.2.contains("speaks TLS only"), "{in_clear:?}");
-    let by_http = node.get("/kv/k");
-    assert!(by_http.status == 426 && by_http.text().contains("https"), "{}", by_http.text());
-    let status = coterie(node, &["--ca", &ca, "status"]);
+    let plaintext = run_coterie_cli(node, &["get", "k"]);
+    assert!(plaintext.0 != 0 && plaintext.2.contains("requires TLS"), "{plaintext:?}");
+    let http_response = node.get("/kv/k");
+    assert!(
+        http_response.status == 426 && http_response.text().contains("https"),
+        "{}",
+        http_response.text()
+    );
+    let status = run_coterie_cli(node, &["--ca", &ca, "status"]);
     assert_eq!(status.0, 0, "{status:?}");
 }

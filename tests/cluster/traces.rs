@@ -1,4 +1,4 @@
-//! Traces, as a collector gets them from real nodes.
+//! Tests of the traces that real nodes export to a collector.
 
 use std::sync::Arc;
 
@@ -11,119 +11,129 @@ use serde_json::{Value, json};
 use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
 
-use crate::harness::{Cluster, NodeProcess, PATIENCE, coterie, wait_for, wait_until};
+use crate::harness::{Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_for, wait_until};
 
-/// The span of the client, under which it sends its requests.
+/// The ID of the span that the test client claims in its `traceparent` headers. The nodes' spans
+/// for its requests are children of this span.
 const CLIENT_SPAN: &str = "00000000000000c1";
 
-/// Takes spans by OTLP. Each gets the name of its node, and its attributes, as fields.
-struct Collector {
+/// A fake OTLP collector that stores the spans it receives as JSON. For easy matching, it copies
+/// the node's name and the span's attributes into top-level fields of each span.
+struct FakeOtlpCollector {
     url: String,
     spans: Arc<Mutex<Vec<Value>>>,
     _runtime: Runtime,
 }
 
-impl Collector {
-    fn start() -> Collector {
+impl FakeOtlpCollector {
+    fn start() -> FakeOtlpCollector {
         let runtime = Runtime::new().expect("a runtime");
         let spans = Arc::new(Mutex::new(vec![]));
-        let taken = Arc::clone(&spans);
-        let take = async move |Json(body): Json<Value>| {
-            let of_node = &body["resourceSpans"][0];
-            let node = flat(&of_node["resource"])["coterie.node.name"].clone();
-            for span in of_node["scopeSpans"][0]["spans"].as_array().expect("spans") {
-                let mut span = flat(span);
+        let received = Arc::clone(&spans);
+        let receive = async move |Json(body): Json<Value>| {
+            let resource_spans = &body["resourceSpans"][0];
+            let node = flatten_attributes(&resource_spans["resource"])["coterie.node.name"].clone();
+            for span in resource_spans["scopeSpans"][0]["spans"].as_array().expect("spans") {
+                let mut span = flatten_attributes(span);
                 span["node"] = node.clone();
-                taken.lock().push(span);
+                received.lock().push(span);
             }
             StatusCode::OK
         };
         let listener = runtime.block_on(TcpListener::bind("127.0.0.1:0")).expect("a port");
         let url = format!("http://{}", listener.local_addr().expect("an address"));
-        let router = Router::new().route("/v1/traces", post(take));
+        let router = Router::new().route("/v1/traces", post(receive));
         runtime.spawn(axum::serve(listener, router).into_future());
-        Collector { url, spans, _runtime: runtime }
+        FakeOtlpCollector { url, spans, _runtime: runtime }
     }
 
-    /// The spans of a trace beneath the client's: a line for each, with the way that leads to it.
-    fn tree(&self, trace: u32) -> Vec<String> {
+    /// Returns one line for each descendant of the client's span in `trace`, showing its path from
+    /// the root.
+    fn span_paths(&self, trace: u32) -> Vec<String> {
         let spans = self.spans.lock();
         let trace = format!("{trace:032x}");
         let mut lines = Vec::new();
-        let mut open = vec![(json!(CLIENT_SPAN), String::new())];
-        while let Some((parent, way)) = open.pop() {
-            for span in
-                spans.iter().filter(|it| it["traceId"] == trace && it["parentSpanId"] == parent)
-            {
+        let mut stack = vec![(json!(CLIENT_SPAN), String::new())];
+        while let Some((parent, path)) = stack.pop() {
+            for span in spans.iter().filter(|candidate| {
+                candidate["traceId"] == trace && candidate["parentSpanId"] == parent
+            }) {
                 let text = |field: &Value| field.as_str().unwrap_or_default().to_owned();
-                let error = span["status"].get("message").map(|it| format!(" ({})", text(it)));
+                let error =
+                    span["status"].get("message").map(|message| format!(" ({})", text(message)));
                 let node = text(&span["node"]);
                 let name = text(&span["name"]);
-                let line = format!("{way}{node} {name}{}", error.unwrap_or_default());
-                open.push((span["spanId"].clone(), format!("{line} > ")));
+                let line = format!("{path}{node} {name}{}", error.unwrap_or_default());
+                stack.push((span["spanId"].clone(), format!("{line} > ")));
                 lines.push(line);
             }
         }
         lines
     }
 
-    /// Waits until a trace has these lines.
-    fn wait_lines(&self, trace: u32, lines: &[&str]) {
-        wait_until("the collector has the trace", PATIENCE, || {
-            let tree = self.tree(trace);
-            if lines.iter().all(|line| tree.iter().any(|it| it == line)) {
+    /// Waits until the collector has the expected spans for the trace with ID `trace`. Each of
+    /// `lines` is the path of one span, as formatted by `span_paths`.
+    fn wait_for_span_paths(&self, trace: u32, lines: &[&str]) {
+        wait_until("the collector has the trace", WAIT_TIMEOUT, || {
+            let span_paths = self.span_paths(trace);
+            if lines.iter().all(|line| span_paths.iter().any(|actual| actual == line)) {
                 Ok(())
             } else {
-                Err(tree)
+                Err(span_paths)
             }
         });
     }
 }
 
-fn flat(with_attributes: &Value) -> Value {
-    let mut flat = with_attributes.clone();
+/// Copies the OTLP attributes of a span or resource into top-level fields.
+fn flatten_attributes(with_attributes: &Value) -> Value {
+    let mut flattened = with_attributes.clone();
     for attribute in with_attributes["attributes"].as_array().expect("attributes") {
-        flat[attribute["key"].as_str().expect("a key")] = attribute["value"]["stringValue"].clone();
+        flattened[attribute["key"].as_str().expect("a key")] =
+            attribute["value"]["stringValue"].clone();
     }
-    flat
+    flattened
 }
 
-fn traceparent(trace: u32, flags: &str) -> String {
+fn traceparent_header(trace: u32, flags: &str) -> String {
     format!("00-{trace:032x}-{CLIENT_SPAN}-{flags}")
 }
 
-/// Sends a request in a trace, again until it has this status.
-fn send(node: &NodeProcess, (method, path): (&str, &str), parent: &str, status: u16) {
+/// Sends a request with the given `traceparent`, retrying until it returns `status`.
+fn send_traced_request(node: &NodeProcess, method: &str, path: &str, parent: &str, status: u16) {
     let headers = [("traceparent", parent), ("content-type", "application/json")];
     let body: &[u8] = if method == "PUT" { br#"{"value":"secret"}"# } else { b"" };
-    wait_until(path, PATIENCE, || {
-        let reply = node.http(method, path, &headers[..1 + usize::from(method == "PUT")], body);
+    wait_until(path, WAIT_TIMEOUT, || {
+        let reply =
+            node.http_request(method, path, &headers[..1 + usize::from(method == "PUT")], body);
         if reply.status == status { Ok(()) } else { Err(reply.text()) }
     });
 }
 
-/// Reads from all replicas: by a call of its own in trace 2, and within a pipeline in trace 5.
-fn read_by_grpc(node: &NodeProcess) {
-    fn traced<T>(message: T, trace: u32) -> tonic::Request<T> {
+/// Reads a key from all replicas twice over gRPC: once with a unary call that has trace ID 2, and
+/// once with a pipelined call that has trace ID 5.
+fn send_traced_grpc_reads(node: &NodeProcess) {
+    fn traced_request<T>(message: T, trace: u32) -> tonic::Request<T> {
         let mut request = tonic::Request::new(message);
-        let parent = traceparent(trace, "01");
+        let parent = traceparent_header(trace, "01");
         request.metadata_mut().insert("traceparent", parent.parse().expect("metadata"));
         request
     }
-    let grpc = node.grpc();
+    let grpc = node.grpc_clients();
     let level = v1::Level::All.into();
     let get = v1::GetRequest { key: "secret".into(), level, ..Default::default() };
-    grpc.wait(grpc.kv().get(traced(get.clone(), 2))).expect("read");
+    grpc.block_on(grpc.kv().get(traced_request(get.clone(), 2))).expect("read");
     let request = v1::AnyRequest { request: Some(v1::any_request::Request::Get(get)) };
     let calls = vec![v1::PipelinedCall { request: Some(request.into()), ..Default::default() }];
-    let stream = tokio_stream::once(v1::PipelineRequest { calls, at_once: false });
-    let mut answers = grpc.wait(grpc.kv().pipeline(traced(stream, 5))).expect("open").into_inner();
-    grpc.wait(answers.message()).expect("an answer");
+    let stream = tokio_stream::once(v1::PipelineRequest { calls, unordered: false });
+    let mut responses =
+        grpc.block_on(grpc.kv().pipeline(traced_request(stream, 5))).expect("open").into_inner();
+    grpc.block_on(responses.message()).expect("a response");
 }
 
 #[test]
-fn a_trace_has_a_span_for_each_replica_and_the_replicas_own_beneath_it() {
-    let collector = Collector::start();
+fn trace_has_nested_spans_for_each_replica() {
+    let collector = FakeOtlpCollector::start();
     let mut cluster = Cluster::prepare(3, &["--partitions=2", "--trace-ratio=0"]);
     let variable = ("OTEL_EXPORTER_OTLP_ENDPOINT".to_owned(), collector.url.clone());
     cluster.nodes[0].spec.environment.push(variable);
@@ -131,68 +141,86 @@ fn a_trace_has_a_span_for_each_replica_and_the_replicas_own_beneath_it() {
         node.spec.arguments.push(format!("--otlp-endpoint={}", collector.url));
     }
     cluster.nodes.iter_mut().for_each(NodeProcess::start);
-    cluster.wait_formed();
+    cluster.wait_until_formed();
     let first = &cluster.nodes[0];
-    send(first, ("PUT", "/kv/secret?level=all"), &traceparent(9, "00"), 200);
-    first.get("/kv/secret").expect(200);
+    // Send one request whose `traceparent` is marked as not sampled, and one without a
+    // `traceparent`. The end of the test checks that neither produced spans.
+    send_traced_request(first, "PUT", "/kv/secret?level=all", &traceparent_header(9, "00"), 200);
+    first.get("/kv/secret").expect_status(200);
 
-    send(first, ("PUT", "/kv/secret?level=all"), &traceparent(1, "01"), 200);
-    let at = |node| format!("n1 put > n1 replica write > {node} replica write");
-    collector.wait_lines(1, &["n1 put > n1 replica write", &at("n2"), &at("n3")]);
-    let is_own = |span: &Value| span["name"] == "replica write" && span["kind"] == 1;
-    wait_until("the coordinator's own replica has a span", PATIENCE, || {
-        collector.spans.lock().iter().any(is_own).then_some(()).ok_or("it has none")
+    send_traced_request(first, "PUT", "/kv/secret?level=all", &traceparent_header(1, "01"), 200);
+    let remote_write = |node| format!("n1 put > n1 replica write > {node} replica write");
+    collector.wait_for_span_paths(
+        1,
+        &["n1 put > n1 replica write", &remote_write("n2"), &remote_write("n3")],
+    );
+    let is_local = |span: &Value| span["name"] == "replica write" && span["kind"] == 1;
+    wait_until("the coordinator's local replica has a span", WAIT_TIMEOUT, || {
+        collector.spans.lock().iter().any(is_local).then_some(()).ok_or("no such span")
     });
 
-    read_by_grpc(first);
+    send_traced_grpc_reads(first);
     for (trace, node) in [(2, "n2"), (2, "n3"), (5, "n2")] {
-        collector.wait_lines(trace, &[&format!("n1 get > n1 replica read > {node} replica read")]);
+        collector.wait_for_span_paths(
+            trace,
+            &[&format!("n1 get > n1 replica read > {node} replica read")],
+        );
     }
-    send(first, ("GET", "/v1/default?level=all"), &traceparent(6, "01"), 200);
-    collector.wait_lines(6, &["n1 list > n1 replica list > n2 replica list"]);
+    send_traced_request(first, "GET", "/v1/default?level=all", &traceparent_header(6, "01"), 200);
+    collector.wait_for_span_paths(6, &["n1 list > n1 replica list > n2 replica list"]);
 
-    // At least two of the nodes do not lead the key's group.
-    assert_eq!(coterie(first, &["keyspace", "create", "firm", "--mode=strong"]).0, 0);
+    // Write to a strong key through every node. At least two of them do not lead the key's Raft
+    // group, so they forward the request to the leader.
+    assert_eq!(run_coterie_cli(first, &["keyspace", "create", "firm", "--mode=strong"]).0, 0);
     for node in &cluster.nodes {
-        send(node, ("PUT", "/v1/firm/secret"), &traceparent(3, "01"), 200);
+        send_traced_request(node, "PUT", "/v1/firm/secret", &traceparent_header(3, "01"), 200);
     }
-    wait_until("a leader's span is beneath a forward", PATIENCE, || {
-        let tree = collector.tree(3);
-        if tree.iter().any(|it| it.matches("raft request").count() == 2) {
+    wait_until("the leader's span is a child of the forwarding span", WAIT_TIMEOUT, || {
+        let span_paths = collector.span_paths(3);
+        if span_paths.iter().any(|line| line.matches("raft request").count() == 2) {
             Ok(())
         } else {
-            Err(tree)
+            Err(span_paths)
         }
     });
 
     cluster.nodes[2].pause();
-    send(first, ("PUT", "/kv/secret?level=all&timeout=300ms"), &traceparent(4, "01"), 504);
-    collector.wait_lines(4, &["n1 put (timeout) > n1 replica write (no answer)"]);
+    send_traced_request(
+        first,
+        "PUT",
+        "/kv/secret?level=all&timeout=300ms",
+        &traceparent_header(4, "01"),
+        504,
+    );
+    collector.wait_for_span_paths(4, &["n1 put (timeout) > n1 replica write (no response)"]);
 
     let spans = collector.spans.lock();
-    let is_asked_for = |span: &Value| (1..=6).any(|it| span["traceId"] == format!("{it:032x}"));
-    assert!(spans.iter().all(is_asked_for), "{spans:?}");
+    let is_sampled = |span: &Value| (1..=6).any(|trace| span["traceId"] == format!("{trace:032x}"));
+    assert!(spans.iter().all(is_sampled), "{spans:?}");
     assert!(!json!(*spans).to_string().contains("secret"), "{spans:?}");
-    let waited_for = |it: &Value| it["coterie.peer.name"] == "n3" && it["status"]["code"] == 2;
-    assert!(spans.iter().any(waited_for) && spans.iter().any(|it| it["db.namespace"] == "firm"));
+    let is_timed_out =
+        |span: &Value| span["coterie.peer.name"] == "n3" && span["status"]["code"] == 2;
+    assert!(
+        spans.iter().any(is_timed_out) && spans.iter().any(|span| span["db.namespace"] == "firm")
+    );
 }
 
 #[test]
-fn requests_are_sampled_and_spans_that_nobody_takes_are_counted() {
-    let collector = Collector::start();
+fn requests_are_sampled_and_dropped_spans_are_counted() {
+    let collector = FakeOtlpCollector::start();
     let endpoint = format!("--otlp-endpoint={}", collector.url);
     let cluster = Cluster::start_with(1, &["--partitions=2", "--trace-ratio=1", &endpoint]);
     let node = &cluster.nodes[0];
-    node.get("/kv/k").expect(404);
-    let root = wait_for("a trace begins at the node", PATIENCE, || {
-        collector.spans.lock().iter().find(|it| it["name"] == "get").cloned().ok_or("no span")
+    node.get("/kv/k").expect_status(404);
+    let root = wait_for("the node starts a root span", WAIT_TIMEOUT, || {
+        collector.spans.lock().iter().find(|span| span["name"] == "get").cloned().ok_or("no span")
     });
     assert_eq!((&root["parentSpanId"], &root["coterie.result"]), (&json!(""), &json!("ok")));
     drop(collector);
-    wait_until("the node tells of the loss", PATIENCE, || {
-        node.get("/kv/k").expect(404);
-        let told = node.get("/status").text() + &node.get("/metrics").text();
-        let is_counted = !told.contains("coterie_trace_spans_dropped_total 0");
-        if is_counted && told.contains("takes no spans") { Ok(()) } else { Err(told) }
+    wait_until("the node reports dropped spans", WAIT_TIMEOUT, || {
+        node.get("/kv/k").expect_status(404);
+        let report = node.get("/status").text() + &node.get("/metrics").text();
+        let is_counted = !report.contains("coterie_trace_spans_dropped_total 0");
+        if is_counted && report.contains("cannot export to") { Ok(()) } else { Err(report) }
     });
 }

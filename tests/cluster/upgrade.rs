@@ -1,56 +1,61 @@
-//! Clusters whose nodes speak different protocol versions: one program is held to the version
-//! before, as the program before would speak it.
+//! Tests of rolling upgrades. An old binary is simulated by capping a node at the previous protocol
+//! version.
 
 use std::process::Command;
 
 use coterie::protocol::compatibility::ProtocolVersion;
 use serde_json::json;
 
-use crate::harness::{Cluster, NodeProcess, PATIENCE, coterie, wait_until};
-use crate::identity::copy;
-use crate::redis::Connection;
+use crate::harness::{Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_until};
+use crate::identity::copy_directory;
+use crate::redis::RespConnection;
 
-const OLD: &str = "--protocol-version-max=10";
+const OLD_PROTOCOL: &str = "--max-protocol-version=10";
 
-/// Waits until a node's status says this of the upgrade.
-pub(crate) fn wait_says(cluster: &Cluster, node: usize, words: &str) {
-    wait_until(&format!("status of the upgrade: {words}"), PATIENCE, || {
-        let (_, page, said) = coterie(&cluster.nodes[node], &["status", "--verbose"]);
-        let line = page.lines().find(|line| line.contains("upgrade")).unwrap_or_default();
-        if line.contains(words) { Ok(()) } else { Err(format!("{line}{said}")) }
+/// Waits until the upgrade line in a node's status contains `expected`.
+pub(crate) fn wait_for_upgrade_status(cluster: &Cluster, node: usize, expected: &str) {
+    wait_until(&format!("the upgrade status contains {expected:?}"), WAIT_TIMEOUT, || {
+        let (_, stdout, stderr) = run_coterie_cli(&cluster.nodes[node], &["status", "--verbose"]);
+        let line = stdout.lines().find(|line| line.contains("upgrade")).unwrap_or_default();
+        if line.contains(expected) { Ok(()) } else { Err(format!("{line}{stderr}")) }
     });
 }
 
-/// Waits until all nodes have heard that the newest protocol is in use.
-pub(crate) fn wait_newest(cluster: &Cluster) {
-    let words = format!("protocol {} is in use", ProtocolVersion::NEWEST);
-    (0..cluster.nodes.len()).for_each(|node| wait_says(cluster, node, &words));
+/// Waits until every node reports that the newest protocol version is in use.
+pub(crate) fn wait_for_newest_protocol(cluster: &Cluster) {
+    let expected = format!("protocol {} is in use", ProtocolVersion::NEWEST);
+    (0..cluster.nodes.len()).for_each(|node| wait_for_upgrade_status(cluster, node, &expected));
 }
 
-/// Commands of Redis's clients with their replies: a value comes and goes under a `WATCH`.
-const CAME_AND_WENT: &[(&str, &str)] = &[("WATCH w", "+OK"), ("SET w v", "+OK"), ("DEL w", ":1")];
+/// Redis commands that watch a key, create it and then delete it, each paired with its expected
+/// reply.
+const SET_THEN_DELETE: &[(&str, &str)] = &[("WATCH w", "+OK"), ("SET w v", "+OK"), ("DEL w", ":1")];
 
-/// Commands that leave a set as it is under a `WATCH`.
-const STAYED: &[(&str, &str)] = &[("WATCH s", "+OK"), ("SADD s e", ":0")];
+/// Pairs of a Redis command and its expected reply. The commands watch a set and then add an
+/// element that is already in the set.
+const NO_OP_SADD: &[(&str, &str)] = &[("WATCH s", "+OK"), ("SADD s e", ":0")];
 
-/// Whether a transaction after these commands is not done, as a watched key counts as changed.
-fn counts_as_changed(node: &NodeProcess, commands: &[(&str, &str)]) -> bool {
-    let mut connection = Connection::open(node.spec.client_address);
-    let before = [("SELECT firm", "+OK")];
-    for (command, reply) in before.iter().chain(commands).chain(&[("MULTI", "+OK")]) {
-        assert_eq!(connection.ask(command), *reply, "{command}");
+/// Runs `commands`, which include a Redis WATCH, followed by an empty transaction. Returns whether
+/// the transaction was aborted because the watched key counts as modified.
+fn does_watch_abort_transaction(node: &NodeProcess, commands: &[(&str, &str)]) -> bool {
+    let mut connection = RespConnection::open(node.spec.client_address);
+    let setup = [("SELECT firm", "+OK")];
+    for (command, reply) in setup.iter().chain(commands).chain(&[("MULTI", "+OK")]) {
+        assert_eq!(connection.call(command), *reply, "{command}");
     }
-    connection.ask("EXEC") == "*-1"
+    connection.call("EXEC") == "*-1"
 }
 
-/// Restarts a node with these flags, and writes through each node meanwhile and afterwards.
-fn restart(cluster: &mut Cluster, node: usize, flags: &[&str]) {
+/// Restarts a node with `flags`. Writes through the other nodes while it is down, and reads through
+/// all nodes afterward.
+fn restart_and_check_availability(cluster: &mut Cluster, node: usize, flags: &[&str]) {
     cluster.nodes[node].terminate();
     let others = cluster.nodes.iter().enumerate().filter(|(other, _)| *other != node);
     for (other, process) in others {
         for path in [format!("/kv/{node}-{other}"), format!("/v1/firm/{node}-{other}")] {
-            // A group whose leader just went says so, and has another at once.
-            wait_until(&format!("{path} is written"), PATIENCE, || {
+            // Retry the write, because a Raft group that has just lost its leader rejects requests
+            // until it elects a new one.
+            wait_until(&format!("{path} is written"), WAIT_TIMEOUT, || {
                 let reply = process.put(&path, "meanwhile");
                 if reply.status == 200 { Ok(()) } else { Err(reply.text()) }
             });
@@ -58,128 +63,151 @@ fn restart(cluster: &mut Cluster, node: usize, flags: &[&str]) {
     }
     cluster.nodes[node].spec.arguments = flags.iter().map(|flag| (*flag).to_owned()).collect();
     cluster.nodes[node].start();
-    cluster.wait_formed();
+    cluster.wait_until_formed();
     for other in &cluster.nodes {
-        assert_eq!(other.get("/kv/first").expect(200).json()["value"], "v");
-        assert_eq!(other.get("/v1/firm/first").expect(200).json()["value"], "v");
+        assert_eq!(other.get("/kv/first").expect_status(200).json()["value"], "v");
+        assert_eq!(other.get("/v1/firm/first").expect_status(200).json()["value"], "v");
     }
 }
 
 #[test]
-fn a_cluster_goes_over_to_a_new_protocol_node_by_node_and_back_until_it_is_in_use() {
-    let mut cluster = Cluster::start_with(3, &["--partitions=8", OLD]);
+fn rolling_upgrade_allows_downgrade_until_finalized() {
+    let mut cluster = Cluster::start_with(3, &["--partitions=8", OLD_PROTOCOL]);
     let create = ["keyspace", "create", "firm", "--mode", "strong"];
-    assert_eq!(coterie(&cluster.nodes[0], &create).0, 0);
-    cluster.nodes[0].put("/kv/first", "v").expect(200);
-    cluster.nodes[0].put("/v1/firm/first", "v").expect(200);
-    wait_says(&cluster, 0, "protocol 10 is in use");
-    // What earlier programs could not read in their logs waits until none can come back.
-    assert!(!counts_as_changed(&cluster.nodes[0], CAME_AND_WENT));
-    assert!(!counts_as_changed(&cluster.nodes[0], &[("SADD s e", ":1")]));
-    assert!(counts_as_changed(&cluster.nodes[0], STAYED));
-    let (code, _, told) = coterie(&cluster.nodes[0], &["backup", "list", "/"]);
-    assert!(code == 1 && told.contains("needs protocol 11, and the cluster uses 10"), "{told}");
-    restart(&mut cluster, 2, &["--finalize=manual"]);
-    restart(&mut cluster, 2, &[OLD]);
+    assert_eq!(run_coterie_cli(&cluster.nodes[0], &create).0, 0);
+    cluster.nodes[0].put("/kv/first", "v").expect_status(200);
+    cluster.nodes[0].put("/v1/firm/first", "v").expect_status(200);
+    wait_for_upgrade_status(&cluster, 0, "protocol 10 is in use");
+    // Protocol 11 changes when a Redis WATCH aborts a transaction. Old binaries could not replay
+    // the new behavior from their logs, so the cluster must keep the old behavior until the upgrade
+    // is finalized.
+    assert!(!does_watch_abort_transaction(&cluster.nodes[0], SET_THEN_DELETE));
+    assert!(!does_watch_abort_transaction(&cluster.nodes[0], &[("SADD s e", ":1")]));
+    assert!(does_watch_abort_transaction(&cluster.nodes[0], NO_OP_SADD));
+    let (code, _, stderr) = run_coterie_cli(&cluster.nodes[0], &["backup", "list", "/"]);
+    assert!(
+        code == 1
+            && stderr.contains("requires protocol version 11, but the cluster uses version 10"),
+        "{stderr}"
+    );
+    // Until the upgrade is finalized (made irreversible), a node can be upgraded and then
+    // downgraded again.
+    restart_and_check_availability(&mut cluster, 2, &["--finalize=manual"]);
+    restart_and_check_availability(&mut cluster, 2, &[OLD_PROTOCOL]);
     for node in 0..3 {
-        restart(&mut cluster, node, &["--finalize=manual"]);
+        restart_and_check_availability(&mut cluster, node, &["--finalize=manual"]);
         if node == 0 {
-            wait_says(&cluster, 0, "11 waits for n2 (speaks 10), n3 (speaks 10)");
-            let (code, _, said) = coterie(&cluster.nodes[0], &["cluster", "finalize"]);
-            assert!(code != 0 && said.contains("because of n2 (speaks 10)"), "{code}: {said}");
+            wait_for_upgrade_status(
+                &cluster,
+                0,
+                "protocol 11 is waiting for n2 (supports protocol 10), n3 (supports protocol 10)",
+            );
+            let (code, _, stderr) = run_coterie_cli(&cluster.nodes[0], &["cluster", "finalize"]);
+            assert!(
+                code != 0 && stderr.contains("waiting for n2 (supports protocol 10)"),
+                "{code}: {stderr}"
+            );
         }
     }
-    wait_says(&cluster, 1, "`coterie cluster finalize` has 11 used");
-    let (code, page, said) = coterie(&cluster.nodes[1], &["cluster", "finalize"]);
-    assert_eq!((code, page.as_str()), (0, "the cluster uses protocol 11\n"), "{said}");
-    wait_newest(&cluster);
-    assert!(counts_as_changed(&cluster.nodes[2], CAME_AND_WENT));
-    assert!(!counts_as_changed(&cluster.nodes[2], STAYED));
-    // A node that only knows the version before does not serve, and says why.
+    wait_for_upgrade_status(&cluster, 1, "run `coterie cluster finalize` to activate protocol 11");
+    let (code, stdout, stderr) = run_coterie_cli(&cluster.nodes[1], &["cluster", "finalize"]);
+    assert_eq!((code, stdout.as_str()), (0, "the cluster uses protocol version 11\n"), "{stderr}");
+    wait_for_newest_protocol(&cluster);
+    assert!(does_watch_abort_transaction(&cluster.nodes[2], SET_THEN_DELETE));
+    assert!(!does_watch_abort_transaction(&cluster.nodes[2], NO_OP_SADD));
+    // After the upgrade is finalized (made irreversible), restart a node so that it supports only
+    // the previous protocol version. It must not serve requests, and must report the reason.
     cluster.nodes[2].terminate();
-    cluster.nodes[2].spec.arguments = vec![OLD.to_owned()];
+    cluster.nodes[2].spec.arguments = vec![OLD_PROTOCOL.to_owned()];
     cluster.nodes[2].start();
-    wait_until("the old program does not serve", PATIENCE, || {
-        let ready = cluster.nodes[2].try_http("GET", "/readyz", &[], b"");
+    wait_until("the old version does not serve", WAIT_TIMEOUT, || {
+        let ready = cluster.nodes[2].try_http_request("GET", "/readyz", &[], b"");
         let ready = ready.map_err(|error| error.to_string())?;
-        let is_named = ready.text().contains("the cluster uses protocol 11");
-        if ready.status == 503 && is_named { Ok(()) } else { Err(ready.text()) }
+        let is_reported = ready.text().contains("the cluster uses protocol version 11");
+        if ready.status == 503 && is_reported { Ok(()) } else { Err(ready.text()) }
     });
-    restart(&mut cluster, 2, &[]);
+    restart_and_check_availability(&mut cluster, 2, &[]);
 }
 
 #[test]
-fn a_new_protocol_is_used_once_the_last_node_speaks_it() {
-    let mut cluster = Cluster::start_with(2, &["--partitions=8", OLD]);
-    cluster.nodes[0].put("/kv/k", "v").expect(200);
+fn new_protocol_activates_after_last_node_upgrades() {
+    let mut cluster = Cluster::start_with(2, &["--partitions=8", OLD_PROTOCOL]);
+    cluster.nodes[0].put("/kv/k", "v").expect_status(200);
     for node in 0..2 {
         cluster.nodes[node].terminate();
         cluster.nodes[node].spec.arguments.clear();
         cluster.nodes[node].start();
-        cluster.wait_formed();
+        cluster.wait_until_formed();
     }
-    wait_newest(&cluster);
+    wait_for_newest_protocol(&cluster);
 }
 
 #[test]
-fn a_node_whose_program_is_too_old_says_so_though_it_was_away_when_that_was_decided() {
+fn old_node_that_missed_finalization_reports_version_error() {
     let mut cluster = Cluster::start_with(3, &["--partitions=8", "--finalize=manual"]);
     cluster.nodes[2].terminate();
-    // What it knew before the newer protocol was used.
-    let now = cluster.nodes[2].spec.data_dir.clone();
-    let before = cluster.root.path().join("old");
-    copy(&now, &before);
+    // Copy the node's data directory before the upgrade is finalized. The node can later be
+    // restarted from the copy, as if it had been down during finalization.
+    let data_dir = cluster.nodes[2].spec.data_dir.clone();
+    let saved_dir = cluster.root.path().join("old");
+    copy_directory(&data_dir, &saved_dir);
     cluster.nodes[2].start();
-    cluster.wait_formed();
-    assert_eq!(coterie(&cluster.nodes[0], &["cluster", "finalize"]).0, 0);
+    cluster.wait_until_formed();
+    assert_eq!(run_coterie_cli(&cluster.nodes[0], &["cluster", "finalize"]).0, 0);
     cluster.nodes[2].kill();
-    std::fs::remove_dir_all(&now).expect("removed");
-    std::fs::rename(&before, &now).expect("renamed");
-    cluster.nodes[2].spec.arguments = vec![OLD.to_owned()];
-    // A seed would tell it which protocol the cluster uses.
+    std::fs::remove_dir_all(&data_dir).expect("removed");
+    std::fs::rename(&saved_dir, &data_dir).expect("renamed");
+    cluster.nodes[2].spec.arguments = vec![OLD_PROTOCOL.to_owned()];
+    // Remove the node's seeds. Otherwise it would learn the cluster's protocol version from them at
+    // startup.
     cluster.nodes[2].spec.seeds.clear();
     cluster.nodes[2].start();
-    wait_until("it says why it does not serve", PATIENCE, || {
-        let ready = cluster.nodes[2].try_http("GET", "/readyz", &[], b"");
+    wait_until("the node reports why it does not serve", WAIT_TIMEOUT, || {
+        let ready = cluster.nodes[2].try_http_request("GET", "/readyz", &[], b"");
         let ready = ready.map_err(|error| error.to_string())?;
-        let is_told = ready.text().contains("protocol 11") && ready.status == 503;
-        if is_told { Ok(()) } else { Err(ready.text()) }
+        let text = ready.text();
+        let names_version = text.contains("protocol 11") || text.contains("protocol version 11");
+        let is_reported = names_version && ready.status == 503;
+        if is_reported { Ok(()) } else { Err(ready.text()) }
     });
 }
 
-/// The data directory of a node alone, as a program of protocol 7 left it when it was killed.
-const WRITTEN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cluster/protocol-7.tar.gz");
+/// The data directory of a single-node cluster that was killed while running protocol version 7.
+const OLD_DATA_ARCHIVE: &str =
+    concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cluster/protocol-7.tar.gz");
 
 #[test]
-fn what_the_program_before_wrote_is_served_and_written_on() {
+fn old_data_directory_is_readable_and_writable() {
     let mut cluster = Cluster::prepare(1, &["--finalize=manual"]);
     let directory = cluster.nodes[0].spec.data_dir.clone();
     std::fs::create_dir_all(&directory).expect("a directory");
-    let mut unpacking = Command::new("tar");
-    unpacking.args(["--strip-components=1", "-xzf", WRITTEN, "-C"]).arg(&directory);
-    assert!(unpacking.status().expect("tar").success());
+    let mut tar = Command::new("tar");
+    tar.args(["--strip-components=1", "-xzf", OLD_DATA_ARCHIVE, "-C"]).arg(&directory);
+    assert!(tar.status().expect("tar").success());
     cluster.nodes[0].start();
-    cluster.wait_formed();
+    cluster.wait_until_formed();
     let node = &cluster.nodes[0];
     for path in ["/kv", "/v1/firm"] {
         for (key, value) in [("key-1", "value-1"), ("key-2", "value-2"), ("key-3", "newer")] {
-            let read = node.get(&format!("{path}/{key}")).expect(200).json();
+            let read = node.get(&format!("{path}/{key}")).expect_status(200).json();
             assert_eq!(read["value"], value, "{path}: {read}");
         }
     }
-    node.get("/kv/gone").expect(404);
-    assert!(node.get("/kv/brief").expect(200).json()["expires_at_ms"].is_u64());
+    node.get("/kv/gone").expect_status(404);
+    assert!(node.get("/kv/brief").expect_status(200).json()["expires_at_ms"].is_u64());
     let session =
         [("content-type", "application/octet-stream"), ("coterie-session", "00000000000000ab/1")];
-    let repeated = node.http("POST", "/v1/firm/log?op=append", &session, b"two,");
-    // It is idle for long, and may be ended by now.
-    assert!(repeated.status == 200 || repeated.json()["code"] == "session_unknown");
-    let log = node.get("/v1/firm/log").expect(200).json();
-    assert_eq!(log["value"], "one,two,", "a write of a session was done before");
-    assert_eq!(node.get("/v1/hits/home").expect(200).json()["value"], "5");
-    assert_eq!(node.get("/v1/tags/k").expect(200).json()["elements"], json!(["a", "b"]));
-    let notes = node.get("/v1/notes/n").expect(300).json();
+    let retried = node.http_request("POST", "/v1/firm/log?op=append", &session, b"two,");
+    // The client session in the archived data directory has been idle for a long time, so it may
+    // have expired. In that case, the retried append fails with `session_unknown` instead of
+    // returning the cached reply.
+    assert!(retried.status == 200 || retried.json()["code"] == "session_unknown");
+    let log = node.get("/v1/firm/log").expect_status(200).json();
+    assert_eq!(log["value"], "one,two,", "a retried write must not be applied twice");
+    assert_eq!(node.get("/v1/hits/home").expect_status(200).json()["value"], "5");
+    assert_eq!(node.get("/v1/tags/k").expect_status(200).json()["elements"], json!(["a", "b"]));
+    let notes = node.get("/v1/notes/n").expect_status(300).json();
     assert_eq!(notes["values"].as_array().map(Vec::len), Some(2), "{notes}");
-    assert_eq!(coterie(node, &["cluster", "finalize"]).0, 0);
-    node.put("/v1/firm/key-1", "new").expect(200);
+    assert_eq!(run_coterie_cli(node, &["cluster", "finalize"]).0, 0);
+    node.put("/v1/firm/key-1", "new").expect_status(200);
 }

@@ -1,124 +1,156 @@
-//! Nodes are killed, frozen and cut off at random under load, one or two at once, with security on.
-//! In the middle all certificates are about to end, and are renewed.
+//! Kills, pauses and disconnects one or two random nodes at a time, under load and with security
+//! enabled. Halfway through, all node certificates are replaced with nearly expired ones, which the
+//! nodes must renew.
 //!
-//! While every partition keeps two of its three primaries, no request at QUORUM fails on a node
-//! that is not struck. Else errors must be honest. In the end nothing acknowledged is missing.
+//! While two of the three replicas of every partition are up, no QUORUM request to a healthy node
+//! may fail. When quorums are lost, requests may fail, but each error must correctly report whether
+//! the request took effect. At the end, every acknowledged write must be present.
 //!
-//! Meanwhile clients of Redis use a strong keyspace, and see a linearizable history. The tunnels
-//! speak TLS for them, too, with a certificate that makes `AUTH` needless.
+//! Meanwhile, Redis clients use a strong keyspace and must observe a linearizable history. They
+//! connect through local tunnels that add TLS, with a client certificate that makes `AUTH`
+//! unnecessary.
 
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use coterie::proto::v1::Level;
 
-use crate::compose::{Compose, NODES};
-use crate::crew::{Crew, Footing};
-use crate::dice::Dice;
-use crate::docker::printed;
-use crate::faults::{Event, Fault, plan};
-use crate::harness::{PATIENCE, wait_until};
-use crate::redis::Clients;
-use crate::renewal::{shorten_certificates, wait_renewed};
+use crate::compose::{ComposeProject, NODES};
+use crate::docker::assert_success_and_get_stdout;
+use crate::faults::{Fault, FaultEvent, plan_fault_schedule};
+use crate::harness::{WAIT_TIMEOUT, wait_until};
+use crate::redis::RedisClients;
+use crate::renewal::{install_expiring_certificates, wait_until_certificates_are_renewed};
+use crate::rng::SimRng;
+use crate::workers::{NodeExpectation, WriterPool};
 
-/// Faults of a run unless the environment says otherwise: two to three minutes.
-const EVENTS: usize = 10;
-/// Writes that must succeed before, during and after a fault that quorums survive.
-const WRITES: u64 = 200;
-/// Attempts that must be answered while quorums may be out of reach.
-const ANSWERS: u64 = 20;
-/// Clients of Redis, and the tags of their keys.
+/// The default number of fault events in a run. This many events take two to three minutes.
+const DEFAULT_FAULT_EVENTS: usize = 10;
+/// The number of writes that must be acknowledged in each phase: before, during and after a fault.
+/// Applies to faults that leave quorums intact.
+const WRITES_PER_PHASE: u64 = 200;
+/// The number of requests that must complete during a fault, either successfully or with an error.
+/// Applies to faults that may leave partitions without a quorum.
+const RESPONSES_WITHOUT_QUORUM: u64 = 20;
+/// Number of Redis clients.
 const CLIENTS: usize = 2;
+/// Number of distinct hash tags used by the Redis clients. A hash tag is the `{tag}` part of a key,
+/// and selects the key's partition.
 const TAGS: usize = 8;
-/// Where n1 writes a join token at each start.
-const JOIN_TOKEN: &str = "/join/token";
-/// Exit codes of the command line: nothing was attempted, and outcome unknown.
-const EXIT_CODES: [i32; 2] = [4, 5];
+/// The file to which the first node writes a join token at each startup.
+const JOIN_TOKEN_PATH: &str = "/join/token";
+/// The CLI exit codes for "unavailable" and "outcome unknown".
+const UNAVAILABLE_EXIT_CODES: [i32; 2] = [4, 5];
 
-const TEST: &str = "chaos::nothing_acknowledged_is_lost_when_containers_are_struck_at_random";
+const TEST: &str = "chaos::acknowledged_writes_survive_random_faults";
 
 #[test]
 #[ignore = "needs Docker: run with cargo test --test containers -- --ignored"]
-fn nothing_acknowledged_is_lost_when_containers_are_struck_at_random() {
-    let seed = setting("COTERIE_CHAOS_SEED");
-    let events = setting("COTERIE_CHAOS_EVENTS");
-    let seed = seed.unwrap_or_else(seed_of_the_moment);
-    let events = events.map_or(EVENTS, |events| usize::try_from(events).expect("few"));
+fn acknowledged_writes_survive_random_faults() {
+    let seed = number_from_env("COTERIE_CHAOS_SEED");
+    let events = number_from_env("COTERIE_CHAOS_EVENTS");
+    let seed = seed.unwrap_or_else(random_seed);
+    let events = events
+        .map_or(DEFAULT_FAULT_EVENTS, |events| usize::try_from(events).expect("fits in usize"));
     eprintln!(
         "to replay: COTERIE_CHAOS_SEED={seed} COTERIE_CHAOS_EVENTS={events} cargo test \
          --test containers {TEST} -- --exact --ignored --nocapture"
     );
-    let mut dice = Dice::new(seed);
-    let mut compose = Compose::start();
-    let mut clients = start_clients(&compose, &dice);
-    let mut crew = Crew::hire(&compose.cluster.nodes, &dice);
-    crew.start();
-    for (number, event) in (1..).zip(plan(&mut dice, events)) {
+    let mut rng = SimRng::new(seed);
+    let mut compose = ComposeProject::start();
+    let mut clients = start_redis_clients(&compose, &rng);
+    let mut workers = WriterPool::new(&compose.cluster.nodes, &rng);
+    workers.start();
+    for (number, event) in (1..).zip(plan_fault_schedule(&mut rng, events)) {
         if number == 1 + events / 2 {
-            // With these, all renew in the same second. A node that is cut off in that very second
-            // would know none of the others any more. With longer lives they wait for each other.
-            let short = shorten_certificates(&compose);
-            wait_renewed(&compose, &short);
+            // Replace the certificates between fault events, not during one. The short-lived
+            // certificates make all nodes switch to new keys within the same second. Peers accept
+            // only the keys that the system group has recorded, so a node that was disconnected at
+            // that moment would miss all the new keys and reject every peer. With normal
+            // certificate lifetimes, nodes wait for each other to renew.
+            let short_lived = install_expiring_certificates(&compose);
+            wait_until_certificates_are_renewed(&compose, &short_lived);
         }
-        let what = format!("event {number}: {}", describe(&event));
-        survive(&mut compose, (&crew, &clients), &event, &what);
+        let description = format!("event {number}: {}", describe_event(&event));
+        run_fault_event(&mut compose, &workers, &clients, &event, &description);
     }
     clients.stop();
-    crew.stop();
-    crew.check("at the end");
-    compose.wait_hints_drained();
-    crew.read_back(dice.index(NODES), Level::Quorum, "at the end");
-    wait_no_warnings(&compose);
-    stop_and_start(&mut compose, &crew);
-    crew.read_back(dice.index(NODES), Level::All, "after a stop of all");
-    clients.judge();
+    workers.stop();
+    workers.assert_no_violations("at the end");
+    compose.wait_until_hints_are_delivered();
+    workers.read_and_check_all_keys(rng.random_index(NODES), Level::Quorum, "at the end");
+    wait_until_no_warnings(&compose);
+    restart_cluster(&mut compose, &workers);
+    workers.read_and_check_all_keys(rng.random_index(NODES), Level::All, "after a full restart");
+    clients.check_histories();
 }
 
-fn start_clients(compose: &Compose, dice: &Dice) -> Clients {
-    let created = compose.exec(0, &["keyspace", "create", "firm", "--mode", "strong"]);
-    printed("keyspace create", created);
+fn start_redis_clients(compose: &ComposeProject, rng: &SimRng) -> RedisClients {
+    let created = compose.exec_coterie(0, &["keyspace", "create", "firm", "--mode", "strong"]);
+    assert_success_and_get_stdout("keyspace create", created);
     let tags = (0..TAGS).map(|tag| tag.to_string()).collect();
-    Clients::start(CLIENTS, &compose.cluster, "firm", tags, dice)
+    RedisClients::start(CLIENTS, &compose.cluster, "firm", tags, rng)
 }
 
-/// One event from its beginning to the state in which nothing is left of it.
-fn survive(compose: &mut Compose, (crew, clients): (&Crew, &Clients), event: &Event, what: &str) {
+/// Injects the faults of one event, checks the cluster's behavior, heals the faults, and waits for
+/// full recovery.
+fn run_fault_event(
+    compose: &mut ComposeProject,
+    workers: &WriterPool,
+    clients: &RedisClients,
+    event: &FaultEvent,
+    description: &str,
+) {
     let started = Instant::now();
-    let before = crew.acknowledged();
+    let before = workers.acknowledged_count();
     let victims: Vec<usize> = event.iter().map(|(node, _)| *node).collect();
-    let sound = Compose::spares_quorums(&victims);
-    crew.wait_acknowledged(WRITES, &format!("before {what}"));
-    expect_of_all(crew, &victims, if sound { Footing::Sound } else { Footing::Short });
-    event.iter().for_each(|&(node, fault)| fault.strike(compose, node));
-    wait_seen_down(compose, &victims, what);
-    if sound {
-        crew.wait_acknowledged(WRITES, &format!("during {what}"));
-        clients.wait_done(0..TAGS, &format!("during {what}"));
+    let keeps_quorums = ComposeProject::quorums_survive_loss_of(&victims);
+    workers.wait_for_acknowledged_writes(WRITES_PER_PHASE, &format!("before {description}"));
+    // Before injecting the faults, mark the affected nodes as allowed to fail, so that the load
+    // workers do not count the resulting errors as test failures.
+    set_node_expectations(
+        workers,
+        &victims,
+        if keeps_quorums { NodeExpectation::Healthy } else { NodeExpectation::Degraded },
+    );
+    event.iter().for_each(|&(node, fault)| fault.inject(compose, node));
+    wait_until_victims_are_detected_down(compose, &victims, description);
+    if keeps_quorums {
+        workers.wait_for_acknowledged_writes(WRITES_PER_PHASE, &format!("during {description}"));
+        clients.wait_for_progress(0..TAGS, &format!("during {description}"));
     } else {
-        crew.wait_answered(ANSWERS, &format!("during {what}"));
+        workers.wait_for_completed_attempts(
+            RESPONSES_WITHOUT_QUORUM,
+            &format!("during {description}"),
+        );
     }
-    check_lonely(compose, event);
+    assert_isolated_node_rejects_writes(compose, event);
+    // Remove the faults. Wait until the affected nodes have reconnected before the workers again
+    // treat a failed request as a test failure.
     event.iter().for_each(|&(node, fault)| fault.heal(compose, node));
-    compose.cluster.wait_formed();
-    victims.iter().for_each(|&node| crew.reconnect_to(node));
-    wait_reaches_all(compose, &victims);
-    expect_of_all(crew, &[], Footing::Sound);
-    crew.wait_acknowledged(WRITES, &format!("after {what}"));
-    clients.wait_done(0..TAGS, &format!("after {what}"));
-    compose.wait_hints_drained();
-    crew.check(what);
-    let writes = crew.acknowledged() - before;
-    eprintln!("{what}: {writes} writes acknowledged in {:.1?}", started.elapsed());
+    compose.cluster.wait_until_formed();
+    victims.iter().for_each(|&node| workers.reconnect_to(node));
+    wait_for_connectivity(compose, &victims);
+    set_node_expectations(workers, &[], NodeExpectation::Healthy);
+    workers.wait_for_acknowledged_writes(WRITES_PER_PHASE, &format!("after {description}"));
+    clients.wait_for_progress(0..TAGS, &format!("after {description}"));
+    compose.wait_until_hints_are_delivered();
+    workers.assert_no_violations(description);
+    let writes = workers.acknowledged_count() - before;
+    eprintln!("{description}: {writes} writes acknowledged in {:.1?}", started.elapsed());
 }
 
-/// Gossip is heard again before a stream that the cut left half-open is noticed to be dead: what is
-/// under way on it is lost then, which its error says truly. Enough keys lie on all other nodes.
-fn wait_reaches_all(compose: &Compose, victims: &[usize]) {
+/// Waits until each node that was affected by a fault can write to all other nodes again.
+///
+/// Gossip can report a node as up when a peer connection to that node is still half-open. Requests
+/// on that connection fail until it is detected as dead. Writes to sixteen keys are enough to reach
+/// all other nodes.
+fn wait_for_connectivity(compose: &ComposeProject, victims: &[usize]) {
     for &victim in victims {
         let node = &compose.cluster.nodes[victim];
-        wait_until("a victim reaches all others", PATIENCE, || {
+        wait_until("a victim reaches all others", WAIT_TIMEOUT, || {
             for number in 0..16 {
                 let path = format!("/kv/healed-{number}?level=all");
-                let reply = node.try_http("PUT", &path, &[], b"{\"value\":\"v\"}");
+                let reply = node.try_http_request("PUT", &path, &[], b"{\"value\":\"v\"}");
                 let reply = reply.map_err(|error| error.to_string())?;
                 if reply.status != 200 {
                     return Err(reply.text());
@@ -129,36 +161,41 @@ fn wait_reaches_all(compose: &Compose, victims: &[usize]) {
     }
 }
 
-/// All nodes stop and start with the certificates that they have by now, and more could join again.
-fn stop_and_start(compose: &mut Compose, crew: &Crew) {
-    let token = compose.read(0, JOIN_TOKEN);
-    compose.run(&["stop"]);
-    compose.run(&["start"]);
-    compose.cluster.wait_formed();
-    crew.reconnect();
-    wait_until("n1 has written another join token", PATIENCE, || {
-        let found = compose.read(0, JOIN_TOKEN);
+/// Restarts all nodes with their renewed certificates, and checks that a new join token is issued.
+fn restart_cluster(compose: &mut ComposeProject, workers: &WriterPool) {
+    let token = compose.read_file(0, JOIN_TOKEN_PATH);
+    compose.run_compose_command(&["stop"]);
+    compose.run_compose_command(&["start"]);
+    compose.cluster.wait_until_formed();
+    workers.reconnect_to_all_nodes();
+    wait_until("n1 has written another join token", WAIT_TIMEOUT, || {
+        let found = compose.read_file(0, JOIN_TOKEN_PATH);
         if found.is_ok() && found != token { Ok(()) } else { Err(found) }
     });
 }
 
-/// Nothing is expected of the victims, and that of all others.
-fn expect_of_all(crew: &Crew, victims: &[usize], others: Footing) {
+/// Allows any request to the nodes in `victims` to fail, and sets the expected behavior of all
+/// other nodes to `others`.
+fn set_node_expectations(workers: &WriterPool, victims: &[usize], others: NodeExpectation) {
     for node in 0..NODES {
-        let struck = victims.contains(&node);
-        crew.expect(node, if struck { Footing::Affected } else { others });
+        let is_victim = victims.contains(&node);
+        workers.set_expectation(node, if is_victim { NodeExpectation::Faulty } else { others });
     }
 }
 
-fn wait_seen_down(compose: &Compose, victims: &[usize], what: &str) {
+fn wait_until_victims_are_detected_down(
+    compose: &ComposeProject,
+    victims: &[usize],
+    description: &str,
+) {
     let nodes = &compose.cluster.nodes;
-    let witnesses: Vec<_> = (0..NODES).filter(|node| !victims.contains(node)).collect();
-    wait_until(&format!("the others see it: {what}"), PATIENCE, || {
-        for &witness in &witnesses {
+    let observers: Vec<_> = (0..NODES).filter(|node| !victims.contains(node)).collect();
+    wait_until(&format!("the other nodes detect {description}"), WAIT_TIMEOUT, || {
+        for &observer in &observers {
             for &victim in victims {
-                let seen = nodes[witness].member(&nodes[victim].spec.name)?;
-                if seen["state"] == "up" {
-                    return Err(format!("{} sees {seen}", nodes[witness].spec.name));
+                let member = nodes[observer].member_status(&nodes[victim].spec.name)?;
+                if member["state"] == "up" {
+                    return Err(format!("{} sees {member}", nodes[observer].spec.name));
                 }
             }
         }
@@ -166,43 +203,50 @@ fn wait_seen_down(compose: &Compose, victims: &[usize], what: &str) {
     });
 }
 
-/// A node that is cut off must not say that a quorum has taken a write.
-fn check_lonely(compose: &Compose, event: &Event) {
+/// Asserts that a disconnected node does not acknowledge a QUORUM write.
+fn assert_isolated_node_rejects_writes(compose: &ComposeProject, event: &FaultEvent) {
     for &(node, fault) in event {
         if fault == Fault::Disconnect {
-            let output = compose.exec(node, &["put", "lonely", "value", "--level", "quorum"]);
+            let output =
+                compose.exec_coterie(node, &["put", "lonely", "value", "--level", "quorum"]);
             let code = output.status.code().unwrap_or_default();
-            let name = compose.name(node);
-            assert!(EXIT_CODES.contains(&code), "{name}, cut off, answered {output:?}");
+            let name = compose.service_name(node);
+            assert!(
+                UNAVAILABLE_EXIT_CODES.contains(&code),
+                "disconnected node {name} returned {output:?}"
+            );
         }
     }
 }
 
-/// None of it damages anything, so there is nothing to warn of, but that a node which was struck a
-/// moment ago, or has a busy machine, is slow. Warnings of damage last. Others end, such as that of
-/// a group that is about to have a leader again.
-fn wait_no_warnings(compose: &Compose) {
+/// Waits until no node reports a warning in its status, to check that the faults did not corrupt
+/// any data.
+///
+/// Corruption warnings are permanent, so they make this wait time out. Other warnings, such as a
+/// missing leader, clear up. Warnings about slow nodes are ignored, because a recent fault or a
+/// busy machine can cause them.
+fn wait_until_no_warnings(compose: &ComposeProject) {
     for node in &compose.cluster.nodes {
-        wait_until(&format!("{} warns of nothing", node.spec.name), PATIENCE, || {
+        wait_until(&format!("{} has no warnings", node.spec.name), WAIT_TIMEOUT, || {
             let status = node.status()?;
             let warnings = status["warnings"].as_array().expect("a list").iter();
             let mut texts = warnings.map(|text| text.to_string());
-            texts.find(|text| !text.contains(" is slow: ")).map_or(Ok(()), Err)
+            texts.find(|text| !text.contains(" is slow (")).map_or(Ok(()), Err)
         });
     }
 }
 
-fn describe(event: &Event) -> String {
-    let one = |(node, fault): &(usize, Fault)| format!("{fault:?} n{}", node + 1);
-    event.iter().map(one).collect::<Vec<_>>().join(" and ")
+fn describe_event(event: &FaultEvent) -> String {
+    let describe_fault = |(node, fault): &(usize, Fault)| format!("{fault:?} n{}", node + 1);
+    event.iter().map(describe_fault).collect::<Vec<_>>().join(" and ")
 }
 
-fn setting(variable: &str) -> Option<u64> {
+fn number_from_env(variable: &str) -> Option<u64> {
     let text = std::env::var(variable).ok()?;
     Some(text.parse().unwrap_or_else(|_| panic!("{variable} is a number")))
 }
 
-fn seed_of_the_moment() -> u64 {
+fn random_seed() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970");
     u64::from(since.subsec_nanos()) ^ u64::from(std::process::id()) << 32
 }

@@ -1,4 +1,4 @@
-//! The five nodes of `docker/compose.yml`, and what can be done to their containers.
+//! Runs the cluster of `docker/compose.yml` and controls its containers.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -8,261 +8,281 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use coterie::protocol::compatibility::ProtocolVersion;
 use parking_lot::{Mutex, MutexGuard};
 
-use crate::docker::{docker, printed, try_docker};
-use crate::harness::{Cluster, NodeProcess, PATIENCE, wait_for, wait_until};
-use crate::image::{Image, PROGRAM, USER};
-use crate::tunnels::Tunnels;
+use crate::docker::{assert_success_and_get_stdout, run_docker, try_run_docker};
+use crate::harness::{Cluster, NodeProcess, WAIT_TIMEOUT, wait_for, wait_until};
+use crate::image::{BINARY_PATH, ContainerImage, USER};
+use crate::tunnels::TlsTunnels;
 
-/// Nodes of the Compose file.
+/// Number of nodes in the Compose file.
 pub(crate) const NODES: usize = 5;
-/// Nodes of a cluster that grows: one in each zone.
-pub(crate) const FOUNDERS: usize = 3;
-/// What it grows to.
-const NODES_GROWN: usize = 6;
-/// Their zones, in order.
+/// The number of nodes with which the cluster growth test starts: one per zone.
+pub(crate) const INITIAL_NODES: usize = 3;
+/// The number of nodes at the end of the cluster growth test.
+const MAX_NODES: usize = 6;
+/// The zone of each node.
 const ZONES: [&str; NODES] = ["a", "b", "c", "a", "b"];
-/// The Compose file that users get.
-const FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/docker/compose.yml");
-/// What adds a sixth node to it.
-const SIXTH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/containers/sixth.yml");
-/// The Compose file that gives each node a program and a protocol of its own.
-const UPGRADE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/containers/upgrade.yml");
-/// In a node's container: its private key, its certificate, and that of the cluster's authority.
-pub(crate) const CERTIFICATE: &str = "/data/keys/node.pem";
-/// How long a node waits for its replicas: long enough that a busy machine makes no timeouts.
+/// The path of the Docker Compose file that is shipped to users.
+const COMPOSE_FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/docker/compose.yml");
+/// An override file that adds a sixth node.
+const SIXTH_NODE_FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/containers/sixth.yml");
+/// An override file that sets the image and the maximum protocol version per node.
+const UPGRADE_FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/containers/upgrade.yml");
+/// The file in a node's container with its private key, its certificate and the CA certificate.
+pub(crate) const CERTIFICATE_PATH: &str = "/data/keys/node.pem";
+/// The nodes' request timeout. Long enough to avoid timeouts on a busy machine.
 const REQUEST_TIMEOUT: &str = "5s";
-/// Networks that are tried: 172.30.0.0/24 to 172.30.255.0/24.
+/// The number of subnets from which a test picks a free one for its Docker network: 172.30.0.0/24
+/// to 172.30.255.0/24.
 const NETWORKS: u32 = 256;
 
-/// One project at a time: two would share the machine's processors and tell us less.
-pub(crate) static ALONE: Mutex<()> = Mutex::new(());
+/// Serializes the tests, because concurrent clusters would compete for CPU and distort the results.
+pub(crate) static SERIAL_LOCK: Mutex<()> = Mutex::new(());
 
-/// The project; stopped and removed with its network and volumes when dropped.
-pub(crate) struct Compose {
+/// A running Compose project. Its containers, network and volumes are removed on drop.
+pub(crate) struct ComposeProject {
     project: String,
     network: String,
-    /// Clients of the nodes. The processes behind them are the containers', not the harness's.
+    /// Test harness handles for the nodes. They are used only to send requests, because the node
+    /// processes run in containers and not under the harness.
     pub(crate) cluster: Cluster,
-    /// Those of nodes that have not been started.
-    later: Vec<NodeProcess>,
-    /// Whether nodes and clients speak in clear.
-    is_open: bool,
-    /// The clients' ways to secure nodes. In an open cluster they need none.
-    _tunnels: Option<Tunnels>,
-    image: Image,
-    /// While a cluster is upgraded: the image and the newest protocol of each node.
-    programs: Vec<(String, String)>,
-    _alone: MutexGuard<'static, ()>,
+    /// Handles for the nodes that have not been started yet.
+    pending_nodes: Vec<NodeProcess>,
+    /// Whether the cluster is insecure and uses plaintext.
+    is_insecure: bool,
+    /// TLS tunnels to the nodes. `None` in an insecure cluster.
+    _tunnels: Option<TlsTunnels>,
+    image: ContainerImage,
+    /// The image and the maximum protocol version of each node. Empty except in upgrade tests.
+    versions: Vec<(String, String)>,
+    _serial_guard: MutexGuard<'static, ()>,
 }
 
-impl Compose {
-    /// Builds the image, starts the five nodes as users get them, and waits until each sees all.
+impl ComposeProject {
+    /// Builds the image, starts five nodes with the default configuration, and waits for the
+    /// cluster to form.
     pub(crate) fn start() -> Self {
-        Compose::prepare(NODES, false).set_up(&[])
+        ComposeProject::prepare(NODES, false).start_nodes_and_wait_for_cluster(&[])
     }
 
-    /// Starts them with security off.
-    pub(crate) fn start_open() -> Self {
-        Compose::prepare(NODES, true).set_up(&[])
+    /// Starts five nodes with security disabled.
+    pub(crate) fn start_insecure() -> Self {
+        ComposeProject::prepare(NODES, true).start_nodes_and_wait_for_cluster(&[])
     }
 
-    /// Starts the five nodes with this program, an image and the newest protocol that it may speak.
-    /// [`Compose::replace_program`] gives a node another one. Earlier programs know no security.
-    pub(crate) fn start_with(program: (&str, &str)) -> Self {
-        let mut compose = Compose::prepare(NODES, true);
-        compose.programs = vec![(program.0.to_owned(), program.1.to_owned()); NODES];
-        compose.set_up(&[])
+    /// Starts five nodes with the given image and maximum protocol version.
+    ///
+    /// Security is disabled, because earlier versions do not support it. Use
+    /// [`ComposeProject::restart_with_version`] to upgrade a node.
+    pub(crate) fn start_with_version(image: &str, protocol: &str) -> Self {
+        let mut compose = ComposeProject::prepare(NODES, true);
+        compose.versions = vec![(image.to_owned(), protocol.to_owned()); NODES];
+        compose.start_nodes_and_wait_for_cluster(&[])
     }
 
-    /// Stops a node and starts it with another program on the same data; `None` for the one under
-    /// test, which may speak all that it knows.
-    pub(crate) fn replace_program(&mut self, node: usize, program: Option<(&str, &str)>) {
+    /// Restarts a node on the same data with another image and maximum protocol version. `None`
+    /// selects the binary under test with its newest protocol.
+    pub(crate) fn restart_with_version(&mut self, node: usize, version: Option<(&str, &str)>) {
         let newest = ProtocolVersion::NEWEST.to_string();
-        let (image, protocol) = program.unwrap_or((&self.image.tag, &newest));
-        self.programs[node] = (image.to_owned(), protocol.to_owned());
-        let name = self.name(node).to_owned();
-        self.run(&["up", "--detach", "--no-deps", &name]);
+        let (image, protocol) = version.unwrap_or((&self.image.tag, &newest));
+        self.versions[node] = (image.to_owned(), protocol.to_owned());
+        let name = self.service_name(node).to_owned();
+        self.run_compose_command(&["up", "--detach", "--no-deps", &name]);
     }
 
-    /// Starts the first three nodes alone, as users get them.
-    pub(crate) fn start_founders() -> Self {
-        let mut compose = Compose::prepare(NODES_GROWN, false);
-        compose.later = compose.cluster.nodes.split_off(FOUNDERS);
-        compose.set_up(&["n1", "n2", "n3"])
+    /// Starts only the first three nodes, with the default configuration.
+    pub(crate) fn start_first_three_nodes() -> Self {
+        let mut compose = ComposeProject::prepare(MAX_NODES, false);
+        compose.pending_nodes = compose.cluster.nodes.split_off(INITIAL_NODES);
+        compose.start_nodes_and_wait_for_cluster(&["n1", "n2", "n3"])
     }
 
-    /// Starts these nodes, or all if none is named, and waits until each sees the others.
-    fn set_up(mut self, names: &[&str]) -> Self {
-        self.run(&[&["up", "--detach"], names].concat());
-        if !self.is_open {
-            let what = "n1 has a certificate";
-            let certificate = wait_for(what, PATIENCE, || self.read(0, CERTIFICATE));
-            let nodes = self.cluster.nodes.iter().chain(&self.later);
-            let ways = nodes.map(|node| (node.spec.client_address, self.published(node)));
-            self._tunnels = Some(Tunnels::open(&certificate, ways));
+    /// Starts the named nodes, or all nodes if `names` is empty, and waits for the cluster to form.
+    fn start_nodes_and_wait_for_cluster(mut self, names: &[&str]) -> Self {
+        self.run_compose_command(&[&["up", "--detach"], names].concat());
+        if !self.is_insecure {
+            let description = "n1 has a certificate";
+            let certificate =
+                wait_for(description, WAIT_TIMEOUT, || self.read_file(0, CERTIFICATE_PATH));
+            let nodes = self.cluster.nodes.iter().chain(&self.pending_nodes);
+            let routes = nodes.map(|node| (node.spec.client_address, self.published_address(node)));
+            self._tunnels = Some(TlsTunnels::open(&certificate, routes));
         }
-        self.cluster.wait_formed();
+        self.cluster.wait_until_formed();
         self
     }
 
-    /// Where Compose publishes the port for clients: behind a tunnel, at the harness's address for
-    /// peers, which containers do not need.
-    pub(crate) fn published(&self, node: &NodeProcess) -> SocketAddr {
-        if self.is_open { node.spec.client_address } else { node.spec.peer_address }
+    /// Returns the host address at which Compose publishes a node's client port.
+    ///
+    /// In an insecure cluster, this is the client address that the test harness uses for the node.
+    /// In a secure cluster, a TLS tunnel listens on that address, so the port is published on the
+    /// harness's otherwise unused peer address instead.
+    pub(crate) fn published_address(&self, node: &NodeProcess) -> SocketAddr {
+        if self.is_insecure { node.spec.client_address } else { node.spec.peer_address }
     }
 
-    /// Starts the others, too.
-    pub(crate) fn start_others(&mut self) {
-        self.run(&["up", "--detach"]);
-        self.cluster.nodes.append(&mut self.later);
+    /// Starts the nodes that [`ComposeProject::start_first_three_nodes`] did not start.
+    pub(crate) fn start_remaining_nodes(&mut self) {
+        self.run_compose_command(&["up", "--detach"]);
+        self.cluster.nodes.append(&mut self.pending_nodes);
     }
 
-    /// Builds the image for that many nodes.
-    fn prepare(nodes: usize, is_open: bool) -> Self {
+    /// Builds the image and prepares a project with `nodes` nodes.
+    fn prepare(nodes: usize, is_insecure: bool) -> Self {
         static PROJECTS: AtomicU32 = AtomicU32::new(0);
-        let alone = ALONE.lock();
+        let guard = SERIAL_LOCK.lock();
         let number = PROJECTS.fetch_add(1, Ordering::Relaxed);
         let project = format!("coterie-test-{}-{number}", std::process::id());
         let cluster = Cluster::prepare(nodes, &[]);
-        let later = Vec::new();
-        let image = Image::build(&format!("{project}:latest"));
-        let network = free_network();
-        Compose {
+        let pending_nodes = Vec::new();
+        let image = ContainerImage::build(&format!("{project}:latest"));
+        let network = find_free_subnet();
+        ComposeProject {
             project,
             network,
             cluster,
-            later,
-            is_open,
+            pending_nodes,
+            is_insecure,
             _tunnels: None,
             image,
-            programs: Vec::new(),
-            _alone: alone,
+            versions: Vec::new(),
+            _serial_guard: guard,
         }
     }
 
-    /// Runs a Compose command on the project, which must succeed.
+    /// Runs a Compose command on the project and asserts that it succeeds.
     #[track_caller]
-    pub(crate) fn run(&self, arguments: &[&str]) -> String {
-        printed(&format!("compose {}", arguments.join(" ")), self.try_run(arguments))
+    pub(crate) fn run_compose_command(&self, arguments: &[&str]) -> String {
+        assert_success_and_get_stdout(
+            &format!("compose {}", arguments.join(" ")),
+            self.try_run_compose_command(arguments),
+        )
     }
 
-    fn try_run(&self, arguments: &[&str]) -> Output {
+    fn try_run_compose_command(&self, arguments: &[&str]) -> Output {
         let mut command = compose_command();
-        command.args(["--project-name", &self.project, "--file", FILE]);
-        let nodes = || self.cluster.nodes.iter().chain(&self.later);
-        if nodes().count() == NODES_GROWN {
-            command.args(["--file", SIXTH]);
+        command.args(["--project-name", &self.project, "--file", COMPOSE_FILE]);
+        let nodes = || self.cluster.nodes.iter().chain(&self.pending_nodes);
+        if nodes().count() == MAX_NODES {
+            command.args(["--file", SIXTH_NODE_FILE]);
         }
-        if !self.programs.is_empty() {
-            command.args(["--file", UPGRADE]);
+        if !self.versions.is_empty() {
+            command.args(["--file", UPGRADE_FILE]);
         }
-        for (number, (image, protocol)) in (1..).zip(&self.programs) {
+        for (number, (image, protocol)) in (1..).zip(&self.versions) {
             command.env(format!("COTERIE_IMAGE_{number}"), image);
             command.env(format!("COTERIE_PROTOCOL_{number}"), protocol);
         }
         command.args(arguments);
         command.env("COTERIE_IMAGE", &self.image.tag).env("COTERIE_NETWORK", &self.network);
         command.env("COTERIE_REQUEST_TIMEOUT", REQUEST_TIMEOUT);
-        command.env("COTERIE_INSECURE", self.is_open.to_string());
+        command.env("COTERIE_INSECURE", self.is_insecure.to_string());
         for (number, node) in (1..).zip(nodes()) {
-            let port = self.published(node).port().to_string();
+            let port = self.published_address(node).port().to_string();
             command.env(format!("COTERIE_PORT_{number}"), port);
         }
         command.output().expect("docker-compose, or docker with its compose plugin")
     }
 
-    /// The name of a node, as in the Compose file.
-    pub(crate) fn name(&self, node: usize) -> &str {
+    /// Returns a node's service name.
+    pub(crate) fn service_name(&self, node: usize) -> &str {
         &self.cluster.nodes[node].spec.name
     }
 
-    /// Ends a node by SIGKILL.
+    /// Kills a node with SIGKILL.
     pub(crate) fn kill(&self, node: usize) {
-        docker(&["kill", &self.container(node)]);
+        run_docker(&["kill", &self.container_id(node)]);
     }
 
-    /// Starts a node that was killed.
-    pub(crate) fn start_again(&self, node: usize) {
-        docker(&["start", &self.container(node)]);
+    /// Restarts a killed node.
+    pub(crate) fn restart(&self, node: usize) {
+        run_docker(&["start", &self.container_id(node)]);
     }
 
-    /// Freezes a node where it is. On a busy machine the kernel's older freezer gives up at times.
+    /// Pauses a node. Retries, because the cgroup v1 freezer sometimes fails on a busy machine.
     pub(crate) fn pause(&self, node: usize) {
-        let container = self.container(node);
-        wait_until(&format!("{} is frozen", self.name(node)), PATIENCE, || {
-            let output = try_docker(&["pause", &container]);
+        let container = self.container_id(node);
+        wait_until(&format!("{} is paused", self.service_name(node)), WAIT_TIMEOUT, || {
+            let output = try_run_docker(&["pause", &container]);
             if output.status.success() { Ok(()) } else { Err(output) }
         });
     }
 
-    /// Lets a frozen node go on.
+    /// Resumes a paused node.
     pub(crate) fn resume(&self, node: usize) {
-        docker(&["unpause", &self.container(node)]);
+        run_docker(&["unpause", &self.container_id(node)]);
     }
 
-    /// Cuts a node off from the others and from its clients.
+    /// Disconnects a node from its peers and clients.
     pub(crate) fn disconnect(&self, node: usize) {
-        docker(&["network", "disconnect", &self.network_name(), &self.container(node)]);
+        run_docker(&["network", "disconnect", &self.network_name(), &self.container_id(node)]);
     }
 
-    /// Connects a node again, under the address and the name that it had.
+    /// Reconnects a node with its previous address and DNS name.
     pub(crate) fn reconnect(&self, node: usize) {
         let address = format!("{}.{}", self.network, 11 + node);
-        let name = self.name(node);
+        let name = self.service_name(node);
         let network = self.network_name();
-        let container = self.container(node);
-        docker(&["network", "connect", "--ip", &address, "--alias", name, &network, &container]);
+        let container = self.container_id(node);
+        run_docker(&[
+            "network", "connect", "--ip", &address, "--alias", name, &network, &container,
+        ]);
     }
 
-    /// Runs the program inside a node's container, which works without any network.
-    pub(crate) fn exec(&self, node: usize, arguments: &[&str]) -> Output {
-        let container = self.container(node);
-        try_docker(&[&["exec", &container, PROGRAM], arguments].concat())
+    /// Runs `coterie` inside a node's container. This also works while the node is disconnected.
+    pub(crate) fn exec_coterie(&self, node: usize, arguments: &[&str]) -> Output {
+        let container = self.container_id(node);
+        try_run_docker(&[&["exec", &container, BINARY_PATH], arguments].concat())
     }
 
-    /// Reads a file of a node, whose image has no program that could show it.
+    /// Reads a file from a node's container with `docker cp`, because the image has no shell tools.
     ///
     /// # Errors
-    /// Tells why it cannot be read; there may be none yet.
-    pub(crate) fn read(&self, node: usize, path: &str) -> Result<String, String> {
+    ///
+    /// Fails if the file cannot be read, for example because it does not exist yet.
+    pub(crate) fn read_file(&self, node: usize, path: &str) -> Result<String, String> {
         let copy = self.cluster.root.path().join("copy");
-        let from = format!("{}:{path}", self.container(node));
-        let copied = try_docker(&["cp", &from, &copy.display().to_string()]);
+        let from = format!("{}:{path}", self.container_id(node));
+        let copied = try_run_docker(&["cp", &from, &copy.display().to_string()]);
         if !copied.status.success() {
             return Err(String::from_utf8_lossy(&copied.stderr).into_owned());
         }
         fs::read_to_string(copy).map_err(|error| error.to_string())
     }
 
-    /// Replaces a file of a node while it runs; it belongs to the node's user.
-    pub(crate) fn write(&self, node: usize, path: &str, text: &str) {
-        let (folder, name) = path.rsplit_once('/').expect("a whole path");
+    /// Replaces a file in a running node's container, owned by the node's user.
+    pub(crate) fn write_file(&self, node: usize, path: &str, text: &str) {
+        let (dir, name) = path.rsplit_once('/').expect("an absolute path");
         let copy = self.cluster.root.path();
         fs::write(copy.join(name), text).expect("written");
-        // Copied otherwise, it would belong to root.
+        // Pipe the file through `tar` to set its owner, because a plain `docker cp` would make root
+        // the owner.
         let pipe = format!(
             "tar --owner={USER} --group={USER} --mode=600 -C '{}' -cf - {name} | \
-             docker cp - {}:{folder}",
+             docker cp - {}:{dir}",
             copy.display(),
-            self.container(node)
+            self.container_id(node)
         );
-        printed(&pipe, Command::new("sh").args(["-c", &pipe]).output().expect("a shell"));
+        assert_success_and_get_stdout(
+            &pipe,
+            Command::new("sh").args(["-c", &pipe]).output().expect("a shell"),
+        );
     }
 
-    /// The exit code of a container that has stopped.
+    /// Returns the exit code of a stopped container.
     pub(crate) fn exit_code(&self, node: usize) -> String {
-        docker(&["inspect", "--format", "{{.State.ExitCode}}", &self.container(node)])
+        run_docker(&["inspect", "--format", "{{.State.ExitCode}}", &self.container_id(node)])
     }
 
-    /// Whether every partition keeps two of its three primaries without these nodes: each zone has
-    /// one replica of everything.
-    pub(crate) fn spares_quorums(victims: &[usize]) -> bool {
+    /// Returns whether two of the three replicas of every partition stay up when the nodes in
+    /// `victims` are down. Each partition has one replica per zone, so this holds only if all
+    /// victims are in the same zone.
+    pub(crate) fn quorums_survive_loss_of(victims: &[usize]) -> bool {
         victims.iter().all(|&victim| ZONES[victim] == ZONES[victims[0]])
     }
 
-    /// Waits until no node keeps hints for any other.
-    pub(crate) fn wait_hints_drained(&self) {
-        wait_until("all hints are delivered", PATIENCE * 2, || self.check_no_hints());
+    /// Waits until all hints are delivered.
+    pub(crate) fn wait_until_hints_are_delivered(&self) {
+        wait_until("all hints are delivered", WAIT_TIMEOUT * 2, || self.check_no_hints());
     }
 
     fn check_no_hints(&self) -> Result<(), String> {
@@ -270,23 +290,31 @@ impl Compose {
             let status = node.status()?;
             for member in status["members"].as_array().into_iter().flatten() {
                 if member["hint_bytes"] != 0 {
-                    return Err(format!("{} keeps hints for {member}", node.spec.name));
+                    return Err(format!("{} has hints for {member}", node.spec.name));
                 }
             }
         }
         Ok(())
     }
 
-    /// The container of a node: Compose's versions name them differently.
-    fn container(&self, node: usize) -> String {
-        let service = format!("label=com.docker.compose.service={}", self.name(node));
-        let id =
-            docker(&["ps", "--all", "--quiet", "--filter", &self.label(), "--filter", &service]);
-        assert!(!id.is_empty(), "{} has no container", self.name(node));
+    /// Returns a node's container ID. Looks it up by label, because container names differ between
+    /// Compose versions.
+    fn container_id(&self, node: usize) -> String {
+        let service = format!("label=com.docker.compose.service={}", self.service_name(node));
+        let id = run_docker(&[
+            "ps",
+            "--all",
+            "--quiet",
+            "--filter",
+            &self.project_label_filter(),
+            "--filter",
+            &service,
+        ]);
+        assert!(!id.is_empty(), "{} has no container", self.service_name(node));
         id
     }
 
-    fn label(&self) -> String {
+    fn project_label_filter(&self) -> String {
         format!("label=com.docker.compose.project={}", self.project)
     }
 
@@ -294,24 +322,25 @@ impl Compose {
         format!("{}_ring", self.project)
     }
 
-    /// Lays the containers' output where the harness looks for logs when a test fails.
+    /// Saves the container logs to the files that the harness prints on failure.
     fn save_logs(&self) {
         for node in &self.cluster.nodes {
-            let logs = self.try_run(&["logs", "--no-color", &node.spec.name]);
-            // A test has failed already; without logs it says less.
+            let logs = self.try_run_compose_command(&["logs", "--no-color", &node.spec.name]);
+            // Ignore write errors. The logs only help to debug a test that has already failed.
             let _ = fs::write(&node.spec.log, logs.stdout);
         }
     }
 }
 
-impl Drop for Compose {
+impl Drop for ComposeProject {
     fn drop(&mut self) {
         if std::thread::panicking() {
             self.save_logs();
         }
-        // A frozen container can be neither stopped nor removed.
-        self.try_run(&["unpause"]);
-        let removed = self.try_run(&["down", "--volumes", "--timeout", "0"]);
+        // Resume any paused containers first, because a paused container cannot be stopped or
+        // removed.
+        self.try_run_compose_command(&["unpause"]);
+        let removed = self.try_run_compose_command(&["down", "--volumes", "--timeout", "0"]);
         if !removed.status.success() {
             let errors = String::from_utf8_lossy(&removed.stderr);
             eprintln!("{} was not removed: {errors}", self.project);
@@ -319,7 +348,7 @@ impl Drop for Compose {
     }
 }
 
-/// `docker-compose`, or where there is none, `docker compose`.
+/// Returns a `docker-compose` command, or `docker compose` if that is not installed.
 fn compose_command() -> Command {
     if Command::new("docker-compose").arg("version").output().is_ok() {
         return Command::new("docker-compose");
@@ -329,12 +358,12 @@ fn compose_command() -> Command {
     command
 }
 
-/// The first three numbers of a network that none of Docker's overlaps.
-pub(crate) fn free_network() -> String {
-    let ids = docker(&["network", "ls", "--quiet"]);
+/// Returns the first three octets of a subnet that no Docker network uses.
+pub(crate) fn find_free_subnet() -> String {
+    let ids = run_docker(&["network", "ls", "--quiet"]);
     let mut arguments = vec!["network", "inspect", "--format", "{{json .IPAM.Config}}"];
     arguments.extend(ids.split_whitespace());
-    let taken = docker(&arguments);
+    let taken = run_docker(&arguments);
     let numbers = (0..NETWORKS).map(|step| (std::process::id() + step) % NETWORKS);
     let mut networks = numbers.map(|number| format!("172.30.{number}"));
     networks.find(|network| !taken.contains(&format!("\"{network}."))).expect("a free network")

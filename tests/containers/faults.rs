@@ -1,24 +1,24 @@
-//! What is done to containers, and the plan of a run.
+//! Container faults and the generation of a random fault schedule.
 
-use crate::compose::{Compose, NODES};
-use crate::dice::Dice;
+use crate::compose::{ComposeProject, NODES};
+use crate::rng::SimRng;
 
-/// What can happen to one node.
+/// A fault that affects one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fault {
-    /// SIGKILL, and started again later.
+    /// The node is killed with SIGKILL and restarted later.
     Kill,
-    /// Frozen for a while.
+    /// The node is paused temporarily.
     Pause,
-    /// Cut off from the network for a while.
+    /// The node is disconnected from the network temporarily.
     Disconnect,
 }
 
 impl Fault {
     const ALL: [Fault; 3] = [Fault::Kill, Fault::Pause, Fault::Disconnect];
 
-    /// Lets it happen.
-    pub(crate) fn strike(self, compose: &Compose, node: usize) {
+    /// Injects the fault.
+    pub(crate) fn inject(self, compose: &ComposeProject, node: usize) {
         match self {
             Fault::Kill => compose.kill(node),
             Fault::Pause => compose.pause(node),
@@ -26,76 +26,81 @@ impl Fault {
         }
     }
 
-    /// Undoes it.
-    pub(crate) fn heal(self, compose: &Compose, node: usize) {
+    /// Reverts the fault.
+    pub(crate) fn heal(self, compose: &ComposeProject, node: usize) {
         match self {
-            Fault::Kill => compose.start_again(node),
+            Fault::Kill => compose.restart(node),
             Fault::Pause => compose.resume(node),
             Fault::Disconnect => compose.reconnect(node),
         }
     }
 }
 
-/// Nodes that are struck at once, each in its way.
-pub(crate) type Event = Vec<(usize, Fault)>;
+/// A set of faults that are injected at the same time, each paired with the index of the node that
+/// it affects.
+pub(crate) type FaultEvent = Vec<(usize, Fault)>;
 
-/// Every fault on one node and on two from different zones, one loss of a whole zone, and random
-/// ones up to that many, in random order.
-pub(crate) fn plan(dice: &mut Dice, events: usize) -> Vec<Event> {
-    let mut planned: Vec<Event> = Vec::new();
+/// Generates a random schedule of `events` fault events.
+///
+/// The schedule starts from a fixed set of events: each kind of fault on one node, each kind on two
+/// nodes in different zones, and one loss of a whole zone. That set is filled up with random
+/// events, shuffled, and truncated to the requested length.
+pub(crate) fn plan_fault_schedule(rng: &mut SimRng, events: usize) -> Vec<FaultEvent> {
+    let mut planned: Vec<FaultEvent> = Vec::new();
     for fault in Fault::ALL {
-        planned.push(vec![(dice.index(NODES), fault)]);
-        let (one, other) = pair(dice, false);
-        planned.push(vec![(one, fault), (other, fault)]);
+        planned.push(vec![(rng.random_index(NODES), fault)]);
+        let (first, second) = pick_two_nodes(rng, false);
+        planned.push(vec![(first, fault), (second, fault)]);
     }
-    let (one, other) = pair(dice, true);
-    planned.push(vec![(one, dice.pick(&Fault::ALL)), (other, dice.pick(&Fault::ALL))]);
+    let (first, second) = pick_two_nodes(rng, true);
+    planned.push(vec![(first, rng.pick(&Fault::ALL)), (second, rng.pick(&Fault::ALL))]);
     while planned.len() < events {
-        planned.push(random(dice));
+        planned.push(random_fault_event(rng));
     }
-    shuffle(dice, &mut planned);
+    shuffle(rng, &mut planned);
     planned.truncate(events);
     planned
 }
 
-fn random(dice: &mut Dice) -> Event {
-    let (one, other) = pair(dice, false);
-    let mut event = vec![(one, dice.pick(&Fault::ALL))];
-    if dice.chance(400) {
-        event.push((other, dice.pick(&Fault::ALL)));
+fn random_fault_event(rng: &mut SimRng) -> FaultEvent {
+    let (first, second) = pick_two_nodes(rng, false);
+    let mut event = vec![(first, rng.pick(&Fault::ALL))];
+    if rng.chance(400) {
+        event.push((second, rng.pick(&Fault::ALL)));
     }
     event
 }
 
-/// Two nodes, of one zone or of two.
-fn pair(dice: &mut Dice, of_one_zone: bool) -> (usize, usize) {
+/// Picks two distinct nodes, in the same zone or in different zones.
+fn pick_two_nodes(rng: &mut SimRng, same_zone: bool) -> (usize, usize) {
     loop {
-        let one = dice.index(NODES);
-        let other = dice.index(NODES);
-        if one != other && Compose::spares_quorums(&[one, other]) == of_one_zone {
-            return (one, other);
+        let first = rng.random_index(NODES);
+        let second = rng.random_index(NODES);
+        if first != second && ComposeProject::quorums_survive_loss_of(&[first, second]) == same_zone
+        {
+            return (first, second);
         }
     }
 }
 
-fn shuffle(dice: &mut Dice, events: &mut [Event]) {
+fn shuffle(rng: &mut SimRng, events: &mut [FaultEvent]) {
     for last in (1..events.len()).rev() {
-        events.swap(last, dice.index(last + 1));
+        events.swap(last, rng.random_index(last + 1));
     }
 }
 
 #[test]
-fn a_plan_follows_from_its_seed_and_has_every_kind() {
+fn schedule_is_deterministic_and_covers_every_fault() {
     for seed in 0..50 {
-        let planned = plan(&mut Dice::new(seed), 10);
-        assert_eq!(planned, plan(&mut Dice::new(seed), 10));
+        let planned = plan_fault_schedule(&mut SimRng::new(seed), 10);
+        assert_eq!(planned, plan_fault_schedule(&mut SimRng::new(seed), 10));
         assert_eq!(planned.len(), 10);
         for fault in Fault::ALL {
             for victims in [1, 2] {
-                let fits = |event: &&Event| {
-                    event.len() == victims && event.iter().all(|(_, it)| *it == fault)
+                let matches = |event: &&FaultEvent| {
+                    event.len() == victims && event.iter().all(|(_, actual)| *actual == fault)
                 };
-                assert!(planned.iter().any(|event| fits(&event)), "{victims} × {fault:?}");
+                assert!(planned.iter().any(|event| matches(&event)), "{victims} × {fault:?}");
             }
         }
         assert!(planned.iter().all(|event| event.len() == 1 || event[0].0 != event[1].0));

@@ -1,79 +1,86 @@
-//! The manifest for Kubernetes survives what pods do: they come back at other addresses, also all
-//! at once, and without their volumes.
+//! Checks that a cluster from the Kubernetes manifest survives pod restarts with new addresses, a
+//! restart of all pods, and a lost volume.
 
 use std::time::Duration;
 
 use crate::harness::{wait_for, wait_until};
-use crate::pods::Pods;
+use crate::pods::EmulatedPods;
 
-/// How long a step may take on a busy machine; some wait until all partitions have moved.
-const PATIENCE: Duration = Duration::from_secs(120);
-const ALL: [usize; 3] = [0, 1, 2];
+/// Timeout of each step on a busy machine. Some steps wait for all partitions to move.
+const TIMEOUT: Duration = Duration::from_secs(120);
+const ALL_PODS: [usize; 3] = [0, 1, 2];
 const KEYSPACES: [&str; 2] = ["default", "orders"];
 
 #[test]
 #[ignore = "needs Docker and root: run with cargo test --test containers -- --ignored"]
 fn pods_survive_new_addresses_and_a_lost_volume() {
-    let pods = Pods::prepare();
-    assert_eq!(pods.replicas(), ALL.len());
-    ALL.iter().for_each(|pod| pods.create(*pod, 10 + pod));
-    wait_ready(&pods);
-    assert_eq!(pods.http(1, "https", "7400/kv/key"), "401", "only users are served");
-    pods.exec(1, "keyspace create orders --mode strong").expect("a keyspace");
+    let pods = EmulatedPods::prepare();
+    assert_eq!(pods.replica_count(), ALL_PODS.len());
+    ALL_PODS.iter().for_each(|pod| pods.create_pod(*pod, 10 + pod));
+    wait_until_pods_are_ready(&pods);
+    assert_eq!(pods.http_status(1, "https", "7400/kv/key"), "401", "authentication is required");
+    pods.exec_coterie(1, "keyspace create orders --mode strong").expect("a keyspace");
     let mut written = Vec::new();
-    check(&pods, &mut written, "founded");
+    write_and_verify(&pods, &mut written, "founded");
 
-    pods.delete("stop", &[1]);
-    pods.create(1, 21);
-    check(&pods, &mut written, "one-moved");
+    // One pod restarts with a new address.
+    pods.delete_pods("stop", &[1]);
+    pods.create_pod(1, 21);
+    write_and_verify(&pods, &mut written, "one-moved");
 
-    // No address that a node remembers leads anywhere.
-    pods.delete("kill", &ALL);
-    ALL.iter().for_each(|pod| pods.create(*pod, 30 + pod));
-    check(&pods, &mut written, "all-moved");
+    // All pods restart, so every address that a node has stored is stale.
+    pods.delete_pods("kill", &ALL_PODS);
+    ALL_PODS.iter().for_each(|pod| pods.create_pod(*pod, 30 + pod));
+    write_and_verify(&pods, &mut written, "all-moved");
 
-    // The founder comes back first, empty. Then each pod has the former address of another.
-    pods.delete("kill", &ALL);
-    pods.lose_volume(0);
-    pods.create(0, 31);
-    wait_said(&pods, "it waits for a seed");
-    pods.create(1, 32);
-    pods.create(2, 30);
-    wait_said(&pods, "the cluster has the member coterie-0");
-    assert_eq!(pods.probe(0, "livenessProbe"), "200");
-    assert_eq!(pods.probe(0, "readinessProbe"), "503");
-    wait_for("the lost member is removed", PATIENCE, || pods.exec(1, "cluster remove coterie-0"));
-    check(&pods, &mut written, "replaced");
-    assert!(!pods.log(0).contains("founding a cluster"));
+    // Kill all pods and delete the bootstrap node's volume. That node restarts first, and must not
+    // bootstrap a second cluster although it has no data. Each pod also gets an IP address that
+    // another pod had before.
+    pods.delete_pods("kill", &ALL_PODS);
+    pods.delete_volume(0);
+    pods.create_pod(0, 31);
+    wait_for_log(&pods, "waiting for a seed");
+    pods.create_pod(1, 32);
+    pods.create_pod(2, 30);
+    wait_for_log(&pods, "the cluster already has member coterie-0");
+    assert_eq!(pods.run_probe(0, "livenessProbe"), "200");
+    assert_eq!(pods.run_probe(0, "readinessProbe"), "503");
+    wait_for("the lost member is removed", TIMEOUT, || {
+        pods.exec_coterie(1, "cluster remove coterie-0")
+    });
+    write_and_verify(&pods, &mut written, "replaced");
+    assert!(!pods.read_pod_log(0).contains("bootstrapping a new cluster"));
 }
 
-/// Waits until the log of the founder has these words.
-fn wait_said(pods: &Pods, words: &str) {
-    wait_for(words, PATIENCE, || pods.log(0).find(words).ok_or("it has not said so"));
+/// Waits until the bootstrap node's log contains `text`.
+fn wait_for_log(pods: &EmulatedPods, text: &str) {
+    wait_for(text, TIMEOUT, || pods.read_pod_log(0).find(text).ok_or("not logged yet"));
 }
 
-/// Waits until all pods pass their probes, and the health check of the image.
-fn wait_ready(pods: &Pods) {
-    for pod in ALL {
-        wait_until(&format!("{} is ready", pods.name(pod)), PATIENCE, || {
-            let probes = ["startupProbe", "readinessProbe"].map(|probe| pods.probe(pod, probe));
-            let status = pods.exec(pod, "status")?;
+/// Waits until all pods pass their probes and the image's health check.
+fn wait_until_pods_are_ready(pods: &EmulatedPods) {
+    for pod in ALL_PODS {
+        wait_until(&format!("{} is ready", pods.pod_name(pod)), TIMEOUT, || {
+            let probes = ["startupProbe", "readinessProbe"].map(|probe| pods.run_probe(pod, probe));
+            let status = pods.exec_coterie(pod, "status")?;
             if probes == ["200"; 2] { Ok(()) } else { Err(format!("{probes:?} {status}")) }
         });
     }
 }
 
-/// Writes one more key to each keyspace, and reads all keys so far through every pod. The quorum
-/// keyspace is read from all three replicas, so each pod must reach both others.
-fn check(pods: &Pods, written: &mut Vec<&'static str>, key: &'static str) {
-    wait_ready(pods);
+/// Writes `key` to each keyspace, and then reads all keys written so far through every pod. Reads
+/// of the quorum keyspace use all three replicas, so they succeed only if each pod can reach both
+/// others.
+fn write_and_verify(pods: &EmulatedPods, written: &mut Vec<&'static str>, key: &'static str) {
+    wait_until_pods_are_ready(pods);
     written.push(key);
     for (keyspace, level) in KEYSPACES.into_iter().zip([" -r 3", ""]) {
         let put = format!("put -k {keyspace} {key} {key}");
-        wait_for(&put, PATIENCE, || pods.exec(2, &put));
-        for (pod, key) in ALL.iter().flat_map(|pod| written.iter().map(move |key| (*pod, key))) {
+        wait_for(&put, TIMEOUT, || pods.exec_coterie(2, &put));
+        for (pod, key) in ALL_PODS.iter().flat_map(|pod| written.iter().map(move |key| (*pod, key)))
+        {
             let get = format!("get -k {keyspace} {key}{level}");
-            assert_eq!(wait_for(&get, PATIENCE, || pods.exec(pod, &get)), *key);
+            assert_eq!(wait_for(&get, TIMEOUT, || pods.exec_coterie(pod, &get)), *key);
         }
     }
 }

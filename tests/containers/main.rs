@@ -1,38 +1,34 @@
-//! Five nodes in containers, from the Compose file that users get, on an image that is built here
-//! without pulling anything; containers are killed, frozen and cut off under load.
+//! Container tests: five nodes run from the shipped Compose file, and are killed, paused and
+//! disconnected under load. The image is built locally without pulling anything.
 //!
-//! Security is on, as users get it, but in `restart` and `upgrade`. The test in `kubernetes`
-//! takes its containers from the manifest for Kubernetes instead.
+//! Security is enabled, as it is by default, except in `restart` and `upgrade`. The `kubernetes`
+//! test derives its containers from the Kubernetes manifest instead.
 //!
-//! The nodes stand on a bridge network of their own; clients reach them only through the ports
-//! that Compose publishes on loopback. `COTERIE_CHAOS_SEED` replays the faults of a run, and
-//! `COTERIE_CHAOS_EVENTS` says how many there are. Whatever is started here is removed again: its
-//! project is called `coterie-test-` and a number.
+//! The nodes share a private bridge network, and clients reach them only through the ports that
+//! Compose publishes on loopback. `COTERIE_CHAOS_SEED` reproduces the faults of a run, and
+//! `COTERIE_CHAOS_EVENTS` sets their number. Each test removes its resources afterward; their
+//! project names start with `coterie-test-`.
 #![cfg(target_os = "linux")]
-#![allow(clippy::disallowed_methods, reason = "real containers live by the real clock")]
+#![allow(clippy::disallowed_methods, reason = "these tests run real containers in real time")]
 
 #[path = "../cluster/certify.rs"]
 mod certify;
 mod chaos;
+mod checker;
 mod compose;
-mod crew;
-#[allow(dead_code, reason = "the simulation uses all of it")]
-#[path = "../simulation/dice.rs"]
-mod dice;
 mod docker;
 mod faults;
 mod growth;
 #[path = "../cluster/harness.rs"]
 mod harness;
 mod image;
-mod judgement;
 mod kubernetes;
-#[allow(dead_code, reason = "the crash tests use all of it")]
+#[allow(dead_code, reason = "the remaining items are used by the crash tests")]
 #[path = "../crash/ledger.rs"]
 mod ledger;
 #[path = "../linearizability/mod.rs"]
 mod linearizability;
-#[allow(dead_code, reason = "the crash tests use all of it")]
+#[allow(dead_code, reason = "the remaining items are used by the crash tests")]
 #[path = "../crash/load.rs"]
 mod load;
 mod pods;
@@ -41,5 +37,9 @@ mod recovery;
 mod redis;
 mod renewal;
 mod restart;
+#[allow(dead_code, reason = "the remaining items are used by the simulation")]
+#[path = "../simulation/rng.rs"]
+mod rng;
 mod tunnels;
 mod upgrade;
+mod workers;

@@ -1,32 +1,36 @@
-//! Certificates that are about to end, and are renewed while clients go on.
+//! Helpers for testing certificate renewal under load.
 
-use crate::certify::short_certificate;
-use crate::compose::{CERTIFICATE, Compose};
-use crate::harness::{PATIENCE, wait_until};
+use crate::certify::soon_expiring_certificate_pem;
+use crate::compose::{CERTIFICATE_PATH, ComposeProject};
+use crate::harness::{WAIT_TIMEOUT, wait_until};
 
-/// Gives each node, while it runs, a certificate that it has to renew at once; all of them.
-pub(crate) fn shorten_certificates(compose: &Compose) -> Vec<String> {
-    let read = |path| compose.read(0, path).expect("a file of n1");
+/// Replaces each running node's certificate with one that is due for renewal. Returns the new
+/// certificates.
+pub(crate) fn install_expiring_certificates(compose: &ComposeProject) -> Vec<String> {
+    let read = |path| compose.read_file(0, path).expect("a file of n1");
     let ca = read("/data/keys/ca.pem");
     let ca_key = read("/data/keys/ca.key");
     let shortened = compose.cluster.nodes.iter().enumerate().map(|(number, node)| {
-        let own = compose.read(number, CERTIFICATE).expect("a certificate");
+        let current = compose.read_file(number, CERTIFICATE_PATH).expect("a certificate");
         let status = node.status().expect("a status");
-        let short = short_certificate(&status, &ca, &ca_key, Some(&own));
-        compose.write(number, CERTIFICATE, &short);
-        short
+        let short_lived = soon_expiring_certificate_pem(&status, &ca, &ca_key, Some(&current));
+        compose.write_file(number, CERTIFICATE_PATH, &short_lived);
+        short_lived
     });
     shortened.collect()
 }
 
-/// Waits until each node has another certificate instead, and serves with it.
-pub(crate) fn wait_renewed(compose: &Compose, short: &[String]) {
-    for (number, short) in short.iter().enumerate() {
-        let what = format!("{} has renewed its certificate", compose.name(number));
-        wait_until(&what, PATIENCE, || {
+/// Waits until each node has replaced its short-lived certificate and no longer warns about expiry.
+pub(crate) fn wait_until_certificates_are_renewed(
+    compose: &ComposeProject,
+    short_lived: &[String],
+) {
+    for (number, short_lived) in short_lived.iter().enumerate() {
+        let description = format!("{} has renewed its certificate", compose.service_name(number));
+        wait_until(&description, WAIT_TIMEOUT, || {
             let warnings = compose.cluster.nodes[number].status()?["warnings"].to_string();
-            let is_short = compose.read(number, CERTIFICATE)? == *short;
-            if is_short || warnings.contains("is good for") { Err(warnings) } else { Ok(()) }
+            let is_unchanged = compose.read_file(number, CERTIFICATE_PATH)? == *short_lived;
+            if is_unchanged || warnings.contains("expires in") { Err(warnings) } else { Ok(()) }
         });
     }
 }

@@ -1,34 +1,34 @@
-//! All five nodes stop, or are killed, at once, and start again. Security is off.
+//! Stops or kills all five nodes at the same time, and restarts them. Security is disabled.
 
 use coterie::proto::v1::Level;
 
-use crate::compose::{Compose, NODES};
-use crate::crew::Crew;
-use crate::dice::Dice;
+use crate::compose::{ComposeProject, NODES};
+use crate::rng::SimRng;
+use crate::workers::WriterPool;
 
-/// Writes between two restarts.
+/// Number of writes between restarts.
 const WRITES: u64 = 500;
 
 #[test]
 #[ignore = "needs Docker: run with cargo test --test containers -- --ignored"]
-fn the_whole_cluster_keeps_its_data_when_it_is_stopped_or_killed() {
-    let mut compose = Compose::start_open();
-    let mut crew = Crew::hire(&compose.cluster.nodes, &Dice::new(5));
+fn data_survives_full_cluster_restart() {
+    let mut compose = ComposeProject::start_insecure();
+    let mut workers = WriterPool::new(&compose.cluster.nodes, &SimRng::new(5));
     for command in ["stop", "kill"] {
-        crew.start();
-        crew.wait_acknowledged(WRITES, "before all nodes end");
-        crew.stop();
-        crew.check(&format!("before {command}"));
-        compose.run(&[command]);
+        workers.start();
+        workers.wait_for_acknowledged_writes(WRITES, "before the restart");
+        workers.stop();
+        workers.assert_no_violations(&format!("before {command}"));
+        compose.run_compose_command(&[command]);
         if command == "stop" {
             let codes: Vec<String> = (0..NODES).map(|node| compose.exit_code(node)).collect();
             assert_eq!(codes, ["0"; NODES], "exit codes after a stop");
         }
-        compose.run(&["start"]);
-        compose.cluster.wait_formed();
-        crew.reconnect();
-        crew.read_back(0, Level::Quorum, command);
+        compose.run_compose_command(&["start"]);
+        compose.cluster.wait_until_formed();
+        workers.reconnect_to_all_nodes();
+        workers.read_and_check_all_keys(0, Level::Quorum, command);
     }
-    compose.wait_hints_drained();
-    crew.read_back(NODES - 1, Level::All, "at the end");
+    compose.wait_until_hints_are_delivered();
+    workers.read_and_check_all_keys(NODES - 1, Level::All, "at the end");
 }

@@ -1,4 +1,4 @@
-# A sixth node beside those of docker/compose.yml, for the test in which a cluster grows to six.
+# Adds a sixth node to docker/compose.yml, for the scale-out test.
 services:
   n6:
     image: ${COTERIE_IMAGE}

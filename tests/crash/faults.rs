@@ -1,102 +1,121 @@
-//! A disk that fails: the node stops acknowledging, says why, answers no read wrongly, and a
-//! restart on a sound disk finds everything that was acknowledged. With a failed log every read
-//! goes on. A failed engine refuses what is held only in pages that it no longer has in memory:
-//! sled makes its own log durable before it reads such a page back, and can't.
+//! Injects I/O errors into a node's disk.
+//!
+//! The node must stop acknowledging writes, report the cause, and never return wrong data. After a
+//! restart on a healthy disk, every acknowledged write must be present.
+//!
+//! After a WAL failure, all reads must still succeed. After a storage engine failure, reads of
+//! pages that are not cached may fail, because sled syncs its own log before it reads such a page.
 
 use coterie::proto::v1::Level;
 use tonic::{Code, Status};
 
-use crate::disk::Disk;
-use crate::harness::{NodeProcess, NodeSpec, PATIENCE, wait_until};
-use crate::ledger::check_none;
-use crate::load::{Load, Shape, acknowledged, read_back, read_back_unless, writers};
-use crate::plan::{Plan, pass};
-use crate::power_loss::SMALL_TABLES;
+use crate::disk::FaultyDisk;
+use crate::harness::{NodeProcess, NodeSpec, WAIT_TIMEOUT, wait_until};
+use crate::ledger::assert_no_violations;
+use crate::load::{
+    Workload, WorkloadMix, acknowledged_count, new_writers, verify_all_keys,
+    verify_all_keys_ignoring_errors,
+};
+use crate::plan::{TestPlan, sleep_for_random_time};
+use crate::power_loss::SMALL_STORAGE_ARGS;
 
 const WRITERS: usize = 4;
-/// Writes that are tried once the node has said that it takes none.
-const REFUSALS: usize = 20;
+/// Number of writes to attempt after the node has reported the failure.
+const REJECTED_WRITES: usize = 20;
 
 #[test]
-fn a_log_that_cannot_be_synced_ends_acknowledgements() {
-    check_fault("faults::a_log_that_cannot_be_synced_ends_acknowledgements", "sync wal/", |_| {
-        false
-    });
-}
-
-#[test]
-fn a_log_that_cannot_be_written_ends_acknowledgements() {
-    check_fault("faults::a_log_that_cannot_be_written_ends_acknowledgements", "write wal/", |_| {
-        false
-    });
+fn wal_sync_error_stops_acknowledgements() {
+    check_io_fault_stops_acknowledgements(
+        "faults::wal_sync_error_stops_acknowledgements",
+        "sync wal/",
+        |_| false,
+    );
 }
 
 #[test]
-fn an_engine_that_cannot_be_synced_ends_acknowledgements() {
-    let test = "faults::an_engine_that_cannot_be_synced_ends_acknowledgements";
-    check_fault(test, "sync engine/", is_of_failed_storage);
+fn wal_write_error_stops_acknowledgements() {
+    check_io_fault_stops_acknowledgements(
+        "faults::wal_write_error_stops_acknowledgements",
+        "write wal/",
+        |_| false,
+    );
 }
 
 #[test]
-fn an_engine_that_cannot_be_written_ends_acknowledgements() {
-    let test = "faults::an_engine_that_cannot_be_written_ends_acknowledgements";
-    check_fault(test, "write engine/", is_of_failed_storage);
+fn engine_sync_error_stops_acknowledgements() {
+    let test = "faults::engine_sync_error_stops_acknowledgements";
+    check_io_fault_stops_acknowledgements(test, "sync engine/", is_storage_error);
 }
 
-fn is_of_failed_storage(status: &Status) -> bool {
-    status.code() == Code::Aborted && status.message().contains("its storage failed")
+#[test]
+fn engine_write_error_stops_acknowledgements() {
+    let test = "faults::engine_write_error_stops_acknowledgements";
+    check_io_fault_stops_acknowledgements(test, "write engine/", is_storage_error);
 }
 
-fn check_fault(test: &str, fault: &str, may_refuse: fn(&Status) -> bool) {
-    let plan = Plan::of(test, 1, 3);
-    let mut dice = plan.dice();
+fn is_storage_error(status: &Status) -> bool {
+    status.code() == Code::Aborted && status.message().contains("storage error on the")
+}
+
+/// Injects the I/O error `fault` into a node under load, and checks that it stops acknowledging
+/// writes and loses none. `may_fail` selects the read errors that are acceptable after the fault.
+fn check_io_fault_stops_acknowledgements(test: &str, fault: &str, may_fail: fn(&Status) -> bool) {
+    let plan = TestPlan::new(test, 1, 3);
+    let mut rng = plan.rng();
     let root = tempfile::tempdir().expect("a temporary directory");
     let mut spec = NodeSpec::new(root.path(), "n1", &[]);
-    spec.arguments = SMALL_TABLES.map(str::to_owned).to_vec();
-    let disk = Disk::under(&mut spec, false);
+    spec.arguments = SMALL_STORAGE_ARGS.map(str::to_owned).to_vec();
+    let disk = FaultyDisk::attach(&mut spec, false);
     let mut node = NodeProcess::new(spec);
-    let mut crew = writers(WRITERS, &dice);
+    let mut writers = new_writers(WRITERS, &rng);
     for round in 0..plan.rounds {
-        let when = format!("{fault}, round {round}");
+        let context = format!("{fault}, round {round}");
         node.start();
         node.wait_ready();
-        let load = Load::start(std::slice::from_ref(&node), crew, Shape::MIXED, false);
-        pass(&mut dice, 100, 800);
-        disk.order("eio", fault);
-        wait_until("the node says that it is not ready", PATIENCE, || is_unready(&node));
-        let (returned, complaints) = load.finish();
-        crew = returned;
-        check_none(&when, &complaints);
-        check_refusals(&node);
-        check_none(&when, &read_back_unless(&node, &mut crew, Level::Quorum, may_refuse));
-        disk.rescind("eio");
-        check_refusals(&node);
+        let load = Workload::start(std::slice::from_ref(&node), writers, WorkloadMix::MIXED, false);
+        sleep_for_random_time(&mut rng, 100, 800);
+        disk.inject_fault("eio", fault);
+        wait_until("the node reports that it is not ready", WAIT_TIMEOUT, || {
+            check_not_ready(&node)
+        });
+        let (returned, violations) = load.finish();
+        writers = returned;
+        assert_no_violations(&context, &violations);
+        assert_writes_rejected(&node);
+        assert_no_violations(
+            &context,
+            &verify_all_keys_ignoring_errors(&node, &mut writers, Level::Quorum, may_fail),
+        );
+        // The node must keep rejecting writes until it is restarted, even if the disk recovers.
+        disk.clear_fault("eio");
+        assert_writes_rejected(&node);
         node.kill();
         node.start();
         node.wait_ready();
-        check_none(&when, &read_back(&node, &mut crew, Level::Quorum));
-        node.put("/kv/after", "the fault").expect(200);
+        assert_no_violations(&context, &verify_all_keys(&node, &mut writers, Level::Quorum));
+        node.put("/kv/after", "the fault").expect_status(200);
         node.kill();
     }
-    assert!(acknowledged(&crew) > 0, "nothing was written");
+    assert!(acknowledged_count(&writers) > 0, "nothing was written");
 }
 
-fn is_unready(node: &NodeProcess) -> Result<(), String> {
-    let reply = node.try_http("GET", "/readyz", &[], b"").map_err(|error| error.to_string())?;
+fn check_not_ready(node: &NodeProcess) -> Result<(), String> {
+    let reply =
+        node.try_http_request("GET", "/readyz", &[], b"").map_err(|error| error.to_string())?;
     if reply.status != 503 {
         return Err(reply.text());
     }
     let status = node.status()?;
     let warnings = status["warnings"].to_string();
-    // The cause is told in the system's own words.
+    // The reported cause must include the operating system's message for EIO, "Input/output error".
     assert!(reply.text().contains("nput/output error"), "{}", reply.text());
     assert!(warnings.contains("nput/output error"), "{warnings}");
     Ok(())
 }
 
-/// Nothing is acknowledged any more, even once the disk works again.
-fn check_refusals(node: &NodeProcess) {
-    for number in 0..REFUSALS {
+/// Asserts that the node acknowledges no writes.
+fn assert_writes_rejected(node: &NodeProcess) {
+    for number in 0..REJECTED_WRITES {
         let reply = node.put(&format!("/kv/refused-{number}"), "v");
         assert!(reply.status >= 500, "{}: {}", reply.status, reply.text());
         let outcome = reply.json()["outcome"].as_str().unwrap_or_default().to_owned();

@@ -1,38 +1,42 @@
-//! What was tried on which key and what of it was acknowledged: the measure of what must be there.
+//! Tracks attempted and acknowledged writes, to decide which values a read may return.
 //!
-//! Every key has one writer, which tries one thing at a time. So a key must hold what was last
-//! acknowledged or something that was tried later, and once a value was read it may not be taken
-//! back.
+//! Each key has a single writer with one write in flight. A read must therefore return the last
+//! acknowledged write or a later attempt. Once a value has been read, older values are no longer
+//! allowed.
 
 use std::collections::BTreeMap;
 
-use crate::dice::Dice;
+use crate::rng::SimRng;
 
-/// Attempts up to the last but one acknowledged are kept, so that one acknowledgement can be
-/// forgiven.
-const ACKNOWLEDGED_KEPT: usize = 2;
-/// Complaints that are printed in full.
-const COMPLAINTS_SHOWN: usize = 10;
+/// How many of a key's most recent acknowledged writes are kept in its history, along with all
+/// later attempts. Two are kept, so that the older one remains if `undo_last_ack` retracts the
+/// newer one.
+const RETAINED_ACKS: usize = 2;
+/// Maximum number of violations to print.
+const MAX_VIOLATIONS_SHOWN: usize = 10;
 
-/// Something that was tried.
+/// An attempted write or delete.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Attempt {
-    /// Counts up over all attempts of a writer.
+    /// The attempt's sequence number among all attempts of its writer.
     pub(crate) number: u64,
-    /// Bytes of the value; `None` deletes.
+    /// The size of the value, or `None` for a delete.
     pub(crate) bytes: Option<usize>,
-    /// Whether it must be there.
+    /// Whether the write was acknowledged or has been returned by a read. In either case it must
+    /// not be lost.
     pub(crate) acknowledged: bool,
 }
 
 impl Attempt {
-    /// The value, the same each time: the number, and then bytes that follow from it and the key.
+    /// Returns the value that this attempt writes to `key`, or `None` for a delete. The value is
+    /// the attempt's sequence number, followed by pseudorandom bytes derived from that number and
+    /// the key.
     pub(crate) fn value(&self, key: &str) -> Option<Vec<u8>> {
         let bytes = self.bytes?;
-        let mut dice = Dice::new(self.number).fork(key);
+        let mut rng = SimRng::new(self.number).fork(key);
         let mut value = self.number.to_be_bytes().to_vec();
         while value.len() < bytes {
-            value.extend_from_slice(&dice.next().to_be_bytes());
+            value.extend_from_slice(&rng.next().to_be_bytes());
         }
         value.truncate(bytes.max(NUMBER_BYTES));
         Some(value)
@@ -41,7 +45,8 @@ impl Attempt {
 
 const NUMBER_BYTES: usize = 8;
 
-/// One writer's keys.
+/// A record of one writer's attempted and acknowledged writes, by key. It determines which values a
+/// later read may return.
 #[derive(Clone, Default)]
 pub(crate) struct Ledger {
     keys: BTreeMap<String, Vec<Attempt>>,
@@ -50,27 +55,30 @@ pub(crate) struct Ledger {
 }
 
 impl Ledger {
-    /// Notes that something is about to be tried.
-    pub(crate) fn attempt(&mut self, key: &str, bytes: Option<usize>) -> Attempt {
+    /// Records a write of `bytes` bytes to `key`, or a delete if `bytes` is `None`. Call this
+    /// before sending the request.
+    pub(crate) fn record_attempt(&mut self, key: &str, bytes: Option<usize>) -> Attempt {
         self.next_number += 1;
         let attempt = Attempt { number: self.next_number, bytes, acknowledged: false };
         self.keys.entry(key.to_owned()).or_default().push(attempt);
         attempt
     }
 
-    /// Notes that an attempt must be there from now on: it was acknowledged, or read.
+    /// Marks the write with sequence number `number` as one that must not be lost, because it was
+    /// acknowledged or returned by a read.
     pub(crate) fn acknowledge(&mut self, key: &str, number: u64) {
-        let attempts = self.keys.get_mut(key).expect("a key that was tried");
+        let attempts = self.keys.get_mut(key).expect("a known key");
         let found = attempts.iter_mut().find(|attempt| attempt.number == number);
         found.expect("an attempt").acknowledged = true;
-        let acknowledged = attempts.iter().enumerate().filter(|(_, it)| it.acknowledged);
-        let kept_from = acknowledged.rev().nth(ACKNOWLEDGED_KEPT - 1).map_or(0, |(at, _)| at);
+        let acknowledged = attempts.iter().enumerate().filter(|(_, attempt)| attempt.acknowledged);
+        let kept_from = acknowledged.rev().nth(RETAINED_ACKS - 1).map_or(0, |(index, _)| index);
         attempts.drain(..kept_from);
         self.last_acknowledged = Some((key.to_owned(), number));
     }
 
-    /// Takes the writer's last acknowledgement back: it may have been lost, and that was reported.
-    pub(crate) fn forgive_last(&mut self) {
+    /// Marks the most recently acknowledged write as unacknowledged again. This is used when the
+    /// node has reported that it may have lost its last commit.
+    pub(crate) fn undo_last_ack(&mut self) {
         if let Some((key, number)) = self.last_acknowledged.take()
             && let Some(attempts) = self.keys.get_mut(&key)
         {
@@ -79,80 +87,87 @@ impl Ledger {
         }
     }
 
-    /// Every key that was ever tried.
+    /// Returns every key that has been attempted.
     pub(crate) fn keys(&self) -> impl Iterator<Item = &String> {
         self.keys.keys()
     }
 
-    /// The longest value that must be there.
+    /// Takes the most recently attempted value of each key, and returns the longest of them.
     pub(crate) fn longest_value(&self) -> Vec<u8> {
         let last = self.keys.iter().filter_map(|(key, attempts)| attempts.last()?.value(key));
         last.max_by_key(Vec::len).unwrap_or_default()
     }
 
-    /// Judges what a key was read to hold, and holds the node to it from now on.
+    /// Checks the result of a read, and records it as the oldest value that later reads may return.
     ///
     /// # Errors
-    /// What is wrong with it.
-    pub(crate) fn judge(&mut self, key: &str, read: Option<&[u8]>) -> Result<(), String> {
+    ///
+    /// Returns a description of the violation if the value is not allowed.
+    pub(crate) fn check_read(&mut self, key: &str, read: Option<&[u8]>) -> Result<(), String> {
         let attempts = &self.keys[key];
-        let must = attempts.iter().rposition(|attempt| attempt.acknowledged);
-        let allowed = &attempts[must.unwrap_or(0)..];
-        if must.is_none() && read.is_none() {
+        let last_ack = attempts.iter().rposition(|attempt| attempt.acknowledged);
+        let allowed = &attempts[last_ack.unwrap_or(0)..];
+        if last_ack.is_none() && read.is_none() {
             return Ok(());
         }
-        // The oldest that fits: what a later one did may yet be undone by one between them.
-        let same = |attempt: &&Attempt| attempt.value(key).as_deref() == read;
-        if let Some(found) = allowed.iter().find(same) {
+        // A read that finds no value can match several deletes. Assume that it saw the oldest one,
+        // because a put that was attempted between two of those deletes may still take effect.
+        let matches = |attempt: &&Attempt| attempt.value(key).as_deref() == read;
+        if let Some(found) = allowed.iter().find(matches) {
             let number = found.number;
-            if Some(number) != must.map(|at| attempts[at].number) {
+            if Some(number) != last_ack.map(|index| attempts[index].number) {
                 self.acknowledge(key, number);
             }
             return Ok(());
         }
-        Err(format!("{key} holds {}, allowed are {allowed:?}", describe(read)))
+        Err(format!("{key} has {}, expected one of {allowed:?}", describe_read_value(read)))
     }
 
-    /// Attempts that are known to have been acknowledged and are still held to.
-    pub(crate) fn acknowledged(&self) -> usize {
+    /// Returns the number of acknowledged writes that are still kept in the history.
+    pub(crate) fn acknowledged_count(&self) -> usize {
         self.keys.values().flatten().filter(|attempt| attempt.acknowledged).count()
     }
 }
 
-fn describe(read: Option<&[u8]>) -> String {
-    let Some(read) = read else { return "nothing".to_owned() };
+fn describe_read_value(read: Option<&[u8]>) -> String {
+    let Some(read) = read else { return "no value".to_owned() };
     match read.first_chunk::<NUMBER_BYTES>() {
         Some(number) => {
-            format!("{} bytes that call themselves {}", read.len(), u64::from_be_bytes(*number))
+            format!("{} bytes from attempt {}", read.len(), u64::from_be_bytes(*number))
         }
         None => format!("{read:02x?}"),
     }
 }
 
-/// Fails with the complaints, if there are any.
+/// Panics with `context` and the violations, if there are any.
 #[track_caller]
-pub(crate) fn check_none(what: &str, complaints: &[String]) {
-    let shown = &complaints[..complaints.len().min(COMPLAINTS_SHOWN)];
-    assert!(complaints.is_empty(), "{what}: {} wrong: {}", complaints.len(), shown.join("\n"));
+pub(crate) fn assert_no_violations(context: &str, violations: &[String]) {
+    let shown = &violations[..violations.len().min(MAX_VIOLATIONS_SHOWN)];
+    assert!(
+        violations.is_empty(),
+        "{context}: {} violations: {}",
+        violations.len(),
+        shown.join("\n")
+    );
 }
 
 #[test]
-fn what_is_allowed_follows_from_what_was_acknowledged() {
+fn allowed_reads_follow_acknowledgements() {
     let mut ledger = Ledger::default();
-    let first = ledger.attempt("k", Some(20));
-    assert_eq!(ledger.judge("k", None), Ok(()));
+    let first = ledger.record_attempt("k", Some(20));
+    assert_eq!(ledger.check_read("k", None), Ok(()));
     ledger.acknowledge("k", first.number);
-    let second = ledger.attempt("k", Some(10));
+    let second = ledger.record_attempt("k", Some(10));
     let one = first.value("k");
     let two = second.value("k");
-    assert!(ledger.judge("k", None).is_err());
-    assert_eq!(ledger.judge("k", one.as_deref()), Ok(()));
-    assert_eq!(ledger.judge("k", two.as_deref()), Ok(()));
-    assert!(ledger.judge("k", one.as_deref()).is_err(), "what was read is not taken back");
-    ledger.forgive_last();
-    assert_eq!(ledger.judge("k", one.as_deref()), Ok(()));
-    let deleted = ledger.attempt("k", None);
+    assert!(ledger.check_read("k", None).is_err());
+    assert_eq!(ledger.check_read("k", one.as_deref()), Ok(()));
+    assert_eq!(ledger.check_read("k", two.as_deref()), Ok(()));
+    assert!(ledger.check_read("k", one.as_deref()).is_err(), "reads must be monotonic");
+    ledger.undo_last_ack();
+    assert_eq!(ledger.check_read("k", one.as_deref()), Ok(()));
+    let deleted = ledger.record_attempt("k", None);
     ledger.acknowledge("k", deleted.number);
-    assert!(ledger.judge("k", two.as_deref()).is_err());
-    assert_eq!(ledger.judge("k", None), Ok(()));
+    assert!(ledger.check_read("k", two.as_deref()).is_err());
+    assert_eq!(ledger.check_read("k", None), Ok(()));
 }

@@ -1,4 +1,4 @@
-//! Writers that keep a cluster busy over gRPC, and the check of what it holds afterwards.
+//! A gRPC write workload, and the verification of the cluster's contents afterward.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -13,284 +13,307 @@ use tokio::task::JoinHandle;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
-use crate::dice::Dice;
 use crate::harness::NodeProcess;
 use crate::ledger::{Attempt, Ledger};
+use crate::rng::SimRng;
 
-/// How long an answer is waited for: longer than the nodes themselves wait.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(40);
-/// How long a writer rests after an error: stamps of an attempt of unknown outcome are below
-/// those of the next one then, and an overloaded node gets time.
-const REST: Duration = Duration::from_millis(10);
-/// Reads that are under way at once when everything is read back.
-const READS_AT_ONCE: usize = 16;
+/// Client-side timeout for each request. It is longer than the nodes' request timeout, so that a
+/// node reports its own timeout first.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(40);
+/// How long a writer waits after an error. The wait ensures that its next write gets a higher
+/// timestamp than the failed one, which may still take effect. It also relieves an overloaded node.
+const BACKOFF: Duration = Duration::from_millis(10);
+/// Number of concurrent reads during verification.
+const READ_CONCURRENCY: usize = 16;
 
-/// What writers do.
+/// The mix of operations and value sizes that writers generate.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Shape {
-    /// Keys that each writer overwrites.
+pub(crate) struct WorkloadMix {
+    /// Number of keys that each writer overwrites.
     pub(crate) keys: usize,
-    /// How many writes of a thousand go to a key of their own.
+    /// How many of every thousand writes use a new, unique key.
     pub(crate) unique_per_mille: u64,
-    /// How many of a thousand delete.
+    /// How many of every thousand writes are deletes.
     pub(crate) deletes_per_mille: u64,
-    /// How many of a thousand read the key back at once.
+    /// How many of every thousand writes are read back immediately.
     pub(crate) reads_per_mille: u64,
-    /// How many values of a thousand are between [`Shape::LARGE_BYTES`] and the largest.
+    /// How many of every thousand values are large, with a size between
+    /// [`WorkloadMix::LARGE_BYTES`] and `max_bytes`.
     pub(crate) large_per_mille: u64,
-    /// Bytes of the largest value.
-    pub(crate) bytes_max: u64,
-    /// The level of everything.
+    /// The maximum value size.
+    pub(crate) max_bytes: u64,
+    /// The consistency level of all requests.
     pub(crate) level: v1::Level,
 }
 
-impl Shape {
+impl WorkloadMix {
     const SMALL_BYTES: u64 = 10;
     const LARGE_BYTES: u64 = 2_000;
 
-    /// Small values at QUORUM.
-    pub(crate) const SMALL: Shape = Shape {
+    /// A workload of small values at consistency level QUORUM.
+    pub(crate) const SMALL: WorkloadMix = WorkloadMix {
         keys: 20,
         unique_per_mille: 300,
         deletes_per_mille: 100,
         reads_per_mille: 100,
         large_per_mille: 0,
-        bytes_max: 0,
+        max_bytes: 0,
         level: v1::Level::Quorum,
     };
 
-    /// Values up to 300 KiB, so that some are stored in chunks.
-    pub(crate) const MIXED: Shape =
-        Shape { unique_per_mille: 100, large_per_mille: 250, bytes_max: 300 << 10, ..Self::SMALL };
+    /// A workload with values of up to 300 KiB, so that some are stored in chunks.
+    pub(crate) const MIXED: WorkloadMix = WorkloadMix {
+        unique_per_mille: 100,
+        large_per_mille: 250,
+        max_bytes: 300 << 10,
+        ..Self::SMALL
+    };
 
-    fn bytes(&self, dice: &mut Dice) -> Option<usize> {
-        if dice.chance(self.deletes_per_mille) {
+    /// Returns a random value size, or `None` for a delete.
+    fn random_value_size(&self, rng: &mut SimRng) -> Option<usize> {
+        if rng.chance(self.deletes_per_mille) {
             return None;
         }
-        let bytes = if dice.chance(self.large_per_mille) {
-            dice.between(Self::LARGE_BYTES, self.bytes_max)
+        let bytes = if rng.chance(self.large_per_mille) {
+            rng.between(Self::LARGE_BYTES, self.max_bytes)
         } else {
-            dice.between(Self::SMALL_BYTES, Self::LARGE_BYTES)
+            rng.between(Self::SMALL_BYTES, Self::LARGE_BYTES)
         };
-        Some(usize::try_from(bytes).expect("small"))
+        Some(usize::try_from(bytes).expect("fits in usize"))
     }
 }
 
-/// One writer and what it has done; lives through restarts of the nodes.
+/// A test client and the record of its writes. It is reused across workloads, so that its writes
+/// can be verified after nodes restart.
 #[derive(Clone)]
 pub(crate) struct Writer {
     name: String,
-    dice: Dice,
+    rng: SimRng,
     pub(crate) ledger: Ledger,
-    /// The version last acknowledged: what the next write has seen.
+    /// The version of the last acknowledged write. It is sent as the causal context of the next
+    /// write.
     context: String,
 }
 
-/// That many writers.
-pub(crate) fn writers(count: usize, dice: &Dice) -> Vec<Writer> {
+/// Creates `count` writers.
+pub(crate) fn new_writers(count: usize, rng: &SimRng) -> Vec<Writer> {
     let writer = |number: usize| {
         let name = format!("w{number}");
-        let dice = dice.fork(&name);
-        Writer { name, dice, ledger: Ledger::default(), context: String::new() }
+        let rng = rng.fork(&name);
+        Writer { name, rng, ledger: Ledger::default(), context: String::new() }
     };
     (0..count).map(writer).collect()
 }
 
-/// A node as the writers see it.
-struct Gate {
+/// A writer's connection to one node.
+struct NodeConnection {
     client: KvClient<Channel>,
-    /// Cleared before a node is killed: its errors are then to be expected.
+    /// Whether writers may use this node. The test clears it before killing the node, so that
+    /// errors from the node are no longer reported as violations.
     open: AtomicBool,
 }
 
-/// Writers at work.
-pub(crate) struct Load {
+/// A running workload.
+pub(crate) struct Workload {
     runtime: Runtime,
-    gates: Arc<Vec<Gate>>,
+    connections: Arc<Vec<NodeConnection>>,
     stop: Arc<AtomicBool>,
     tasks: Vec<JoinHandle<(Writer, Vec<String>)>>,
 }
 
-impl Load {
-    /// Sets writers to work on the nodes. `strict` ones take every error of an open node as a
-    /// fault; others take it as an attempt of unknown outcome.
+impl Workload {
+    /// Starts the writers.
+    ///
+    /// If `strict` is set, any error is a violation unless the node was marked as unavailable with
+    /// `set_node_available`. Otherwise a failed write counts as an attempt with an unknown outcome.
     pub(crate) fn start(
         nodes: &[NodeProcess],
         writers: Vec<Writer>,
-        shape: Shape,
+        mix: WorkloadMix,
         strict: bool,
     ) -> Self {
-        let runtime = runtime();
+        let runtime = new_runtime();
         let guard = runtime.enter();
-        let gate = |node: &NodeProcess| Gate {
-            client: client(node.spec.client_address),
+        let connect = |node: &NodeProcess| NodeConnection {
+            client: new_kv_client(node.spec.client_address),
             open: AtomicBool::new(true),
         };
-        let gates: Arc<Vec<Gate>> = Arc::new(nodes.iter().map(gate).collect());
+        let connections: Arc<Vec<NodeConnection>> = Arc::new(nodes.iter().map(connect).collect());
         let stop = Arc::new(AtomicBool::new(false));
         let run = |writer: Writer| {
-            let gates = Arc::clone(&gates);
+            let connections = Arc::clone(&connections);
             let stop = Arc::clone(&stop);
-            let worker = Worker { writer, gates, stop, shape, strict, complaints: Vec::new() };
+            let worker = Worker { writer, connections, stop, mix, strict, violations: Vec::new() };
             tokio::spawn(worker.run())
         };
         let tasks = writers.into_iter().map(run).collect();
         drop(guard);
-        Load { runtime, gates, stop, tasks }
+        Workload { runtime, connections, stop, tasks }
     }
 
-    /// Tells the writers whether a node is to be used.
-    pub(crate) fn set_open(&self, node: usize, open: bool) {
-        self.gates[node].open.store(open, Ordering::SeqCst);
+    /// Sets whether the writers may use `node`.
+    pub(crate) fn set_node_available(&self, node: usize, open: bool) {
+        self.connections[node].open.store(open, Ordering::SeqCst);
     }
 
-    /// Ends the writers after what they have under way; returns them and what they complain of.
+    /// Stops the writers once their in-flight requests have finished. Returns the writers and a
+    /// description of each violation that they found.
     pub(crate) fn finish(self) -> (Vec<Writer>, Vec<String>) {
         self.stop.store(true, Ordering::SeqCst);
         let mut writers = Vec::new();
-        let mut complaints = Vec::new();
+        let mut violations = Vec::new();
         for task in self.tasks {
-            let (writer, heard) = self.runtime.block_on(task).expect("a writer");
+            let (writer, found) = self.runtime.block_on(task).expect("a writer");
             writers.push(writer);
-            complaints.extend(heard);
+            violations.extend(found);
         }
-        (writers, complaints)
+        (writers, violations)
     }
 }
 
+/// The task that sends one writer's requests while a workload runs.
 struct Worker {
     writer: Writer,
-    gates: Arc<Vec<Gate>>,
+    connections: Arc<Vec<NodeConnection>>,
     stop: Arc<AtomicBool>,
-    shape: Shape,
+    mix: WorkloadMix,
     strict: bool,
-    complaints: Vec<String>,
+    violations: Vec<String>,
 }
 
 impl Worker {
     async fn run(mut self) -> (Writer, Vec<String>) {
         while !self.stop.load(Ordering::SeqCst) {
-            let Some(gate) = self.choose_gate(None) else {
-                tokio::time::sleep(REST).await;
+            let Some(node) = self.choose_node(None) else {
+                tokio::time::sleep(BACKOFF).await;
                 continue;
             };
-            self.write_once(gate).await;
+            self.write_once(node).await;
         }
-        (self.writer, self.complaints)
+        (self.writer, self.violations)
     }
 
-    fn choose_gate(&mut self, besides: Option<usize>) -> Option<usize> {
-        let is_open = |gate: &usize| self.gates[*gate].open.load(Ordering::SeqCst);
-        let open: Vec<usize> = (0..self.gates.len()).filter(is_open).collect();
-        let open: Vec<usize> = open.into_iter().filter(|gate| Some(*gate) != besides).collect();
-        (!open.is_empty()).then(|| self.writer.dice.pick(&open))
+    fn choose_node(&mut self, excluded: Option<usize>) -> Option<usize> {
+        let is_open = |node: &usize| self.connections[*node].open.load(Ordering::SeqCst);
+        let open: Vec<usize> = (0..self.connections.len()).filter(is_open).collect();
+        let open: Vec<usize> = open.into_iter().filter(|node| Some(*node) != excluded).collect();
+        (!open.is_empty()).then(|| self.writer.rng.pick(&open))
     }
 
-    async fn write_once(&mut self, gate: usize) {
-        let shape = self.shape;
+    async fn write_once(&mut self, node: usize) {
+        let mix = self.mix;
         let writer = &mut self.writer;
-        let mut bytes = shape.bytes(&mut writer.dice);
-        let key = if writer.dice.chance(shape.unique_per_mille) {
+        let mut bytes = mix.random_value_size(&mut writer.rng);
+        let key = if writer.rng.chance(mix.unique_per_mille) {
             bytes = bytes.map(|bytes| bytes.min(100));
-            format!("{}-unique-{}", writer.name, writer.dice.next())
+            format!("{}-unique-{}", writer.name, writer.rng.next())
         } else {
-            format!("{}-{}", writer.name, writer.dice.index(shape.keys))
+            format!("{}-{}", writer.name, writer.rng.random_index(mix.keys))
         };
-        let attempt = writer.ledger.attempt(&key, bytes);
-        if self.try_on(gate, &key, attempt).await.is_err()
+        let attempt = writer.ledger.record_attempt(&key, bytes);
+        if self.try_write_on_node(node, &key, attempt).await.is_err()
             && !self.stop.load(Ordering::SeqCst)
-            && let Some(other) = self.choose_gate(Some(gate))
-            && let Err(status) = self.try_on(other, &key, attempt).await
+            && let Some(other) = self.choose_node(Some(node))
+            && let Err(status) = self.try_write_on_node(other, &key, attempt).await
         {
-            self.note(other, &format!("retrying {key} elsewhere: {status:?}"));
+            self.record_error(other, &format!("retrying {key} on another node: {status:?}"));
         }
     }
 
-    /// One attempt on one node; an error that is not to be expected there is noted.
-    async fn try_on(&mut self, gate: usize, key: &str, attempt: Attempt) -> Result<(), Status> {
-        let client = self.gates[gate].client.clone();
+    /// Sends one write attempt to one node. Records an unexpected error as a test violation.
+    async fn try_write_on_node(
+        &mut self,
+        node: usize,
+        key: &str,
+        attempt: Attempt,
+    ) -> Result<(), Status> {
+        let client = self.connections[node].client.clone();
         let context = self.writer.context.clone();
-        match write(client, key, attempt, self.shape.level, context).await {
+        match send_write(client, key, attempt, self.mix.level, context).await {
             Ok(version) => {
                 self.writer.context = version;
                 self.writer.ledger.acknowledge(key, attempt.number);
-                if self.writer.dice.chance(self.shape.reads_per_mille) {
-                    self.read_back(gate, key).await;
+                if self.writer.rng.chance(self.mix.reads_per_mille) {
+                    self.verify_key(node, key).await;
                 }
                 Ok(())
             }
             Err(status) => {
-                self.note(gate, &format!("writing {key}: {status:?}"));
-                tokio::time::sleep(REST).await;
+                self.record_error(node, &format!("writing {key}: {status:?}"));
+                tokio::time::sleep(BACKOFF).await;
                 Err(status)
             }
         }
     }
 
-    async fn read_back(&mut self, gate: usize, key: &str) {
-        match read(self.gates[gate].client.clone(), key, self.shape.level).await {
+    async fn verify_key(&mut self, node: usize, key: &str) {
+        match read_key(self.connections[node].client.clone(), key, self.mix.level).await {
             Ok(value) => {
-                if let Err(wrong) = self.writer.ledger.judge(key, value.as_deref()) {
-                    self.complaints.push(format!("just written: {wrong}"));
+                if let Err(violation) = self.writer.ledger.check_read(key, value.as_deref()) {
+                    self.violations.push(format!("read after write: {violation}"));
                 }
             }
-            Err(status) => self.note(gate, &format!("reading {key}: {status:?}")),
+            Err(status) => self.record_error(node, &format!("reading {key}: {status:?}")),
         }
     }
 
-    /// Errors of a node that is being killed are expected, and nothing else.
-    fn note(&mut self, gate: usize, what: &str) {
-        if self.strict && self.gates[gate].open.load(Ordering::SeqCst) {
-            self.complaints.push(format!("node {} refused: {what}", gate + 1));
+    /// Records an error as a violation, unless the node is being killed or the workload is not
+    /// strict.
+    fn record_error(&mut self, node: usize, description: &str) {
+        if self.strict && self.connections[node].open.load(Ordering::SeqCst) {
+            self.violations.push(format!("node {} failed: {description}", node + 1));
         }
     }
 }
 
-/// Reads every key of every writer from a node and judges it.
-pub(crate) fn read_back(
+/// Reads every key of every writer from `node`. Returns a description of each bad read. A read is
+/// bad if it fails, or if the writer's history does not allow the returned value.
+pub(crate) fn verify_all_keys(
     node: &NodeProcess,
     writers: &mut [Writer],
     level: v1::Level,
 ) -> Vec<String> {
-    read_back_unless(node, writers, level, |_| false)
+    verify_all_keys_ignoring_errors(node, writers, level, |_| false)
 }
 
-/// As [`read_back`], but a refusal that is excused is no complaint. A wrong answer always is one.
-pub(crate) fn read_back_unless(
+/// Like [`read_back`], but ignores errors for which `is_expected` returns `true`. A wrong value is
+/// always a violation.
+pub(crate) fn verify_all_keys_ignoring_errors(
     node: &NodeProcess,
     writers: &mut [Writer],
     level: v1::Level,
-    is_excused: fn(&Status) -> bool,
+    is_expected: fn(&Status) -> bool,
 ) -> Vec<String> {
-    let runtime = runtime();
-    let client = runtime.block_on(async { client(node.spec.client_address) });
-    let mut complaints = Vec::new();
+    let runtime = new_runtime();
+    let client = runtime.block_on(async { new_kv_client(node.spec.client_address) });
+    let mut violations = Vec::new();
     for writer in writers {
         let keys: Vec<String> = writer.ledger.keys().cloned().collect();
         let reads = keys.into_iter().map(|key| {
             let client = client.clone();
-            async move { (read(client, &key, level).await, key) }
+            async move { (read_key(client, &key, level).await, key) }
         });
-        let answers = stream::iter(reads).buffer_unordered(READS_AT_ONCE).collect::<Vec<_>>();
-        for (answer, key) in runtime.block_on(answers) {
-            let judged = match answer {
-                Ok(value) => writer.ledger.judge(&key, value.as_deref()),
-                Err(status) if is_excused(&status) => Ok(()),
+        let results = stream::iter(reads).buffer_unordered(READ_CONCURRENCY).collect::<Vec<_>>();
+        for (result, key) in runtime.block_on(results) {
+            let checked = match result {
+                Ok(value) => writer.ledger.check_read(&key, value.as_deref()),
+                Err(status) if is_expected(&status) => Ok(()),
                 Err(status) => Err(format!("{key} cannot be read: {status:?}")),
             };
-            complaints.extend(judged.err());
+            violations.extend(checked.err());
         }
     }
-    complaints
+    violations
 }
 
-/// Attempts that were acknowledged and that the nodes are still held to.
-pub(crate) fn acknowledged(writers: &[Writer]) -> usize {
-    writers.iter().map(|writer| writer.ledger.acknowledged()).sum()
+/// Returns the number of acknowledged attempts in the writers' ledgers.
+pub(crate) fn acknowledged_count(writers: &[Writer]) -> usize {
+    writers.iter().map(|writer| writer.ledger.acknowledged_count()).sum()
 }
 
-/// Writes or deletes; returns the version.
-pub(crate) async fn write(
+/// Sends `attempt` as a put or a delete of `key`, and returns the version that the node assigned to
+/// the write.
+pub(crate) async fn send_write(
     mut client: KvClient<Channel>,
     key: &str,
     attempt: Attempt,
@@ -317,8 +340,8 @@ pub(crate) async fn write(
     Ok(within_timeout(call).await?.expect("a receipt").version)
 }
 
-/// Reads; `None` when there is no value.
-pub(crate) async fn read(
+/// Reads a key. Returns `None` if it does not exist.
+pub(crate) async fn read_key(
     mut client: KvClient<Channel>,
     key: &str,
     level: v1::Level,
@@ -336,16 +359,16 @@ pub(crate) async fn read(
 }
 
 async fn within_timeout<T>(call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
-    let late = |_| Status::internal(format!("no answer within {ANSWER_TIMEOUT:?}"));
-    tokio::time::timeout(ANSWER_TIMEOUT, call).await.map_err(late)?
+    let timed_out = |_| Status::internal(format!("no response within {RESPONSE_TIMEOUT:?}"));
+    tokio::time::timeout(RESPONSE_TIMEOUT, call).await.map_err(timed_out)?
 }
 
-fn client(address: SocketAddr) -> KvClient<Channel> {
+fn new_kv_client(address: SocketAddr) -> KvClient<Channel> {
     let endpoint = Endpoint::from_shared(format!("http://{address}")).expect("a URI");
     KvClient::new(endpoint.connect_lazy())
 }
 
-fn runtime() -> Runtime {
+fn new_runtime() -> Runtime {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     builder.worker_threads(1).enable_all().build().expect("a runtime")
 }

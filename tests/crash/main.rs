@@ -1,23 +1,21 @@
-//! What real nodes on real files keep when they are killed, lose power, meet disks that fail or
-//! fill up, or find their files damaged; and what clients see of that in strong keyspaces.
+//! Crash tests: real node processes on real files are killed, lose power, hit failing or full
+//! disks, or start on corrupt files. Other tests check what clients of strong keyspaces observe
+//! meanwhile.
 //!
-//! The rule behind all of it: whatever was acknowledged is read back, nothing else is, and when a
-//! node cannot keep to that, it says so and stops serving what it would get wrong.
+//! The invariant is that every acknowledged write can be read back, and that no read returns data
+//! that was never written. A node that cannot guarantee this must report the problem and stop
+//! serving the affected data.
 //!
-//! Every test prints its seed and the command that runs it again. `COTERIE_CRASH_ROUNDS` says how
-//! many rounds each takes (`full`, or a number); without it they take few. Nodes inherit
-//! `COTERIE_ENGINE`, so that all tests run with either engine.
+//! Each test prints its seed and a command to reproduce it. `COTERIE_CRASH_ROUNDS` sets the number
+//! of rounds (`full` or a number); the default is a short run. Nodes inherit `COTERIE_ENGINE`, so
+//! every test can run with either storage engine.
 //!
-//! Preloading a library ([`disk`]) needs Linux and a C compiler, `cc`.
+//! The fault injection library ([`disk`]) requires Linux and a C compiler named `cc`.
 #![cfg(target_os = "linux")]
-#![allow(clippy::disallowed_methods, reason = "real processes live by the real clock")]
+#![allow(clippy::disallowed_methods, reason = "these tests run real processes in real time")]
 
-mod damage_engine;
-mod damage_wal;
-#[allow(dead_code, reason = "the simulation uses all of it")]
-#[path = "../simulation/dice.rs"]
-mod dice;
 mod disk;
+mod engine_corruption;
 mod faults;
 mod full_disk;
 #[path = "../cluster/harness.rs"]
@@ -31,3 +29,7 @@ mod load;
 mod plan;
 mod power_loss;
 mod redis;
+#[allow(dead_code, reason = "the remaining items are used by the simulation")]
+#[path = "../simulation/rng.rs"]
+mod rng;
+mod wal_corruption;

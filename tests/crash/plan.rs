@@ -1,63 +1,66 @@
-//! Seed and rounds of a test, and the command that replays it.
+//! The seed and round count of a crash test, and helpers for random timing.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use crate::dice::Dice;
 use crate::harness::NodeProcess;
+use crate::rng::SimRng;
 
-/// How long and from which seed a test runs.
-pub(crate) struct Plan {
+/// The seed and the number of rounds of a test run.
+pub(crate) struct TestPlan {
     pub(crate) seed: u64,
     pub(crate) rounds: usize,
 }
 
-impl Plan {
-    /// The plan of the test of that full name: `fast` rounds, or `full` ones if the environment
-    /// asks for them. Prints how to run it again.
-    pub(crate) fn of(test: &str, fast: usize, full: usize) -> Self {
+impl TestPlan {
+    /// Chooses the seed and the number of rounds for the test whose full name is `test`, and prints
+    /// the command that reproduces the run.
+    ///
+    /// `fast` is the default number of rounds. `full` is the number that is used with
+    /// `COTERIE_CRASH_ROUNDS=full`.
+    pub(crate) fn new(test: &str, fast: usize, full: usize) -> Self {
         let rounds = match std::env::var("COTERIE_CRASH_ROUNDS").as_deref() {
             Err(_) => fast,
             Ok("full") => full,
             Ok(text) => text.parse().expect("COTERIE_CRASH_ROUNDS is `full` or a number"),
         };
         let seed = match std::env::var("COTERIE_CRASH_SEED") {
-            Err(_) => seed_of_the_moment(),
+            Err(_) => random_seed(),
             Ok(text) => text.parse().expect("COTERIE_CRASH_SEED is a number"),
         };
         eprintln!(
             "{test}: {rounds} rounds; to replay: COTERIE_CRASH_SEED={seed} \
              COTERIE_CRASH_ROUNDS={rounds} cargo test --test crash {test} -- --exact --nocapture"
         );
-        Plan { seed, rounds }
+        TestPlan { seed, rounds }
     }
 
-    /// The dice of the test.
-    pub(crate) fn dice(&self) -> Dice {
-        Dice::new(self.seed)
+    /// Returns a random number generator that is seeded with this test run's seed.
+    pub(crate) fn rng(&self) -> SimRng {
+        SimRng::new(self.seed)
     }
 }
 
-/// Lets real time pass, so that something happens at a random moment.
-pub(crate) fn pass(dice: &mut Dice, ms_min: u64, ms_max: u64) {
-    std::thread::sleep(Duration::from_millis(dice.between(ms_min, ms_max)));
+/// Sleeps for a random real time, so that the next step happens at a random point.
+pub(crate) fn sleep_for_random_time(rng: &mut SimRng, min_ms: u64, max_ms: u64) {
+    std::thread::sleep(Duration::from_millis(rng.between(min_ms, max_ms)));
 }
 
-/// Ends a node in good order or by a kill.
-pub(crate) fn end(node: &mut NodeProcess, dice: &mut Dice) {
-    if dice.chance(500) {
+/// Stops a node gracefully or kills it, at random.
+pub(crate) fn stop_or_kill(node: &mut NodeProcess, rng: &mut SimRng) {
+    if rng.chance(500) {
         node.kill();
     } else {
-        stop(node);
+        stop_gracefully(node);
     }
 }
 
-/// Ends a node in good order.
-pub(crate) fn stop(node: &mut NodeProcess) {
+/// Stops a node gracefully and asserts that it exits successfully.
+pub(crate) fn stop_gracefully(node: &mut NodeProcess) {
     let status = node.terminate();
-    assert!(status.success(), "{} ended with {status}", node.spec.name);
+    assert!(status.success(), "{} exited with {status}", node.spec.name);
 }
 
-fn seed_of_the_moment() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970");
-    u64::from(since.subsec_nanos()) ^ u64::from(std::process::id()) << 32
+fn random_seed() -> u64 {
+    let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970");
+    u64::from(since_epoch.subsec_nanos()) ^ u64::from(std::process::id()) << 32
 }

@@ -1,23 +1,24 @@
-/* A disk that forgets, fails or fills up: preloaded into a node, it stands between the node and its
- * data directory. Everything is off until its variable is set.
+/* A simulated disk that loses unsynced data, returns I/O errors or fills up. This library is
+ * preloaded into a node and intercepts its file operations. Each feature is enabled by a variable:
  *
- *   POWER_LOSS_DIR     directory whose files are followed (absolute, without a trailing slash)
- *   POWER_LOSS_IMAGE   directory that receives an image of what was synced. It must hold a copy of
- *                      POWER_LOSS_DIR when the node starts. After a kill the test starts the node
- *                      from the image, or from a random mixture of the image and what was written
- *                      but not synced.
- *   POWER_LOSS_FAULTS  directory that is looked at on every write and sync:
- *     eio              holds "write PREFIX" or "sync PREFIX": such calls on files whose names
- *                      begin with PREFIX fail with EIO as long as the file exists
- *     size             holds the bytes of a disk of that size: what grows past it fails with
- *                      ENOSPC, and statvfs tells how much is free
+ *   POWER_LOSS_DIR     The directory whose files are tracked (absolute, no trailing slash).
+ *   POWER_LOSS_IMAGE   A directory that receives an image of the synced data. It must contain a
+ *                      copy of POWER_LOSS_DIR when the node starts. After a kill, the test restarts
+ *                      the node from the image, or from a random mix of the image and the unsynced
+ *                      writes.
+ *   POWER_LOSS_FAULTS  A directory of fault files, checked on every write and sync:
+ *     eio              Contains "write PREFIX" or "sync PREFIX". While it exists, those calls fail
+ *                      with EIO on files whose names start with PREFIX.
+ *     size             Contains the disk size in bytes. Writes that would exceed it fail with
+ *                      ENOSPC, and statvfs reports the remaining space.
  *
- * Model of power loss: creating, renaming and removing files and cutting one by O_TRUNC is durable
- * at once and in order; the bytes and the size of a file are durable page by page, and only by
- * fsync or fdatasync of that file. So a rename without a sync before it leaves an empty file, as on
- * a journalling file system without data ordering. With an image no real sync is done.
+ * Power loss model: creating, renaming, removing and opening a file with O_TRUNC are durable
+ * immediately and in order. A file's contents and size become durable page by page, and only
+ * through fsync or fdatasync on that file. A rename without a preceding sync therefore leaves an
+ * empty file, as on a journaling file system without data ordering. With an image, no real sync is
+ * performed.
  *
- * Not followed, since nothing here uses them: mmap, writev, unlinkat, link, truncate by path.
+ * Not intercepted, because Coterie does not use them: mmap, writev, unlinkat, link, truncate.
  */
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -35,24 +36,24 @@
 #include <unistd.h>
 
 #define PAGE 4096
-#define FDS_MAX 65536
-/* What a sync takes with an image: as long as on a disk, so that a kill often comes before it. */
+#define MAX_FDS 65536
+/* Simulated sync latency, similar to a real disk, so that kills often interrupt a sync. */
 #define SYNC_US 2000
 
-/* One followed file; its dirty pages are a bitmap that grows with the file. */
+/* A tracked file. Its dirty page bitmap grows with the file. */
 struct file {
-    char name[PATH_MAX]; /* relative to POWER_LOSS_DIR; empty once the file is gone */
+    char name[PATH_MAX]; /* relative to POWER_LOSS_DIR; empty after the file is removed */
     unsigned char *dirty;
     size_t dirty_bytes;
-    off_t least; /* the smallest size since the last sync, if it was ever cut; else -1 */
-    int image;   /* the image's descriptor, or -1 */
+    off_t min_size; /* the smallest size since the last sync, or -1 if not truncated */
+    int image;      /* the image's descriptor, or -1 */
     struct file *next;
 };
 
 static pthread_mutex_t lock = PTHREAD_RECURSIVE_MUTEX_INITIALIZER_NP;
 static const char *dir, *image, *faults;
 static struct file *files;
-static struct file *by_fd[FDS_MAX];
+static struct file *by_fd[MAX_FDS];
 
 __attribute__((constructor)) static void configure(void) {
     dir = getenv("POWER_LOSS_DIR");
@@ -70,8 +71,8 @@ static int real_open(const char *path, int flags, mode_t mode) {
     if (!real) real = (int (*)(const char *, int, ...))dlsym(RTLD_NEXT, "open64");
     return real(path, flags, mode);
 }
-static ssize_t real_pwrite(int fd, const void *bytes, size_t count, off_t at) {
-    REAL(pwrite64, fd, bytes, count, at);
+static ssize_t real_pwrite(int fd, const void *bytes, size_t count, off_t offset) {
+    REAL(pwrite64, fd, bytes, count, offset);
 }
 static ssize_t real_write(int fd, const void *bytes, size_t count) {
     REAL(write, fd, bytes, count);
@@ -84,41 +85,41 @@ static int real_close(int fd) { REAL(close, fd); }
 static int real_fdatasync(int fd) { REAL(fdatasync, fd); }
 static int real_statvfs(const char *path, struct statvfs *out) { REAL(statvfs, path, out); }
 
-static void die(const char *what) {
-    perror(what);
+static void die(const char *message) {
+    perror(message);
     abort();
 }
 
-/* The part of a path below the followed directory, or NULL. */
-static const char *below(const char *path) {
+/* Returns the path relative to the tracked directory, or NULL if it is outside. */
+static const char *relative_name(const char *path) {
     size_t length = dir ? strlen(dir) : 0;
     if (!length || strncmp(path, dir, length) || path[length] != '/') return NULL;
     return path + length + 1;
 }
 
-static struct file *of(int fd) { return fd >= 0 && fd < FDS_MAX ? by_fd[fd] : NULL; }
+static struct file *tracked(int fd) { return fd >= 0 && fd < MAX_FDS ? by_fd[fd] : NULL; }
 
 /* ---- Faults ---- */
 
-/* The content of a file in POWER_LOSS_FAULTS as text; 0 when there is none. */
-static int order(const char *name, char *text, size_t size) {
+/* Reads the first line of a fault file into text. Returns 0 if the fault is not set. */
+static int read_fault(const char *name, char *text, size_t size) {
     char path[PATH_MAX];
     if (!faults || snprintf(path, sizeof path, "%s/%s", faults, name) >= PATH_MAX) return 0;
     int fd = real_open(path, O_RDONLY | O_CLOEXEC, 0);
     if (fd < 0) return 0;
-    ssize_t got = read(fd, text, size - 1);
+    ssize_t result = read(fd, text, size - 1);
     real_close(fd);
-    text[got > 0 ? got : 0] = 0;
+    text[result > 0 ? result : 0] = 0;
     text[strcspn(text, "\n")] = 0;
-    return got > 0;
+    return result > 0;
 }
 
-/* Whether a "write" or "sync" of a file is to fail. */
-static int fails(struct file *file, const char *what) {
+/* Returns whether a "write" or "sync" on the file must fail, and sets errno if so. */
+static int should_fail(struct file *file, const char *op) {
     char text[PATH_MAX];
-    size_t length = strlen(what);
-    if (!file || !order("eio", text, sizeof text)) return 0;
-    if (strncmp(text, what, length) || text[length] != ' ') return 0;
+    size_t length = strlen(op);
+    if (!file || !read_fault("eio", text, sizeof text)) return 0;
+    if (strncmp(text, op, length) || text[length] != ' ') return 0;
     const char *prefix = text + length + 1;
     if (strncmp(file->name, prefix, strlen(prefix))) return 0;
     errno = EIO;
@@ -127,29 +128,29 @@ static int fails(struct file *file, const char *what) {
 
 static long long used;
 
-static int add(const char *path, const struct stat *stat, int type, struct FTW *walk) {
+static int add_usage(const char *path, const struct stat *stat, int type, struct FTW *walk) {
     (void)path, (void)walk;
     if (type == FTW_F) used += (long long)stat->st_blocks * 512;
     return 0;
 }
 
-/* Bytes that the disk still has; LLONG_MAX when its size is not limited. */
-static long long room(void) {
+/* Returns the free bytes on the disk, or LLONG_MAX if its size is not limited. */
+static long long free_space(void) {
     char text[64];
-    if (!dir || !order("size", text, sizeof text)) return LLONG_MAX;
+    if (!dir || !read_fault("size", text, sizeof text)) return LLONG_MAX;
     pthread_mutex_lock(&lock);
     used = 0;
-    nftw(dir, add, 16, FTW_PHYS);
+    nftw(dir, add_usage, 16, FTW_PHYS);
     long long left = atoll(text) - used;
     pthread_mutex_unlock(&lock);
     return left > 0 ? left : 0;
 }
 
-/* Whether a write up to a position finds no room. */
+/* Returns whether extending the file to end would exceed the disk size, and sets errno if so. */
 static int is_full(int fd, off_t end) {
     struct stat now;
-    if (!faults || !of(fd) || fstat(fd, &now) || end <= now.st_size) return 0;
-    if (end - now.st_size <= room()) return 0;
+    if (!faults || !tracked(fd) || fstat(fd, &now) || end <= now.st_size) return 0;
+    if (end - now.st_size <= free_space()) return 0;
     errno = ENOSPC;
     return 1;
 }
@@ -157,7 +158,7 @@ static int is_full(int fd, off_t end) {
 #define STATVFS(symbol, type) \
     int symbol(const char *path, struct type *out) { \
         int result = real_statvfs(path, (struct statvfs *)out); \
-        long long left = room(); \
+        long long left = free_space(); \
         if (!result && left != LLONG_MAX) out->f_bavail = out->f_bfree = left / out->f_frsize; \
         return result; \
     }
@@ -186,12 +187,12 @@ static struct file *find(const char *name) {
     return NULL;
 }
 
-static struct file *follow(const char *name) {
+static struct file *track(const char *name) {
     struct file *file = find(name);
     if (file) return file;
     file = calloc(1, sizeof *file);
     strcpy(file->name, name);
-    file->image = file->least = -1;
+    file->image = file->min_size = -1;
     if (image) {
         char path[PATH_MAX];
         image_path(path, name);
@@ -203,7 +204,7 @@ static struct file *follow(const char *name) {
     return files = file;
 }
 
-static void mark(struct file *file, off_t from, size_t count) {
+static void mark_dirty(struct file *file, off_t from, size_t count) {
     if (!count) return;
     size_t last = (from + count - 1) / PAGE;
     if (last / 8 >= file->dirty_bytes) {
@@ -215,41 +216,44 @@ static void mark(struct file *file, off_t from, size_t count) {
     for (size_t page = from / PAGE; page <= last; page++) file->dirty[page / 8] |= 1 << page % 8;
 }
 
-static void keep_page(int fd, struct file *file, off_t at) {
+static void sync_page(int fd, struct file *file, off_t offset) {
     char bytes[PAGE];
-    ssize_t got = pread(fd, bytes, PAGE, at);
-    if (got < 0) die("power_loss: pread");
-    if (got && real_pwrite(file->image, bytes, got, at) != got) die("power_loss: write image");
+    ssize_t result = pread(fd, bytes, PAGE, offset);
+    if (result < 0) die("power_loss: pread");
+    if (result && real_pwrite(file->image, bytes, result, offset) != result)
+        die("power_loss: write image");
 }
 
-/* Brings the image up to the file, through a descriptor of our own: the caller's may not read. */
-static void keep(int caller, struct file *file) {
+/* Copies the dirty pages to the image. Reopens the file, because the caller's descriptor may be
+ * write-only. */
+static void sync_file(int caller, struct file *file) {
     char path[64];
     struct stat now;
     snprintf(path, sizeof path, "/proc/self/fd/%d", caller);
     int fd = real_open(path, O_RDONLY | O_CLOEXEC, 0);
     if (fd < 0) die("power_loss: reopen");
     if (fstat(fd, &now)) die("power_loss: fstat");
-    if (file->least >= 0 && real_ftruncate(file->image, file->least)) die("power_loss: cut image");
+    if (file->min_size >= 0 && real_ftruncate(file->image, file->min_size))
+        die("power_loss: truncate image");
     if (real_ftruncate(file->image, now.st_size)) die("power_loss: size image");
-    file->least = -1;
+    file->min_size = -1;
     for (size_t byte = 0; byte < file->dirty_bytes; byte++) {
         for (int bit = 0; file->dirty[byte] && bit < 8; bit++)
-            if (file->dirty[byte] & 1 << bit) keep_page(fd, file, (off_t)(byte * 8 + bit) * PAGE);
+            if (file->dirty[byte] & 1 << bit) sync_page(fd, file, (off_t)(byte * 8 + bit) * PAGE);
         file->dirty[byte] = 0;
     }
     real_close(fd);
 }
 
-/* ---- The calls that are stood between ---- */
+/* ---- Intercepted calls ---- */
 
-static int opened(int fd, const char *path, int flags) {
-    const char *name = fd < 0 ? NULL : below(path);
+static int on_open(int fd, const char *path, int flags) {
+    const char *name = fd < 0 ? NULL : relative_name(path);
     struct stat kind;
     if (!name || fstat(fd, &kind) || !S_ISREG(kind.st_mode)) return fd;
-    if (fd >= FDS_MAX) die("power_loss: too many descriptors");
+    if (fd >= MAX_FDS) die("power_loss: too many descriptors");
     pthread_mutex_lock(&lock);
-    struct file *file = by_fd[fd] = follow(name);
+    struct file *file = by_fd[fd] = track(name);
     if (image && flags & O_TRUNC && real_ftruncate(file->image, 0)) die("power_loss: truncate");
     pthread_mutex_unlock(&lock);
     return fd;
@@ -261,32 +265,32 @@ static int opened(int fd, const char *path, int flags) {
         va_start(rest, flags); \
         mode_t mode = va_arg(rest, mode_t); \
         va_end(rest); \
-        return opened(real_open(path, flags, mode), path, flags); \
+        return on_open(real_open(path, flags, mode), path, flags); \
     }
 OPEN(open)
 OPEN(open64)
 
 int close(int fd) {
     pthread_mutex_lock(&lock);
-    if (fd >= 0 && fd < FDS_MAX) by_fd[fd] = NULL;
+    if (fd >= 0 && fd < MAX_FDS) by_fd[fd] = NULL;
     int result = real_close(fd);
     pthread_mutex_unlock(&lock);
     return result;
 }
 
-/* A second descriptor of a followed file is followed too. */
+/* A duplicated descriptor of a tracked file is also tracked. */
 #define FCNTL(symbol) \
-    int symbol(int fd, int what, ...) { \
+    int symbol(int fd, int op, ...) { \
         static int (*real)(int, int, ...); \
         if (!real) real = (int (*)(int, int, ...))dlsym(RTLD_NEXT, #symbol); \
         va_list rest; \
-        va_start(rest, what); \
+        va_start(rest, op); \
         void *argument = va_arg(rest, void *); \
         va_end(rest); \
-        int result = real(fd, what, argument); \
-        if ((what == F_DUPFD || what == F_DUPFD_CLOEXEC) && result >= 0 && of(fd)) { \
-            if (result >= FDS_MAX) die("power_loss: too many descriptors"); \
-            by_fd[result] = of(fd); \
+        int result = real(fd, op, argument); \
+        if ((op == F_DUPFD || op == F_DUPFD_CLOEXEC) && result >= 0 && tracked(fd)) { \
+            if (result >= MAX_FDS) die("power_loss: too many descriptors"); \
+            by_fd[result] = tracked(fd); \
         } \
         return result; \
     }
@@ -294,12 +298,12 @@ FCNTL(fcntl)
 FCNTL(fcntl64)
 
 #define PWRITE(symbol) \
-    ssize_t symbol(int fd, const void *bytes, size_t count, off_t at) { \
-        if (!of(fd)) return real_pwrite(fd, bytes, count, at); \
-        if (fails(of(fd), "write") || is_full(fd, at + count)) return -1; \
+    ssize_t symbol(int fd, const void *bytes, size_t count, off_t offset) { \
+        if (!tracked(fd)) return real_pwrite(fd, bytes, count, offset); \
+        if (should_fail(tracked(fd), "write") || is_full(fd, offset + count)) return -1; \
         pthread_mutex_lock(&lock); \
-        ssize_t done = real_pwrite(fd, bytes, count, at); \
-        if (done > 0 && image) mark(of(fd), at, done); \
+        ssize_t done = real_pwrite(fd, bytes, count, offset); \
+        if (done > 0 && image) mark_dirty(tracked(fd), offset, done); \
         pthread_mutex_unlock(&lock); \
         return done; \
     }
@@ -307,43 +311,43 @@ PWRITE(pwrite)
 PWRITE(pwrite64)
 
 ssize_t write(int fd, const void *bytes, size_t count) {
-    if (!of(fd)) return real_write(fd, bytes, count);
-    if (fails(of(fd), "write") || is_full(fd, lseek(fd, 0, SEEK_CUR) + count)) return -1;
+    if (!tracked(fd)) return real_write(fd, bytes, count);
+    if (should_fail(tracked(fd), "write") || is_full(fd, lseek(fd, 0, SEEK_CUR) + count)) return -1;
     pthread_mutex_lock(&lock);
     ssize_t done = real_write(fd, bytes, count);
     off_t end = lseek(fd, 0, SEEK_CUR);
-    if (done > 0 && end >= done && image) mark(of(fd), end - done, done);
+    if (done > 0 && end >= done && image) mark_dirty(tracked(fd), end - done, done);
     pthread_mutex_unlock(&lock);
     return done;
 }
 
-static int synced(int fd) {
-    if (fails(of(fd), "sync")) return -1;
+static int on_sync(int fd) {
+    if (should_fail(tracked(fd), "sync")) return -1;
     if (!image) return real_fdatasync(fd);
-    if (of(fd)) usleep(SYNC_US);
+    if (tracked(fd)) usleep(SYNC_US);
     pthread_mutex_lock(&lock);
-    if (of(fd)) keep(fd, of(fd));
+    if (tracked(fd)) sync_file(fd, tracked(fd));
     pthread_mutex_unlock(&lock);
     return 0;
 }
 
-int fsync(int fd) { return synced(fd); }
-int fdatasync(int fd) { return synced(fd); }
+int fsync(int fd) { return on_sync(fd); }
+int fdatasync(int fd) { return on_sync(fd); }
 
-static void cut(struct file *file, off_t size) {
-    if (file->least < 0 || size < file->least) file->least = size;
-    mark(file, size / PAGE * PAGE, PAGE);
+static void on_truncate(struct file *file, off_t size) {
+    if (file->min_size < 0 || size < file->min_size) file->min_size = size;
+    mark_dirty(file, size / PAGE * PAGE, PAGE);
 }
 
 #define FTRUNCATE(symbol) \
     int symbol(int fd, off_t size) { \
-        if (!of(fd)) return real_ftruncate(fd, size); \
-        if (fails(of(fd), "write")) return -1; \
+        if (!tracked(fd)) return real_ftruncate(fd, size); \
+        if (should_fail(tracked(fd), "write")) return -1; \
         pthread_mutex_lock(&lock); \
         struct stat before; \
         int known = image && !fstat(fd, &before); \
         int result = real_ftruncate(fd, size); \
-        if (!result && known && size < before.st_size) cut(of(fd), size); \
+        if (!result && known && size < before.st_size) on_truncate(tracked(fd), size); \
         pthread_mutex_unlock(&lock); \
         return result; \
     }
@@ -351,7 +355,7 @@ FTRUNCATE(ftruncate)
 FTRUNCATE(ftruncate64)
 
 int mkdir(const char *path, mode_t mode) {
-    const char *name = image ? below(path) : NULL;
+    const char *name = image ? relative_name(path) : NULL;
     if (name) {
         char copy[PATH_MAX];
         image_path(copy, name);
@@ -361,8 +365,8 @@ int mkdir(const char *path, mode_t mode) {
     return real_mkdir(path, mode);
 }
 
-/* Renames what is followed at or below a name; what lay under the new name is gone. */
-static void rename_followed(const char *from, const char *to) {
+/* Renames the tracked files at or under from. A file that was named to is replaced. */
+static void rename_tracked(const char *from, const char *to) {
     struct file *replaced = find(to);
     if (replaced) replaced->name[0] = 0;
     size_t length = strlen(from);
@@ -377,10 +381,10 @@ static void rename_followed(const char *from, const char *to) {
 
 int rename(const char *from, const char *to) {
     pthread_mutex_lock(&lock);
-    const char *old_name = below(from), *new_name = below(to);
+    const char *old_name = relative_name(from), *new_name = relative_name(to);
     int result = real_rename(from, to);
     if (!result && old_name && new_name) {
-        rename_followed(old_name, new_name);
+        rename_tracked(old_name, new_name);
         if (image) {
             char old_image[PATH_MAX], new_image[PATH_MAX];
             image_path(old_image, old_name);
@@ -394,11 +398,11 @@ int rename(const char *from, const char *to) {
 
 int unlink(const char *path) {
     pthread_mutex_lock(&lock);
-    const char *name = below(path);
+    const char *name = relative_name(path);
     int result = real_unlink(path);
     if (!result && name) {
-        struct file *gone = find(name);
-        if (gone) gone->name[0] = 0;
+        struct file *removed = find(name);
+        if (removed) removed->name[0] = 0;
         if (image) {
             char copy[PATH_MAX];
             image_path(copy, name);

@@ -1,130 +1,140 @@
-//! Power loss under a node on real files: log and engine, several callers, values of all sizes.
+//! Simulates power loss on a node with real files, concurrent writers and values of all sizes.
 //!
-//! Each round runs the node on what the last one left, kills it at a random moment (while it
-//! recovers, under load, or once it has stopped in good order), and takes away what was not synced:
-//! all of it, or page by page a random part.
+//! Each round starts the node on the state left by the previous one, and cuts the power at a random
+//! point: during recovery, under load, or after a graceful stop. It then discards all unsynced
+//! data, or a random subset of the unsynced pages.
 
 use coterie::proto::v1::Level;
 
-use crate::dice::Dice;
-use crate::disk::Disk;
+use crate::disk::FaultyDisk;
 use crate::harness::{NodeProcess, NodeSpec};
-use crate::ledger::check_none;
-use crate::load::{Load, Shape, Writer, acknowledged, read_back, writers};
-use crate::plan::{Plan, pass, stop};
+use crate::ledger::assert_no_violations;
+use crate::load::{
+    Workload, WorkloadMix, Writer, acknowledged_count, new_writers, verify_all_keys,
+};
+use crate::plan::{TestPlan, sleep_for_random_time, stop_gracefully};
+use crate::rng::SimRng;
 
-/// Tables and segments so small that each round feeds, checkpoints and changes segments.
-pub(crate) const SMALL_TABLES: [&str; 7] = [
+/// Server flags that make memtables and WAL segments so small that every test round includes
+/// flushes, checkpoints and segment rotations.
+pub(crate) const SMALL_STORAGE_ARGS: [&str; 7] = [
     "--partitions=16",
     "--request-timeout=20s",
-    "--wal-segment-bytes=2MiB",
-    "--value-bytes-max=512KiB",
-    "--memtable-bytes-max=1MiB",
-    "--memtable-age-max=100ms",
-    "--disk-reserve-bytes=1MiB",
+    "--wal-segment-size=2MiB",
+    "--max-value-size=512KiB",
+    "--max-memtable-size=1MiB",
+    "--max-memtable-age=100ms",
+    "--disk-reserve=1MiB",
 ];
 
 const WRITERS: usize = 4;
-/// In so many rounds something must have been forgotten.
-const ROUNDS_THAT_FORGET: usize = 12;
+/// If a test runs at least this many rounds, its simulated power losses must have discarded some
+/// unsynced data. Otherwise the simulated disk is not working.
+const MIN_ROUNDS_TO_LOSE_DATA: usize = 12;
 
+/// The data that survives a power loss.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Remains {
-    WhatWasSynced,
-    Some,
+enum SurvivingData {
+    SyncedOnly,
+    RandomPages,
 }
 
 #[test]
-fn what_was_acknowledged_survives_a_power_loss() {
-    let name = "power_loss::what_was_acknowledged_survives_a_power_loss";
-    run(&Plan::of(name, 4, 40), Remains::WhatWasSynced);
+fn acknowledged_writes_survive_power_loss() {
+    let name = "power_loss::acknowledged_writes_survive_power_loss";
+    run_power_loss_test(&TestPlan::new(name, 4, 40), SurvivingData::SyncedOnly);
 }
 
 #[test]
-fn what_was_acknowledged_survives_a_power_loss_that_keeps_some_pages() {
-    let name = "power_loss::what_was_acknowledged_survives_a_power_loss_that_keeps_some_pages";
-    run(&Plan::of(name, 4, 40), Remains::Some);
+fn acknowledged_writes_survive_torn_pages() {
+    let name = "power_loss::acknowledged_writes_survive_torn_pages";
+    run_power_loss_test(&TestPlan::new(name, 4, 40), SurvivingData::RandomPages);
 }
 
-fn run(plan: &Plan, remains: Remains) {
-    let mut dice = plan.dice();
+fn run_power_loss_test(plan: &TestPlan, surviving: SurvivingData) {
+    let mut rng = plan.rng();
     let root = tempfile::tempdir().expect("a temporary directory");
     let mut spec = NodeSpec::new(root.path(), "n1", &[]);
-    spec.arguments = SMALL_TABLES.map(str::to_owned).to_vec();
-    let disk = Disk::under(&mut spec, true);
+    spec.arguments = SMALL_STORAGE_ARGS.map(str::to_owned).to_vec();
+    let disk = FaultyDisk::attach(&mut spec, true);
     let mut node = NodeProcess::new(spec);
-    let mut crew = writers(WRITERS, &dice);
-    let mut forgotten = 0;
+    let mut writers = new_writers(WRITERS, &rng);
+    let mut lost_pages = 0;
     let mut checkpoints = 0;
     for round in 0..plan.rounds {
-        disk.power_up();
+        disk.mark_all_synced();
         node.start();
-        // The first round must not be one that writes nothing.
-        if round > 0 && dice.chance(350) {
-            pass(&mut dice, 0, 150);
+        // Sometimes kill the node while it is still recovering. Never do so in the first round,
+        // which has to write data for later rounds to recover.
+        if round > 0 && rng.chance(350) {
+            sleep_for_random_time(&mut rng, 0, 150);
             node.kill();
         } else {
-            let made;
-            (crew, made) = work(&mut node, crew, &mut dice, round);
-            checkpoints += made;
+            let new_checkpoints;
+            (writers, new_checkpoints) = run_round(&mut node, writers, &mut rng, round);
+            checkpoints += new_checkpoints;
         }
-        forgotten += match remains {
-            Remains::WhatWasSynced => {
-                let unsynced = disk.unsynced();
+        lost_pages += match surviving {
+            SurvivingData::SyncedOnly => {
+                let unsynced = disk.unsynced_page_count();
                 disk.lose_power();
                 unsynced
             }
-            Remains::Some => disk.lose_power_partly(&mut dice),
+            SurvivingData::RandomPages => disk.lose_power_keeping_random_pages(&mut rng),
         };
     }
-    disk.power_up();
+    disk.mark_all_synced();
     node.start();
     node.wait_ready();
-    check(&node, &mut crew, "at the end");
-    // Most kills meet something that is not synced, but not every one does.
-    let due = plan.rounds >= ROUNDS_THAT_FORGET;
-    assert!(forgotten > 0 || !due, "nothing was ever forgotten: the disk does not do its part");
-    assert!(acknowledged(&crew) > 0, "nothing was written");
-    assert!(checkpoints > 0, "the engine was never fed");
+    verify_writes(&node, &mut writers, "at the end");
+    // A kill usually leaves unsynced data to lose, but not always. Require that some data was lost
+    // only if the test ran many rounds.
+    let must_lose_data = plan.rounds >= MIN_ROUNDS_TO_LOSE_DATA;
+    assert!(
+        lost_pages > 0 || !must_lose_data,
+        "no unsynced data was lost: the simulated disk is not working"
+    );
+    assert!(acknowledged_count(&writers) > 0, "nothing was written");
+    assert!(checkpoints > 0, "the engine never made a checkpoint");
 }
 
-/// Checks what the node recovered, keeps it busy, and ends it in one way or the other.
-/// Returns the checkpoints that it made.
-fn work(
+/// Verifies the recovered data, applies load, and stops or kills the node. Returns the writers and
+/// the number of checkpoints.
+fn run_round(
     node: &mut NodeProcess,
-    mut crew: Vec<Writer>,
-    dice: &mut Dice,
+    mut writers: Vec<Writer>,
+    rng: &mut SimRng,
     round: usize,
 ) -> (Vec<Writer>, u64) {
     node.wait_ready();
-    check(node, &mut crew, &format!("round {round}"));
-    let load = Load::start(std::slice::from_ref(node), crew, Shape::MIXED, false);
-    pass(dice, 100, 1500);
-    let made = checkpoints(node);
-    let in_good_order = dice.chance(150);
-    if !in_good_order {
-        load.set_open(0, false);
+    verify_writes(node, &mut writers, &format!("round {round}"));
+    let load = Workload::start(std::slice::from_ref(node), writers, WorkloadMix::MIXED, false);
+    sleep_for_random_time(rng, 100, 1500);
+    let new_checkpoints = checkpoint_count(node);
+    let graceful = rng.chance(150);
+    if !graceful {
+        load.set_node_available(0, false);
         node.kill();
     }
-    let (crew, complaints) = load.finish();
-    check_none(&format!("round {round}, under load"), &complaints);
-    if in_good_order {
-        stop(node);
+    let (writers, violations) = load.finish();
+    assert_no_violations(&format!("round {round}, under load"), &violations);
+    if graceful {
+        stop_gracefully(node);
     }
-    (crew, made)
+    (writers, new_checkpoints)
 }
 
-/// Checkpoints since the node was started.
-fn checkpoints(node: &NodeProcess) -> u64 {
-    let metrics = node.get("/metrics").expect(200).text();
+/// Returns the number of checkpoints since the node started.
+fn checkpoint_count(node: &NodeProcess) -> u64 {
+    let metrics = node.get("/metrics").expect_status(200).text();
     let line = metrics.lines().find(|line| line.starts_with("coterie_engine_checkpoints_total"));
-    let count = line.and_then(|line| line.rsplit(' ').next()).expect("the metric of checkpoints");
+    let count = line.and_then(|line| line.rsplit(' ').next()).expect("the checkpoint metric");
     count.parse().expect("a number")
 }
 
-fn check(node: &NodeProcess, crew: &mut [Writer], when: &str) {
-    check_none(when, &read_back(node, crew, Level::Quorum));
+fn verify_writes(node: &NodeProcess, writers: &mut [Writer], context: &str) {
+    assert_no_violations(context, &verify_all_keys(node, writers, Level::Quorum));
     let status = node.status().expect("a status");
     let warnings = status["warnings"].to_string();
-    assert!(!warnings.contains("set aside"), "{when}: {warnings}");
+    assert!(!warnings.contains("was moved to"), "{context}: {warnings}");
 }

@@ -1,108 +1,121 @@
-//! Append lists whose elements all differ, judged in n log n.
+//! An O(n log n) checker for append-only lists with unique elements.
 //!
-//! The idea is Elle's (Kingsbury and Alvaro 2020, "Elle: Inferring Isolation Anomalies from
-//! Experimental Observations", section 4): a read shows not only a value but all writes that led
-//! to it, in order. For one list with no other operations this decides linearizability, not
-//! only refutes it:
+//! The idea comes from Elle (Kingsbury and Alvaro 2020, "Elle: Inferring Isolation Anomalies from
+//! Experimental Observations", section 4): a read reveals all the writes that led to it, in order.
+//! For a single list with no other operations, this decides linearizability and does not merely
+//! refute it.
 //!
-//! Every read must be a prefix of the longest one. That fixes the order of all appends that were
-//! read, and puts each read between two of them. An append that nobody read comes after those if
-//! it was acknowledged, and is left out if its outcome is unknown. So the operations fall into
-//! *places*: place i holds the append of the i-th element and the reads of i elements; the last
-//! place holds the appends that nobody read, which no read tells apart. An order exists exactly
-//! when no operation of a later place returned before one of an earlier place was invoked, nor a
-//! read before the append of its own place. What that means depends on the two operations:
+//! Every read must be a prefix of the longest read. That fixes the order of all appends that were
+//! read, and puts each read between two of them. An append that was never read comes after them if
+//! it was acknowledged, and is dropped if its outcome is unknown.
 //!
-//! | returned first | invoked later, placed earlier | anomaly |
+//! The operations thus fall into *slots*. Slot i holds the append of the i-th element and the reads
+//! of length i. The last slot holds the appends that were never read, whose order is unobservable.
+//! The history is linearizable exactly if no operation in a later slot returned before one in an
+//! earlier slot was invoked, and no read returned before the append in its own slot was invoked.
+//! The anomaly depends on the two operations:
+//!
+//! | returned first | invoked later, ordered earlier | anomaly |
 //! |---|---|---|
 //! | append | read | lost: an acknowledged element is missing |
-//! | read | read | back: an element that was read is missing |
+//! | read | read | non-monotonic: an element that was read is missing |
 //! | append | append | reordered: the list contradicts real time |
 //! | read | append | future: an element was read before it was appended |
 
 use std::collections::{HashMap, HashSet};
 use std::fmt;
 
-use super::history::{Operation, by_key};
+use super::history::{Operation, group_by_key};
 
-/// What tells the appends apart.
+/// A unique list element.
 pub(crate) type Element = u64;
 
-/// An operation on a list, which is empty at first, with its answer.
+/// An operation on an initially empty list, with its result.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum ListCall {
     Append(Element),
     Read(Vec<Element>),
 }
 
-/// What no order explains.
+/// A violation of linearizability.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Anomaly {
-    /// A list holds an element twice.
+    /// A list contains an element twice.
     Duplicate { element: Element, witness: String },
-    /// A list holds an element that nobody appended.
+    /// A list contains an element that was never appended.
     Phantom { element: Element, witness: String },
-    /// Two lists of which neither is the beginning of the other.
+    /// Two reads returned lists of which neither is a prefix of the other.
     Fork { witness: String },
     /// An acknowledged element is missing from a later read.
     Lost { element: Element, witness: String },
     /// An element that was read is missing from a later read.
-    Back { witness: String },
-    /// An append that returned before another was invoked stands behind it.
+    NonMonotonic { witness: String },
+    /// An append that returned before another was invoked comes after it in the list.
     Reordered { witness: String },
     /// An element was read before it was appended.
     Future { element: Element, witness: String },
-    /// The history itself is wrong: an element was appended by two operations.
+    /// The history is invalid, because two operations appended the same element.
     NotUnique { element: Element, witness: String },
 }
 
-/// What is wrong with each key's list; nothing exactly when the history is linearizable.
-pub(crate) fn check(history: &[Operation<ListCall>]) -> Vec<Anomaly> {
-    by_key(history).values().flat_map(|operations| check_list(operations)).collect()
+/// Returns the anomalies of all keys. The result is empty exactly if the history is linearizable.
+pub(crate) fn find_anomalies(history: &[Operation<ListCall>]) -> Vec<Anomaly> {
+    group_by_key(history)
+        .values()
+        .flat_map(|operations| find_anomalies_for_key(operations))
+        .collect()
 }
 
 /// Panics unless every key's list is linearizable.
 pub(crate) fn assert_linearizable(history: &[Operation<ListCall>]) {
-    let anomalies = check(history);
-    let shown: Vec<String> = anomalies.iter().map(Anomaly::to_string).collect();
-    assert!(anomalies.is_empty(), "{} anomalies: {}", shown.len(), shown.join("\n"));
+    let anomalies = find_anomalies(history);
+    let descriptions: Vec<String> = anomalies.iter().map(Anomaly::to_string).collect();
+    assert!(anomalies.is_empty(), "{} anomalies: {}", descriptions.len(), descriptions.join("\n"));
 }
 
-/// What is wrong with the list of one key.
-pub(crate) fn check_list(history: &[&Operation<ListCall>]) -> Vec<Anomaly> {
+/// Returns the anomalies in the history of one key.
+pub(crate) fn find_anomalies_for_key(history: &[&Operation<ListCall>]) -> Vec<Anomaly> {
     let mut anomalies = Vec::new();
-    let appends = appends(history, &mut anomalies);
+    let appends = appends_by_element(history, &mut anomalies);
     let mut longest: &[Element] = &[];
-    if let Some((read, list)) = reads(history).max_by_key(|(_, list)| list.len()) {
+    if let Some((read, list)) = completed_reads(history).max_by_key(|(_, list)| list.len()) {
         longest = list;
-        judge_elements(read, list, &appends, &mut anomalies);
-        for (other, list) in reads(history).filter(|(_, list)| !longest.starts_with(list)) {
-            judge_elements(other, list, &appends, &mut anomalies);
-            anomalies.push(Anomaly::Fork { witness: pair(read, other) });
+        check_elements(read, list, &appends, &mut anomalies);
+        for (other, list) in completed_reads(history).filter(|(_, list)| !longest.starts_with(list))
+        {
+            check_elements(other, list, &appends, &mut anomalies);
+            anomalies.push(Anomaly::Fork { witness: format_operation_pair(read, other) });
         }
     }
-    // Places make sense only for one order of elements that were appended once.
+    // The real-time order can be checked only if all reads agree on a single order of unique
+    // elements, so skip that check if an anomaly was already found.
     if anomalies.is_empty() {
-        judge_places(places(history, &appends, longest), &mut anomalies);
+        check_real_time_order(group_by_list_position(history, &appends, longest), &mut anomalies);
     }
     anomalies
 }
 
-type Appends<'a> = HashMap<Element, &'a Operation<ListCall>>;
+type AppendsByElement<'a> = HashMap<Element, &'a Operation<ListCall>>;
 
-fn appends<'a>(history: &[&'a Operation<ListCall>], anomalies: &mut Vec<Anomaly>) -> Appends<'a> {
-    let mut appends = Appends::new();
+fn appends_by_element<'a>(
+    history: &[&'a Operation<ListCall>],
+    anomalies: &mut Vec<Anomaly>,
+) -> AppendsByElement<'a> {
+    let mut appends = AppendsByElement::new();
     for operation in history {
         let ListCall::Append(element) = operation.call else { continue };
         if let Some(other) = appends.insert(element, operation) {
-            anomalies.push(Anomaly::NotUnique { element, witness: pair(other, operation) });
+            anomalies.push(Anomaly::NotUnique {
+                element,
+                witness: format_operation_pair(other, operation),
+            });
         }
     }
     appends
 }
 
-/// The reads that were answered.
-fn reads<'a>(
+/// Returns the reads that completed.
+fn completed_reads<'a>(
     history: &[&'a Operation<ListCall>],
 ) -> impl Iterator<Item = (&'a Operation<ListCall>, &'a [Element])> {
     history.iter().filter_map(|operation| match &operation.call {
@@ -111,10 +124,11 @@ fn reads<'a>(
     })
 }
 
-fn judge_elements(
+/// Reports each element of a read's result that appears twice or was never appended.
+fn check_elements(
     read: &Operation<ListCall>,
     list: &[Element],
-    appends: &Appends<'_>,
+    appends: &AppendsByElement<'_>,
     anomalies: &mut Vec<Anomaly>,
 ) {
     let mut seen = HashSet::with_capacity(list.len());
@@ -130,64 +144,74 @@ fn judge_elements(
     }
 }
 
-/// The operations that matter, by place; in a place, appends come first.
-fn places<'a>(
+/// Groups the operations into slots, in the order in which they must have taken effect. Slot `i`
+/// holds the append of the `i`-th list element, followed by the reads that returned `i` elements.
+/// The last slot holds the acknowledged appends that were never read.
+fn group_by_list_position<'a>(
     history: &[&'a Operation<ListCall>],
-    appends: &Appends<'a>,
+    appends: &AppendsByElement<'a>,
     longest: &[Element],
 ) -> Vec<Vec<&'a Operation<ListCall>>> {
     let read: HashSet<Element> = longest.iter().copied().collect();
-    let mut places: Vec<Vec<&Operation<ListCall>>> = vec![Vec::new(); longest.len() + 2];
-    for (place, element) in longest.iter().enumerate() {
-        places[place + 1].push(appends[element]);
+    let mut slots: Vec<Vec<&Operation<ListCall>>> = vec![Vec::new(); longest.len() + 2];
+    for (slot, element) in longest.iter().enumerate() {
+        slots[slot + 1].push(appends[element]);
     }
     for operation in history {
         match &operation.call {
             ListCall::Append(element) if read.contains(element) => {}
             _ if operation.returned.is_none() => {}
-            ListCall::Append(_) => places[longest.len() + 1].push(operation),
-            ListCall::Read(list) => places[list.len()].push(operation),
+            ListCall::Append(_) => slots[longest.len() + 1].push(operation),
+            ListCall::Read(list) => slots[list.len()].push(operation),
         }
     }
-    places
+    slots
 }
 
-/// Tells what returned too early: one operation of each place, and all appends that nobody read.
-fn judge_places(places: Vec<Vec<&Operation<ListCall>>>, anomalies: &mut Vec<Anomaly>) {
-    let unread = places.len() - 1;
-    // Of all earlier places, what was invoked last.
+/// Reports operations whose real-time order contradicts the list order: A returned before B was
+/// invoked, but the list order requires B to take effect first.
+///
+/// `slots` holds groups of operations, in the order in which the groups must have taken effect. At
+/// most one anomaly is reported per group, except for the last group. That group holds the appends
+/// that were never read, and every affected append in it is reported.
+fn check_real_time_order(slots: Vec<Vec<&Operation<ListCall>>>, anomalies: &mut Vec<Anomaly>) {
+    let unread = slots.len() - 1;
+    // Of all operations that must precede the current group, the one that was invoked last.
     let mut latest: Option<&Operation<ListCall>> = None;
-    for (at, place) in places.into_iter().enumerate() {
-        let early = place.iter().filter_map(|operation| {
-            let earlier = latest.into_iter().chain(append_before(operation, &place));
+    for (index, slot) in slots.into_iter().enumerate() {
+        let early = slot.iter().filter_map(|operation| {
+            let earlier = latest.into_iter().chain(last_append_seen_by_read(operation, &slot));
             let earlier = earlier.max_by_key(|earlier| earlier.invoked)?;
-            let is_early = operation.returned_or_never() < earlier.invoked;
-            is_early.then(|| Anomaly::of(operation, earlier))
+            let is_early = operation.return_time_or_max() < earlier.invoked;
+            is_early.then(|| Anomaly::classify(operation, earlier))
         });
-        anomalies.extend(early.take(if at == unread { usize::MAX } else { 1 }));
-        latest = latest.into_iter().chain(place).max_by_key(|operation| operation.invoked);
+        anomalies.extend(early.take(if index == unread { usize::MAX } else { 1 }));
+        latest = latest.into_iter().chain(slot).max_by_key(|operation| operation.invoked);
     }
 }
 
-/// The append that a read of the same place must follow.
-fn append_before<'a>(
+/// If `operation` is a read, returns the append that wrote the last element in the read's result.
+/// The read must take effect after that append. `slot` is the read's group of operations, and that
+/// append comes first in it.
+fn last_append_seen_by_read<'a>(
     operation: &Operation<ListCall>,
-    place: &[&'a Operation<ListCall>],
+    slot: &[&'a Operation<ListCall>],
 ) -> Option<&'a Operation<ListCall>> {
     let is_read = matches!(operation.call, ListCall::Read(_));
-    let first = place.first().filter(|first| matches!(first.call, ListCall::Append(_)));
+    let first = slot.first().filter(|first| matches!(first.call, ListCall::Append(_)));
     first.filter(|_| is_read).copied()
 }
 
 impl Anomaly {
-    /// What it means that `first` returned before `second` was invoked but takes effect later.
-    fn of(first: &Operation<ListCall>, second: &Operation<ListCall>) -> Self {
-        let witness = pair(first, second);
+    /// Classifies the anomaly in which `first` returned before `second` was invoked, but is ordered
+    /// after it.
+    fn classify(first: &Operation<ListCall>, second: &Operation<ListCall>) -> Self {
+        let witness = format_operation_pair(first, second);
         match (&first.call, &second.call) {
             (ListCall::Append(element), ListCall::Read(_)) => {
                 Anomaly::Lost { element: *element, witness }
             }
-            (ListCall::Read(_), ListCall::Read(_)) => Anomaly::Back { witness },
+            (ListCall::Read(_), ListCall::Read(_)) => Anomaly::NonMonotonic { witness },
             (ListCall::Append(_), ListCall::Append(_)) => Anomaly::Reordered { witness },
             (ListCall::Read(_), ListCall::Append(element)) => {
                 Anomaly::Future { element: *element, witness }
@@ -196,22 +220,26 @@ impl Anomaly {
     }
 }
 
-/// How an element is written when it is appended to a value of bytes.
-pub(crate) fn encoded(element: Element) -> String {
+/// Encodes an element for appending to a byte value.
+pub(crate) fn encode(element: Element) -> String {
     format!("{element},")
 }
 
-/// The elements of a value that [`encoded`] ones were appended to; `Err` says what is none.
-pub(crate) fn decoded(value: &[u8]) -> Result<Vec<Element>, String> {
+/// Decodes a concatenation of [`encode`]d elements.
+pub(crate) fn decode(value: &[u8]) -> Result<Vec<Element>, String> {
     let text = std::str::from_utf8(value).map_err(|error| error.to_string())?;
-    let whole = text.is_empty() || text.ends_with(',');
+    let is_complete = text.is_empty() || text.ends_with(',');
     let elements = text.split_terminator(',').map(|element| {
-        element.parse().map_err(|_| format!("{element:?} is no element of {text:?}"))
+        element.parse().map_err(|_| format!("invalid element {element:?} in {text:?}"))
     });
-    if whole { elements.collect() } else { Err(format!("the last element of {text:?} is torn")) }
+    if is_complete {
+        elements.collect()
+    } else {
+        Err(format!("the last element of {text:?} is truncated"))
+    }
 }
 
-fn pair(first: &Operation<ListCall>, second: &Operation<ListCall>) -> String {
+fn format_operation_pair(first: &Operation<ListCall>, second: &Operation<ListCall>) -> String {
     format!("\n  {first}\n  {second}")
 }
 
@@ -219,13 +247,13 @@ impl fmt::Display for ListCall {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             ListCall::Append(element) => write!(f, "append {element}"),
-            ListCall::Read(list) => write!(f, "read {}", shown_list(list)),
+            ListCall::Read(list) => write!(f, "read {}", format_list(list)),
         }
     }
 }
 
-/// A list for people, who look at its end.
-fn shown_list(list: &[Element]) -> String {
+/// Formats a list for display, showing at most its last ten elements.
+fn format_list(list: &[Element]) -> String {
     match list.len().checked_sub(10) {
         None | Some(0) => format!("{list:?}"),
         Some(hidden) => format!("[{hidden} more, {:?}]", &list[hidden..]),
@@ -236,18 +264,22 @@ impl fmt::Display for Anomaly {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Anomaly::Duplicate { element, witness } => {
-                write!(f, "{element} stands twice in a list:{witness}")
+                write!(f, "{element} appears twice in a list:{witness}")
             }
             Anomaly::Phantom { element, witness } => {
-                write!(f, "nobody appended {element}:{witness}")
+                write!(f, "{element} was never appended:{witness}")
             }
-            Anomaly::Fork { witness } => write!(f, "neither list begins the other:{witness}"),
+            Anomaly::Fork { witness } => {
+                write!(f, "neither list is a prefix of the other:{witness}")
+            }
             Anomaly::Lost { element, witness } => {
-                write!(f, "{element} was acknowledged and is missing later:{witness}")
+                write!(f, "{element} was acknowledged but is missing from a later read:{witness}")
             }
-            Anomaly::Back { witness } => write!(f, "a later read saw less:{witness}"),
+            Anomaly::NonMonotonic { witness } => {
+                write!(f, "a later read returned fewer elements:{witness}")
+            }
             Anomaly::Reordered { witness } => {
-                write!(f, "the list contradicts the order in time of:{witness}")
+                write!(f, "the list contradicts the real-time order of:{witness}")
             }
             Anomaly::Future { element, witness } => {
                 write!(f, "{element} was read before it was appended:{witness}")

@@ -1,127 +1,131 @@
-//! What clients saw.
+//! Histories of client operations, and the verdicts of the checkers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use bytes::Bytes;
 
-/// What a register holds.
+/// The value of a register.
 pub(crate) type Value = Bytes;
 
-/// One operation of one client.
+/// One operation by one client.
 ///
-/// Times may be of any unit, and all come from one clock. An operation is before another when it
-/// returned at a smaller time than the other was invoked: equal times count as overlapping, since
-/// a clock's resolution tells nothing about their order.
+/// Times may use any unit, but must come from a single clock. An operation precedes another if it
+/// returned strictly before the other was invoked. Equal times count as concurrent, because the
+/// clock's resolution cannot order them.
 #[derive(Clone, Debug)]
 pub(crate) struct Operation<C> {
     pub(crate) client: u64,
     pub(crate) key: String,
-    /// What was asked and answered.
+    /// The call and its result.
     pub(crate) call: C,
     pub(crate) invoked: u64,
-    /// `None`: the outcome is unknown, for a time-out or a lost connection. The operation may
-    /// take effect at any time from its invocation on, or never; what `call` says of an answer
-    /// means nothing. A refusal that promises no effect belongs in no history.
+    /// When the operation returned, or `None` if its outcome is unknown, such as after a timeout.
+    ///
+    /// An operation with an unknown outcome may take effect at any time after its invocation, or
+    /// never, and the result in `call` is ignored. Failures that certainly had no effect must be
+    /// left out of the history.
     pub(crate) returned: Option<u64>,
 }
 
 impl<C> Operation<C> {
-    /// When it had certainly ended.
-    pub(crate) fn returned_or_never(&self) -> u64 {
+    /// Returns the return time, or `u64::MAX` if the outcome is unknown.
+    pub(crate) fn return_time_or_max(&self) -> u64 {
         self.returned.unwrap_or(u64::MAX)
     }
 }
 
-/// An operation on a register, which is absent at first, with its answer.
+/// An operation on an initially absent register, with its result.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Call {
-    /// What was read; `None` when there was no value.
+    /// A read and the value it returned, or `None` if the register was absent.
     Read(Option<Value>),
     Write(Value),
     Delete,
-    /// `None` stands for absence: as `expect` it sets only what is absent, as `new` it deletes.
+    /// Sets the register to `new` if it holds `expect`. An `expect` of `None` requires the register
+    /// to be absent, and a `new` of `None` deletes it.
     CompareAndSet {
         expect: Option<Value>,
         new: Option<Value>,
-        outcome: Swap,
+        outcome: CasOutcome,
     },
-    /// Puts bytes behind those that are there; an absent register counts as empty.
+    /// Appends bytes. An absent register counts as empty.
     Append(Value),
-    /// Makes something else of what is there. `told` is the new value, where it was answered.
-    Change {
-        change: Change,
-        told: Option<Value>,
+    /// A read-modify-write. `result` is the new value, if the response included it.
+    Update {
+        change: Update,
+        result: Option<Value>,
     },
 }
 
-/// A change of a value in its place.
+/// An in-place update of a value.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Change {
-    /// To a number; an absent one is 0.
+pub(crate) enum Update {
+    /// Adds to an integer. An absent value counts as 0.
     Add(i64),
-    /// To a set, which is an array in JSON, in order; an absent one is empty.
+    /// Inserts into a set, which is stored as a sorted JSON array. An absent value counts as empty.
     Insert(String),
 }
 
-impl Change {
-    /// The value that it makes.
-    pub(crate) fn of(&self, held: Option<&Value>) -> Value {
-        let held = held.map(|held| std::str::from_utf8(held).expect("text"));
-        let made = match self {
-            Change::Add(by) => {
-                let number: i64 = held.unwrap_or("0").parse().expect("a number");
+impl Update {
+    /// Returns the value after the update.
+    pub(crate) fn apply(&self, current: Option<&Value>) -> Value {
+        let current = current.map(|current| std::str::from_utf8(current).expect("text"));
+        let updated = match self {
+            Update::Add(by) => {
+                let number: i64 = current.unwrap_or("0").parse().expect("a number");
                 (number + by).to_string()
             }
-            Change::Insert(element) => {
-                let array = held.unwrap_or("[]");
+            Update::Insert(element) => {
+                let array = current.unwrap_or("[]");
                 let mut set: BTreeSet<String> = serde_json::from_str(array).expect("a set");
                 set.insert(element.clone());
                 serde_json::to_string(&set).expect("text")
             }
         };
-        Value::from(made)
+        Value::from(updated)
     }
 }
 
-/// What a compare-and-set answered.
+/// The result of a compare-and-set.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Swap {
+pub(crate) enum CasOutcome {
     Succeeded,
-    /// Something else than expected was there.
-    Refused,
-    /// This was there instead.
-    RefusedAt(Option<Value>),
+    /// The compare-and-set failed because the register's value differed from the expected one.
+    Rejected,
+    /// The register's value differed from the expected one, and the response reported this current
+    /// value.
+    RejectedWith(Option<Value>),
 }
 
-/// What a judge says.
+/// The result of a linearizability check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
     Linearizable,
     NotLinearizable {
-        /// For people: the operations that no order explains.
+        /// A human-readable list of operations that have no valid order.
         witness: String,
     },
-    /// Nothing is known; whoever asked must take it for a failure.
+    /// The check was inconclusive. Callers must treat this as a failure.
     GaveUp {
         reason: String,
     },
 }
 
 impl Verdict {
-    /// Panics unless linearizable: a judge that gave up has proved nothing.
+    /// Panics unless the verdict is `Linearizable`.
     pub(crate) fn expect_linearizable(&self) {
         match self {
             Verdict::Linearizable => {}
             Verdict::NotLinearizable { witness } => panic!("not linearizable: {witness}"),
-            Verdict::GaveUp { reason } => panic!("the judge of linearizability gave up: {reason}"),
+            Verdict::GaveUp { reason } => panic!("the linearizability checker gave up: {reason}"),
         }
     }
 }
 
-/// The operations of each key. Linearizability is local: a history is linearizable when that of
-/// each object is (Herlihy and Wing 1990, theorem 1).
-pub(crate) fn by_key<C>(history: &[Operation<C>]) -> BTreeMap<&str, Vec<&Operation<C>>> {
+/// Groups the operations by key. Linearizability is a local property: a history is linearizable if
+/// the history of each object is (Herlihy and Wing 1990, theorem 1).
+pub(crate) fn group_by_key<C>(history: &[Operation<C>]) -> BTreeMap<&str, Vec<&Operation<C>>> {
     let mut keys: BTreeMap<&str, Vec<&Operation<C>>> = BTreeMap::new();
     for operation in history {
         keys.entry(&operation.key).or_default().push(operation);
@@ -129,13 +133,13 @@ pub(crate) fn by_key<C>(history: &[Operation<C>]) -> BTreeMap<&str, Vec<&Operati
     keys
 }
 
-/// The first verdict of a key that is not good, or else that all is well.
-pub(crate) fn worst<C>(
+/// Checks each key. Returns the first verdict that is not `Linearizable`, if there is one.
+pub(crate) fn check_each_key<C>(
     history: &[Operation<C>],
-    judge: impl Fn(&[&Operation<C>]) -> Verdict,
+    check: impl Fn(&[&Operation<C>]) -> Verdict,
 ) -> Verdict {
-    let keys = by_key(history);
-    let mut verdicts = keys.values().map(|operations| judge(operations));
+    let keys = group_by_key(history);
+    let mut verdicts = keys.values().map(|operations| check(operations));
     verdicts.find(|verdict| *verdict != Verdict::Linearizable).unwrap_or(Verdict::Linearizable)
 }
 
@@ -153,32 +157,34 @@ impl<C: fmt::Display> fmt::Display for Operation<C> {
 impl fmt::Display for Call {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Call::Read(value) => write!(f, "read {}", Shown(value)),
+            Call::Read(value) => write!(f, "read {}", DisplayValue(value)),
             Call::Write(value) => write!(f, "write {value:?}"),
             Call::Delete => write!(f, "delete"),
             Call::Append(value) => write!(f, "append {value:?}"),
-            Call::Change { change, told } => write!(f, "{change:?}: {}", Shown(told)),
+            Call::Update { change, result } => write!(f, "{change:?}: {}", DisplayValue(result)),
             Call::CompareAndSet { expect, new, outcome } => {
-                write!(f, "set {} if {}: {outcome}", Shown(new), Shown(expect))
+                write!(f, "set {} if {}: {outcome}", DisplayValue(new), DisplayValue(expect))
             }
         }
     }
 }
 
-impl fmt::Display for Swap {
+impl fmt::Display for CasOutcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Swap::Succeeded => write!(f, "succeeded"),
-            Swap::Refused => write!(f, "refused"),
-            Swap::RefusedAt(value) => write!(f, "refused at {}", Shown(value)),
+            CasOutcome::Succeeded => write!(f, "succeeded"),
+            CasOutcome::Rejected => write!(f, "rejected"),
+            CasOutcome::RejectedWith(value) => {
+                write!(f, "rejected with current value {}", DisplayValue(value))
+            }
         }
     }
 }
 
-/// A value or its absence, for people.
-pub(crate) struct Shown<'a>(pub(crate) &'a Option<Value>);
+/// Displays an optional value.
+pub(crate) struct DisplayValue<'a>(pub(crate) &'a Option<Value>);
 
-impl fmt::Display for Shown<'_> {
+impl fmt::Display for DisplayValue<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.0 {
             Some(value) => write!(f, "{value:?}"),

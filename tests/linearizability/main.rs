@@ -1,17 +1,19 @@
-//! The judges of linearizability, judged: do they agree with each other and with trying every
-//! order, do they refuse what is known to be wrong, and accept what is known to be right?
+//! Tests of the linearizability checkers.
 //!
-//! `cargo test --test linearizability`. Random histories come from a fixed seed, or from the one
-//! in `COTERIE_LINEARIZABILITY_SEED`; every failure prints the seed that replays it.
+//! The checkers must agree with each other and with a brute-force search, reject known bad
+//! histories and accept known good ones.
+//!
+//! Run them with `cargo test --test linearizability`. Random histories use a fixed seed, or the one
+//! in `COTERIE_LINEARIZABILITY_SEED`. Every failure prints the seed that reproduces it.
 
 mod agreement;
 mod bulk;
 mod cases;
-#[allow(dead_code, reason = "the simulation draws in more ways than these tests")]
-#[path = "../simulation/dice.rs"]
-mod dice;
 mod exhaustive;
 #[path = "mod.rs"]
 mod linearizability;
 mod lists;
 mod random;
+#[allow(dead_code, reason = "these tests use only part of the simulation's RNG")]
+#[path = "../simulation/rng.rs"]
+mod rng;

@@ -1,16 +1,20 @@
-//! Judges of histories: whether what clients asked and were told can be explained by one copy of
-//! the data on which each operation took effect at one moment between its call and its answer
-//! (Herlihy and Wing 1990, "Linearizability: A Correctness Condition for Concurrent Objects").
+//! Linearizability checkers.
 //!
-//! * [`search`] judges any history of registers, by trying orders. It may give up, and says so.
-//! * [`zones`] judges registers whose written values all differ, in n log n: for bulk histories.
-//! * [`appends`] judges append lists whose elements all differ, in n log n.
+//! A history is linearizable if it could have come from a single copy of the data on which each
+//! operation took effect at one instant between its invocation and its response (Herlihy and Wing
+//! 1990, "Linearizability: A Correctness Condition for Concurrent Objects").
 //!
-//! All three are validated against each other and against trying every order
-//! (`cargo test --test linearizability`). A test includes them by
-//! `#[path = "../linearizability/mod.rs"] mod linearizability;`.
+//! * [`search`] checks any register history by searching for a valid order. It may give up, and
+//!   reports that.
+//! * [`zones`] checks register histories with unique written values in O(n log n), which suits long
+//!   histories.
+//! * [`appends`] checks list histories with unique elements in O(n log n).
+//!
+//! All three are validated against each other and against brute force (`cargo test --test
+//! linearizability`). To use them in a test, add `#[path = "mod.rs"] mod
+//! linearizability;`.
 
-#![allow(dead_code, reason = "each test that includes these uses the judges that it needs")]
+#![allow(dead_code, reason = "each test that includes this module uses only some of the checkers")]
 
 pub(crate) mod appends;
 pub(crate) mod history;

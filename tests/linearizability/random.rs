@@ -1,141 +1,156 @@
-//! Random histories: those of an atomic register seen through random intervals, such ones with
-//! something changed, and arbitrary ones.
+//! Generators of random register histories: linearizable ones, mutations of those, and arbitrary
+//! ones.
 
 use std::env;
 
 use bytes::Bytes;
 
-use crate::dice::Dice;
-use crate::linearizability::history::{Call, Operation, Swap, Value};
+use crate::linearizability::history::{Call, CasOutcome, Operation, Value};
+use crate::rng::SimRng;
 
-/// Names the seed of a run.
+/// Environment variable that overrides the seed.
 const SEED_VARIABLE: &str = "COTERIE_LINEARIZABILITY_SEED";
 
-/// The seed of a run that is given none.
-const SEED: u64 = 20_240_607;
+/// The default seed.
+const DEFAULT_SEED: u64 = 20_240_607;
 
-/// The seed of this run; it is printed, and a failure shows what was printed.
-pub(crate) fn seed() -> u64 {
+/// Returns the seed and prints it, so that it appears in the output of a failed test.
+pub(crate) fn choose_and_print_seed() -> u64 {
     let given = env::var(SEED_VARIABLE).ok();
-    let seed = given.map_or(SEED, |seed| seed.parse().expect("the seed is a number"));
+    let seed = given.map_or(DEFAULT_SEED, |seed| seed.parse().expect("the seed is a number"));
     println!("replay: {SEED_VARIABLE}={seed} cargo test --test linearizability -- --nocapture");
     seed
 }
 
-/// What a history is made of.
+/// Parameters of a generated history.
 #[derive(Clone, Copy)]
-pub(crate) struct Shape {
-    pub(crate) operations_max: u64,
-    /// Times go up to this: small ones give many ties and overlaps.
-    pub(crate) time_max: u64,
+pub(crate) struct HistoryParams {
+    pub(crate) max_operations: u64,
+    /// The latest time at which a generated operation starts. Small values produce many equal
+    /// timestamps and overlapping operations.
+    pub(crate) max_time: u64,
     pub(crate) unknown_per_mille: u64,
-    /// Whether every write has a value of its own, and only reads and writes occur.
+    /// Whether the history has only reads and writes, with a unique value per write.
     pub(crate) plain: bool,
 }
 
-/// A history of one key.
-pub(crate) fn history(dice: &mut Dice, shape: Shape) -> Vec<Operation<Call>> {
-    match dice.between(0, 3) {
-        0 => simulated(dice, shape),
-        1 | 2 => mutated(dice, shape),
-        _ => arbitrary(dice, shape),
+/// Generates a history of one key with a randomly chosen generator.
+pub(crate) fn random_history(rng: &mut SimRng, params: HistoryParams) -> Vec<Operation<Call>> {
+    match rng.between(0, 3) {
+        0 => linearizable_history(rng, params),
+        1 | 2 => mutated_history(rng, params),
+        _ => arbitrary_history(rng, params),
     }
 }
 
-/// Linearizable, by an atomic register to which each operation goes at a moment of its interval.
-pub(crate) fn simulated(dice: &mut Dice, shape: Shape) -> Vec<Operation<Call>> {
-    let count = dice.between(2, shape.operations_max);
-    let mut moments: Vec<u64> = (0..count).map(|_| dice.between(0, shape.time_max)).collect();
+/// Generates a linearizable history by applying each operation to a register at one instant within
+/// its interval.
+pub(crate) fn linearizable_history(
+    rng: &mut SimRng,
+    params: HistoryParams,
+) -> Vec<Operation<Call>> {
+    let count = rng.between(2, params.max_operations);
+    let mut moments: Vec<u64> = (0..count).map(|_| rng.between(0, params.max_time)).collect();
     moments.sort_unstable();
     let mut register = None;
     let mut operations = Vec::new();
     for (client, moment) in (0..).zip(moments) {
-        let call = asked(dice, client, shape);
-        let unknown = dice.chance(shape.unknown_per_mille);
-        // Half of the unknown ones never took effect.
-        let lost = unknown && dice.chance(500);
-        let call = if lost { call } else { answered(call, &mut register, dice) };
-        let invoked = moment.saturating_sub(dice.between(0, shape.time_max / 4));
-        let returned = (!unknown).then(|| moment + dice.between(0, shape.time_max / 4));
+        let call = random_call(rng, client, params);
+        let unknown = rng.chance(params.unknown_per_mille);
+        // Half of the operations with an unknown outcome never take effect.
+        let lost = unknown && rng.chance(500);
+        let call = if lost { call } else { apply_call(call, &mut register, rng) };
+        let invoked = moment.saturating_sub(rng.between(0, params.max_time / 4));
+        let returned = (!unknown).then(|| moment + rng.between(0, params.max_time / 4));
         operations.push(Operation { client, key: String::new(), call, invoked, returned });
     }
     operations
 }
 
-/// One that was linearizable before something was changed, and may still be.
-fn mutated(dice: &mut Dice, shape: Shape) -> Vec<Operation<Call>> {
-    let mut operations = simulated(dice, shape);
-    for _ in 0..dice.between(1, 5) {
-        mutate(dice, &mut operations, shape);
+/// Generates a linearizable history and mutates it. The result may still be linearizable.
+fn mutated_history(rng: &mut SimRng, params: HistoryParams) -> Vec<Operation<Call>> {
+    let mut operations = linearizable_history(rng, params);
+    for _ in 0..rng.between(1, 5) {
+        mutate_random_operation(rng, &mut operations, params);
     }
     operations
 }
 
-fn mutate(dice: &mut Dice, operations: &mut [Operation<Call>], shape: Shape) {
-    let at = dice.index(operations.len());
-    let other = dice.index(operations.len());
-    match dice.between(0, 2) {
+fn mutate_random_operation(
+    rng: &mut SimRng,
+    operations: &mut [Operation<Call>],
+    params: HistoryParams,
+) {
+    let index = rng.random_index(operations.len());
+    let other = rng.random_index(operations.len());
+    match rng.between(0, 2) {
         0 => {
-            let shift = dice.between(1, shape.time_max / 2);
-            operations[at].invoked += shift;
-            operations[at].returned = operations[at].returned.map(|returned| returned + shift);
+            let shift = rng.between(1, params.max_time / 2);
+            operations[index].invoked += shift;
+            operations[index].returned =
+                operations[index].returned.map(|returned| returned + shift);
         }
-        1 => operations[at].returned = Some(operations[at].invoked),
-        _ => operations[at].call = other_answer(&operations[at].call, other as u64, dice, shape),
+        1 => operations[index].returned = Some(operations[index].invoked),
+        _ => {
+            operations[index].call =
+                with_random_result(&operations[index].call, other as u64, rng, params)
+        }
     }
 }
 
-/// Whatever comes.
-fn arbitrary(dice: &mut Dice, shape: Shape) -> Vec<Operation<Call>> {
-    let count = dice.between(2, shape.operations_max);
+/// Generates a history with random times and results.
+fn arbitrary_history(rng: &mut SimRng, params: HistoryParams) -> Vec<Operation<Call>> {
+    let count = rng.between(2, params.max_operations);
     let operation = |client| {
-        let call = asked(dice, client, shape);
-        let seen = dice.between(0, count);
-        let call = other_answer(&call, seen, dice, shape);
-        let invoked = dice.between(0, shape.time_max);
-        let returned = (!dice.chance(shape.unknown_per_mille))
-            .then(|| invoked + dice.between(0, shape.time_max / 2));
+        let call = random_call(rng, client, params);
+        let seen = rng.between(0, count);
+        let call = with_random_result(&call, seen, rng, params);
+        let invoked = rng.between(0, params.max_time);
+        let returned = (!rng.chance(params.unknown_per_mille))
+            .then(|| invoked + rng.between(0, params.max_time / 2));
         Operation { client, key: String::new(), call, invoked, returned }
     };
     (0..count).map(operation).collect()
 }
 
-/// A value that a client writes: its own in a plain history, and one of few otherwise.
-fn value(number: u64, shape: Shape) -> Value {
+/// Returns the value that client `number` writes. In a `plain` history every client writes a
+/// different value. Otherwise there are only two values, so that they often collide.
+fn value_for_client(number: u64, params: HistoryParams) -> Value {
     const VALUES: &[u8; 16] = b"abcdefghijklmnop";
-    let number = if shape.plain { number } else { number % 2 };
-    let at = usize::try_from(number % 16).expect("a small number fits");
-    Bytes::from_static(&VALUES[at..=at])
+    let number = if params.plain { number } else { number % 2 };
+    let index = usize::try_from(number % 16).expect("a small number fits");
+    Bytes::from_static(&VALUES[index..=index])
 }
 
-/// A call, not yet answered.
-pub(crate) fn asked(dice: &mut Dice, client: u64, shape: Shape) -> Call {
-    let own = value(client, shape);
-    let any = |dice: &mut Dice| dice.chance(750).then(|| value(dice.between(0, 1), shape));
-    match dice.between(0, if shape.plain { 3 } else { 7 }) {
+/// Generates a random call. Its result is a placeholder, which the caller replaces.
+pub(crate) fn random_call(rng: &mut SimRng, client: u64, params: HistoryParams) -> Call {
+    let own_value = value_for_client(client, params);
+    let any =
+        |rng: &mut SimRng| rng.chance(750).then(|| value_for_client(rng.between(0, 1), params));
+    match rng.between(0, if params.plain { 3 } else { 7 }) {
         0 | 1 => Call::Read(None),
-        2 | 3 => Call::Write(own),
+        2 | 3 => Call::Write(own_value),
         4 => Call::Delete,
-        5 => Call::Append(own),
+        5 => Call::Append(own_value),
         _ => {
-            let expect = any(dice);
-            let new = any(dice);
-            Call::CompareAndSet { expect, new, outcome: Swap::Refused }
+            let expect = any(rng);
+            let new = any(rng);
+            Call::CompareAndSet { expect, new, outcome: CasOutcome::Rejected }
         }
     }
 }
 
-/// The call with the answer of a register, which it changes.
-pub(crate) fn answered(call: Call, register: &mut Option<Value>, dice: &mut Dice) -> Call {
+/// Applies a call to `register` and returns it with its actual result.
+pub(crate) fn apply_call(call: Call, register: &mut Option<Value>, rng: &mut SimRng) -> Call {
     match call {
         Call::Read(_) => return Call::Read(register.clone()),
         Call::CompareAndSet { expect, new, .. } => {
             let outcome = match &expect == register {
-                true => Swap::Succeeded,
-                false if dice.chance(500) => Swap::Refused,
-                false => Swap::RefusedAt(register.clone()),
+                true => CasOutcome::Succeeded,
+                false if rng.chance(500) => CasOutcome::Rejected,
+                false => CasOutcome::RejectedWith(register.clone()),
             };
-            if outcome == Swap::Succeeded {
+            if outcome == CasOutcome::Succeeded {
                 register.clone_from(&new);
             }
             return Call::CompareAndSet { expect, new, outcome };
@@ -146,21 +161,21 @@ pub(crate) fn answered(call: Call, register: &mut Option<Value>, dice: &mut Dice
             let longer: Vec<u8> = register.iter().flatten().chain(tail).copied().collect();
             *register = Some(Bytes::from(longer));
         }
-        Call::Change { ref change, .. } => *register = Some(change.of(register.as_ref())),
+        Call::Update { ref change, .. } => *register = Some(change.apply(register.as_ref())),
     }
     call
 }
 
-/// The call with an arbitrary answer.
-fn other_answer(call: &Call, seen: u64, dice: &mut Dice, shape: Shape) -> Call {
-    let any = |dice: &mut Dice| dice.chance(800).then(|| value(seen, shape));
+/// Returns the call with a random result.
+fn with_random_result(call: &Call, seen: u64, rng: &mut SimRng, params: HistoryParams) -> Call {
+    let any = |rng: &mut SimRng| rng.chance(800).then(|| value_for_client(seen, params));
     match call {
-        Call::Read(_) => Call::Read(any(dice)),
+        Call::Read(_) => Call::Read(any(rng)),
         Call::CompareAndSet { expect, new, .. } => {
-            let outcome = match dice.between(0, 2) {
-                0 => Swap::Succeeded,
-                1 => Swap::Refused,
-                _ => Swap::RefusedAt(any(dice)),
+            let outcome = match rng.between(0, 2) {
+                0 => CasOutcome::Succeeded,
+                1 => CasOutcome::Rejected,
+                _ => CasOutcome::RejectedWith(any(rng)),
             };
             Call::CompareAndSet { expect: expect.clone(), new: new.clone(), outcome }
         }
@@ -168,7 +183,7 @@ fn other_answer(call: &Call, seen: u64, dice: &mut Dice, shape: Shape) -> Call {
     }
 }
 
-/// A history as text.
-pub(crate) fn shown<C: std::fmt::Display>(history: &[Operation<C>]) -> String {
+/// Formats a history with one operation per line.
+pub(crate) fn format_history<C: std::fmt::Display>(history: &[Operation<C>]) -> String {
     history.iter().map(|operation| format!("\n  {operation}")).collect()
 }

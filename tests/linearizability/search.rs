@@ -1,56 +1,61 @@
-//! Registers with every kind of call, judged by trying orders.
+//! A search-based checker for registers with any kind of call.
 //!
-//! The search is that of Wing and Gong (1993, "Testing and Verifying Concurrent Objects") with
-//! the memory of Lowe (2017, "Testing for Linearizability"): an order is built from its
-//! beginning; what may come next is what was invoked before anything left over had returned; and
-//! a set of placed operations together with the value that it led to is never tried twice.
-//! Three thoughts keep it short:
+//! The algorithm is that of Wing and Gong (1993, "Testing and Verifying Concurrent Objects") with
+//! the memoization of Lowe (2017, "Testing for Linearizability"). It builds an order from the
+//! start. An operation may be linearized next if it was invoked before any remaining operation
+//! returned. Each combination of linearized operations and resulting value is explored only once.
 //!
-//! * What can be placed next, fits, and sees but never changes the value (a read, a refusal) is
-//!   placed at once and for good: in any legal order of the rest it may be moved to the front.
-//! * An operation of unknown outcome is tried last, only where it changes the value, and of
-//!   several with the same effect the one that was invoked first.
-//! * Those of unknown outcome without evidence of an effect are left out: see [`evidence`].
+//! Three optimizations prune the search:
+//!
+//! * A read-only operation (a read or a rejected compare-and-set) that may come next and matches
+//!   the value is linearized immediately, without backtracking. In any valid order of the rest, it
+//!   could be moved to the front.
+//! * An operation with an unknown outcome is tried last, and only if it changes the value. Among
+//!   several with the same effect, only the earliest is tried.
+//! * Operations with an unknown outcome whose effect was never observed are dropped. See
+//!   [`evidence`].
 
 mod evidence;
 mod orders;
 mod prefix;
 mod steps;
 
-use self::orders::Orders;
-use self::steps::Steps;
-use super::history::{Call, Operation, Verdict, worst};
+use self::orders::OrderSearch;
+use self::steps::CompactHistory;
+use super::history::{Call, Operation, Verdict, check_each_key};
 
-/// Sets of placed operations that one search may remember: a few hundred MB at the very worst.
-pub(crate) const STATES_MAX: usize = 1 << 20;
+/// Maximum number of states that one search memoizes before it gives up. This many states use a few
+/// hundred MB in the worst case.
+pub(crate) const MAX_STATES: usize = 1 << 20;
 
-/// Judges each key by itself.
-pub(crate) fn check(history: &[Operation<Call>]) -> Verdict {
-    worst(history, |operations| check_register(operations, STATES_MAX))
+/// Checks each key independently.
+pub(crate) fn check_history(history: &[Operation<Call>]) -> Verdict {
+    check_each_key(history, |operations| check_register(operations, MAX_STATES))
 }
 
 /// Panics unless every key's operations are linearizable.
 pub(crate) fn assert_linearizable(history: &[Operation<Call>]) {
-    check(history).expect_linearizable();
+    check_history(history).expect_linearizable();
 }
 
-/// Judges the operations of one key, remembering at most `states_max` sets.
-pub(crate) fn check_register(history: &[&Operation<Call>], states_max: usize) -> Verdict {
-    match decide(history, states_max) {
+/// Checks the operations of one key, memoizing at most `max_states` states.
+pub(crate) fn check_register(history: &[&Operation<Call>], max_states: usize) -> Verdict {
+    match is_linearizable(history, max_states) {
         Some(true) => Verdict::Linearizable,
-        Some(false) => {
-            Verdict::NotLinearizable { witness: prefix::shortest_stuck(history, states_max) }
-        }
+        Some(false) => Verdict::NotLinearizable {
+            witness: prefix::format_shortest_failing_prefix(history, max_states),
+        },
         None => {
             let operations = history.len();
-            let reason = format!("{states_max} states were not enough for {operations} operations");
+            let reason =
+                format!("exceeded {max_states} states while checking {operations} operations");
             Verdict::GaveUp { reason }
         }
     }
 }
 
-/// Whether the operations of one key are linearizable; `None` when the search gave up.
-pub(crate) fn decide(history: &[&Operation<Call>], states_max: usize) -> Option<bool> {
-    let mut steps = Steps::of(history);
-    Orders::new(&mut steps, states_max).search()
+/// Returns whether the operations of one key are linearizable, or `None` if the search gave up.
+pub(crate) fn is_linearizable(history: &[&Operation<Call>], max_states: usize) -> Option<bool> {
+    let mut steps = CompactHistory::new(history);
+    OrderSearch::new(&mut steps, max_states).search()
 }

@@ -1,101 +1,105 @@
-//! A whole group of bare cores in virtual time; every action is followed by every invariant.
+//! A simulated group of Raft cores in virtual time. All invariants are checked after every action.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use coterie::protocol::raft::membership::{Membership, Target};
-use coterie::protocol::raft::reads::ReadState;
+use coterie::protocol::raft::membership::{Membership, TargetMembership};
+use coterie::protocol::raft::reads::ConfirmedRead;
 use coterie::protocol::raft::{Raft, Ready};
 use coterie::types::{LogIndex, Moment, ReplicaId};
 
-use crate::dice::Dice;
-use crate::invariants::steps::Event as Step;
-use crate::invariants::steps::ledger::Ledger;
+use crate::invariants::steps::StepEvent as Step;
+use crate::invariants::steps::ledger::CommittedLog;
 use crate::invariants::{Event, Invariants, Violation};
 use crate::machine::Machine;
-use crate::network::{Network, Packet, Parcel};
-use crate::setup::{Setup, empty_log};
+use crate::network::{Network, Packet, PacketPayload};
+use crate::rng::SimRng;
+use crate::setup::{RunConfig, empty_log};
 use crate::trace::Trace;
 
-/// Units of virtual time after which a snapshot that nobody confirms is given up.
-const SENDING_UNITS: u64 = 300;
+/// The time after which an unacknowledged snapshot is reported as failed.
+const SNAPSHOT_TIMEOUT_UNITS: u64 = 300;
 
-/// What the invariants look at.
-pub(crate) struct World {
-    /// Units of virtual time; a tick takes several.
+/// The simulation state that invariants inspect.
+pub(crate) struct SimState {
+    /// The virtual time, in units. One Raft tick lasts several units.
     pub(crate) now: u64,
     pub(crate) machines: BTreeMap<ReplicaId, Machine>,
-    pub(crate) ledger: Ledger,
-    pub(crate) setup: Setup,
+    pub(crate) ledger: CommittedLog,
+    pub(crate) setup: RunConfig,
 }
 
-/// A group under test.
+/// The group under test.
 pub(crate) struct Cluster {
-    pub(crate) world: World,
+    pub(crate) state: SimState,
     pub(crate) network: Network,
     pub(crate) trace: Trace,
-    /// What broke first; nothing happens after it.
-    pub(crate) broken: Option<Violation>,
+    /// The first invariant violation. The simulation stops once it is set.
+    pub(crate) violation: Option<Violation>,
     invariants: Invariants,
-    dice: Dice,
+    rng: SimRng,
     tokens: u64,
 }
 
 impl Cluster {
-    pub(crate) fn new(setup: Setup, trace: Trace) -> Cluster {
-        let dice = Dice::new(setup.seed);
-        let network = Network::new(dice.fork("network"), setup.weather);
-        let founding = empty_log(setup.founding());
-        let machines = setup.pool().into_iter().map(|id| {
-            let joins_later = !founding.membership.contains(id);
+    pub(crate) fn new(setup: RunConfig, trace: Trace) -> Cluster {
+        let rng = SimRng::new(setup.seed);
+        let network = Network::new(rng.fork("network"), setup.network);
+        let initial = empty_log(setup.initial_membership());
+        let machines = setup.all_replica_ids().into_iter().map(|id| {
+            let joins_later = !initial.membership.contains(id);
             let start =
-                if joins_later { empty_log(Membership::default()) } else { founding.clone() };
+                if joins_later { empty_log(Membership::default()) } else { initial.clone() };
             (id, Machine::new(id, start))
         });
         let machines = machines.collect();
-        let ledger = Ledger::default();
-        let dice = dice.fork("cluster");
+        let ledger = CommittedLog::default();
+        let rng = rng.fork("cluster");
         let invariants = Invariants::new();
-        let world = World { now: 0, machines, ledger, setup };
+        let state = SimState { now: 0, machines, ledger, setup };
         let mut cluster =
-            Cluster { world, network, trace, broken: None, invariants, dice, tokens: 0 };
-        cluster.ids().into_iter().for_each(|id| cluster.start(id));
+            Cluster { state, network, trace, violation: None, invariants, rng, tokens: 0 };
+        cluster.replica_ids().into_iter().for_each(|id| cluster.start_replica(id));
         cluster
     }
 
-    pub(crate) fn ids(&self) -> Vec<ReplicaId> {
-        self.world.machines.keys().copied().collect()
+    pub(crate) fn replica_ids(&self) -> Vec<ReplicaId> {
+        self.state.machines.keys().copied().collect()
     }
 
     fn machine(&mut self, id: ReplicaId) -> &mut Machine {
-        self.world.machines.get_mut(&id).expect("only machines of the pool are named")
+        self.state.machines.get_mut(&id).expect("the replica is in the machine pool")
     }
 
-    fn note(&self, line: std::fmt::Arguments<'_>) {
-        self.trace.note(Moment(self.world.now), line);
+    fn trace_event(&self, line: std::fmt::Arguments<'_>) {
+        self.trace.record(Moment(self.state.now), line);
     }
 
-    /// Lets one unit of time pass.
-    pub(crate) fn pass(&mut self) {
-        self.world.now += 1;
-        let now = self.world.now;
-        while let Some(packet) = self.network.arrived(now) {
+    /// Advances virtual time by one unit: delivers packets, ticks clocks and completes writes.
+    pub(crate) fn advance_time(&mut self) {
+        self.state.now += 1;
+        let now = self.state.now;
+        while let Some(packet) = self.network.next_arrival(now) {
             self.deliver(packet);
         }
-        for id in self.ids() {
+        for id in self.replica_ids() {
             self.tick(id);
-            self.give_up_sending(id);
-            let due = self.machine(id).outstanding.as_ref().is_some_and(|(due, _)| *due <= now);
-            if due && self.machine(id).is_working() {
-                self.sync(id);
+            self.expire_snapshots(id);
+            let write_is_due = self
+                .machine(id)
+                .pending_write
+                .as_ref()
+                .is_some_and(|(write_is_due, _)| *write_is_due <= now);
+            if write_is_due && self.machine(id).is_running() {
+                self.complete_write(id);
             }
         }
     }
 
     fn tick(&mut self, id: ReplicaId) {
-        let ticks_now = self.world.setup.clock(id).ticks_at(self.world.now);
-        let by_deadline = self.world.setup.by_deadline;
-        let committed = self.world.ledger.last();
+        let ticks_now = self.state.setup.clock(id).ticks_at(self.state.now);
+        let tick_only_at_deadline = self.state.setup.tick_only_at_deadline;
+        let committed = self.state.ledger.last_index();
         let machine = self.machine(id);
         if !ticks_now {
             return;
@@ -103,41 +107,44 @@ impl Cluster {
         machine.ticks += 1;
         machine.committed_at.push(committed);
         let ticks = machine.ticks;
-        let due = |core: &Raft| !by_deadline || core.deadline() <= ticks;
-        if machine.is_working() && machine.core.as_ref().is_some_and(due) {
-            self.act(id, "tick", |_| ());
+        let needs_tick =
+            |core: &Raft| !tick_only_at_deadline || core.next_timer_deadline() <= ticks;
+        if machine.is_running() && machine.core.as_ref().is_some_and(needs_tick) {
+            self.run_action(id, "tick", |_| ());
         }
     }
 
-    /// Lets a core do something, and everything follow that follows at once.
-    pub(crate) fn act<T>(
+    /// Runs an action on a replica's Raft core, and then processes the messages, writes and
+    /// committed entries that result. Returns `None` if the machine is not running.
+    pub(crate) fn run_action<T>(
         &mut self,
         id: ReplicaId,
         name: &str,
-        what: impl FnOnce(&mut Raft) -> T,
+        action: impl FnOnce(&mut Raft) -> T,
     ) -> Option<T> {
-        if self.broken.is_some() {
+        if self.violation.is_some() {
             return None;
         }
-        let done = self.machine(id).act(what)?;
-        self.note(format_args!("{id} {name}"));
-        self.settle(id, Vec::new());
-        Some(done)
+        let result = self.machine(id).run_action(action)?;
+        self.trace_event(format_args!("{id} {name}"));
+        self.process_ready_until_idle(id, Vec::new());
+        Some(result)
     }
 
-    fn settle(&mut self, id: ReplicaId, events: Vec<Event>) {
-        const READIES_MAX: usize = 8;
-        self.check(id, &events);
-        for _ in 0..READIES_MAX {
-            let due = self.world.now + self.world.setup.write_delay(&mut self.dice);
-            let Some(ready) = self.machine(id).take(due) else { return };
-            self.carry_out(id, ready);
+    /// Checks the invariants and processes the core's output until it has none left.
+    fn process_ready_until_idle(&mut self, id: ReplicaId, events: Vec<Event>) {
+        const MAX_READIES: usize = 8;
+        self.check_invariants(id, &events);
+        for _ in 0..MAX_READIES {
+            let completes_at = self.state.now + self.state.setup.random_write_delay(&mut self.rng);
+            let Some(ready) = self.machine(id).take_ready(completes_at) else { return };
+            self.handle_ready(id, ready);
         }
-        let detail = format!("{id} is ready again and again");
-        self.broken.get_or_insert(Violation { invariant: "ready_ends", detail });
+        let detail = format!("replica {id} is still ready after {MAX_READIES} batches");
+        self.violation.get_or_insert(Violation { invariant: "ready_terminates", detail });
     }
 
-    fn carry_out(&mut self, id: ReplicaId, ready: Ready) {
+    fn handle_ready(&mut self, id: ReplicaId, ready: Ready) {
         let mut events: Vec<Event> = ready
             .messages
             .iter()
@@ -146,206 +153,233 @@ impl Cluster {
             .collect();
         events.extend(ready.committed.into_iter().map(|entry| Event::Step(Step::Applied(entry))));
         for read in ready.reads {
-            events.push(self.answered(id, read));
+            events.push(self.read_served_event(id, read));
         }
-        self.check(id, &events);
+        self.check_invariants(id, &events);
         for message in ready.messages {
             let to = message.to;
-            let parcel = Parcel::Message(message);
-            self.send(Packet { from: id, to, parcel });
+            let payload = PacketPayload::Message(message);
+            self.send(Packet { from: id, to, payload });
         }
-        for (to, _) in ready.snapshots_wanted {
+        for (to, _) in ready.snapshot_requests {
             self.send_snapshot(id, to);
         }
     }
 
     fn send(&mut self, packet: Packet) {
-        if let Parcel::Message(message) = &packet.parcel {
-            let line = crate::show::message(message);
-            self.trace.count(Moment(self.world.now), format_args!("{line}"), |c| c.messages += 1);
+        if let PacketPayload::Message(message) = &packet.payload {
+            let line = crate::show::format_message(message);
+            self.trace.record_counted(Moment(self.state.now), format_args!("{line}"), |c| {
+                c.messages += 1
+            });
         }
-        self.network.send(self.world.now, packet);
+        self.network.send(self.state.now, packet);
     }
 
     fn send_snapshot(&mut self, from: ReplicaId, to: ReplicaId) {
-        let given_up_at = self.world.now + SENDING_UNITS;
+        let deadline = self.state.now + SNAPSHOT_TIMEOUT_UNITS;
         let machine = self.machine(from);
-        let life = machine.life;
-        let start = machine.snapshot().expect("what is applied is in the log, or begins it");
-        machine.sending.insert(to, given_up_at);
-        self.note(format_args!("{from} sends {to} a snapshot up to {}", start.position.index));
-        self.send(Packet { from, to, parcel: Parcel::Snapshot { start, life } });
+        let incarnation = machine.incarnation;
+        let start = machine.snapshot().expect("the applied index is in the log or at its start");
+        machine.snapshot_deadlines.insert(to, deadline);
+        self.trace_event(format_args!(
+            "{from} sends {to} a snapshot up to {}",
+            start.position.index
+        ));
+        self.send(Packet { from, to, payload: PacketPayload::Snapshot { start, incarnation } });
     }
 
     fn deliver(&mut self, packet: Packet) {
         let from = packet.from;
         let to = packet.to;
-        if !self.machine(to).is_working() {
+        if !self.machine(to).is_running() {
             return;
         }
-        match packet.parcel {
-            Parcel::Message(message) => {
-                self.act(to, "step", |core| core.step(message));
+        match packet.payload {
+            PacketPayload::Message(message) => {
+                self.run_action(to, "step", |core| core.step(message));
             }
-            Parcel::Snapshot { .. } if self.machine(to).outstanding.is_some() => {
-                self.network.defer(self.world.now + 1, packet);
+            // A snapshot cannot be installed while a disk write is in flight, so deliver it again
+            // in the next time unit.
+            PacketPayload::Snapshot { .. } if self.machine(to).pending_write.is_some() => {
+                self.network.defer(self.state.now + 1, packet);
             }
-            Parcel::Snapshot { start, life } => {
+            PacketPayload::Snapshot { start, incarnation } => {
                 let through = Some(start.position.index);
-                self.note(format_args!("{to} installs a snapshot"));
-                self.machine(to).install(start);
-                let applied = self.world.machines[&to].applied;
-                self.settle(to, vec![Event::Step(Step::Installed(applied))]);
-                self.send(Packet { from: to, to: from, parcel: Parcel::Report { through, life } });
+                self.trace_event(format_args!("{to} installs a snapshot"));
+                self.machine(to).install_snapshot(start);
+                let applied = self.state.machines[&to].applied;
+                self.process_ready_until_idle(to, vec![Event::Step(Step::Installed(applied))]);
+                self.send(Packet {
+                    from: to,
+                    to: from,
+                    payload: PacketPayload::SnapshotResult { through, incarnation },
+                });
             }
-            Parcel::Report { through, life } if self.machine(to).life == life => {
-                self.machine(to).sending.remove(&from);
-                self.act(to, "snapshot done", |core| core.snapshot_done(from, through));
+            PacketPayload::SnapshotResult { through, incarnation }
+                if self.machine(to).incarnation == incarnation =>
+            {
+                self.machine(to).snapshot_deadlines.remove(&from);
+                self.run_action(to, "snapshot done", |core| {
+                    core.on_snapshot_transfer_finished(from, through)
+                });
             }
-            Parcel::Report { .. } => {}
+            // Ignore the result of a snapshot if its sender has restarted since sending it.
+            PacketPayload::SnapshotResult { .. } => {}
         }
     }
 
-    /// Whoever sends rows notices at last that nobody takes them.
-    fn give_up_sending(&mut self, id: ReplicaId) {
-        let now = self.world.now;
+    /// Reports timed-out snapshots as failed.
+    fn expire_snapshots(&mut self, id: ReplicaId) {
+        let now = self.state.now;
         let machine = self.machine(id);
-        if !machine.is_working() {
+        if !machine.is_running() {
             return;
         }
-        let due = machine.sending.iter().filter(|(_, given_up_at)| **given_up_at <= now);
-        let late: Vec<ReplicaId> = due.map(|(to, _)| *to).collect();
-        machine.sending.retain(|_, given_up_at| *given_up_at > now);
-        for to in late {
-            self.act(id, "gives up a snapshot", |core| core.snapshot_done(to, None));
+        let expired = machine.snapshot_deadlines.iter().filter(|(_, deadline)| **deadline <= now);
+        let timed_out: Vec<ReplicaId> = expired.map(|(to, _)| *to).collect();
+        machine.snapshot_deadlines.retain(|_, deadline| *deadline > now);
+        for to in timed_out {
+            self.run_action(id, "snapshot timed out", |core| {
+                core.on_snapshot_transfer_finished(to, None)
+            });
         }
     }
 
-    pub(crate) fn sync(&mut self, id: ReplicaId) {
-        self.note(format_args!("{id} synced"));
-        self.machine(id).sync();
-        self.settle(id, Vec::new());
+    pub(crate) fn complete_write(&mut self, id: ReplicaId) {
+        self.trace_event(format_args!("{id} synced"));
+        self.machine(id).complete_write();
+        self.process_ready_until_idle(id, Vec::new());
     }
 
-    pub(crate) fn start(&mut self, id: ReplicaId) {
-        let seed = self.dice.next();
-        let options = self.world.setup.options.clone();
+    pub(crate) fn start_replica(&mut self, id: ReplicaId) {
+        let seed = self.rng.next();
+        let options = self.state.setup.options.clone();
         self.machine(id).start(options, seed);
-        self.note(format_args!("{id} starts"));
-        let applied = self.world.machines[&id].applied;
-        self.settle(id, vec![Event::Step(Step::Started(applied))]);
+        self.trace_event(format_args!("{id} starts"));
+        let applied = self.state.machines[&id].applied;
+        self.process_ready_until_idle(id, vec![Event::Step(Step::Started(applied))]);
     }
 
-    /// Loses what is not durable; of an outstanding write `kept` entries, or all of it if None.
+    /// Crashes a machine. An in-flight write is persisted completely, partially or not at all.
     pub(crate) fn crash(&mut self, id: ReplicaId) {
-        let kept = match self.dice.between(0, 3) {
+        let persisted_entries = match self.rng.between(0, 3) {
             0 => Some(usize::MAX),
-            1 => Some(self.dice.index(4)),
+            1 => Some(self.rng.random_index(4)),
             _ => None,
         };
-        self.note(format_args!("{id} crashes, keeping {kept:?}"));
-        self.machine(id).crash(kept);
+        self.trace_event(format_args!("{id} crashes, keeping {persisted_entries:?}"));
+        self.machine(id).crash(persisted_entries);
     }
 
     pub(crate) fn propose(&mut self, id: ReplicaId) {
         self.tokens += 1;
-        let size_bytes = self.dice.index(40);
+        let size_bytes = self.rng.random_index(40);
         let mut command = self.tokens.to_string().into_bytes();
         command.resize(command.len() + size_bytes, b'.');
-        self.act(id, "propose", |core| core.propose(Bytes::from(command)).is_ok());
+        self.run_action(id, "propose", |core| core.propose(Bytes::from(command)).is_ok());
     }
 
-    /// Asks for a read, after taking note of what it must not miss.
-    pub(crate) fn read(&mut self, id: ReplicaId) {
+    /// Requests a linearizable read from a replica. First records the group's current commit index,
+    /// which the read must observe.
+    pub(crate) fn request_read(&mut self, id: ReplicaId) {
         self.tokens += 1;
         let token = self.tokens;
-        let floor = self.world.ledger.last();
-        if !self.machine(id).is_working() {
+        let min_index = self.state.ledger.last_index();
+        if !self.machine(id).is_running() {
             return;
         }
-        self.check(id, &[Event::ReadAsked { token, floor }]);
+        self.check_invariants(id, &[Event::ReadRequested { token, min_index }]);
         let ticks = self.machine(id).ticks;
-        let leased = self.act(id, "read", |core| {
-            if core.lease_holds(ticks) {
-                return Some(core.commit());
+        let leased = self.run_action(id, "read", |core| {
+            if core.has_lease(ticks) {
+                return Some(core.commit_index());
             }
-            // A refusal is as good as an answer that never comes.
-            core.read_index(token).ok();
+            // Ignore the error if the replica rejects the read. For the invariants, that is the
+            // same as a read that never completes.
+            core.request_read_index(token).ok();
             None
         });
         if let Some(index) = leased.flatten() {
-            let answered = self.answered(id, ReadState { token, index });
-            self.check(id, &[answered]);
+            let read_served = self.read_served_event(id, ConfirmedRead { token, index });
+            self.check_invariants(id, &[read_served]);
         }
     }
 
-    fn answered(&self, id: ReplicaId, read: ReadState) -> Event {
+    fn read_served_event(&self, id: ReplicaId, read: ConfirmedRead) -> Event {
         let line = format_args!("{id} serves {} at {}", read.token, read.index);
-        self.trace.count(Moment(self.world.now), line, |counts| counts.answers += 1);
-        Event::ReadAnswered(read)
+        self.trace.record_counted(Moment(self.state.now), line, |counts| counts.responses += 1);
+        Event::ReadServed(read)
     }
 
-    /// Orders another membership, which must be refused if it comes from one that is not in force.
-    pub(crate) fn order(&mut self, id: ReplicaId, target: &Target, expected: LogIndex) {
-        let Some(before) = self.machine(id).act(|core| core.log().membership_index()) else {
+    /// Proposes a membership change. The core must reject it unless `expected` is the log index of
+    /// its current membership.
+    pub(crate) fn change_membership(
+        &mut self,
+        id: ReplicaId,
+        target: &TargetMembership,
+        expected: LogIndex,
+    ) {
+        let Some(before) = self.machine(id).run_action(|core| core.log().membership_index()) else {
             return;
         };
-        let made = self.act(id, "order", |core| core.propose_membership(target, expected));
-        if matches!(made, Some(Ok(_))) {
-            self.note(format_args!("{id} changes to {target:?}"));
-            self.check(id, &[Event::Ordered { expected, before }]);
+        let result = self
+            .run_action(id, "change membership", |core| core.propose_membership(target, expected));
+        if matches!(result, Some(Ok(_))) {
+            self.trace_event(format_args!("{id} changes to {target:?}"));
+            self.check_invariants(id, &[Event::MembershipChanged { expected, before }]);
         }
     }
 
-    fn check(&mut self, id: ReplicaId, events: &[Event]) {
-        if self.broken.is_none() {
-            if let Some(core) = &self.world.machines[&id].core {
-                self.world.ledger.note(core);
+    fn check_invariants(&mut self, id: ReplicaId, events: &[Event]) {
+        if self.violation.is_none() {
+            if let Some(core) = &self.state.machines[&id].core {
+                self.state.ledger.record_committed_entries(core);
             }
-            self.broken = self.invariants.check(&self.world, id, events);
+            self.violation = self.invariants.check(&self.state, id, events);
         }
     }
 
     pub(crate) fn set_paused(&mut self, id: ReplicaId, paused: bool) {
-        self.note(format_args!("{id} {}", if paused { "pauses" } else { "goes on" }));
+        self.trace_event(format_args!("{id} {}", if paused { "pauses" } else { "resumes" }));
         self.machine(id).paused = paused;
     }
 
-    pub(crate) fn compact(&mut self, id: ReplicaId, held_back: u64) {
+    pub(crate) fn compact_log(&mut self, id: ReplicaId, retained: u64) {
         if self.machine(id).core.is_some() {
             self.machine(id).checkpoint();
-            let through = LogIndex(self.machine(id).applied.0.saturating_sub(held_back));
+            let through = LogIndex(self.machine(id).applied.0.saturating_sub(retained));
             self.machine(id).compact(through);
-            self.note(format_args!("{id} compacts to {through}"));
-            self.settle(id, Vec::new());
+            self.trace_event(format_args!("{id} compacts to {through}"));
+            self.process_ready_until_idle(id, Vec::new());
         }
     }
 
-    /// Where the longest of all logs ends.
-    pub(crate) fn longest_log(&self) -> LogIndex {
-        let cores = self.world.machines.values().filter_map(|machine| machine.core.as_ref());
+    /// Returns the last index of the longest log.
+    pub(crate) fn longest_log_index(&self) -> LogIndex {
+        let cores = self.state.machines.values().filter_map(|machine| machine.core.as_ref());
         cores.map(|core| core.log().last_index()).max().unwrap_or_default()
     }
 
-    /// All who think that they lead.
-    pub(crate) fn leaders(&self) -> Vec<ReplicaId> {
-        let machines = self.world.machines.values();
-        let lead =
+    /// Returns all replicas that consider themselves the leader.
+    pub(crate) fn self_declared_leaders(&self) -> Vec<ReplicaId> {
+        let machines = self.state.machines.values();
+        let leaders =
             machines.filter(|machine| machine.core.as_ref().is_some_and(|core| core.is_leader()));
-        lead.map(|machine| machine.id).collect()
+        leaders.map(|machine| machine.id).collect()
     }
 
-    /// The replica that leads the latest term, of those that work.
+    /// Returns the running leader with the highest term.
     pub(crate) fn leader(&self) -> Option<ReplicaId> {
-        let working = self.world.machines.values().filter(|machine| machine.is_working());
-        let leaders = working.filter_map(|machine| {
+        let running = self.state.machines.values().filter(|machine| machine.is_running());
+        let leaders = running.filter_map(|machine| {
             let core = machine.core.as_ref().filter(|core| core.is_leader())?;
             Some((core.term(), machine.id))
         });
         leaders.max().map(|(_, id)| id)
     }
 
-    pub(crate) fn all(&self) -> BTreeSet<ReplicaId> {
-        self.world.machines.keys().copied().collect()
+    pub(crate) fn replica_id_set(&self) -> BTreeSet<ReplicaId> {
+        self.state.machines.keys().copied().collect()
     }
 }

@@ -1,43 +1,53 @@
-//! Our core against the `raft` crate (a port of etcd's core): the same schedule must have the same
-//! outcome wherever a schedule determines one, and single replicas must answer alike.
+//! Differential tests of Coterie's Raft core against the `raft` crate, a port of etcd's
+//! implementation.
+//!
+//! Groups of both implementations run the same schedules of proposals and faults, and must apply
+//! the same commands. Single replicas of both must also respond identically to the same request.
 
-mod answers;
+mod coterie_replica;
 mod group;
-mod ours;
+mod reference_replica;
+mod responses;
 mod schedule;
-mod theirs;
 
-use group::{Group, Outcome, Replica};
-use ours::Ours;
-use schedule::{Step, schedule};
-use theirs::Theirs;
+use coterie_replica::CoterieReplica;
+use group::{Group, GroupOutcome, Replica};
+use reference_replica::ReferenceReplica;
+use schedule::{ScheduleStep, random_schedule};
 
-use crate::dice::Dice;
+use crate::rng::SimRng;
 
-/// How many random schedules are compared.
+/// The number of random schedules to compare.
 const SCHEDULES: u64 = 60;
 
 #[test]
-fn random_schedules_have_the_same_outcome() {
+fn coterie_and_reference_raft_agree_on_random_schedules() {
     let mut commands = 0;
     for seed in 0..SCHEDULES {
-        let mut dice = Dice::new(seed).fork("differential");
-        let voters = dice.pick(&[1, 3, 3, 5]);
-        let steps = schedule(&mut dice, voters);
-        let ours = outcomes::<Ours>(voters, seed, &steps);
-        let theirs = outcomes::<Theirs>(voters, seed, &steps);
-        for (at, (our, their)) in ours.iter().zip(&theirs).enumerate() {
-            assert_eq!(our, their, "seed {seed}, quiet point {at} of {steps:?}");
-            assert_eq!(our.leaders, 1, "seed {seed}, quiet point {at}: {our:?}");
+        let mut rng = SimRng::new(seed).fork("differential");
+        let voters = rng.pick(&[1, 3, 3, 5]);
+        let steps = random_schedule(&mut rng, voters);
+        let actual = run_schedule::<CoterieReplica>(voters, seed, &steps);
+        let expected = run_schedule::<ReferenceReplica>(voters, seed, &steps);
+        for (at, (actual_outcome, expected_outcome)) in actual.iter().zip(&expected).enumerate() {
+            assert_eq!(
+                actual_outcome, expected_outcome,
+                "seed {seed}, checkpoint {at} of {steps:?}"
+            );
+            assert_eq!(
+                actual_outcome.leaders, 1,
+                "seed {seed}, checkpoint {at}: {actual_outcome:?}"
+            );
         }
-        commands += ours.last().map_or(0, |last| last.applied.len());
+        commands += actual.last().map_or(0, |last| last.applied.len());
     }
-    println!("{SCHEDULES} schedules, {commands} commands committed alike");
+    println!("{SCHEDULES} schedules, {commands} commands committed identically");
     assert_ne!(commands, 0, "no schedule committed anything");
 }
 
-/// What a kind of replica makes of a schedule, at each point where nothing is left to do.
-fn outcomes<R: Replica>(voters: u64, seed: u64, steps: &[Step]) -> Vec<Outcome> {
+/// Runs a schedule on one Raft implementation, and returns the group's state after each `Heal`
+/// step.
+fn run_schedule<R: Replica>(voters: u64, seed: u64, steps: &[ScheduleStep]) -> Vec<GroupOutcome> {
     let mut group: Group<R> = Group::new(voters, seed);
-    steps.iter().filter_map(|step| group.play(step)).collect()
+    steps.iter().filter_map(|step| group.run_step(step)).collect()
 }

@@ -1,242 +1,260 @@
-//! What clients, operators and fate do to a group, as the dice have it.
+//! Random client requests, operator actions and faults.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use coterie::protocol::raft::membership::Target;
+use coterie::protocol::raft::membership::TargetMembership;
 use coterie::types::{LogIndex, Moment, NodeId, ReplicaId};
 
 use crate::cluster::Cluster;
-use crate::dice::Dice;
-use crate::setup::{TICK, node_of};
+use crate::rng::SimRng;
+use crate::setup::{TICK, node_for_replica};
 
-/// Something that may happen in a unit of time.
-type Deed = fn(&mut Fate, &mut Cluster);
+/// A fault or request that the injector may trigger at random in any unit of virtual time.
+type FaultAction = fn(&mut FaultInjector, &mut Cluster);
 
-/// Throws the dice of one run.
-pub(crate) struct Fate {
-    dice: Dice,
-    plot: Option<Plot>,
+/// Chooses the random actions of one run.
+pub(crate) struct FaultInjector {
+    rng: SimRng,
+    lease_attack: Option<LeaseAttack>,
 }
 
-/// A leader that one follower does not hear will soon be heard by nobody.
+/// A two-phase fault that tests leader leases. First, one follower stops receiving messages from
+/// the leader. Later, all other followers restart and stop receiving them too.
 #[derive(Clone, Copy)]
-struct Plot {
+struct LeaseAttack {
     leader: ReplicaId,
-    estranged: ReplicaId,
-    due: u64,
+    follower: ReplicaId,
+    deadline: u64,
 }
 
-impl Fate {
-    pub(crate) fn new(seed: u64) -> Fate {
-        Fate { dice: Dice::new(seed).fork("fate"), plot: None }
+impl FaultInjector {
+    pub(crate) fn new(seed: u64) -> FaultInjector {
+        FaultInjector { rng: SimRng::new(seed).fork("fate"), lease_attack: None }
     }
 
-    /// What happens in one unit of time.
-    pub(crate) fn strike(&mut self, cluster: &mut Cluster) {
-        let rates = cluster.world.setup.rates;
-        let deeds: [(u64, Deed); 13] = [
-            (rates.propose, Fate::propose),
-            (rates.read, Fate::read),
-            (rates.crash, Fate::crash),
-            (rates.start, Fate::start),
-            (rates.blink, Fate::blink),
-            (rates.plot, Fate::plot),
-            (rates.cut, Fate::cut),
-            (rates.mend, Fate::mend),
-            (rates.pause, Fate::pause),
-            (rates.mend, Fate::resume),
-            (rates.order, Fate::order),
-            (rates.transfer, Fate::transfer),
-            (rates.compact, Fate::compact),
+    /// Performs the random actions of one time unit.
+    pub(crate) fn step(&mut self, cluster: &mut Cluster) {
+        let rates = cluster.state.setup.rates;
+        let actions: [(u64, FaultAction); 13] = [
+            (rates.propose, FaultInjector::propose),
+            (rates.read, FaultInjector::request_read),
+            (rates.crash, FaultInjector::crash_replica),
+            (rates.start, FaultInjector::start_crashed_replica),
+            (rates.restart, FaultInjector::restart_replica),
+            (rates.lease_attack, FaultInjector::start_lease_attack),
+            (rates.partition, FaultInjector::partition_network),
+            (rates.heal, FaultInjector::heal_network),
+            (rates.pause, FaultInjector::pause_replica),
+            (rates.heal, FaultInjector::resume_replica),
+            (rates.change_membership, FaultInjector::change_membership),
+            (rates.transfer, FaultInjector::transfer_leadership),
+            (rates.compact, FaultInjector::compact_random_log),
         ];
-        self.ask_rivals(cluster);
-        self.carry_out_plot(cluster);
-        for (rate, deed) in deeds {
-            if self.dice.between(0, 9_999) < rate {
-                deed(self, cluster);
+        self.read_from_competing_leaders(cluster);
+        self.finish_lease_attack(cluster);
+        for (rate, action) in actions {
+            if self.rng.between(0, 9_999) < rate {
+                action(self, cluster);
             }
         }
     }
 
-    /// While two think that they lead, clients of both go on asking.
-    fn ask_rivals(&mut self, cluster: &mut Cluster) {
-        let leaders = cluster.leaders();
+    /// Sends extra reads while several replicas consider themselves the leader, to expose stale
+    /// reads.
+    fn read_from_competing_leaders(&mut self, cluster: &mut Cluster) {
+        let leaders = cluster.self_declared_leaders();
         for id in leaders.iter().filter(|_| leaders.len() > 1) {
-            if self.dice.chance(300) {
-                cluster.read(*id);
+            if self.rng.chance(300) {
+                cluster.request_read(*id);
             }
         }
     }
 
-    fn anyone(&mut self, cluster: &Cluster) -> ReplicaId {
-        self.dice.pick(&cluster.ids())
+    fn random_replica(&mut self, cluster: &Cluster) -> ReplicaId {
+        self.rng.pick(&cluster.replica_ids())
     }
 
-    /// Mostly somebody who thinks that it leads, as clients would find it.
-    fn someone_leading(&mut self, cluster: &Cluster) -> ReplicaId {
-        let leaders = cluster.leaders();
-        if leaders.is_empty() || self.dice.chance(100) {
-            return self.anyone(cluster);
+    /// Picks a replica to send a request to. Like a real client, it usually picks one that
+    /// considers itself the leader.
+    fn pick_likely_leader(&mut self, cluster: &Cluster) -> ReplicaId {
+        let leaders = cluster.self_declared_leaders();
+        if leaders.is_empty() || self.rng.chance(100) {
+            return self.random_replica(cluster);
         }
-        self.dice.pick(&leaders)
+        self.rng.pick(&leaders)
     }
 
     fn propose(&mut self, cluster: &mut Cluster) {
-        if self.plot.is_some() {
-            // An estranged follower can be elected only if it misses nothing.
+        if self.lease_attack.is_some() {
+            // Propose nothing during a lease attack. The follower that is cut off from the leader
+            // can win an election only if its log is not missing any entries.
             return;
         }
-        let id = self.someone_leading(cluster);
-        for _ in 0..self.dice.pick(&[1, 1, 3]) {
+        let id = self.pick_likely_leader(cluster);
+        for _ in 0..self.rng.pick(&[1, 1, 3]) {
             cluster.propose(id);
         }
     }
 
-    fn read(&mut self, cluster: &mut Cluster) {
-        let id = self.someone_leading(cluster);
-        cluster.read(id);
+    fn request_read(&mut self, cluster: &mut Cluster) {
+        let id = self.pick_likely_leader(cluster);
+        cluster.request_read(id);
     }
 
-    fn crash(&mut self, cluster: &mut Cluster) {
-        let id = if self.dice.chance(500) {
-            self.someone_leading(cluster)
+    fn crash_replica(&mut self, cluster: &mut Cluster) {
+        let id = if self.rng.chance(500) {
+            self.pick_likely_leader(cluster)
         } else {
-            self.anyone(cluster)
+            self.random_replica(cluster)
         };
-        self.count(cluster, "crash");
+        self.record_fault(cluster, "crash");
         cluster.crash(id);
     }
 
-    /// A crash that nobody has the time to notice.
-    fn blink(&mut self, cluster: &mut Cluster) {
-        let id = self.anyone(cluster);
-        self.count(cluster, "blink");
+    /// Crashes a replica and restarts it immediately.
+    fn restart_replica(&mut self, cluster: &mut Cluster) {
+        let id = self.random_replica(cluster);
+        self.record_fault(cluster, "restart");
         cluster.crash(id);
-        cluster.start(id);
+        cluster.start_replica(id);
     }
 
-    /// Begins to estrange a follower from its leader.
-    fn plot(&mut self, cluster: &mut Cluster) {
-        let leader = self.someone_leading(cluster);
-        let estranged = self.anyone(cluster);
-        self.count(cluster, "plot");
-        cluster.network.cut(leader, estranged);
-        let due = cluster.world.now + 2 * TICK * cluster.world.setup.options.election_ticks;
-        self.plot = Some(Plot { leader, estranged, due });
+    /// Starts a [`LeaseAttack`] by partitioning one follower from the leader.
+    fn start_lease_attack(&mut self, cluster: &mut Cluster) {
+        let leader = self.pick_likely_leader(cluster);
+        let follower = self.random_replica(cluster);
+        self.record_fault(cluster, "lease attack");
+        cluster.network.block(leader, follower);
+        let deadline = cluster.state.now + 2 * TICK * cluster.state.setup.options.election_ticks;
+        self.lease_attack = Some(LeaseAttack { leader, follower, deadline });
     }
 
-    /// All who still hear the leader forget it, by a blink, and hear it no more; only a lease binds
-    /// them now.
-    fn carry_out_plot(&mut self, cluster: &mut Cluster) {
-        let now = cluster.world.now;
-        let Some(plot) = self.plot.take_if(|plot| plot.due <= now) else { return };
-        cluster.network.mend();
-        for other in cluster.ids().into_iter().filter(|id| *id != plot.leader) {
-            cluster.network.cut(plot.leader, other);
-            if other != plot.estranged {
+    /// Runs the second phase of a [`LeaseAttack`] once its deadline has passed: the remaining
+    /// followers restart and lose contact with the leader.
+    ///
+    /// The restarted followers have forgotten the leader. If they voted for the isolated follower
+    /// immediately, it could be elected while the old leader's lease is still valid. A restarted
+    /// replica must therefore wait before it votes.
+    fn finish_lease_attack(&mut self, cluster: &mut Cluster) {
+        let now = cluster.state.now;
+        let Some(attack) = self.lease_attack.take_if(|attack| attack.deadline <= now) else {
+            return;
+        };
+        cluster.network.heal();
+        for other in cluster.replica_ids().into_iter().filter(|id| *id != attack.leader) {
+            cluster.network.block(attack.leader, other);
+            if other != attack.follower {
                 cluster.crash(other);
-                cluster.start(other);
+                cluster.start_replica(other);
             }
         }
     }
 
-    fn start(&mut self, cluster: &mut Cluster) {
-        let down = cluster.world.machines.values().filter(|machine| machine.core.is_none());
+    fn start_crashed_replica(&mut self, cluster: &mut Cluster) {
+        let down = cluster.state.machines.values().filter(|machine| machine.core.is_none());
         let down: Vec<ReplicaId> = down.map(|machine| machine.id).collect();
         if !down.is_empty() {
-            cluster.start(self.dice.pick(&down));
+            cluster.start_replica(self.rng.pick(&down));
         }
     }
 
-    fn cut(&mut self, cluster: &mut Cluster) {
-        self.count(cluster, "cut");
-        let here = self.someone_leading(cluster);
-        let there = self.anyone(cluster);
-        match self.dice.between(0, 3) {
-            0 => cluster.network.cut(here, there),
-            3 => deafen(cluster, here),
-            1 => cluster.network.split(&BTreeSet::from([here]), &cluster.all()),
-            _ => cluster.network.split(&BTreeSet::from([here, there]), &cluster.all()),
+    fn partition_network(&mut self, cluster: &mut Cluster) {
+        self.record_fault(cluster, "partition");
+        let first = self.pick_likely_leader(cluster);
+        let second = self.random_replica(cluster);
+        match self.rng.between(0, 3) {
+            0 => cluster.network.block(first, second),
+            3 => block_inbound(cluster, first),
+            1 => cluster.network.partition(&BTreeSet::from([first]), &cluster.replica_id_set()),
+            _ => cluster
+                .network
+                .partition(&BTreeSet::from([first, second]), &cluster.replica_id_set()),
         }
-        if self.dice.chance(300) {
-            cluster.act(here, "unreachable", |core| core.on_unreachable(there));
+        if self.rng.chance(300) {
+            cluster.run_action(first, "unreachable", |core| core.on_unreachable(second));
         }
     }
 
-    fn mend(&mut self, cluster: &mut Cluster) {
-        cluster.network.mend();
+    fn heal_network(&mut self, cluster: &mut Cluster) {
+        cluster.network.heal();
     }
 
-    fn pause(&mut self, cluster: &mut Cluster) {
-        self.count(cluster, "pause");
-        let id = self.someone_leading(cluster);
+    fn pause_replica(&mut self, cluster: &mut Cluster) {
+        self.record_fault(cluster, "pause");
+        let id = self.pick_likely_leader(cluster);
         cluster.set_paused(id, true);
     }
 
-    fn resume(&mut self, cluster: &mut Cluster) {
-        let id = self.anyone(cluster);
+    fn resume_replica(&mut self, cluster: &mut Cluster) {
+        let id = self.random_replica(cluster);
         cluster.set_paused(id, false);
     }
 
-    fn order(&mut self, cluster: &mut Cluster) {
-        let id = self.someone_leading(cluster);
-        let target = self.target(cluster);
-        let Some(core) = &cluster.world.machines[&id].core else { return };
+    fn change_membership(&mut self, cluster: &mut Cluster) {
+        let id = self.pick_likely_leader(cluster);
+        let target = self.random_target_membership(cluster);
+        let Some(core) = &cluster.state.machines[&id].core else { return };
         let current = core.log().membership_index();
-        let late = LogIndex(current.0.saturating_sub(self.dice.between(1, 9)));
-        let expected = if self.dice.chance(250) { late } else { current };
-        cluster.order(id, &target, expected);
+        let stale = LogIndex(current.0.saturating_sub(self.rng.between(1, 9)));
+        let expected = if self.rng.chance(250) { stale } else { current };
+        cluster.change_membership(id, &target, expected);
     }
 
-    /// One voter more or less than now, or any other membership.
-    fn target(&mut self, cluster: &Cluster) -> Target {
-        let ids = cluster.ids();
-        let now = cluster.leader().and_then(|id| cluster.world.machines[&id].core.as_ref());
+    /// Returns a target membership that either adds or removes one voter, or is entirely random.
+    fn random_target_membership(&mut self, cluster: &Cluster) -> TargetMembership {
+        let ids = cluster.replica_ids();
+        let leader = cluster.leader().and_then(|id| cluster.state.machines[&id].core.as_ref());
         let mut voters: BTreeSet<ReplicaId> =
-            now.map(|core| core.log().membership().voters.clone()).unwrap_or_default();
-        if self.dice.chance(500) || voters.is_empty() {
-            voters = (0..self.dice.between(1, 5)).map(|_| self.dice.pick(&ids)).collect();
+            leader.map(|core| core.log().membership().voters.clone()).unwrap_or_default();
+        if self.rng.chance(500) || voters.is_empty() {
+            voters = (0..self.rng.between(1, 5)).map(|_| self.rng.pick(&ids)).collect();
         } else {
-            let other = self.dice.pick(&ids);
+            let other = self.rng.pick(&ids);
             if !voters.remove(&other) || voters.is_empty() {
                 voters.insert(other);
             }
         }
-        let learners = ids.into_iter().filter(|id| !voters.contains(id) && self.dice.chance(300));
-        Target { learners: placed(learners.collect()), voters: placed(voters) }
-    }
-
-    fn transfer(&mut self, cluster: &mut Cluster) {
-        let id = self.someone_leading(cluster);
-        let Some(core) = &cluster.world.machines[&id].core else { return };
-        let voters = core.log().membership().voters.iter().copied();
-        let others: Vec<ReplicaId> = voters.filter(|voter| *voter != id).collect();
-        let known = !others.is_empty() && self.dice.chance(900);
-        let to = if known { self.dice.pick(&others) } else { self.anyone(cluster) };
-        self.count(cluster, "transfer");
-        cluster.act(id, "transfer", |core| core.transfer_leader(to, false).is_ok());
-        if self.dice.chance(600) {
-            // It asks the other to take over and hears nothing of what comes of it.
-            deafen(cluster, id);
+        let learners = ids.into_iter().filter(|id| !voters.contains(id) && self.rng.chance(300));
+        TargetMembership {
+            learners: map_replicas_to_nodes(learners.collect()),
+            voters: map_replicas_to_nodes(voters),
         }
     }
 
-    fn compact(&mut self, cluster: &mut Cluster) {
-        let id = self.anyone(cluster);
-        cluster.compact(id, self.dice.between(0, 5));
+    fn transfer_leadership(&mut self, cluster: &mut Cluster) {
+        let id = self.pick_likely_leader(cluster);
+        let Some(core) = &cluster.state.machines[&id].core else { return };
+        let voters = core.log().membership().voters.iter().copied();
+        let others: Vec<ReplicaId> = voters.filter(|voter| *voter != id).collect();
+        let pick_voter = !others.is_empty() && self.rng.chance(900);
+        let to = if pick_voter { self.rng.pick(&others) } else { self.random_replica(cluster) };
+        self.record_fault(cluster, "transfer");
+        cluster.run_action(id, "transfer", |core| core.transfer_leader(to, false).is_ok());
+        if self.rng.chance(600) {
+            // Block messages to the old leader, so that it sends `TimeoutNow` but never learns
+            // whether the leadership transfer succeeded.
+            block_inbound(cluster, id);
+        }
     }
 
-    fn count(&mut self, cluster: &Cluster, fault: &str) {
-        let now = Moment(cluster.world.now);
-        cluster.trace.count(now, format_args!("fault: {fault}"), |counts| counts.faults += 1);
+    fn compact_random_log(&mut self, cluster: &mut Cluster) {
+        let id = self.random_replica(cluster);
+        cluster.compact_log(id, self.rng.between(0, 5));
+    }
+
+    fn record_fault(&mut self, cluster: &Cluster, fault: &str) {
+        let now = Moment(cluster.state.now);
+        cluster
+            .trace
+            .record_counted(now, format_args!("fault: {fault}"), |counts| counts.faults += 1);
     }
 }
 
-/// Nothing reaches this replica any more, while it is still heard.
-fn deafen(cluster: &mut Cluster, id: ReplicaId) {
-    cluster.all().into_iter().for_each(|other| cluster.network.cut(other, id));
+/// Drops all messages to a replica, but not those from it.
+fn block_inbound(cluster: &mut Cluster, id: ReplicaId) {
+    cluster.replica_id_set().into_iter().for_each(|other| cluster.network.block(other, id));
 }
 
-fn placed(ids: BTreeSet<ReplicaId>) -> BTreeMap<ReplicaId, NodeId> {
-    ids.into_iter().map(|id| (id, node_of(id))).collect()
+fn map_replicas_to_nodes(ids: BTreeSet<ReplicaId>) -> BTreeMap<ReplicaId, NodeId> {
+    ids.into_iter().map(|id| (id, node_for_replica(id))).collect()
 }

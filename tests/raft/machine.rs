@@ -1,38 +1,40 @@
-//! A bare Raft core on a machine of its own, with a disk and a clock: the driver of the tests.
+//! The test driver: a Raft core on a simulated machine with its own disk and clock.
 //!
-//! A crash loses what was not told to be durable by `advance()`, and of an outstanding write any
-//! part. The state machine is as good as the index up to which it was applied, since everything
-//! that is applied is compared with what was chosen.
+//! A crash loses everything that was not reported durable with `advance()`, except for an arbitrary
+//! part of the in-flight write. The state machine is represented only by its applied index. That is
+//! enough, because the invariants compare every applied entry with a global record of all committed
+//! entries.
 
 use std::collections::BTreeMap;
 
 use coterie::protocol::raft::entry::LogStart;
-use coterie::protocol::raft::{Options, Raft, Ready, Write};
+use coterie::protocol::raft::{Raft, RaftOptions, RaftWrite, Ready};
 use coterie::types::{LogIndex, ReplicaId};
 
 use crate::disk::Disk;
-use crate::planted::{Planted, planted};
+use crate::planted::{PlantedBug, planted};
 
-/// One replica, running or not.
+/// The machine of one replica, which may be running or down.
 pub(crate) struct Machine {
     pub(crate) id: ReplicaId,
-    /// None while it is down.
+    /// The Raft core, or `None` while the machine is down.
     pub(crate) core: Option<Raft>,
     pub(crate) disk: Disk,
-    /// What is being written, and when it will be durable.
-    pub(crate) outstanding: Option<(u64, Write)>,
-    /// The last entry that this life's state machine was given.
+    /// The in-flight write and the time at which it completes.
+    pub(crate) pending_write: Option<(u64, RaftWrite)>,
+    /// The index of the last applied entry.
     pub(crate) applied: LogIndex,
-    /// Counts the starts.
-    pub(crate) life: u64,
-    /// Its own ticks; they go on while it is paused or down.
+    /// The number of times that the machine has started.
+    pub(crate) incarnation: u64,
+    /// The local clock. It keeps running while the machine is paused or down.
     pub(crate) ticks: u64,
-    /// What was committed anywhere when each of its ticks began.
+    /// Indexed by local tick: the highest commit index of any replica in the group at the start of
+    /// that tick.
     pub(crate) committed_at: Vec<LogIndex>,
-    /// A paused machine does nothing.
+    /// Whether the machine is paused. A paused machine processes no messages, ticks or disk writes.
     pub(crate) paused: bool,
-    /// Snapshots that are being sent, and when to give them up.
-    pub(crate) sending: BTreeMap<ReplicaId, u64>,
+    /// The deadline of each outgoing snapshot, by recipient.
+    pub(crate) snapshot_deadlines: BTreeMap<ReplicaId, u64>,
 }
 
 impl Machine {
@@ -42,57 +44,61 @@ impl Machine {
             id,
             core: None,
             disk: Disk::new(start),
-            outstanding: None,
+            pending_write: None,
             applied,
-            life: 0,
+            incarnation: 0,
             ticks: 0,
             committed_at: vec![LogIndex(0)],
             paused: false,
-            sending: BTreeMap::new(),
+            snapshot_deadlines: BTreeMap::new(),
         }
     }
 
-    /// Starts a new life from what the disk holds; a planted bug makes it forget for whom it voted.
-    pub(crate) fn start(&mut self, options: Options, seed: u64) {
-        let mut restored = self.disk.restored();
-        if planted(Planted::ForgetVoteOnRestart) {
+    /// Starts the core from the state on disk.
+    pub(crate) fn start(&mut self, options: RaftOptions, seed: u64) {
+        let mut restored = self.disk.restored_state();
+        if planted(PlantedBug::ForgetVoteOnRestart) {
             restored.hard_state.voted_for = None;
         }
-        self.life += 1;
+        self.incarnation += 1;
         self.applied = restored.applied;
         self.core = Some(Raft::new(self.id, options, restored, seed, self.ticks));
     }
 
-    /// Loses everything that is not durable; `kept` entries of an outstanding write are.
-    pub(crate) fn crash(&mut self, kept: Option<usize>) {
+    /// Crashes the machine. If `persisted_entries` is set, the in-flight write reaches the disk
+    /// with at most that many entries.
+    pub(crate) fn crash(&mut self, persisted_entries: Option<usize>) {
         self.core = None;
         self.paused = false;
-        self.sending.clear();
-        if let (Some((_, write)), Some(kept)) = (self.outstanding.take(), kept) {
-            self.disk.write(&write, kept.min(write.entries.len()));
+        self.snapshot_deadlines.clear();
+        if let (Some((_, write)), Some(persisted_entries)) =
+            (self.pending_write.take(), persisted_entries)
+        {
+            self.disk.write(&write, persisted_entries.min(write.entries.len()));
         }
     }
 
-    pub(crate) fn is_working(&self) -> bool {
+    pub(crate) fn is_running(&self) -> bool {
         self.core.is_some() && !self.paused
     }
 
-    /// Brings the core's clock up to date and lets it do something; None while it cannot.
-    pub(crate) fn act<T>(&mut self, what: impl FnOnce(&mut Raft) -> T) -> Option<T> {
-        let working = self.is_working();
+    /// Advances the Raft core to the machine's local time, and then runs `action` on it. Returns
+    /// `None` if the machine is down or paused.
+    pub(crate) fn run_action<T>(&mut self, action: impl FnOnce(&mut Raft) -> T) -> Option<T> {
+        let running = self.is_running();
         let ticks = self.ticks;
-        let core = self.core.as_mut().filter(|_| working)?;
+        let core = self.core.as_mut().filter(|_| running)?;
         core.tick(ticks);
-        Some(what(core))
+        Some(action(core))
     }
 
-    /// What the core has for its driver; its write is under way until `due`.
-    pub(crate) fn take(&mut self, due: u64) -> Option<Ready> {
+    /// Takes the core's next `Ready`. Its write stays in flight until `completes_at`.
+    pub(crate) fn take_ready(&mut self, completes_at: u64) -> Option<Ready> {
         let core = self.core.as_mut().filter(|core| core.has_ready())?;
         let mut ready = core.ready();
         if let Some(write) = ready.write.take() {
-            assert!(self.outstanding.is_none(), "a second write before the first is durable");
-            self.outstanding = Some((due, write));
+            assert!(self.pending_write.is_none(), "only one write may be in flight");
+            self.pending_write = Some((completes_at, write));
         }
         if let Some(last) = ready.committed.last() {
             self.applied = last.index;
@@ -100,42 +106,44 @@ impl Machine {
         Some(ready)
     }
 
-    /// The outstanding write is durable.
-    pub(crate) fn sync(&mut self) {
-        let Some((_, write)) = self.outstanding.take() else { return };
+    /// Completes the in-flight write.
+    pub(crate) fn complete_write(&mut self) {
+        let Some((_, write)) = self.pending_write.take() else { return };
         self.disk.write(&write, write.entries.len());
         if let Some(core) = self.core.as_mut() {
             core.advance();
         }
     }
 
-    /// The state machine's rows up to what it was given are durable.
+    /// Persists the state machine up to its applied index.
     pub(crate) fn checkpoint(&mut self) {
         self.disk.applied = self.disk.applied.max(self.applied);
     }
 
-    /// Drops the log up to `through`, or less if the state machine does not hold that durably.
+    /// Compacts the log up to `through`, but not beyond the applied index that the state machine
+    /// has persisted.
     pub(crate) fn compact(&mut self, through: LogIndex) {
         let through = through.min(self.disk.applied);
         if let Some(core) = self.core.as_mut() {
             core.compact(through);
-            self.disk.compact_like(core);
+            self.disk.compact_to_match(core);
         }
     }
 
-    /// The state machine as a snapshot: where a log behind it begins.
+    /// Returns the log position and membership that describe a snapshot of the state machine at its
+    /// applied index.
     pub(crate) fn snapshot(&self) -> Option<LogStart> {
-        self.core.as_ref()?.log().start_at(self.applied)
+        self.core.as_ref()?.log().log_start_at(self.applied)
     }
 
-    /// Puts a snapshot in place, unless what is here is newer.
-    pub(crate) fn install(&mut self, start: LogStart) {
+    /// Installs a snapshot if it is ahead of the commit index.
+    pub(crate) fn install_snapshot(&mut self, start: LogStart) {
         let Some(core) = self.core.as_mut() else { return };
-        assert!(self.outstanding.is_none(), "a snapshot waits for the write before it");
-        if start.position.index > core.commit() {
-            self.disk.install(start.clone());
+        assert!(self.pending_write.is_none(), "a snapshot must wait for the in-flight write");
+        if start.position.index > core.commit_index() {
+            self.disk.install_snapshot(start.clone());
             self.applied = start.position.index;
-            core.restore(start);
+            core.restore_from_snapshot(start);
         }
     }
 }

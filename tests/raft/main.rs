@@ -1,22 +1,21 @@
-//! The Raft core under everything that can happen to it: every run is a seed.
+//! Deterministic simulation tests of the Raft core. Each run is fully determined by its seed.
 //!
-//! Bare cores run on simulated disks, clocks and a simulated network (`cluster.rs`), faults happen
-//! as the seed has them (`faults.rs`), and after every action `invariants/` judges what was done.
-//! When the faults stop the group must serve again (`run.rs`).
+//! Cores run on simulated disks, clocks and a network (`cluster.rs`) under random faults
+//! (`faults.rs`). The checks in `invariants/` run after every action. Once the faults stop, the
+//! group must make progress again (`run.rs`).
 //!
-//! * `COTERIE_RAFT_SEED=7 cargo test --test raft replay -- --nocapture` runs one seed, and with
-//!   `COTERIE_RAFT_TRACE=1` prints everything that happens in it;
-//! * `COTERIE_RAFT_SEEDS=1000 cargo test --test raft fresh` runs so many new seeds, counting up
-//!   from `COTERIE_RAFT_BASE` if that is set;
-//! * `seeds.txt` keeps seeds that once failed, or that reach something rare; they always run;
-//! * `differential.rs` compares the core with another implementation;
-//! * `scripts/` shows in words what the core says and does; `COTERIE_GOLDEN=update` rewrites it.
+//! * `COTERIE_RAFT_SEED=7 cargo test --test raft replay -- --nocapture` runs one seed. Add
+//!   `COTERIE_RAFT_TRACE=1` to print every event.
+//! * `COTERIE_RAFT_SEEDS=1000 cargo test --test raft fresh` runs that many new seeds, starting at
+//!   `COTERIE_RAFT_BASE` if it is set.
+//! * `seeds.txt` lists regression seeds, which always run.
+//! * `differential.rs` compares the core with another implementation.
+//! * `scripts/` contains golden scripts of specific scenarios. `COTERIE_GOLDEN=update` regenerates
+//!   their output.
 
-#![allow(missing_docs, reason = "nothing outside reads a test's crate")]
+#![allow(missing_docs, reason = "a test crate has no public API")]
 
 mod cluster;
-#[path = "../simulation/dice.rs"]
-mod dice;
 mod differential;
 mod disk;
 mod faults;
@@ -24,6 +23,8 @@ mod invariants;
 mod machine;
 mod network;
 mod planted;
+#[path = "../simulation/rng.rs"]
+mod rng;
 mod run;
 mod scripts;
 mod setup;
@@ -33,80 +34,86 @@ mod trace;
 
 use std::hash::{BuildHasher, RandomState};
 
-use run::{Report, run};
-use trace::Counts;
+use run::{RunReport, run_seed};
+use trace::TraceCounts;
 
-/// How many fresh seeds `cargo test` runs.
+/// The default number of newly chosen random seeds to run.
 const FRESH_SEEDS: u64 = 50;
 
 #[test]
-fn recorded_seeds_hold() {
+fn recorded_seeds_pass() {
     let recorded = include_str!("seeds.txt").lines().map(|line| line.split('#').next());
     let seeds: Vec<u64> = recorded
         .filter_map(|text| text.map(str::trim).filter(|text| !text.is_empty()))
-        .map(|text| text.parse().expect("seeds.txt: a decimal seed, then a # comment"))
+        .map(|text| {
+            text.parse()
+                .expect("each line of seeds.txt is a decimal seed with an optional # comment")
+        })
         .collect();
-    hold("recorded", &seeds);
+    assert_seeds_pass("recorded", &seeds);
 }
 
 #[test]
-fn fresh_seeds_hold() {
-    let count = number("COTERIE_RAFT_SEEDS").unwrap_or(FRESH_SEEDS);
-    // The standard library's hasher keys are the operating system's randomness.
-    let base = number("COTERIE_RAFT_BASE").unwrap_or_else(|| RandomState::new().hash_one(0) >> 20);
-    println!("fresh seeds from {base}; the same again: COTERIE_RAFT_BASE={base}");
+fn fresh_seeds_pass() {
+    let count = number_from_env_var("COTERIE_RAFT_SEEDS").unwrap_or(FRESH_SEEDS);
+    // `RandomState` is seeded by the operating system.
+    let base = number_from_env_var("COTERIE_RAFT_BASE")
+        .unwrap_or_else(|| RandomState::new().hash_one(0) >> 20);
+    println!("running fresh seeds from {base}; to repeat, set COTERIE_RAFT_BASE={base}");
     let seeds: Vec<u64> = (base..base + count).collect();
-    hold("fresh", &seeds);
+    assert_seeds_pass("fresh", &seeds);
 }
 
 #[test]
-fn replay_of_the_seed_in_the_environment() {
-    let seeds: Vec<u64> = number("COTERIE_RAFT_SEED").into_iter().collect();
-    hold("replayed", &seeds);
+fn replay_seed_from_environment() {
+    let seeds: Vec<u64> = number_from_env_var("COTERIE_RAFT_SEED").into_iter().collect();
+    assert_seeds_pass("replayed", &seeds);
 }
 
 #[test]
-fn a_seed_replays_message_by_message() {
+fn same_seed_produces_same_trace() {
     for seed in 1..=4 {
-        let first = run(seed, None, false);
-        let second = run(seed, None, false);
-        assert_eq!(first, second, "seed {seed}: something depends on more than the seed");
-        assert_ne!(first.counts.messages, 0, "seed {seed}: nothing was sent");
+        let first = run_seed(seed, None, false);
+        let second = run_seed(seed, None, false);
+        assert_eq!(first, second, "seed {seed}: the run is not deterministic");
+        assert_ne!(first.counts.messages, 0, "seed {seed}: no messages were sent");
     }
 }
 
-/// Runs seeds and fails with all that was violated, and how to see it again.
-fn hold(kind: &str, seeds: &[u64]) {
-    let printing = std::env::var_os("COTERIE_RAFT_TRACE").is_some_and(|value| value == "1");
-    let reports: Vec<Report> = seeds.iter().map(|seed| run(*seed, None, printing)).collect();
-    println!("{}", summary(kind, &reports));
-    let broken: Vec<String> = reports.iter().filter_map(complaint).collect();
-    assert!(broken.is_empty(), "\n{}", broken.join("\n"));
+/// Runs the seeds and fails with all violations and the commands to replay them.
+fn assert_seeds_pass(kind: &str, seeds: &[u64]) {
+    let print_trace = std::env::var_os("COTERIE_RAFT_TRACE").is_some_and(|value| value == "1");
+    let reports: Vec<RunReport> =
+        seeds.iter().map(|seed| run_seed(*seed, None, print_trace)).collect();
+    println!("{}", format_run_summary(kind, &reports));
+    let failures: Vec<String> = reports.iter().filter_map(failure_message).collect();
+    assert!(failures.is_empty(), "\n{}", failures.join("\n"));
 }
 
-fn summary(kind: &str, reports: &[Report]) -> String {
-    let sum = |count: fn(&Counts) -> u64| reports.iter().map(|r| count(&r.counts)).sum::<u64>();
+fn format_run_summary(kind: &str, reports: &[RunReport]) -> String {
+    let sum =
+        |count: fn(&TraceCounts) -> u64| reports.iter().map(|r| count(&r.counts)).sum::<u64>();
     format!(
-        "{} {kind} seeds: {} steps, {} messages, {} reads answered, {} faults",
+        "{} {kind} seeds: {} steps, {} messages, {} reads served, {} faults",
         reports.len(),
         sum(|counts| counts.steps),
         sum(|counts| counts.messages),
-        sum(|counts| counts.answers),
+        sum(|counts| counts.responses),
         sum(|counts| counts.faults),
     )
 }
 
-fn complaint(report: &Report) -> Option<String> {
+fn failure_message(report: &RunReport) -> Option<String> {
     let seed = report.seed;
-    let broken = report.broken.as_ref()?;
+    let violation = report.violation.as_ref()?;
     Some(format!(
         "seed {seed}: {}: {}\n  replay: COTERIE_RAFT_SEED={seed} cargo test --test raft replay -- \
          --nocapture",
-        broken.invariant, broken.detail
+        violation.invariant, violation.detail
     ))
 }
 
-fn number(variable: &str) -> Option<u64> {
+fn number_from_env_var(variable: &str) -> Option<u64> {
     let text = std::env::var(variable).ok()?;
     let parsed = text.parse();
     Some(parsed.unwrap_or_else(|_| panic!("{variable} must be a decimal number, not {text:?}")))

@@ -1,5 +1,5 @@
-//! The network between bare cores: everything that it carries may be lost, repeated, delayed and
-//! reordered, and single directions may be cut.
+//! A simulated network that loses, duplicates, delays and reorders packets. Links can be blocked in
+//! one direction.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,118 +7,126 @@ use coterie::protocol::raft::entry::LogStart;
 use coterie::protocol::raft::message::Message;
 use coterie::types::{LogIndex, ReplicaId};
 
-use crate::dice::Dice;
+use crate::rng::SimRng;
 
-/// What travels.
+/// The content of a packet.
 #[derive(Clone, Debug)]
-pub(crate) enum Parcel {
+pub(crate) enum PacketPayload {
     Message(Message),
-    /// Rows of a snapshot, sent by that life of the sender.
+    /// A snapshot. `incarnation` is the number of times that its sender has started.
     Snapshot {
         start: LogStart,
-        life: u64,
+        incarnation: u64,
     },
-    /// What became of a snapshot, told to the life that sent it.
-    Report {
+    /// The result of installing a snapshot, sent back to the snapshot's sender. `incarnation` is
+    /// the sender's start count when it sent the snapshot, so that it can ignore the result if it
+    /// has restarted since.
+    SnapshotResult {
         through: Option<LogIndex>,
-        life: u64,
+        incarnation: u64,
     },
 }
 
-/// One parcel on its way.
+/// A packet in flight.
 #[derive(Clone, Debug)]
 pub(crate) struct Packet {
     pub(crate) from: ReplicaId,
     pub(crate) to: ReplicaId,
-    pub(crate) parcel: Parcel,
+    pub(crate) payload: PacketPayload,
 }
 
-/// How bad the network is.
+/// The fault rates and latency of the network.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Weather {
+pub(crate) struct NetworkConditions {
     pub(crate) lost_per_mille: u64,
-    pub(crate) repeated_per_mille: u64,
-    pub(crate) delay_max: u64,
-    /// Some messages take ten or forty times as long, and so do all snapshots.
+    pub(crate) duplicated_per_mille: u64,
+    pub(crate) max_delay: u64,
+    /// How many packets per thousand are delayed 10 or 40 times longer than usual. Snapshots are
+    /// always delayed that much.
     pub(crate) late_per_mille: u64,
 }
 
-impl Weather {
-    pub(crate) const CALM: Weather =
-        Weather { lost_per_mille: 0, repeated_per_mille: 0, delay_max: 2, late_per_mille: 0 };
+impl NetworkConditions {
+    pub(crate) const RELIABLE: NetworkConditions = NetworkConditions {
+        lost_per_mille: 0,
+        duplicated_per_mille: 0,
+        max_delay: 2,
+        late_per_mille: 0,
+    };
 }
 
-/// What is on its way, by when it arrives.
+/// The packets in flight, ordered by arrival time.
 pub(crate) struct Network {
-    dice: Dice,
-    pub(crate) weather: Weather,
-    under_way: BTreeMap<(u64, u64), Packet>,
+    rng: SimRng,
+    pub(crate) conditions: NetworkConditions,
+    in_flight: BTreeMap<(u64, u64), Packet>,
     sent: u64,
-    cut: BTreeSet<(ReplicaId, ReplicaId)>,
+    blocked_links: BTreeSet<(ReplicaId, ReplicaId)>,
 }
 
 impl Network {
-    pub(crate) fn new(dice: Dice, weather: Weather) -> Network {
-        let (under_way, cut) = Default::default();
-        Network { dice, weather, under_way, sent: 0, cut }
+    pub(crate) fn new(rng: SimRng, conditions: NetworkConditions) -> Network {
+        let (in_flight, blocked_links) = Default::default();
+        Network { rng, conditions, in_flight, sent: 0, blocked_links }
     }
 
-    /// Takes a parcel at `now`; false when it is lost for sure.
+    /// Sends a packet at `now`. Returns false if it is dropped immediately.
     pub(crate) fn send(&mut self, now: u64, packet: Packet) -> bool {
-        let lost = self.dice.chance(self.weather.lost_per_mille);
-        if lost || self.cut.contains(&(packet.from, packet.to)) {
+        let lost = self.rng.chance(self.conditions.lost_per_mille);
+        if lost || self.blocked_links.contains(&(packet.from, packet.to)) {
             return false;
         }
-        if self.dice.chance(self.weather.repeated_per_mille) {
-            self.put(now, packet.clone());
+        if self.rng.chance(self.conditions.duplicated_per_mille) {
+            self.enqueue(now, packet.clone());
         }
-        self.put(now, packet);
+        self.enqueue(now, packet);
         true
     }
 
-    fn put(&mut self, now: u64, packet: Packet) {
-        let late = self.dice.chance(self.weather.late_per_mille);
-        let heavy = matches!(packet.parcel, Parcel::Snapshot { .. });
-        let slow = if late || heavy { self.dice.pick(&[10, 40]) } else { 1 };
-        let due = now + slow * self.dice.between(1, self.weather.delay_max);
+    fn enqueue(&mut self, now: u64, packet: Packet) {
+        let late = self.rng.chance(self.conditions.late_per_mille);
+        let is_snapshot = matches!(packet.payload, PacketPayload::Snapshot { .. });
+        let delay_factor = if late || is_snapshot { self.rng.pick(&[10, 40]) } else { 1 };
+        let arrival = now + delay_factor * self.rng.between(1, self.conditions.max_delay);
         self.sent += 1;
-        self.under_way.insert((due, self.sent), packet);
+        self.in_flight.insert((arrival, self.sent), packet);
     }
 
-    /// The next parcel that has arrived by `now`; a cut made meanwhile swallows it.
-    pub(crate) fn arrived(&mut self, now: u64) -> Option<Packet> {
+    /// Returns the next packet that has arrived by `now`. Drops packets whose link was blocked
+    /// while they were in flight.
+    pub(crate) fn next_arrival(&mut self, now: u64) -> Option<Packet> {
         loop {
-            let entry = self.under_way.first_entry().filter(|entry| entry.key().0 <= now)?;
+            let entry = self.in_flight.first_entry().filter(|entry| entry.key().0 <= now)?;
             let packet = entry.remove();
-            if !self.cut.contains(&(packet.from, packet.to)) {
+            if !self.blocked_links.contains(&(packet.from, packet.to)) {
                 return Some(packet);
             }
         }
     }
 
-    /// Puts a parcel back: its receiver cannot take it yet.
+    /// Requeues a packet that its recipient cannot process yet.
     pub(crate) fn defer(&mut self, until: u64, packet: Packet) {
         self.sent += 1;
-        self.under_way.insert((until, self.sent), packet);
+        self.in_flight.insert((until, self.sent), packet);
     }
 
-    /// Cuts one direction.
-    pub(crate) fn cut(&mut self, from: ReplicaId, to: ReplicaId) {
-        self.cut.insert((from, to));
+    /// Blocks the link in one direction.
+    pub(crate) fn block(&mut self, from: ReplicaId, to: ReplicaId) {
+        self.blocked_links.insert((from, to));
     }
 
-    /// Cuts both directions between one side and all others.
-    pub(crate) fn split(&mut self, side: &BTreeSet<ReplicaId>, all: &BTreeSet<ReplicaId>) {
-        for here in side {
-            for there in all.difference(side) {
-                self.cut.insert((*here, *there));
-                self.cut.insert((*there, *here));
+    /// Partitions `side` from all other replicas, in both directions.
+    pub(crate) fn partition(&mut self, side: &BTreeSet<ReplicaId>, all: &BTreeSet<ReplicaId>) {
+        for inside in side {
+            for outside in all.difference(side) {
+                self.blocked_links.insert((*inside, *outside));
+                self.blocked_links.insert((*outside, *inside));
             }
         }
     }
 
-    /// Mends every cut.
-    pub(crate) fn mend(&mut self) {
-        self.cut.clear();
+    /// Unblocks all links.
+    pub(crate) fn heal(&mut self) {
+        self.blocked_links.clear();
     }
 }

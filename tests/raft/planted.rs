@@ -1,63 +1,63 @@
-//! Bugs planted on purpose in the core, to prove that the invariants can fail: each must be caught
-//! within so many seeds.
+//! Checks that the invariants detect real bugs. Each planted bug (a deliberate bug in the Raft core
+//! that a test can switch on) must be caught within a fixed number of seeds.
 
-pub(crate) use coterie::protocol::planted::{Planted, planted};
+pub(crate) use coterie::protocol::planted::{PlantedBug, planted};
 
-use crate::run::run;
+use crate::run::run_seed;
 
-/// Within how many seeds a planted bug must be caught.
-const PLANTED_SEEDS_MAX: u64 = 200;
+/// The number of seeds within which a planted bug must be caught.
+const MAX_PLANTED_SEEDS: u64 = 200;
 
-/// Every bug of the core, those that its driver plants included.
-const ALL: [Planted; 18] = [
-    Planted::CommitBeforeMajority,
-    Planted::VoteByIndexOnly,
-    Planted::CommitEarlierTerm,
-    Planted::ReadIndexWithoutOwnTerm,
-    Planted::ReadIndexWithoutQuorum,
-    Planted::VoteBeforeSync,
-    Planted::AckBeforeSync,
-    Planted::LeaseAfterTransfer,
-    Planted::StaleMembershipOrder,
-    Planted::ChangeWhileUncommitted,
-    Planted::SingleQuorumInJoint,
-    Planted::TruncateOnOverlap,
-    Planted::TwoVotesPerTerm,
-    Planted::IgnoreHigherTerm,
-    Planted::ObeyEarlierTerm,
-    Planted::CommitBeyondMatched,
-    Planted::LearnerCounts,
-    Planted::ForgetVoteOnRestart,
+/// All planted bugs in the core and its test driver.
+const ALL: [PlantedBug; 18] = [
+    PlantedBug::CommitBeforeMajority,
+    PlantedBug::VoteByIndexOnly,
+    PlantedBug::CommitEarlierTerm,
+    PlantedBug::ReadIndexWithoutOwnTerm,
+    PlantedBug::ReadIndexWithoutQuorum,
+    PlantedBug::VoteBeforeSync,
+    PlantedBug::AckBeforeSync,
+    PlantedBug::LeaseAfterTransfer,
+    PlantedBug::StaleMembershipChange,
+    PlantedBug::ChangeWhileUncommitted,
+    PlantedBug::SingleQuorumInJoint,
+    PlantedBug::TruncateOnOverlap,
+    PlantedBug::TwoVotesPerTerm,
+    PlantedBug::IgnoreHigherTerm,
+    PlantedBug::ObeyEarlierTerm,
+    PlantedBug::CommitBeyondMatched,
+    PlantedBug::LearnerCounts,
+    PlantedBug::ForgetVoteOnRestart,
 ];
 
-/// Has a bug planted in this thread's cores until it is dropped.
-pub(crate) struct Planting;
+/// Enables a planted bug on this thread until dropped.
+pub(crate) struct PlantedBugGuard;
 
-impl Planting {
-    pub(crate) fn new(planted: Option<Planted>) -> Planting {
-        Planted::set(planted);
-        Planting
+impl PlantedBugGuard {
+    pub(crate) fn new(planted: Option<PlantedBug>) -> PlantedBugGuard {
+        PlantedBug::set(planted);
+        PlantedBugGuard
     }
 }
 
-impl Drop for Planting {
+impl Drop for PlantedBugGuard {
     fn drop(&mut self) {
-        Planted::set(None);
+        PlantedBug::set(None);
     }
 }
 
 #[test]
 fn every_planted_bug_is_caught() {
-    let mut survivors = Vec::new();
+    let mut undetected = Vec::new();
     for bug in ALL {
-        let caught = (0..PLANTED_SEEDS_MAX).find_map(|seed| {
-            let broken = run(seed, Some(bug), false).broken?;
-            Some((seed, broken.invariant))
+        let caught = (0..MAX_PLANTED_SEEDS).find_map(|seed| {
+            let violation = run_seed(seed, Some(bug), false).violation?;
+            Some((seed, violation.invariant))
         });
         match caught {
-            Some((seed, by)) => println!("{bug:?} was caught by seed {seed}: {by}"),
-            None => survivors.push(bug),
+            Some((seed, invariant)) => println!("{bug:?} was caught by seed {seed}: {invariant}"),
+            None => undetected.push(bug),
         }
     }
-    assert!(survivors.is_empty(), "{survivors:?} survived {PLANTED_SEEDS_MAX} seeds each");
+    assert!(undetected.is_empty(), "{undetected:?} not caught within {MAX_PLANTED_SEEDS} seeds");
 }

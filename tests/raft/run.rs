@@ -1,4 +1,5 @@
-//! One run: first anything may happen, then all faults stop and the group must serve again.
+//! One simulation run: a safety phase with faults, then a liveness phase in which the group must
+//! recover.
 
 use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -7,132 +8,139 @@ use coterie::protocol::raft::Raft;
 use coterie::types::{LogIndex, ReplicaId};
 
 use crate::cluster::Cluster;
-use crate::faults::Fate;
+use crate::faults::FaultInjector;
 use crate::invariants::Violation;
-use crate::network::Weather;
-use crate::planted::{Planted, Planting};
-use crate::setup::{Setup, TICK};
-use crate::trace::{Counts, Trace};
+use crate::network::NetworkConditions;
+use crate::planted::{PlantedBug, PlantedBugGuard};
+use crate::setup::{RunConfig, TICK};
+use crate::trace::{Trace, TraceCounts};
 
-/// Units of virtual time with faults.
+/// The duration of the phase in which faults are injected, in units of virtual time.
 const SAFETY_UNITS: u64 = 2_000;
 
-/// Within how many election timeouts a group must serve once nothing disturbs it, and how many
-/// units of time it has besides for each entry, as the smallest window sends one at a time.
+/// The number of election timeouts within which the group must recover after the faults stop.
+///
+/// The deadline is extended by `RECOVERY_ENTRY_UNITS` time units per log entry, because some
+/// configurations replicate only one entry at a time.
 const RECOVERY_ELECTIONS: u64 = 30;
 const RECOVERY_ENTRY_UNITS: u64 = 12;
 
 thread_local! {
-    static SILENT: Cell<bool> = const { Cell::new(false) };
+    static SUPPRESS_PANIC_MESSAGE: Cell<bool> = const { Cell::new(false) };
 }
 
-/// What became of a run.
+/// The result of a run.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Report {
+pub(crate) struct RunReport {
     pub(crate) seed: u64,
-    pub(crate) broken: Option<Violation>,
-    pub(crate) counts: Counts,
+    pub(crate) violation: Option<Violation>,
+    pub(crate) counts: TraceCounts,
     pub(crate) hash: u64,
 }
 
-/// Runs a seed.
-pub(crate) fn run(seed: u64, planted: Option<Planted>, printing: bool) -> Report {
-    let _planting = Planting::new(planted);
-    let mut cluster = Cluster::new(Setup::new(seed), Trace::new(printing));
-    let played = silently(planted.is_some(), || play(&mut cluster));
-    let broken = cluster.broken.take().or_else(|| {
-        let panic = played.err()?;
+/// Runs the simulation for one seed.
+pub(crate) fn run_seed(seed: u64, planted: Option<PlantedBug>, print_trace: bool) -> RunReport {
+    let _guard = PlantedBugGuard::new(planted);
+    let mut cluster = Cluster::new(RunConfig::new(seed), Trace::new(print_trace));
+    let result = catch_panic(planted.is_some(), || simulate(&mut cluster));
+    let violation = cluster.violation.take().or_else(|| {
+        let panic = result.err()?;
         let text = panic.downcast_ref::<String>().map(String::as_str);
-        let text = text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("a panic");
-        Some(Violation { invariant: "own_assertions", detail: text.to_owned() })
+        let text =
+            text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("non-string panic");
+        Some(Violation { invariant: "internal_assertions", detail: text.to_owned() })
     });
-    Report { seed, broken, counts: cluster.trace.counts(), hash: cluster.trace.hash() }
+    RunReport { seed, violation, counts: cluster.trace.counts(), hash: cluster.trace.hash() }
 }
 
-/// Runs something that may panic, without the panic's text on the terminal if that is expected.
-fn silently(expected: bool, what: impl FnOnce()) -> std::thread::Result<()> {
+/// Runs a closure and catches any panic. Suppresses the panic message if it is `expected`.
+fn catch_panic(expected: bool, action: impl FnOnce()) -> std::thread::Result<()> {
     static HOOK: std::sync::Once = std::sync::Once::new();
     HOOK.call_once(|| {
-        let loud = std::panic::take_hook();
+        let default_hook = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |info| {
-            if !SILENT.get() {
-                loud(info);
+            if !SUPPRESS_PANIC_MESSAGE.get() {
+                default_hook(info);
             }
         }));
     });
-    SILENT.set(expected);
-    let result = catch_unwind(AssertUnwindSafe(what));
-    SILENT.set(false);
+    SUPPRESS_PANIC_MESSAGE.set(expected);
+    let result = catch_unwind(AssertUnwindSafe(action));
+    SUPPRESS_PANIC_MESSAGE.set(false);
     result
 }
 
-fn play(cluster: &mut Cluster) {
-    let mut fate = Fate::new(cluster.world.setup.seed);
+/// Runs the group with random faults, and then stops the faults and checks liveness.
+fn simulate(cluster: &mut Cluster) {
+    let mut injector = FaultInjector::new(cluster.state.setup.seed);
     for _ in 0..SAFETY_UNITS {
-        fate.strike(cluster);
-        cluster.pass();
-        if cluster.broken.is_some() {
+        injector.step(cluster);
+        cluster.advance_time();
+        if cluster.violation.is_some() {
             return;
         }
     }
-    heal(cluster);
-    recover(cluster);
+    clear_all_faults(cluster);
+    check_liveness(cluster);
 }
 
-fn heal(cluster: &mut Cluster) {
-    cluster.network.mend();
-    cluster.network.weather = Weather::CALM;
-    cluster.world.setup.write_delay_max = 2;
-    for id in cluster.ids() {
+fn clear_all_faults(cluster: &mut Cluster) {
+    cluster.network.heal();
+    cluster.network.conditions = NetworkConditions::RELIABLE;
+    cluster.state.setup.max_write_delay = 2;
+    for id in cluster.replica_ids() {
         cluster.set_paused(id, false);
-        if cluster.world.machines[&id].core.is_none() {
-            cluster.start(id);
+        if cluster.state.machines[&id].core.is_none() {
+            cluster.start_replica(id);
         }
     }
 }
 
-/// A leader, a committed proposal, a read, and the same log everywhere, all in bounded time.
-fn recover(cluster: &mut Cluster) {
-    let election_units = cluster.world.setup.options.election_ticks * TICK * 2;
-    let committed = cluster.world.ledger.last();
-    let answers = cluster.trace.counts().answers;
-    let entries = cluster.longest_log().0 * RECOVERY_ENTRY_UNITS;
+/// Checks liveness after the faults have stopped. Within a bounded time, the group must elect a
+/// leader, commit a proposal, serve a read and converge on identical logs.
+fn check_liveness(cluster: &mut Cluster) {
+    let election_units = cluster.state.setup.options.election_ticks * TICK * 2;
+    let committed = cluster.state.ledger.last_index();
+    let reads_served = cluster.trace.counts().responses;
+    let entries = cluster.longest_log_index().0 * RECOVERY_ENTRY_UNITS;
     for unit in 0..RECOVERY_ELECTIONS * election_units + entries {
-        cluster.pass();
-        let served = cluster.world.ledger.last() > committed
-            && cluster.trace.counts().answers > answers
-            && converged(cluster);
-        if served || cluster.broken.is_some() {
+        cluster.advance_time();
+        let served = cluster.state.ledger.last_index() > committed
+            && cluster.trace.counts().responses > reads_served
+            && has_converged(cluster);
+        if served || cluster.violation.is_some() {
             return;
         }
-        let asks = unit % election_units == election_units - 1;
-        if let Some(leader) = cluster.leader().filter(|_| asks) {
+        let send_requests = unit % election_units == election_units - 1;
+        if let Some(leader) = cluster.leader().filter(|_| send_requests) {
             cluster.propose(leader);
-            cluster.read(leader);
+            cluster.request_read(leader);
         }
     }
-    let states = cluster.world.machines.values().filter_map(|machine| {
+    let states = cluster.state.machines.values().filter_map(|machine| {
         let core = machine.core.as_ref()?;
-        Some(format!("\n    {}: {}", machine.id, crate::show::state(core)))
+        Some(format!("\n    {}: {}", machine.id, crate::show::format_replica_state(core)))
     });
     let detail = format!(
-        "no leader, commit, read and equal logs within {RECOVERY_ELECTIONS} elections:{}",
+        "the group did not elect a leader, commit, serve a read and converge within \
+         {RECOVERY_ELECTIONS} election timeouts:{}",
         states.collect::<String>()
     );
-    cluster.broken = Some(Violation { invariant: "recovers", detail });
+    cluster.violation = Some(Violation { invariant: "recovers", detail });
 }
 
-/// Whether all members of the group have applied all of the leader's log.
-fn converged(cluster: &Cluster) -> bool {
-    let core = |id: &ReplicaId| cluster.world.machines[id].core.as_ref();
+/// Returns whether every member has applied the leader's entire log.
+fn has_converged(cluster: &Cluster) -> bool {
+    let core = |id: &ReplicaId| cluster.state.machines[id].core.as_ref();
     let Some(leader) = cluster.leader().and_then(|id| core(&id)) else { return false };
     let membership = leader.log().membership();
     let at_end = |raft: &Raft, applied: LogIndex| {
-        raft.log().last() == leader.log().last() && applied == raft.log().last_index()
+        raft.log().last_position() == leader.log().last_position()
+            && applied == raft.log().last_index()
     };
     !membership.is_joint()
         && membership.replicas().iter().all(|id| {
-            let applied = cluster.world.machines[id].applied;
+            let applied = cluster.state.machines[id].applied;
             core(id).is_some_and(|raft| raft.term() == leader.term() && at_end(raft, applied))
         })
 }

@@ -1,6 +1,6 @@
-//! The nodes of a run: how one is started, crashed and asked.
+//! The simulated cluster: starts and crashes nodes, and gives tests access to them.
 //!
-//! The only file that knows what a node is made of.
+//! Only this module knows how a node is assembled.
 
 mod leaving;
 mod starting;
@@ -17,436 +17,469 @@ use coterie::types::{ClusterId, Key, NodeId};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::agenda::Agenda;
-use crate::dice::Dice;
-use crate::disk::{SimDisk, Survival};
-use crate::gossip::Gossip;
-use crate::invariants::disks_keep_secrets::MARK;
+use crate::disk::{SimDisk, UnsyncedDataSurvival};
+use crate::gossip::SimGossip;
+use crate::invariants::disks_are_encrypted::PLAINTEXT_MARKER;
 use crate::keyspaces;
-use crate::machine::{Machine, Walls};
+use crate::machine::{Machine, WallClockBounds};
 use crate::memory::MemoryDisk;
 use crate::network::Network;
-use crate::planted::Planted;
-use crate::scenario::Security;
-use crate::steps::Steps;
+use crate::planted::InfrastructureBug;
+use crate::raft_observer::RaftObserver;
+use crate::rng::SimRng;
+use crate::scenario::SecurityFeatures;
+use crate::scheduler::Scheduler;
 use crate::trace::Trace;
-use leaving::Leaving;
+use leaving::LeaveState;
 
-/// How often replicas are compared, if they are.
-const COMPARED_EVERY: Duration = Duration::from_secs(3);
+/// The anti-entropy interval, if anti-entropy is enabled.
+const ANTI_ENTROPY_INTERVAL: Duration = Duration::from_secs(3);
 
-/// How often all rows are looked at.
-const SCRUBBED_EVERY: Duration = Duration::from_secs(60);
+/// The interval between scrubs of all rows.
+const SCRUB_INTERVAL: Duration = Duration::from_secs(60);
 
-/// How old deletes get, where they are reaped: longer than any request of the past takes.
-pub(crate) const REAPED_AFTER: Duration = Duration::from_secs(8);
+/// The age at which tombstones are reaped, if reaping is enabled. Longer than any request can be
+/// delayed.
+pub(crate) const REAP_AFTER: Duration = Duration::from_secs(8);
 
-/// The size and the defaults of a cluster.
+/// The size and default settings of a cluster.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Shape {
-    /// All machines, those included whose nodes join later.
+pub(crate) struct ClusterSpec {
+    /// The number of machines, including those that join later.
     pub(crate) machines: usize,
-    /// Machines whose nodes join while clients are at work.
-    pub(crate) late: usize,
+    /// The number of machines that join while the workload is running.
+    pub(crate) late_joiners: usize,
     pub(crate) replication: Replication,
-    /// Q: small, so that rings are made quickly.
+    /// The partition count (Q). Small, so that rings are quick to build.
     pub(crate) partitions: u32,
     pub(crate) groups: GroupOptions,
     pub(crate) wal_segment_bytes: u64,
-    pub(crate) mending: Mending,
+    pub(crate) repair_mode: RepairMode,
 }
 
-/// What mends replicas that missed a write, besides reads.
+/// The mechanisms, besides read repair, that repair replicas that missed a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Mending {
-    /// Hints alone.
+pub(crate) enum RepairMode {
+    /// Hinted handoff only.
     Hints,
-    /// Hints, and anti-entropy.
+    /// Hinted handoff and anti-entropy.
     Everything,
-    /// Anti-entropy alone: no hint is kept, and nothing is scrubbed.
+    /// Anti-entropy only, without hints or scrubbing.
     AntiEntropy,
-    /// The same, and deletes are reaped: trees are then made anew all the time.
+    /// Anti-entropy with tombstone reaping, which constantly rebuilds the Merkle trees.
     AntiEntropyReaping,
-    /// Hints and anti-entropy, and deletes are reaped while hints are kept for ever: what the floor
-    /// alone stands against. Of stories only.
+    /// Hinted handoff, anti-entropy and tombstone reaping (purging). Used only by hand-written
+    /// scenarios.
+    ///
+    /// Hints never expire in this mode, so an old hint could resurrect a deleted key whose
+    /// tombstone has been purged. Only the check against the reap floor (the timestamp below which
+    /// tombstones are purged) prevents that.
     Reaping,
-    /// The same, but that nothing is compared.
-    ReapingUncompared,
+    /// Like `Reaping`, without anti-entropy.
+    ReapingWithoutAntiEntropy,
 }
 
-impl Mending {
-    /// One of them; most bugs would not be seen for long if everything were mended at once.
-    pub(crate) fn draw(dice: &Dice) -> Mending {
-        let all = [Mending::Hints, Mending::Hints, Mending::Everything, Mending::AntiEntropy];
-        match dice.fork("mending").pick(&all) {
-            Mending::AntiEntropy if dice.fork("reaping").chance(500) => Mending::AntiEntropyReaping,
-            drawn => drawn,
+impl RepairMode {
+    /// Picks a repair mode at random. If every mechanism were always enabled, one would repair what
+    /// another's bug left behind and hide that bug.
+    pub(crate) fn random(rng: &SimRng) -> RepairMode {
+        let all =
+            [RepairMode::Hints, RepairMode::Hints, RepairMode::Everything, RepairMode::AntiEntropy];
+        match rng.fork("mending").pick(&all) {
+            RepairMode::AntiEntropy if rng.fork("reaping").chance(500) => {
+                RepairMode::AntiEntropyReaping
+            }
+            mode => mode,
         }
     }
 
-    /// Whether replicas become equal although nobody reads.
-    pub(crate) fn is_complete(self) -> bool {
-        !matches!(self, Mending::Hints | Mending::ReapingUncompared)
+    /// Returns whether replicas converge in this mode even if no read triggers read repair.
+    pub(crate) fn converges_without_reads(self) -> bool {
+        !matches!(self, RepairMode::Hints | RepairMode::ReapingWithoutAntiEntropy)
     }
 
-    /// Whether deletes go for good.
-    pub(crate) fn reaps(self) -> bool {
-        !matches!(self, Mending::Hints | Mending::Everything | Mending::AntiEntropy)
+    /// Returns whether tombstones are reaped.
+    pub(crate) fn reaps_tombstones(self) -> bool {
+        !matches!(self, RepairMode::Hints | RepairMode::Everything | RepairMode::AntiEntropy)
     }
 }
 
-/// What a machine had on its disks.
+/// A copy of a machine's disks.
 #[derive(Default)]
-pub(crate) struct Backup {
+pub(crate) struct DiskImage {
     disk: SimDisk,
     engine_disk: MemoryDisk,
 }
 
-/// A running cluster on its simulated machines.
+/// A cluster of nodes on simulated machines.
 pub(crate) struct Cluster {
-    pub(crate) agenda: Arc<Agenda>,
+    pub(crate) scheduler: Arc<Scheduler>,
     pub(crate) trace: Arc<Trace>,
     pub(crate) network: Arc<Network>,
-    pub(crate) shape: Shape,
-    /// Sees whatever groups do.
-    pub(crate) steps: Arc<Steps>,
-    pub(crate) security: Mutex<Security>,
-    /// Whether nodes have several drivers of groups, and others after each start.
-    pub(crate) threads: AtomicBool,
-    gossip: Arc<Gossip>,
+    pub(crate) spec: ClusterSpec,
+    /// Observes every state transition of the Raft groups and checks it against the Raft
+    /// invariants.
+    pub(crate) steps: Arc<RaftObserver>,
+    pub(crate) security: Mutex<SecurityFeatures>,
+    /// Whether nodes run their Raft groups on several driver threads. The number of threads is
+    /// chosen at random on each start.
+    pub(crate) multi_driver: AtomicBool,
+    gossip: Arc<SimGossip>,
     hosts: Vec<Host>,
     failed_starts: Mutex<Vec<String>>,
-    /// Changes of the ring that are asked for and not decided.
-    changes: Arc<()>,
-    /// N of the default keyspace, once it was changed.
-    altered: Mutex<Option<Replication>>,
+    /// Counts the ring changes that are requested but not yet committed: each of them holds a clone
+    /// of this `Arc`.
+    pending_changes: Arc<()>,
+    /// The replication of the default keyspace, if it was changed.
+    altered_replication: Mutex<Option<Replication>>,
 }
 
-/// A machine with what it keeps.
+/// A machine and the state that outlives its node's process.
 struct Host {
     machine: Arc<Machine>,
     disk: Arc<SimDisk>,
     engine_disk: Arc<MemoryDisk>,
-    dice: Mutex<Dice>,
-    /// That of its node, once it was started.
+    rng: Mutex<SimRng>,
+    /// The node's ID, once it has been started.
     node_id: Mutex<Option<NodeId>>,
-    /// Whether the node waits until it is told to take a place.
-    waits: Mutex<bool>,
-    /// Whether the node waits for a seed: no other ran when it was to join.
+    /// Whether the node waits for an operator to add it to the ring.
+    manual_join: Mutex<bool>,
+    /// Whether the node's start is deferred because no seed node was running.
     lacks_seed: Mutex<bool>,
-    /// True once the node has entered the cluster: from then on it resumes.
-    entered: Mutex<bool>,
-    /// How far the node is on its way out.
-    leaving: Mutex<Leaving>,
-    /// Whether the node's storage engine was lost once.
+    /// Whether the node has joined the cluster before, in which case it restarts as an existing
+    /// member.
+    has_joined: Mutex<bool>,
+    /// The node's progress in leaving the cluster.
+    leaving: Mutex<LeaveState>,
+    /// Whether the node has ever lost its storage engine.
     engine_lost: Mutex<bool>,
-    life: Mutex<Option<Life>>,
+    process: Mutex<Option<NodeProcess>>,
 }
 
 impl Host {
-    /// Whether the machine is switched off for good.
+    /// Returns whether the machine is permanently off.
     fn is_off(&self) -> bool {
-        matches!(*self.leaving.lock(), Leaving::Gone | Leaving::Burnt)
+        matches!(*self.leaving.lock(), LeaveState::Left | LeaveState::Destroyed)
     }
 }
 
-struct Life {
+/// A running node.
+struct NodeProcess {
     node: Arc<Node>,
-    ended: Arc<End>,
+    crashed: Arc<CrashSignal>,
 }
 
-/// The end of a node's life. Not a watch channel, which wakes those who wait in a random order.
+/// Signals that a node has crashed. A watch channel would wake waiters in random order, which would
+/// break determinism.
 #[derive(Default)]
-struct End {
-    has_come: AtomicBool,
-    told: Notify,
+struct CrashSignal {
+    has_crashed: AtomicBool,
+    notify: Notify,
 }
 
-/// A node that lives has answered well before this, whatever timeout was asked for; a pause of
-/// its machine included.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+/// How long a simulated client waits for a response. A live node responds well within this time,
+/// regardless of the request timeout and even if its machine is paused.
+pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A node as a client is connected to it.
+/// A client's connection to a node.
 #[derive(Clone)]
 pub(crate) struct Session {
     pub(crate) node: Arc<Node>,
-    ended: Arc<End>,
+    crashed: Arc<CrashSignal>,
 }
 
 impl Session {
-    /// Resolves when the node has crashed.
-    pub(crate) async fn ended(&mut self) {
+    /// Waits until the node crashes.
+    pub(crate) async fn wait_for_crash(&mut self) {
         loop {
-            let told = self.ended.told.notified();
-            if self.ended.has_come.load(SeqCst) {
+            let notified = self.crashed.notify.notified();
+            if self.crashed.has_crashed.load(SeqCst) {
                 return;
             }
-            told.await;
+            notified.await;
         }
     }
 }
 
-/// The address of a machine; the same for life.
+/// Returns the fixed peer address of a machine.
 pub(crate) fn peer_address(machine: usize) -> SocketAddr {
     let last = u8::try_from(machine + 1).expect("clusters are small");
     SocketAddr::new(IpAddr::V4(Ipv4Addr::new(10, 0, 0, last)), 7401)
 }
 
-fn config(shape: &Shape, machine: usize) -> Config {
+fn node_config(spec: &ClusterSpec, machine: usize) -> Config {
     let peer = peer_address(machine);
     let mut config = Config {
         name: format!("n{machine}"),
         listen: SocketAddr::new(peer.ip(), 7400),
         peer_listen: peer,
         vnodes: 8,
-        partitions: shape.partitions,
-        replication: Some(shape.replication),
-        groups: shape.groups,
+        partitions: spec.partitions,
+        replication: Some(spec.replication),
+        groups: spec.groups,
         ..Config::default()
     };
-    // Small, so that a short run rotates segments and feeds tables.
-    config.storage.wal_segment_bytes = shape.wal_segment_bytes;
-    config.storage.memtable_bytes_max = 8 * 1024;
-    config.storage.memtable_age_max = Duration::from_secs(5);
-    config.anti_entropy.interval = match shape.mending {
-        Mending::Hints | Mending::ReapingUncompared => Duration::ZERO,
-        Mending::Everything
-        | Mending::AntiEntropy
-        | Mending::AntiEntropyReaping
-        | Mending::Reaping => COMPARED_EVERY,
+    // Small limits, so that even a short run rotates WAL segments and flushes memtables.
+    config.storage.wal_segment_bytes = spec.wal_segment_bytes;
+    config.storage.max_memtable_bytes = 8 * 1024;
+    config.storage.max_memtable_age = Duration::from_secs(5);
+    config.anti_entropy.interval = match spec.repair_mode {
+        RepairMode::Hints | RepairMode::ReapingWithoutAntiEntropy => Duration::ZERO,
+        RepairMode::Everything
+        | RepairMode::AntiEntropy
+        | RepairMode::AntiEntropyReaping
+        | RepairMode::Reaping => ANTI_ENTROPY_INTERVAL,
     };
     config.anti_entropy.reap_after =
-        if shape.mending.reaps() { REAPED_AFTER } else { Duration::ZERO };
-    config.anti_entropy.scrub_interval = SCRUBBED_EVERY;
-    if matches!(shape.mending, Mending::AntiEntropy | Mending::AntiEntropyReaping) {
-        // A scrub would find what writes did not tell the trees.
+        if spec.repair_mode.reaps_tombstones() { REAP_AFTER } else { Duration::ZERO };
+    config.anti_entropy.scrub_interval = SCRUB_INTERVAL;
+    if matches!(spec.repair_mode, RepairMode::AntiEntropy | RepairMode::AntiEntropyReaping) {
+        // Disable scrubbing. It would correct the Merkle trees, and so hide a bug in which writes
+        // fail to update them.
         config.anti_entropy.scrub_interval = Duration::ZERO;
-        config.hints.bytes_per_target_max = 0;
+        config.hints.max_bytes_per_target = 0;
     }
     config
 }
 
 impl Cluster {
-    /// Machines without nodes, and the network between them.
-    pub(crate) fn new(trace: Arc<Trace>, shape: Shape, dice: &Dice) -> Arc<Cluster> {
-        let agenda = Agenda::start();
-        let machines = shape.machines;
-        let weather = dice.fork("network");
-        let network = Network::new(agenda.clone(), trace.clone(), machines, weather);
-        let rumours = dice.fork("gossip");
-        let gossip =
-            Gossip::start(agenda.clone(), trace.clone(), network.clone(), machines, rumours);
+    /// Creates the machines and the network, without starting any node.
+    pub(crate) fn new(trace: Arc<Trace>, spec: ClusterSpec, rng: &SimRng) -> Arc<Cluster> {
+        let scheduler = Scheduler::start();
+        let machines = spec.machines;
+        let network_rng = rng.fork("network");
+        let network = Network::new(scheduler.clone(), trace.clone(), machines, network_rng);
+        let gossip_rng = rng.fork("gossip");
+        let gossip = SimGossip::start(
+            scheduler.clone(),
+            trace.clone(),
+            network.clone(),
+            machines,
+            gossip_rng,
+        );
         let host = |machine: usize| Host {
-            machine: Machine::new(agenda.clone()),
+            machine: Machine::new(scheduler.clone()),
             disk: SimDisk::new(),
             engine_disk: MemoryDisk::new(),
-            dice: Mutex::new(dice.fork(&format!("machine {machine}"))),
-            waits: Mutex::default(),
+            rng: Mutex::new(rng.fork(&format!("machine {machine}"))),
+            manual_join: Mutex::default(),
             lacks_seed: Mutex::default(),
-            entered: Mutex::default(),
+            has_joined: Mutex::default(),
             leaving: Mutex::default(),
             engine_lost: Mutex::default(),
             node_id: Mutex::default(),
-            life: Mutex::default(),
+            process: Mutex::default(),
         };
         let hosts: Vec<Host> = (0..machines).map(host).collect();
-        let steps = Steps::new(agenda.clone());
+        let steps = RaftObserver::new(scheduler.clone());
         let failed_starts = Mutex::default();
-        let changes = Arc::default();
+        let pending_changes = Arc::default();
         Arc::new(Cluster {
-            agenda,
+            scheduler,
             trace,
             network,
-            shape,
+            spec,
             steps,
             security: Mutex::default(),
-            threads: AtomicBool::default(),
+            multi_driver: AtomicBool::default(),
             gossip,
             hosts,
             failed_starts,
-            changes,
-            altered: Mutex::default(),
+            pending_changes,
+            altered_replication: Mutex::default(),
         })
     }
 
-    /// What the wall clocks of all machines show.
-    pub(crate) fn walls(&self) -> Walls {
-        Walls::of(self.hosts.iter().map(|host| &*host.machine))
+    /// Returns the range of the machines' wall clocks.
+    pub(crate) fn wall_clock_bounds(&self) -> WallClockBounds {
+        WallClockBounds::across_machines(self.hosts.iter().map(|host| &*host.machine))
     }
 
     fn settings(&self) -> ClusterSettings {
-        let replication = self.shape.replication;
-        ClusterSettings { cluster_id: ClusterId(1), partitions: self.shape.partitions, replication }
+        let replication = self.spec.replication;
+        ClusterSettings { cluster_id: ClusterId(1), partitions: self.spec.partitions, replication }
     }
 
-    /// A copy of what a machine has on its disks; its node must not run.
-    pub(crate) fn back_up(&self, machine: usize) -> Backup {
+    /// Copies a machine's disks. Its node must not be running.
+    pub(crate) fn copy_disks(&self, machine: usize) -> DiskImage {
         let host = &self.hosts[machine];
-        let backup = Backup::default();
+        let backup = DiskImage::default();
         backup.disk.copy_from(&host.disk);
         backup.engine_disk.copy_from(&host.engine_disk);
         backup
     }
 
-    /// Puts a machine's disks back to what they were; its node must not run.
-    pub(crate) fn put_back(&self, machine: usize, backup: &Backup) {
+    /// Restores a machine's disks from a copy. Its node must not be running.
+    pub(crate) fn restore_disks(&self, machine: usize, backup: &DiskImage) {
         let host = &self.hosts[machine];
         host.disk.copy_from(&backup.disk);
         host.engine_disk.copy_from(&backup.engine_disk);
     }
 
-    /// Empties a machine's storage engine; its node must not run.
-    pub(crate) fn lose_engine(&self, machine: usize) {
-        self.note(format_args!("{machine} loses its engine"));
+    /// Empties a machine's storage engine. Its node must not be running.
+    pub(crate) fn wipe_storage_engine(&self, machine: usize) {
+        self.log(format_args!("{machine} loses its engine"));
         *self.hosts[machine].engine_lost.lock() = true;
         self.hosts[machine].engine_disk.copy_from(&MemoryDisk::new());
     }
 
-    /// Ends a machine's node without a word, and settles what its disk remembers.
-    pub(crate) fn crash(&self, machine: usize, survival: Survival) {
+    /// Crashes a machine's node. `survival` determines how much unsynced data is kept.
+    pub(crate) fn crash(&self, machine: usize, survival: UnsyncedDataSurvival) {
         let host = &self.hosts[machine];
-        let Some(life) = host.life.lock().take() else { return };
-        self.note(format_args!("{machine} crashes, {survival:?} survives"));
-        host.machine.end_life();
-        self.network.unplug(machine);
-        self.gossip.unplug(machine);
-        life.ended.has_come.store(true, SeqCst);
-        life.ended.told.notify_waiters();
-        life.node.abort();
-        host.disk.crash(survival, &mut host.dice.lock());
+        let Some(process) = host.process.lock().take() else { return };
+        self.log(format_args!("{machine} crashes with survival {survival:?}"));
+        host.machine.end_incarnation();
+        self.network.detach(machine);
+        self.gossip.detach_node(machine);
+        process.crashed.has_crashed.store(true, SeqCst);
+        process.crashed.notify.notify_waiters();
+        process.node.abort();
+        host.disk.crash(survival, &mut host.rng.lock());
     }
 
-    /// Ends every node: the run is over.
-    pub(crate) fn end(&self) {
-        (0..self.shape.machines).for_each(|machine| self.crash(machine, Survival::Everything));
+    /// Stops all nodes at the end of a run.
+    pub(crate) fn shut_down(&self) {
+        (0..self.spec.machines)
+            .for_each(|machine| self.crash(machine, UnsyncedDataSurvival::Everything));
     }
 
-    /// A connection to a machine's node, if it runs.
+    /// Returns a connection to a machine's node, if it is running.
     pub(crate) fn session(&self, machine: usize) -> Option<Session> {
-        let life = self.hosts[machine].life.lock();
-        life.as_ref().map(|life| Session { node: life.node.clone(), ended: life.ended.clone() })
+        let process = self.hosts[machine].process.lock();
+        process
+            .as_ref()
+            .map(|process| Session { node: process.node.clone(), crashed: process.crashed.clone() })
     }
 
-    /// Plants a bug in the network or the disks.
-    pub(crate) fn plant(&self, planted: Option<Planted>) {
-        self.network.plant(planted);
-        let lies = planted == Some(Planted::ForgetfulDisk);
-        self.hosts.iter().for_each(|host| host.disk.set_faults(|faults| faults.syncs_lie = lies));
+    /// Enables a deliberate bug in the simulated network or disks, to test that the checkers detect
+    /// it.
+    pub(crate) fn plant_bug(&self, planted: Option<InfrastructureBug>) {
+        self.network.plant_bug(planted);
+        let skips_syncs = planted == Some(InfrastructureBug::NoOpSync);
+        self.hosts
+            .iter()
+            .for_each(|host| host.disk.set_faults(|faults| faults.syncs_are_no_ops = skips_syncs));
     }
 
-    /// The ids of the nodes that were ever started, by machine.
+    /// Returns the IDs of all nodes that were ever started, by machine.
     pub(crate) fn node_ids(&self) -> BTreeMap<usize, NodeId> {
         let hosts = self.hosts.iter().enumerate();
         hosts.filter_map(|(machine, host)| Some((machine, (*host.node_id.lock())?))).collect()
     }
 
-    /// The end of every value, which is searched for where nodes encrypt.
-    pub(crate) fn mark(&self) -> &'static str {
-        if self.security.lock().encrypts { MARK } else { "" }
+    /// Returns a suffix that tests append to every value. With encryption at rest it is a known
+    /// string, which must not appear in plaintext on any disk. Otherwise it is empty.
+    pub(crate) fn plaintext_marker_suffix(&self) -> &'static str {
+        if self.security.lock().encrypts { PLAINTEXT_MARKER } else { "" }
     }
 
-    /// All running nodes.
-    pub(crate) fn nodes(&self) -> Vec<Arc<Node>> {
-        let sessions = (0..self.shape.machines).filter_map(|machine| self.session(machine));
+    /// Returns all running nodes.
+    pub(crate) fn running_nodes(&self) -> Vec<Arc<Node>> {
+        let sessions = (0..self.spec.machines).filter_map(|machine| self.session(machine));
         sessions.map(|session| session.node).collect()
     }
 
-    /// The machines on which a node runs.
-    pub(crate) fn running(&self) -> Vec<usize> {
-        (0..self.shape.machines).filter(|machine| self.session(*machine).is_some()).collect()
+    /// Returns the machines with a running node.
+    pub(crate) fn running_machines(&self) -> Vec<usize> {
+        (0..self.spec.machines).filter(|machine| self.session(*machine).is_some()).collect()
     }
 
-    /// True when every node that has entered the cluster runs, serves, is connected to every other
-    /// and agrees with it on the members.
+    /// Returns whether every member is running, ready, connected to all others and agrees on the
+    /// member set, with no ring change in progress.
     pub(crate) fn is_settled(&self) -> bool {
-        self.see_off();
-        let stays = |host: &&Host| !host.is_off();
-        let entered = self.hosts.iter().filter(|host| *host.entered.lock()).filter(stays);
-        let nodes = self.nodes();
-        let machines = entered.count();
+        self.stop_departed_nodes();
+        let is_on = |host: &&Host| !host.is_off();
+        let has_joined = self.hosts.iter().filter(|host| *host.has_joined.lock()).filter(is_on);
+        let nodes = self.running_nodes();
+        let machines = has_joined.count();
         nodes.len() == machines
-            && Arc::strong_count(&self.changes) == 1
+            && Arc::strong_count(&self.pending_changes) == 1
             && nodes.iter().all(|node| {
                 let status = node.status();
-                let whole = status.members.iter().all(|member| {
+                let all_connected = status.members.iter().all(|member| {
                     member.agrees && (member.is_self || (member.connected && member.state == "up"))
                 });
-                let settled = status.ring.unsettled == 0;
-                status.serving.ready && settled && status.members.len() == machines && whole
+                let settled = status.ring.moving == 0;
+                status.serving.ready && settled && status.members.len() == machines && all_connected
             })
     }
 
-    /// The hints that nodes keep for others, in words.
-    pub(crate) fn hints(&self) -> Vec<String> {
-        let mut kept = Vec::new();
-        for status in self.nodes().iter().map(|node| node.status()) {
+    /// Describes the undelivered hints on all nodes.
+    pub(crate) fn describe_pending_hints(&self) -> Vec<String> {
+        let mut descriptions = Vec::new();
+        for status in self.running_nodes().iter().map(|node| node.status()) {
             let targets = status.members.iter().filter(|member| member.hint_bytes > 0);
-            kept.extend(targets.map(|target| {
-                let keeper = &status.name;
+            descriptions.extend(targets.map(|target| {
+                let holder = &status.name;
                 let bytes = target.hint_bytes;
-                format!("{keeper} keeps {bytes} bytes for {}, {}", target.name, target.state)
+                format!(
+                    "{holder} has {bytes} bytes of hints for {} ({})",
+                    target.name, target.state
+                )
             }));
         }
-        kept
+        descriptions
     }
 
-    /// Replicas in effect of a key: N of its keyspace, or all nodes while there are fewer.
-    pub(crate) fn in_effect(&self, key: &Key) -> u32 {
-        let second = keyspaces::of_key(key).and_then(|name| keyspaces::factor_of(&name));
-        let default = || self.altered().unwrap_or(self.shape.replication).factor;
-        second
+    /// Returns the number of replicas of `key`: its keyspace's N, capped at the number of machines.
+    pub(crate) fn replica_count(&self, key: &Key) -> u32 {
+        let second_factor = keyspaces::keyspace_of_key(key)
+            .and_then(|name| keyspaces::parse_replication_factor(&name));
+        let default = || self.altered_replication().unwrap_or(self.spec.replication).factor;
+        second_factor
             .unwrap_or_else(default)
-            .min(u32::try_from(self.shape.machines).expect("clusters are small"))
+            .min(u32::try_from(self.spec.machines).expect("clusters are small"))
     }
 
-    /// N, R and W of the default keyspace, once they were changed.
-    pub(crate) fn altered(&self) -> Option<Replication> {
-        *self.altered.lock()
+    /// Returns the replication of the default keyspace, if it was changed.
+    pub(crate) fn altered_replication(&self) -> Option<Replication> {
+        *self.altered_replication.lock()
     }
 
-    /// Notes that they were.
-    pub(crate) fn note_altered(&self, replication: Replication) {
-        *self.altered.lock() = Some(replication);
+    /// Records a change to the replication of the default keyspace.
+    pub(crate) fn set_altered_replication(&self, replication: Replication) {
+        *self.altered_replication.lock() = Some(replication);
     }
 
-    /// The machines of a key's primaries, as the first running node has them.
-    pub(crate) fn primaries(&self, key: &Key) -> Vec<usize> {
-        let Some(node) = self.nodes().first().cloned() else { return Vec::new() };
+    /// Returns the machines of a key's primaries, according to the first running node.
+    pub(crate) fn primary_machines_of(&self, key: &Key) -> Vec<usize> {
+        let Some(node) = self.running_nodes().first().cloned() else { return Vec::new() };
         let owners = node.owners(key).owners;
         let node_ids = self.node_ids();
-        // The preference list is the same for every N: its first N are the primaries.
-        let primaries = &owners[..owners.len().min(self.in_effect(key) as usize)];
+        // `owners` is the key's preference list in the default keyspace. Its order does not depend
+        // on N, so its first N entries are the primaries for the key's own N.
+        let primaries = &owners[..owners.len().min(self.replica_count(key) as usize)];
         let is_primary = |node_id: &NodeId| primaries.iter().any(|owner| owner.node_id == *node_id);
         node_ids.into_iter().filter(|(_, id)| is_primary(id)).map(|(machine, _)| machine).collect()
     }
 
-    /// What every machine offers to the faults.
+    /// Returns a machine, for injecting faults.
     pub(crate) fn machine(&self, machine: usize) -> &Machine {
         &self.hosts[machine].machine
     }
 
-    /// A machine's disk.
+    /// Returns a machine's disk.
     pub(crate) fn disk(&self, machine: usize) -> &SimDisk {
         &self.hosts[machine].disk
     }
 
-    /// What a machine's engine has made durable.
+    /// Returns the durable state of a machine's storage engine.
     pub(crate) fn engine_disk(&self, machine: usize) -> &MemoryDisk {
         &self.hosts[machine].engine_disk
     }
 
-    /// Stops or resumes a machine as a whole.
+    /// Pauses or resumes a whole machine.
     pub(crate) fn set_paused(&self, machine: usize, paused: bool) {
         self.hosts[machine].machine.set_paused(paused);
         self.network.set_paused(machine, paused);
     }
 
-    /// Nodes that did not start, and why.
+    /// Returns the errors of nodes that failed to start.
     pub(crate) fn failed_starts(&self) -> Vec<String> {
         self.failed_starts.lock().clone()
     }
 
-    pub(crate) fn note(&self, line: std::fmt::Arguments<'_>) {
-        self.trace.note(self.agenda.now(), line);
+    pub(crate) fn log(&self, line: std::fmt::Arguments<'_>) {
+        self.trace.record(self.scheduler.now(), line);
     }
 }

@@ -1,86 +1,91 @@
-//! A disk that remembers what was synced and may forget the rest.
+//! A simulated disk that keeps synced data across a crash and may lose the rest.
 //!
-//! Every file has the bytes that reads see and the bytes that a power loss leaves. A write, a
-//! change of length or a change of names reaches the second only by a sync, or by luck: a power
-//! loss keeps any subset of the unsynced pages, and a prefix of the unsynced changes of names.
-//! (Pillai et al., "All File Systems Are Not Created Equal", OSDI 2014.)
+//! Each file has two versions: the bytes that reads see, and the bytes that survive a power loss.
+//! Writes, length changes and directory changes are only guaranteed to survive once synced. A power
+//! loss keeps an arbitrary subset of the unsynced pages and a prefix of the unsynced directory
+//! changes (Pillai et al., "All File Systems Are Not Created Equal", OSDI 2014).
 
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
 use coterie::storage::data_keys;
-use coterie::storage::encryption::{Cipher, Random};
+use coterie::storage::encryption::{Cipher, RandomSource};
 use coterie::storage::files::{FileHandle, Files};
 use parking_lot::Mutex;
 
-use crate::dice::Dice;
+use crate::rng::SimRng;
 
 #[cfg(test)]
 mod tests;
 
-/// What the page cache writes back as a whole.
+/// The unit of page cache writeback.
 const PAGE_BYTES: u64 = 4096;
 
-/// What the device writes as a whole; a torn page ends at one of these.
+/// The unit of atomic device writes. A torn page ends at a sector boundary.
 const SECTOR_BYTES: u64 = 512;
 
-/// What an empty disk reports as free.
+/// The free space reported by a disk that is not full.
 const FREE_BYTES: u64 = 1 << 40;
 
-/// How much of what was not synced outlives the end of a node.
+/// How much unsynced data survives a crash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Survival {
-    /// The process died, the machine did not: everything written is there.
+pub(crate) enum UnsyncedDataSurvival {
+    /// Process crash: everything written survives.
     Everything,
-    /// The power went: each unsynced page stays with this chance, in a thousandth.
+    /// Power loss: each unsynced page survives with this probability, in thousandths.
     Pages(u64),
 }
 
-/// The disk of one machine; it outlives its nodes.
+/// The disk of one machine. It persists across node restarts.
 #[derive(Default)]
 pub(crate) struct SimDisk {
-    contents: Mutex<Contents>,
+    contents: Mutex<DiskContents>,
 }
 
+/// The files and directory entries of a simulated disk, including changes that are not synced yet.
 #[derive(Clone, Default)]
-struct Contents {
-    /// Handles of an earlier life fail.
-    life: u64,
+struct DiskContents {
+    /// The number of crashes so far. A file handle remembers the value at which it was opened, and
+    /// fails once the value has changed.
+    generation: u64,
     next_file: u64,
-    files: BTreeMap<u64, File>,
+    files: BTreeMap<u64, SimFile>,
     names: BTreeMap<String, u64>,
     synced_names: BTreeMap<String, u64>,
-    unsynced_names: Vec<NameChange>,
+    unsynced_names: Vec<DirectoryChange>,
     faults: DiskFaults,
 }
 
-/// What is wrong with a disk.
+/// The faults injected into a disk.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct DiskFaults {
-    /// No room: writes that extend a file fail with `ENOSPC`.
+    /// Writes that extend a file fail with `ENOSPC`.
     pub(crate) full: bool,
-    /// The next sync fails with `EIO` and loses what it should have kept.
+    /// The next sync fails with `EIO` and loses the unsynced data.
     pub(crate) next_sync_fails: bool,
-    /// Syncs of data report success and do nothing: a planted bug.
-    pub(crate) syncs_lie: bool,
+    /// Planted bug: data syncs report success but make nothing durable.
+    pub(crate) syncs_are_no_ops: bool,
 }
 
+/// A simulated file: its current bytes, its durable bytes, and the unsynced changes between them.
 #[derive(Clone, Default)]
-struct File {
+struct SimFile {
     bytes: Vec<u8>,
     synced: Vec<u8>,
-    unsynced: Vec<ByteChange>,
+    unsynced: Vec<FileContentChange>,
 }
 
+/// A write or resize of a file, which a crash may undo until the file is synced.
 #[derive(Clone)]
-enum ByteChange {
+enum FileContentChange {
     Write { offset: u64, bytes: Vec<u8> },
     SetLen { bytes: u64 },
 }
 
+/// A change to a directory entry, which a crash may undo until the directory is synced.
 #[derive(Clone)]
-enum NameChange {
+enum DirectoryChange {
     Create { name: String, file: u64 },
     Remove { name: String },
     Rename { from: String, to: String },
@@ -91,87 +96,104 @@ impl SimDisk {
         Arc::default()
     }
 
-    /// The directory as one life of a node sees it.
+    /// Mounts the disk for a node that is starting. The mount is valid until the next crash.
     pub(crate) fn mount(self: &Arc<Self>) -> Arc<dyn Files> {
-        Arc::new(Mount { disk: self.clone(), life: self.contents.lock().life, cipher: None })
+        Arc::new(MountedDisk {
+            disk: self.clone(),
+            generation: self.contents.lock().generation,
+            cipher: None,
+        })
     }
 
-    /// The directory where what clients write is encrypted, by keys and nonces from these dice.
-    pub(crate) fn mount_encrypted(self: &Arc<Self>, dice: Dice) -> Arc<dyn Files> {
-        let key_file = tempfile::NamedTempFile::new().expect("a file can be made");
-        std::fs::write(&key_file, "7".repeat(64)).expect("a file can be written");
-        let dice = Mutex::new(dice);
-        let life = self.contents.lock().life;
-        let random: Random = Arc::new(move || dice.lock().next());
-        let cipher = data_keys::open(&*self.mount(), Some(key_file.path()), &random);
-        Arc::new(Mount { disk: self.clone(), life, cipher: cipher.expect("the key fits") })
+    /// Mounts the disk with encryption at rest, using `rng` for keys and nonces.
+    pub(crate) fn mount_encrypted(self: &Arc<Self>, rng: SimRng) -> Arc<dyn Files> {
+        let key_file = tempfile::NamedTempFile::new().expect("create key file");
+        std::fs::write(&key_file, "7".repeat(64)).expect("write key file");
+        let rng = Mutex::new(rng);
+        let generation = self.contents.lock().generation;
+        let random: RandomSource = Arc::new(move || rng.lock().next());
+        let cipher = data_keys::load_cipher(&*self.mount(), Some(key_file.path()), &random);
+        Arc::new(MountedDisk {
+            disk: self.clone(),
+            generation,
+            cipher: cipher.expect("key should match the data directory"),
+        })
     }
 
-    /// Whether a text can be read in a file.
-    pub(crate) fn shows(&self, text: &str) -> bool {
+    /// Returns whether any file contains `text`.
+    pub(crate) fn contains_text(&self, text: &str) -> bool {
         let contents = self.contents.lock();
         let mut files = contents.names.values().map(|file| &contents.files[file].bytes);
-        files.any(|bytes| bytes.windows(text.len()).any(|it| it == text.as_bytes()))
+        files.any(|bytes| bytes.windows(text.len()).any(|window| window == text.as_bytes()))
     }
 
-    /// Ends the life of the node above: what was not synced stays or goes as `survival` says.
-    pub(crate) fn crash(&self, survival: Survival, dice: &mut Dice) {
+    /// Simulates a crash. Invalidates open handles and drops unsynced data according to `survival`.
+    pub(crate) fn crash(&self, survival: UnsyncedDataSurvival, rng: &mut SimRng) {
         let mut contents = self.contents.lock();
-        contents.life += 1;
-        contents.settle_names(survival, dice);
-        let kept: Vec<u64> = contents.names.values().copied().collect();
-        contents.files.retain(|file, _| kept.contains(file));
-        contents.files.values_mut().for_each(|file| file.crash(survival, dice));
+        contents.generation += 1;
+        contents.apply_crash_to_directory_entries(survival, rng);
+        let linked_files: Vec<u64> = contents.names.values().copied().collect();
+        contents.files.retain(|file, _| linked_files.contains(file));
+        contents.files.values_mut().for_each(|file| file.crash(survival, rng));
     }
 
-    /// Makes this disk as another one is; no node may be above it.
+    /// Replaces the contents with a copy of `other`. No node may be using this disk.
     pub(crate) fn copy_from(&self, other: &SimDisk) {
         let copied = other.contents.lock().clone();
         let mut contents = self.contents.lock();
-        let life = contents.life + 1;
-        *contents = Contents { life, ..copied };
+        let generation = contents.generation + 1;
+        *contents = DiskContents { generation, ..copied };
     }
 
-    /// Changes what is wrong with the disk.
+    /// Changes the injected faults.
     pub(crate) fn set_faults(&self, change: impl FnOnce(&mut DiskFaults)) {
         change(&mut self.contents.lock().faults);
     }
 }
 
-impl Contents {
-    fn settle_names(&mut self, survival: Survival, dice: &mut Dice) {
+impl DiskContents {
+    /// Simulates the effect of a crash on directory entries. Of the unsynced creations, removals
+    /// and renames, the first few survive and the rest are lost.
+    fn apply_crash_to_directory_entries(
+        &mut self,
+        survival: UnsyncedDataSurvival,
+        rng: &mut SimRng,
+    ) {
         let changes = std::mem::take(&mut self.unsynced_names);
-        let kept = match survival {
-            Survival::Everything => changes.len(),
-            Survival::Pages(0) => 0,
-            Survival::Pages(_) => dice.index(changes.len() + 1),
+        let surviving_changes = match survival {
+            UnsyncedDataSurvival::Everything => changes.len(),
+            UnsyncedDataSurvival::Pages(0) => 0,
+            UnsyncedDataSurvival::Pages(_) => rng.random_index(changes.len() + 1),
         };
-        changes.iter().take(kept).for_each(|change| change.apply(&mut self.synced_names));
+        changes
+            .iter()
+            .take(surviving_changes)
+            .for_each(|change| change.apply(&mut self.synced_names));
         self.names = self.synced_names.clone();
     }
 
-    fn change_names(&mut self, change: NameChange) {
+    fn apply_directory_change(&mut self, change: DirectoryChange) {
         change.apply(&mut self.names);
         self.unsynced_names.push(change);
     }
 
-    fn file_named(&self, name: &str) -> io::Result<u64> {
+    fn file_id_by_name(&self, name: &str) -> io::Result<u64> {
         self.names.get(name).copied().ok_or_else(|| {
             io::Error::new(io::ErrorKind::NotFound, format!("no file {name} on this disk"))
         })
     }
 }
 
-impl NameChange {
+impl DirectoryChange {
     fn apply(&self, names: &mut BTreeMap<String, u64>) {
         match self {
-            NameChange::Create { name, file } => {
+            DirectoryChange::Create { name, file } => {
                 names.insert(name.clone(), *file);
             }
-            NameChange::Remove { name } => {
+            DirectoryChange::Remove { name } => {
                 names.remove(name);
             }
-            NameChange::Rename { from, to } => {
+            DirectoryChange::Rename { from, to } => {
                 if let Some(file) = names.remove(from) {
                     names.insert(to.clone(), file);
                 }
@@ -179,21 +201,23 @@ impl NameChange {
         }
     }
 
-    fn touches(&self, folder: &str) -> bool {
+    fn affects_directory(&self, dir: &str) -> bool {
         match self {
-            NameChange::Create { name, .. } | NameChange::Remove { name } => within(name, folder),
-            NameChange::Rename { from, to } => within(from, folder) || within(to, folder),
+            DirectoryChange::Create { name, .. } | DirectoryChange::Remove { name } => {
+                is_in_dir(name, dir)
+            }
+            DirectoryChange::Rename { from, to } => is_in_dir(from, dir) || is_in_dir(to, dir),
         }
     }
 }
 
-/// A folder's own files; the top of the directory is the folder with the empty name.
-fn within(name: &str, folder: &str) -> bool {
-    name.rsplit_once('/').map_or("", |(parent, _)| parent) == folder
+/// Returns whether `name` is directly in `dir`. The root directory has the empty name.
+fn is_in_dir(name: &str, dir: &str) -> bool {
+    name.rsplit_once('/').map_or("", |(parent, _)| parent) == dir
 }
 
-impl File {
-    fn change(&mut self, change: ByteChange) {
+impl SimFile {
+    fn apply_unsynced_change(&mut self, change: FileContentChange) {
         change.apply(&mut self.bytes);
         self.unsynced.push(change);
     }
@@ -203,12 +227,12 @@ impl File {
         changes.iter().for_each(|change| change.apply(&mut self.synced));
     }
 
-    fn crash(&mut self, survival: Survival, dice: &mut Dice) {
+    fn crash(&mut self, survival: UnsyncedDataSurvival, rng: &mut SimRng) {
         match survival {
-            Survival::Everything => self.sync(),
-            Survival::Pages(per_mille) => {
+            UnsyncedDataSurvival::Everything => self.sync(),
+            UnsyncedDataSurvival::Pages(per_mille) => {
                 for change in std::mem::take(&mut self.unsynced) {
-                    change.apply_by_luck(&mut self.synced, per_mille, dice);
+                    change.apply_partially(&mut self.synced, per_mille, rng);
                 }
             }
         }
@@ -216,62 +240,64 @@ impl File {
     }
 }
 
-impl ByteChange {
+impl FileContentChange {
     fn apply(&self, to: &mut Vec<u8>) {
         match self {
-            ByteChange::SetLen { bytes } => to.resize(position(*bytes), 0),
-            ByteChange::Write { offset, bytes } => put(to, *offset, bytes),
+            FileContentChange::SetLen { bytes } => to.resize(to_index(*bytes), 0),
+            FileContentChange::Write { offset, bytes } => write_at(to, *offset, bytes),
         }
     }
 
-    fn apply_by_luck(&self, to: &mut Vec<u8>, per_mille: u64, dice: &mut Dice) {
+    fn apply_partially(&self, to: &mut Vec<u8>, per_mille: u64, rng: &mut SimRng) {
         match self {
-            ByteChange::SetLen { .. } => {
-                if dice.chance(per_mille) {
+            FileContentChange::SetLen { .. } => {
+                if rng.chance(per_mille) {
                     self.apply(to);
                 }
             }
-            ByteChange::Write { offset, bytes } => {
-                for (page_offset, page) in pages(*offset, bytes) {
-                    let kept = kept_of_page(page, per_mille, dice);
-                    put(to, page_offset, &page[..kept]);
+            FileContentChange::Write { offset, bytes } => {
+                for (page_offset, page) in split_write_into_pages(*offset, bytes) {
+                    let surviving_len = surviving_byte_count(page, per_mille, rng);
+                    write_at(to, page_offset, &page[..surviving_len]);
                 }
             }
         }
     }
 }
 
-/// How many bytes of an unsynced page stay: all, none, or the sectors before a tear.
-fn kept_of_page(page: &[u8], per_mille: u64, dice: &mut Dice) -> usize {
+/// Returns how many leading bytes of an unsynced page survive a power loss. With a probability of
+/// `per_mille` thousandths the page is written, either completely or torn at a sector boundary.
+/// Otherwise nothing survives.
+fn surviving_byte_count(page: &[u8], per_mille: u64, rng: &mut SimRng) -> usize {
     const TORN_PER_MILLE: u64 = 100;
-    if !dice.chance(per_mille) {
+    if !rng.chance(per_mille) {
         return 0;
     }
-    if !dice.chance(TORN_PER_MILLE) {
+    if !rng.chance(TORN_PER_MILLE) {
         return page.len();
     }
-    let sectors = dice.between(0, PAGE_BYTES / SECTOR_BYTES);
-    page.len().min(position(sectors * SECTOR_BYTES))
+    let sectors = rng.between(0, PAGE_BYTES / SECTOR_BYTES);
+    page.len().min(to_index(sectors * SECTOR_BYTES))
 }
 
-/// A write cut at the borders of pages.
-fn pages(offset: u64, bytes: &[u8]) -> Vec<(u64, &[u8])> {
+/// Splits a write at page boundaries.
+fn split_write_into_pages(offset: u64, bytes: &[u8]) -> Vec<(u64, &[u8])> {
     let mut at = offset;
     let mut rest = bytes;
-    let mut cut = Vec::new();
+    let mut pages = Vec::new();
     while !rest.is_empty() {
-        let room = position(PAGE_BYTES - at % PAGE_BYTES);
-        let (page, after) = rest.split_at(room.min(rest.len()));
-        cut.push((at, page));
+        let page_remaining = to_index(PAGE_BYTES - at % PAGE_BYTES);
+        let (page, after) = rest.split_at(page_remaining.min(rest.len()));
+        pages.push((at, page));
         at += page.len() as u64;
         rest = after;
     }
-    cut
+    pages
 }
 
-fn put(to: &mut Vec<u8>, offset: u64, bytes: &[u8]) {
-    let from = position(offset);
-    let until = position(offset) + bytes.len();
+fn write_at(to: &mut Vec<u8>, offset: u64, bytes: &[u8]) {
+    let from = to_index(offset);
+    let until = to_index(offset) + bytes.len();
     if bytes.is_empty() {
         return;
     }
@@ -281,81 +307,87 @@ fn put(to: &mut Vec<u8>, offset: u64, bytes: &[u8]) {
     to[from..until].copy_from_slice(bytes);
 }
 
-fn position(bytes: u64) -> usize {
+fn to_index(bytes: u64) -> usize {
     usize::try_from(bytes).expect("simulated files fit in memory")
 }
 
-/// The disk under one life of a node.
+/// A simulated disk as seen by a node, from the node's start until its next crash.
 #[derive(Clone)]
-struct Mount {
+struct MountedDisk {
     disk: Arc<SimDisk>,
-    life: u64,
+    generation: u64,
     cipher: Option<Arc<Cipher>>,
 }
 
-impl Mount {
-    fn with<T>(&self, act: impl FnOnce(&mut Contents) -> io::Result<T>) -> io::Result<T> {
+impl MountedDisk {
+    fn with_contents<T>(
+        &self,
+        f: impl FnOnce(&mut DiskContents) -> io::Result<T>,
+    ) -> io::Result<T> {
         let mut contents = self.disk.contents.lock();
-        if contents.life != self.life {
-            return Err(io::Error::other("this life of the machine has ended"));
+        if contents.generation != self.generation {
+            return Err(io::Error::other("file handle is from before a crash"));
         }
-        act(&mut contents)
+        f(&mut contents)
     }
 
-    fn handle(&self, file: u64) -> Box<dyn FileHandle> {
-        Box::new(Handle { mount: self.clone(), file })
+    fn new_file_handle(&self, file: u64) -> Box<dyn FileHandle> {
+        Box::new(SimFileHandle { mount: self.clone(), file })
     }
 }
 
-impl Files for Mount {
-    fn list(&self, folder: &str) -> io::Result<Vec<String>> {
-        self.with(|contents| {
-            let inside = contents.names.keys().filter(|name| within(name, folder));
+impl Files for MountedDisk {
+    fn list(&self, dir: &str) -> io::Result<Vec<String>> {
+        self.with_contents(|contents| {
+            let inside = contents.names.keys().filter(|name| is_in_dir(name, dir));
             Ok(inside.map(|name| name.rsplit('/').next().unwrap_or(name).to_owned()).collect())
         })
     }
 
     fn open(&self, name: &str) -> io::Result<Box<dyn FileHandle>> {
-        self.with(|contents| contents.file_named(name)).map(|file| self.handle(file))
+        self.with_contents(|contents| contents.file_id_by_name(name))
+            .map(|file| self.new_file_handle(file))
     }
 
     fn create(&self, name: &str) -> io::Result<Box<dyn FileHandle>> {
-        let file = self.with(|contents| {
-            refuse_when_full(contents)?;
+        let file = self.with_contents(|contents| {
+            check_not_full(contents)?;
             if contents.names.contains_key(name) {
                 return Err(io::Error::new(io::ErrorKind::AlreadyExists, name.to_owned()));
             }
             contents.next_file += 1;
             let file = contents.next_file;
-            contents.files.insert(file, File::default());
-            contents.change_names(NameChange::Create { name: name.to_owned(), file });
+            contents.files.insert(file, SimFile::default());
+            contents
+                .apply_directory_change(DirectoryChange::Create { name: name.to_owned(), file });
             Ok(file)
         })?;
-        Ok(self.handle(file))
+        Ok(self.new_file_handle(file))
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        self.with(|contents| {
-            contents.file_named(name)?;
-            contents.change_names(NameChange::Remove { name: name.to_owned() });
+        self.with_contents(|contents| {
+            contents.file_id_by_name(name)?;
+            contents.apply_directory_change(DirectoryChange::Remove { name: name.to_owned() });
             Ok(())
         })
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        self.with(|contents| {
-            contents.file_named(from)?;
-            let change = NameChange::Rename { from: from.to_owned(), to: to.to_owned() };
-            contents.change_names(change);
+        self.with_contents(|contents| {
+            contents.file_id_by_name(from)?;
+            let change = DirectoryChange::Rename { from: from.to_owned(), to: to.to_owned() };
+            contents.apply_directory_change(change);
             Ok(())
         })
     }
 
-    fn sync_folder(&self, folder: &str) -> io::Result<()> {
-        self.with(|contents| {
+    fn sync_dir(&self, dir: &str) -> io::Result<()> {
+        self.with_contents(|contents| {
             let changes = std::mem::take(&mut contents.unsynced_names);
-            let (synced, unsynced) = changes.into_iter().partition(|change| change.touches(folder));
-            let _: &Vec<NameChange> = &synced;
+            let (synced, unsynced) =
+                changes.into_iter().partition(|change| change.affects_directory(dir));
+            let _: &Vec<DirectoryChange> = &synced;
             synced.iter().for_each(|change| change.apply(&mut contents.synced_names));
             contents.unsynced_names = unsynced;
             Ok(())
@@ -363,7 +395,7 @@ impl Files for Mount {
     }
 
     fn free_bytes(&self) -> io::Result<u64> {
-        self.with(|contents| Ok(if contents.faults.full { 0 } else { FREE_BYTES }))
+        self.with_contents(|contents| Ok(if contents.faults.full { 0 } else { FREE_BYTES }))
     }
 
     fn cipher(&self) -> Option<&Arc<Cipher>> {
@@ -371,36 +403,36 @@ impl Files for Mount {
     }
 }
 
-fn refuse_when_full(contents: &Contents) -> io::Result<()> {
+fn check_not_full(contents: &DiskContents) -> io::Result<()> {
     if contents.faults.full {
         return Err(io::Error::new(io::ErrorKind::StorageFull, "simulated disk is full"));
     }
     Ok(())
 }
 
-/// An open file of one life of a node.
-struct Handle {
-    mount: Mount,
+/// An open file, valid until the next crash.
+struct SimFileHandle {
+    mount: MountedDisk,
     file: u64,
 }
 
-impl Handle {
-    fn with<T>(
+impl SimFileHandle {
+    fn with_file<T>(
         &self,
-        act: impl FnOnce(&mut File, &mut DiskFaults) -> io::Result<T>,
+        f: impl FnOnce(&mut SimFile, &mut DiskFaults) -> io::Result<T>,
     ) -> io::Result<T> {
-        self.mount.with(|contents| {
-            // A file that was removed stays readable and writable through its handle.
+        self.mount.with_contents(|contents| {
+            // A removed file stays readable and writable through an open handle.
             let file = contents.files.entry(self.file).or_default();
-            act(file, &mut contents.faults)
+            f(file, &mut contents.faults)
         })
     }
 }
 
-impl FileHandle for Handle {
+impl FileHandle for SimFileHandle {
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<usize> {
-        self.with(|file, _| {
-            let from = position(offset).min(file.bytes.len());
+        self.with_file(|file, _| {
+            let from = to_index(offset).min(file.bytes.len());
             let len = buffer.len().min(file.bytes.len() - from);
             buffer[..len].copy_from_slice(&file.bytes[from..from + len]);
             Ok(len)
@@ -408,24 +440,25 @@ impl FileHandle for Handle {
     }
 
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        self.with(|file, faults| {
-            let extends = position(offset) + bytes.len() > file.bytes.len();
+        self.with_file(|file, faults| {
+            let extends = to_index(offset) + bytes.len() > file.bytes.len();
             if faults.full && extends {
                 return Err(io::Error::new(io::ErrorKind::StorageFull, "simulated disk is full"));
             }
-            file.change(ByteChange::Write { offset, bytes: bytes.to_vec() });
+            file.apply_unsynced_change(FileContentChange::Write { offset, bytes: bytes.to_vec() });
             Ok(())
         })
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        self.with(|file, faults| {
+        self.with_file(|file, faults| {
             if std::mem::take(&mut faults.next_sync_fails) {
-                // As Linux does: the pages count as clean, and what they held is never written.
+                // As on Linux, a failed sync marks the dirty pages as clean, so their contents
+                // never reach the disk even if a later sync succeeds.
                 file.unsynced.clear();
                 return Err(io::Error::other("simulated EIO"));
             }
-            if !faults.syncs_lie {
+            if !faults.syncs_are_no_ops {
                 file.sync();
             }
             Ok(())
@@ -433,15 +466,15 @@ impl FileHandle for Handle {
     }
 
     fn size_bytes(&self) -> io::Result<u64> {
-        self.with(|file, _| Ok(file.bytes.len() as u64))
+        self.with_file(|file, _| Ok(file.bytes.len() as u64))
     }
 
     fn set_len(&self, bytes: u64) -> io::Result<()> {
-        self.with(|file, faults| {
-            if faults.full && position(bytes) > file.bytes.len() {
+        self.with_file(|file, faults| {
+            if faults.full && to_index(bytes) > file.bytes.len() {
                 return Err(io::Error::new(io::ErrorKind::StorageFull, "simulated disk is full"));
             }
-            file.change(ByteChange::SetLen { bytes });
+            file.apply_unsynced_change(FileContentChange::SetLen { bytes });
             Ok(())
         })
     }

@@ -1,7 +1,7 @@
-//! What goes wrong in a run, drawn from its seed before it begins.
+//! Fault injection. The faults of a run are planned from its seed before it starts.
 //!
-//! Each run enables a random part of the kinds of faults (Groce et al., "Swarm Testing", 2012):
-//! runs in which everything happens at once hide what a single kind would show.
+//! Each run enables a random subset of the fault kinds (Groce et al., "Swarm Testing", 2012),
+//! because runs with every kind enabled hide bugs that a single kind would expose.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -12,147 +12,164 @@ use coterie::node::service::ring_admin::RingChange;
 use coterie::types::Moment;
 
 use crate::cluster::Cluster;
-use crate::dice::Dice;
-use crate::disk::Survival;
+use crate::disk::UnsyncedDataSurvival;
 use crate::keyspaces;
-use crate::network::Weather;
+use crate::network::NetworkConditions;
+use crate::rng::SimRng;
 use crate::strong;
 
-/// One fault, with what ends it.
+/// A fault or membership change that is injected for a period of time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Fault {
-    /// The weather turns.
-    Storm(Weather),
-    /// Some machines cannot talk to the others.
+    /// The network loses, duplicates, delays or reorders messages.
+    UnreliableNetwork(NetworkConditions),
+    /// The machines in `side` are partitioned from the others.
     Partition { side: BTreeSet<usize> },
-    /// One direction between two machines is dead.
+    /// Messages are dropped in one direction between two machines.
     OneWay { from: usize, to: usize },
-    /// Nodes die and are started again at the fault's end, with clocks that are then behind.
-    Crash { machines: BTreeSet<usize>, survival: Survival, behind_ms: i64, loses_engine: bool },
-    /// A machine stands still.
+    /// Nodes crash, and restart when the fault ends with their clocks set back by `behind_ms`.
+    Crash {
+        machines: BTreeSet<usize>,
+        survival: UnsyncedDataSurvival,
+        behind_ms: i64,
+        loses_engine: bool,
+    },
+    /// A machine is paused.
     Pause { machine: usize },
-    /// A machine's wall clock is off: at once, or further and further.
+    /// A machine's wall clock jumps or drifts by `skew_ms`.
     Skew { machine: usize, skew_ms: i64, drifts: bool },
-    /// A machine's disk takes its time.
-    SlowDisk { machine: usize, job_ms_max: u64 },
-    /// A machine's next sync fails; its node is started anew at the fault's end.
+    /// A machine's disk is slow.
+    SlowDisk { machine: usize, max_job_ms: u64 },
+    /// A machine's next sync fails. Its node is restarted when the fault ends.
     FailedSync { machine: usize },
     /// A machine's disk is full.
     FullDisk { machine: usize },
-    /// A node hands over some of the groups that it leads.
-    HandOver { machine: usize, seed: u64 },
-    /// Replicas of some groups are moved to other nodes.
-    Place { machine: usize, seed: u64 },
+    /// A node transfers the leadership of some of its Raft groups.
+    TransferLeadership { machine: usize, seed: u64 },
+    /// Replicas of some Raft groups are moved to other nodes.
+    MoveReplicas { machine: usize, seed: u64 },
     /// A machine's node joins the cluster.
     Join { machine: usize },
-    /// A machine's node is told to leave, by another one.
+    /// A machine's node is asked to leave, through another node.
     Leave { machine: usize },
-    /// A machine's node joins, and is put into the place of another one's.
+    /// A new node joins and replaces an existing one.
     Replace { old: usize, new: usize },
-    /// The default keyspace gets another N, with R and W of which any two meet.
+    /// The default keyspace gets a new replication factor N, with read and write quorums that
+    /// overlap (R + W > N).
     Alter { replication: Replication },
-    /// A machine burns down with its disk, and its node is removed from the cluster.
-    Burn { machine: usize },
-    /// A machine's node hears nothing of Raft groups, and so no news of the ring.
-    Deaf { machine: usize },
+    /// A machine is destroyed with its disk, and its node is removed from the cluster.
+    Destroy { machine: usize },
+    /// A machine's node receives no Raft messages, and therefore no ring updates.
+    DropRaftMessages { machine: usize },
 }
 
-/// How many kinds of faults there are that concern every keyspace.
-pub(crate) const KINDS: u64 = 9;
+/// The number of fault kinds that are used in every run. It excludes the kinds that affect only
+/// Raft groups.
+pub(crate) const FAULT_KINDS: u64 = 9;
 
-/// How many there are with those that concern groups.
-pub(crate) const KINDS_WITH_GROUPS: u64 = 11;
+/// The number of fault kinds, including those that only affect Raft groups.
+pub(crate) const FAULT_KINDS_WITH_RAFT: u64 = 11;
 
-/// A fault and when it begins and ends.
+/// A fault with its start and end time.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Planned {
-    pub(crate) begins: Moment,
+pub(crate) struct PlannedFault {
+    pub(crate) starts: Moment,
     pub(crate) ends: Moment,
     pub(crate) fault: Fault,
 }
 
-/// The faults of a run, in the order of their beginnings.
-pub(crate) fn plan(dice: &mut Dice, machines: usize, phase: Duration, kinds: u64) -> Vec<Planned> {
-    let enabled: Vec<u64> = (0..kinds).filter(|_| dice.chance(450)).collect();
-    let mut planned: Vec<Planned> = Vec::new();
+/// Plans the faults of a run, sorted by start time.
+pub(crate) fn plan_faults(
+    rng: &mut SimRng,
+    machines: usize,
+    phase: Duration,
+    kinds: u64,
+) -> Vec<PlannedFault> {
+    let enabled: Vec<u64> = (0..kinds).filter(|_| rng.chance(450)).collect();
+    let mut planned: Vec<PlannedFault> = Vec::new();
     if enabled.is_empty() {
         return planned;
     }
-    let count = dice.between(2, 14);
+    let count = rng.between(2, 14);
     let phase_ms = u64::try_from(phase.as_millis()).expect("phases are short");
     for _ in 0..count {
-        let kind = dice.pick(&enabled);
-        let fault = draw(dice, kind, machines);
-        let begins_ms = dice.between(0, phase_ms);
-        let lasts_ms = dice.between(50, 8000);
-        let begins = Moment(begins_ms * 1000);
-        let candidate = Planned { begins, ends: begins + Duration::from_millis(lasts_ms), fault };
-        if !planned.iter().any(|other| collide(other, &candidate)) {
+        let kind = rng.pick(&enabled);
+        let fault = random_fault(rng, kind, machines);
+        let start_ms = rng.between(0, phase_ms);
+        let duration_ms = rng.between(50, 8000);
+        let starts = Moment(start_ms * 1000);
+        let candidate =
+            PlannedFault { starts, ends: starts + Duration::from_millis(duration_ms), fault };
+        if !planned.iter().any(|other| faults_conflict(other, &candidate)) {
             planned.push(candidate);
         }
     }
-    planned.sort_by_key(|planned| planned.begins);
+    planned.sort_by_key(|planned| planned.starts);
     planned
 }
 
-fn draw(dice: &mut Dice, kind: u64, machines: usize) -> Fault {
-    let machine = dice.index(machines);
-    let other = (machine + 1 + dice.index(machines.max(2) - 1)) % machines;
+fn random_fault(rng: &mut SimRng, kind: u64, machines: usize) -> Fault {
+    let machine = rng.random_index(machines);
+    let other = (machine + 1 + rng.random_index(machines.max(2) - 1)) % machines;
     match kind {
-        0 => Fault::Storm(storm(dice)),
-        1 => Fault::Partition { side: some_machines(dice, machines) },
+        0 => Fault::UnreliableNetwork(random_network_conditions(rng)),
+        1 => Fault::Partition { side: random_machine_subset(rng, machines) },
         2 => Fault::OneWay { from: machine, to: other },
-        3 => crash(dice, machines),
+        3 => random_crash(rng, machines),
         4 => Fault::Pause { machine },
-        5 => skew(dice, machine),
-        6 => Fault::SlowDisk { machine, job_ms_max: dice.pick(&[50, 300, 2000]) },
+        5 => random_clock_skew(rng, machine),
+        6 => Fault::SlowDisk { machine, max_job_ms: rng.pick(&[50, 300, 2000]) },
         7 => Fault::FailedSync { machine },
         8 => Fault::FullDisk { machine },
-        9 => Fault::HandOver { machine, seed: dice.next() },
-        _ => Fault::Place { machine, seed: dice.next() },
+        9 => Fault::TransferLeadership { machine, seed: rng.next() },
+        _ => Fault::MoveReplicas { machine, seed: rng.next() },
     }
 }
 
-fn storm(dice: &mut Dice) -> Weather {
-    Weather {
-        loss_per_mille: dice.pick(&[0, 10, 100, 300]),
-        repeat_per_mille: dice.pick(&[0, 0, 50, 300]),
-        congestion_per_mille: dice.pick(&[0, 0, 0, 50]),
-        delay_ms_max: dice.pick(&[3, 20, 200, 1500]),
-        reorders: dice.chance(500),
+fn random_network_conditions(rng: &mut SimRng) -> NetworkConditions {
+    NetworkConditions {
+        loss_per_mille: rng.pick(&[0, 10, 100, 300]),
+        duplicate_per_mille: rng.pick(&[0, 0, 50, 300]),
+        congestion_per_mille: rng.pick(&[0, 0, 0, 50]),
+        max_delay_ms: rng.pick(&[3, 20, 200, 1500]),
+        reorders: rng.chance(500),
     }
 }
 
-fn crash(dice: &mut Dice, machines: usize) -> Fault {
-    let all = dice.chance(200);
+fn random_crash(rng: &mut SimRng, machines: usize) -> Fault {
+    let all = rng.chance(200);
     let machines =
-        if all { (0..machines).collect() } else { BTreeSet::from([dice.index(machines)]) };
-    let survival = if dice.chance(300) {
-        Survival::Everything
+        if all { (0..machines).collect() } else { BTreeSet::from([rng.random_index(machines)]) };
+    let survival = if rng.chance(300) {
+        UnsyncedDataSurvival::Everything
     } else {
-        Survival::Pages(dice.pick(&[0, 0, 300, 700, 950]))
+        UnsyncedDataSurvival::Pages(rng.pick(&[0, 0, 300, 700, 950]))
     };
-    let behind_ms = dice.pick(&[0, 0, 0, 10_000]);
+    let behind_ms = rng.pick(&[0, 0, 0, 10_000]);
     Fault::Crash { machines, survival, behind_ms, loses_engine: false }
 }
 
-fn some_machines(dice: &mut Dice, machines: usize) -> BTreeSet<usize> {
-    let drawn: BTreeSet<usize> = (0..machines).filter(|_| dice.chance(500)).collect();
-    if drawn.is_empty() { BTreeSet::from([dice.index(machines)]) } else { drawn }
+fn random_machine_subset(rng: &mut SimRng, machines: usize) -> BTreeSet<usize> {
+    let drawn: BTreeSet<usize> = (0..machines).filter(|_| rng.chance(500)).collect();
+    if drawn.is_empty() { BTreeSet::from([rng.random_index(machines)]) } else { drawn }
 }
 
-/// Mostly within what nodes learn from (500 ms), at times beyond, and at times far beyond.
-fn skew(dice: &mut Dice, machine: usize) -> Fault {
-    let size_ms = dice.pick(&[20, 150, 400, 400, 3000]);
-    // Drawn apart, so that other runs are as they were before clocks went so far.
-    let mut far = dice.fork("far clock");
+/// Generates a clock skew. It is usually within the 500 ms that nodes tolerate, sometimes larger,
+/// and sometimes much larger.
+fn random_clock_skew(rng: &mut SimRng, machine: usize) -> Fault {
+    let size_ms = rng.pick(&[20, 150, 400, 400, 3000]);
+    // Draw the large clock skews from a forked random generator. Drawing them from the main
+    // generator would shift its sequence, and previously recorded seeds would no longer reproduce
+    // their runs.
+    let mut far = rng.fork("far clock");
     let size_ms = if far.chance(400) { far.pick(&[700, 30_000, 3_600_000]) } else { size_ms };
     let drifts = far.chance(300);
-    Fault::Skew { machine, skew_ms: if dice.chance(500) { size_ms } else { -size_ms }, drifts }
+    Fault::Skew { machine, skew_ms: if rng.chance(500) { size_ms } else { -size_ms }, drifts }
 }
 
-/// Has the first machine that crashes alone lose its engine, if one does.
-pub(crate) fn lose_an_engine(plan: &mut [Planned]) -> bool {
+/// Changes the first planned crash of a single machine so that the machine also loses its storage
+/// engine's data. Returns false if the plan has no such crash.
+pub(crate) fn add_engine_loss_to_first_crash(plan: &mut [PlannedFault]) -> bool {
     let crashes = plan.iter_mut().filter_map(|planned| match &mut planned.fault {
         Fault::Crash { machines, loses_engine, .. } if machines.len() == 1 => Some(loses_engine),
         _ => None,
@@ -161,48 +178,53 @@ pub(crate) fn lose_an_engine(plan: &mut [Planned]) -> bool {
     first.count() > 0
 }
 
-/// Prepares machines for what they are to do in a run.
-pub(crate) fn prepare(cluster: &Cluster, plan: &[Planned]) {
+/// Configures the machines for the planned faults.
+pub(crate) fn prepare_machines(cluster: &Cluster, plan: &[PlannedFault]) {
     for planned in plan {
         if let Fault::Replace { new, .. } = planned.fault {
-            cluster.let_wait(new);
+            cluster.set_manual_join(new);
         }
     }
 }
 
 impl Fault {
-    /// Whether messages arrive more than once while it lasts.
-    pub(crate) fn repeats_messages(&self) -> bool {
-        matches!(self, Fault::Storm(weather) if weather.repeat_per_mille > 0)
+    /// Returns whether the fault duplicates messages.
+    pub(crate) fn duplicates_messages(&self) -> bool {
+        matches!(self, Fault::UnreliableNetwork(conditions) if conditions.duplicate_per_mille > 0)
     }
 
-    /// What it needs for itself: machines, or the weather.
-    fn claims(&self) -> BTreeSet<Claim> {
+    /// Returns the parts of the simulated cluster, such as a machine or its clock, that this fault
+    /// manipulates. No other fault may use them at the same time.
+    fn affected_resources(&self) -> BTreeSet<FaultResource> {
         match self {
-            Fault::Storm(_) => BTreeSet::from([Claim::Weather]),
-            Fault::Partition { .. } | Fault::OneWay { .. } => BTreeSet::from([Claim::Links]),
+            Fault::UnreliableNetwork(_) => BTreeSet::from([FaultResource::NetworkConditions]),
+            Fault::Partition { .. } | Fault::OneWay { .. } => {
+                BTreeSet::from([FaultResource::Links])
+            }
             Fault::Crash { machines, .. } => {
-                machines.iter().map(|machine| Claim::Machine(*machine)).collect()
+                machines.iter().map(|machine| FaultResource::Machine(*machine)).collect()
             }
             Fault::Pause { machine }
             | Fault::SlowDisk { machine, .. }
             | Fault::FailedSync { machine }
-            | Fault::FullDisk { machine } => BTreeSet::from([Claim::Machine(*machine)]),
-            Fault::Skew { machine, .. } => BTreeSet::from([Claim::Clock(*machine)]),
+            | Fault::FullDisk { machine } => BTreeSet::from([FaultResource::Machine(*machine)]),
+            Fault::Skew { machine, .. } => BTreeSet::from([FaultResource::Clock(*machine)]),
             Fault::Join { machine }
             | Fault::Replace { new: machine, .. }
-            | Fault::Burn { machine } => BTreeSet::from([Claim::Machine(*machine)]),
+            | Fault::Destroy { machine } => BTreeSet::from([FaultResource::Machine(*machine)]),
             Fault::Leave { .. } | Fault::Alter { .. } => BTreeSet::new(),
-            Fault::Deaf { machine } => BTreeSet::from([Claim::Ears(*machine)]),
-            Fault::HandOver { .. } | Fault::Place { .. } => BTreeSet::new(),
+            Fault::DropRaftMessages { machine } => {
+                BTreeSet::from([FaultResource::RaftInbox(*machine)])
+            }
+            Fault::TransferLeadership { .. } | Fault::MoveReplicas { .. } => BTreeSet::new(),
         }
     }
 
-    fn begin(&self, cluster: &Arc<Cluster>) {
+    fn start(&self, cluster: &Arc<Cluster>) {
         match self {
-            Fault::Storm(weather) => cluster.network.set_weather(*weather),
-            Fault::Partition { side } => cut(cluster, side, true),
-            Fault::OneWay { from, to } => cluster.network.set_blocked(*from, *to, true),
+            Fault::UnreliableNetwork(conditions) => cluster.network.set_conditions(*conditions),
+            Fault::Partition { side } => set_partitioned(cluster, side, true),
+            Fault::OneWay { from, to } => cluster.network.set_link_blocked(*from, *to, true),
             Fault::Crash { machines, survival, .. } => {
                 machines.iter().for_each(|machine| cluster.crash(*machine, *survival));
             }
@@ -211,10 +233,10 @@ impl Fault {
                 cluster.machine(*machine).set_skew_ms(*skew_ms);
             }
             Fault::Skew { machine, skew_ms, drifts: true } => {
-                cluster.machine(*machine).drift_to_ms(*skew_ms);
+                cluster.machine(*machine).start_clock_drift_to_ms(*skew_ms);
             }
-            Fault::SlowDisk { machine, job_ms_max } => {
-                cluster.machine(*machine).set_job_ms_max(Some(*job_ms_max));
+            Fault::SlowDisk { machine, max_job_ms } => {
+                cluster.machine(*machine).set_max_disk_job_ms(Some(*max_job_ms));
             }
             Fault::FailedSync { machine } => {
                 cluster.disk(*machine).set_faults(|faults| faults.next_sync_fails = true);
@@ -222,165 +244,181 @@ impl Fault {
             Fault::FullDisk { machine } => {
                 cluster.disk(*machine).set_faults(|faults| faults.full = true);
             }
-            Fault::HandOver { machine, seed } => {
-                // Ends with the run's runtime at the latest, as do the following.
-                tokio::spawn(strong::hand_over(cluster.clone(), *machine, *seed));
+            Fault::TransferLeadership { machine, seed } => {
+                // The tasks that faults spawn need no cleanup, because they are dropped with the
+                // run's Tokio runtime.
+                tokio::spawn(strong::transfer_leaders(cluster.clone(), *machine, *seed));
             }
-            Fault::Place { machine, seed } => {
-                tokio::spawn(strong::place(cluster.clone(), *machine, *seed));
+            Fault::MoveReplicas { machine, seed } => {
+                tokio::spawn(strong::move_replicas(cluster.clone(), *machine, *seed));
             }
-            Fault::Join { machine } => cluster.start(*machine),
-            Fault::Deaf { machine } => cluster.network.set_deaf(*machine, true),
+            Fault::Join { machine } => cluster.start_node(*machine),
+            Fault::DropRaftMessages { machine } => cluster.network.set_raft_blocked(*machine, true),
             Fault::Leave { machine } => {
-                tokio::spawn(leave(cluster.clone(), *machine));
+                tokio::spawn(request_leave(cluster.clone(), *machine));
             }
             Fault::Replace { old, new } => {
-                cluster.start(*new);
-                tokio::spawn(replace(cluster.clone(), *old, *new));
+                cluster.start_node(*new);
+                tokio::spawn(request_replacement(cluster.clone(), *old, *new));
             }
             Fault::Alter { replication } => {
-                tokio::spawn(keyspaces::alter(cluster.clone(), *replication));
+                tokio::spawn(keyspaces::alter_default_keyspace(cluster.clone(), *replication));
             }
-            Fault::Burn { machine } => {
-                cluster.burn(*machine);
-                // What fewer have than must, to spare one, is lost: `Evidence::outlasts`.
+            Fault::Destroy { machine } => {
+                cluster.destroy_machine(*machine);
+                // Force the removal of the destroyed node. A write is lost if only this node
+                // acknowledged it. The invariants allow for such losses in
+                // `RecordedRun::is_durable`.
                 let change = |remove| RingChange { remove, force: true, ..RingChange::default() };
-                tokio::spawn(decide(cluster.clone(), *machine, change));
+                tokio::spawn(try_commit_node_removal(cluster.clone(), *machine, change));
             }
         }
     }
 
     fn end(&self, cluster: &Cluster) {
         match self {
-            Fault::Storm(_) => cluster.network.set_weather(Weather::default()),
-            Fault::Partition { side } => cut(cluster, side, false),
-            Fault::OneWay { from, to } => cluster.network.set_blocked(*from, *to, false),
+            Fault::UnreliableNetwork(_) => {
+                cluster.network.set_conditions(NetworkConditions::default())
+            }
+            Fault::Partition { side } => set_partitioned(cluster, side, false),
+            Fault::OneWay { from, to } => cluster.network.set_link_blocked(*from, *to, false),
             Fault::Crash { machines, behind_ms, loses_engine, .. } => {
                 for machine in machines {
                     if *loses_engine {
-                        cluster.lose_engine(*machine);
+                        cluster.wipe_storage_engine(*machine);
                     }
                     cluster.machine(*machine).set_skew_ms(-behind_ms);
-                    cluster.start(*machine);
+                    cluster.start_node(*machine);
                 }
             }
             Fault::Pause { machine } => cluster.set_paused(*machine, false),
             Fault::Skew { machine, .. } => cluster.machine(*machine).set_skew_ms(0),
-            Fault::SlowDisk { machine, .. } => cluster.machine(*machine).set_job_ms_max(None),
+            Fault::SlowDisk { machine, .. } => cluster.machine(*machine).set_max_disk_job_ms(None),
             Fault::FailedSync { machine } => {
                 cluster.disk(*machine).set_faults(|faults| faults.next_sync_fails = false);
-                // A failed sync may poison a node for life; only a new life is trusted again.
-                cluster.crash(*machine, Survival::Pages(0));
-                cluster.start(*machine);
+                // A node may stop accepting writes after a failed sync, so restart it to end the
+                // fault.
+                cluster.crash(*machine, UnsyncedDataSurvival::Pages(0));
+                cluster.start_node(*machine);
             }
             Fault::FullDisk { machine } => {
                 cluster.disk(*machine).set_faults(|faults| faults.full = false);
             }
-            Fault::Deaf { machine } => cluster.network.set_deaf(*machine, false),
-            Fault::HandOver { .. }
-            | Fault::Place { .. }
+            Fault::DropRaftMessages { machine } => {
+                cluster.network.set_raft_blocked(*machine, false)
+            }
+            Fault::TransferLeadership { .. }
+            | Fault::MoveReplicas { .. }
             | Fault::Join { .. }
             | Fault::Leave { .. }
             | Fault::Replace { .. }
             | Fault::Alter { .. }
-            | Fault::Burn { .. } => {}
+            | Fault::Destroy { .. } => {}
         }
     }
 }
 
-async fn leave(cluster: Arc<Cluster>, machine: usize) {
+async fn request_leave(cluster: Arc<Cluster>, machine: usize) {
     let change = |leave| RingChange { leave, ..RingChange::default() };
-    if decide(cluster.clone(), machine, change).await {
-        cluster.expect_to_leave(machine);
+    if try_commit_node_removal(cluster.clone(), machine, change).await {
+        cluster.mark_as_leaving(machine);
     }
 }
 
-async fn replace(cluster: Arc<Cluster>, old: usize, new: usize) {
+async fn request_replacement(cluster: Arc<Cluster>, old: usize, new: usize) {
     let change = |old: Vec<String>| {
         let replace = old.into_iter().map(|old| (old, format!("n{new}"))).collect();
         RingChange { replace, ..RingChange::default() }
     };
-    if decide(cluster.clone(), old, change).await {
-        cluster.expect_to_leave(old);
+    if try_commit_node_removal(cluster.clone(), old, change).await {
+        cluster.mark_as_leaving(old);
     }
 }
 
-/// Asks one node after another for a change of the ring that a machine's node is to go by, until
-/// it is decided: whoever had it decided may not have lived to tell.
-async fn decide(
+/// Requests a ring change that removes `machine`, trying one coordinator after another. Returns
+/// whether the change was committed. A coordinator may crash after the commit but before
+/// responding, so the attempt also counts as successful if the machine has been removed.
+async fn try_commit_node_removal(
     cluster: Arc<Cluster>,
     machine: usize,
     change: impl Fn(Vec<String>) -> RingChange + Send,
 ) -> bool {
-    const TRIES_MAX: usize = 300;
-    let _pending = cluster.change_begins();
-    for attempt in 0..TRIES_MAX {
-        let asked = attempt % cluster.shape.machines;
-        if asked != machine
-            && let Some(mut session) = cluster.session(asked)
+    const MAX_ATTEMPTS: usize = 300;
+    let _pending = cluster.pending_change_guard();
+    for attempt in 0..MAX_ATTEMPTS {
+        let coordinator = attempt % cluster.spec.machines;
+        if coordinator != machine
+            && let Some(mut session) = cluster.session(coordinator)
         {
             let node = session.node.clone();
-            let wanted = change(vec![format!("n{machine}")]);
-            let told = tokio::select! {
+            let request = change(vec![format!("n{machine}")]);
+            let result = tokio::select! {
                 biased;
-                () = session.ended() => continue,
-                told = node.change_ring(&wanted) => told,
+                () = session.wait_for_crash() => continue,
+                result = node.change_ring(&request) => result,
             };
-            cluster.note(format_args!("{asked} has n{machine} go: {told:?}"));
-            if told.is_ok() || cluster.has_let_go(machine) {
+            cluster.log(format_args!("{coordinator} requests removal of n{machine}: {result:?}"));
+            if result.is_ok() || cluster.is_removed(machine) {
                 return true;
             }
         }
-        cluster.agenda.sleep(Duration::from_millis(500)).await;
+        cluster.scheduler.sleep(Duration::from_millis(500)).await;
     }
     false
 }
 
-/// What two faults cannot have at once.
+/// A part of the simulated cluster, such as a machine or its clock, that only one fault may
+/// manipulate at a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Claim {
-    Weather,
+enum FaultResource {
+    NetworkConditions,
     Links,
     Machine(usize),
     Clock(usize),
-    Ears(usize),
+    RaftInbox(usize),
 }
 
-/// Whether both cannot be at once.
-pub(crate) fn collide(a: &Planned, b: &Planned) -> bool {
-    a.begins <= b.ends && b.begins <= a.ends && !a.fault.claims().is_disjoint(&b.fault.claims())
+/// Returns whether two faults overlap in time and need the same resource.
+pub(crate) fn faults_conflict(a: &PlannedFault, b: &PlannedFault) -> bool {
+    a.starts <= b.ends
+        && b.starts <= a.ends
+        && !a.fault.affected_resources().is_disjoint(&b.fault.affected_resources())
 }
 
-fn cut(cluster: &Cluster, side: &BTreeSet<usize>, blocked: bool) {
+fn set_partitioned(cluster: &Cluster, side: &BTreeSet<usize>, blocked: bool) {
     for inside in side {
-        for outside in (0..cluster.shape.machines).filter(|machine| !side.contains(machine)) {
-            cluster.network.set_blocked(*inside, outside, blocked);
-            cluster.network.set_blocked(outside, *inside, blocked);
+        for outside in (0..cluster.spec.machines).filter(|machine| !side.contains(machine)) {
+            cluster.network.set_link_blocked(*inside, outside, blocked);
+            cluster.network.set_link_blocked(outside, *inside, blocked);
         }
     }
 }
 
-/// Lets every planned fault begin and end in its time; afterwards nothing is wrong any more.
-pub(crate) async fn afflict(cluster: Arc<Cluster>, planned: Vec<Planned>, start: Moment) {
+/// Starts and ends each planned fault on schedule. All faults are cleared when this returns.
+pub(crate) async fn inject_faults(
+    cluster: Arc<Cluster>,
+    planned: Vec<PlannedFault>,
+    start: Moment,
+) {
     let shifted = |moment: Moment| start + moment.since(Moment::default());
-    let mut turns: Vec<(Moment, bool, &Fault)> = planned
+    let mut events: Vec<(Moment, bool, &Fault)> = planned
         .iter()
         .flat_map(|planned| {
             let fault = &planned.fault;
-            [(shifted(planned.begins), true, fault), (shifted(planned.ends), false, fault)]
+            [(shifted(planned.starts), true, fault), (shifted(planned.ends), false, fault)]
         })
         .collect();
-    turns.sort_by_key(|(moment, ..)| *moment);
-    for (moment, begins, fault) in turns {
-        cluster.agenda.sleep_until(moment).await;
-        let verb = if begins { "begins" } else { "ends" };
+    events.sort_by_key(|(moment, ..)| *moment);
+    for (moment, starts, fault) in events {
+        cluster.scheduler.sleep_until(moment).await;
+        let verb = if starts { "begins" } else { "ends" };
         let line = format!("{fault:?} {verb}");
-        cluster.trace.count(cluster.agenda.now(), format_args!("{line}"), |counts| {
-            counts.faults += u64::from(begins);
+        cluster.trace.record_counted(cluster.scheduler.now(), format_args!("{line}"), |counts| {
+            counts.faults += u64::from(starts);
         });
-        if begins { fault.begin(&cluster) } else { fault.end(&cluster) }
+        if starts { fault.start(&cluster) } else { fault.end(&cluster) }
     }
-    (0..cluster.shape.machines).for_each(|machine| cluster.machine(machine).set_skew_ms(0));
+    (0..cluster.spec.machines).for_each(|machine| cluster.machine(machine).set_skew_ms(0));
 }
 
 #[cfg(test)]
@@ -390,33 +428,33 @@ mod tests {
     const PHASE: Duration = Duration::from_secs(30);
 
     #[test]
-    fn a_seed_always_gives_the_same_plan() {
-        let drawn = |seed| plan(&mut Dice::new(seed), 5, PHASE, KINDS);
+    fn fault_plan_is_deterministic() {
+        let drawn = |seed| plan_faults(&mut SimRng::new(seed), 5, PHASE, FAULT_KINDS);
         assert_eq!(drawn(3), drawn(3));
         assert!((0..10).any(|seed| drawn(seed) != drawn(seed + 1)));
     }
 
     #[test]
-    fn every_kind_is_drawn_by_some_seed() {
+    fn every_fault_kind_is_generated() {
         let mut kinds = Vec::new();
-        for planned in
-            (0..200).flat_map(|seed| plan(&mut Dice::new(seed), 3, PHASE, KINDS_WITH_GROUPS))
+        for planned in (0..200)
+            .flat_map(|seed| plan_faults(&mut SimRng::new(seed), 3, PHASE, FAULT_KINDS_WITH_RAFT))
         {
             let kind = std::mem::discriminant(&planned.fault);
             if !kinds.contains(&kind) {
                 kinds.push(kind);
             }
         }
-        assert_eq!(kinds.len() as u64, KINDS_WITH_GROUPS);
+        assert_eq!(kinds.len() as u64, FAULT_KINDS_WITH_RAFT);
     }
 
     #[test]
     fn faults_of_one_machine_never_overlap() {
         for seed in 0..200 {
-            let planned = plan(&mut Dice::new(seed), 3, PHASE, KINDS);
+            let planned = plan_faults(&mut SimRng::new(seed), 3, PHASE, FAULT_KINDS);
             let pairs = planned.iter().enumerate();
-            for (at, one) in pairs {
-                assert!(!planned[at + 1..].iter().any(|other| collide(one, other)));
+            for (index, one) in pairs {
+                assert!(!planned[index + 1..].iter().any(|other| faults_conflict(one, other)));
             }
         }
     }

@@ -1,201 +1,217 @@
-//! An oracle in the place of gossip: it sees who can talk to whom and tells each node late.
+//! Simulated gossip. An oracle sees which machines can communicate, and it informs each node after
+//! a random delay.
 //!
-//! Like a real failure detector it is eventually right and, for seconds at a time, wrong.
+//! Like a real failure detector, the oracle is eventually accurate but can be wrong for seconds at
+//! a time.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use coterie::net::transport::{Discovery, NodeFacts, Sighting};
+use coterie::net::transport::{DiscoveredNode, Discovery, NodeMetadata};
 use coterie::types::{Moment, NodeId};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use crate::agenda::Agenda;
-use crate::dice::Dice;
 use crate::network::Network;
+use crate::rng::SimRng;
+use crate::scheduler::Scheduler;
 use crate::trace::Trace;
 
-/// How often the oracle looks.
-const ROUND: Duration = Duration::from_millis(100);
+/// How often the simulated gossip compares each node's view of its peers with their actual state.
+const ROUND_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How long news of a live node travels, in milliseconds.
-const NEWS_MS: (u64, u64) = (100, 1500);
+/// The range of delays for updates about a live node, in milliseconds.
+const PROPAGATION_MS: (u64, u64) = (100, 1500);
 
-/// How long a node is silent before it counts as dead, in milliseconds.
-const SILENCE_MS: (u64, u64) = (1000, 5000);
+/// The range of delays until an unreachable node is reported as dead, in milliseconds.
+const DETECTION_MS: (u64, u64) = (1000, 5000);
 
-/// The gossip of a run.
-pub(crate) struct Gossip {
-    agenda: Arc<Agenda>,
+/// The simulated gossip of a simulation run. It exchanges no messages. Instead, it checks which
+/// machines can communicate, and updates each node's view of its peers after a random delay.
+pub(crate) struct SimGossip {
+    scheduler: Arc<Scheduler>,
     trace: Arc<Trace>,
     network: Arc<Network>,
-    state: Mutex<State>,
+    state: Mutex<GossipState>,
 }
 
-struct State {
-    dice: Dice,
-    places: Vec<Place>,
-    /// By observer and subject: when the observer learns what has changed.
-    due: BTreeMap<(usize, usize), Moment>,
+struct GossipState {
+    rng: SimRng,
+    slots: Vec<MachineGossipState>,
+    /// The delivery time of each pending gossip update. The key is the machine that receives the
+    /// update and the machine that the update is about.
+    deadlines: BTreeMap<(usize, usize), Moment>,
 }
 
-/// One machine's place in the gossip.
+/// The gossip state of one machine.
 #[derive(Default)]
-struct Place {
-    life: u64,
-    running: Option<View>,
+struct MachineGossipState {
+    generation: u64,
+    running: Option<GossipView>,
 }
 
-/// What one life of a node says and sees.
-struct View {
-    own: Option<NodeFacts>,
-    seen: BTreeMap<NodeId, Sighting>,
-    told: watch::Sender<Arc<Vec<Sighting>>>,
+/// The metadata that a running node publishes, and its view of the others.
+struct GossipView {
+    local: Option<NodeMetadata>,
+    seen: BTreeMap<NodeId, DiscoveredNode>,
+    sender: watch::Sender<Arc<Vec<DiscoveredNode>>>,
 }
 
-impl Gossip {
+impl SimGossip {
     pub(crate) fn start(
-        agenda: Arc<Agenda>,
+        scheduler: Arc<Scheduler>,
         trace: Arc<Trace>,
         network: Arc<Network>,
         machines: usize,
-        dice: Dice,
-    ) -> Arc<Gossip> {
-        let places = (0..machines).map(|_| Place::default()).collect();
-        let state = Mutex::new(State { dice, places, due: BTreeMap::new() });
-        let gossip = Arc::new(Gossip { agenda, trace, network, state });
-        gossip.plan_round();
+        rng: SimRng,
+    ) -> Arc<SimGossip> {
+        let slots = (0..machines).map(|_| MachineGossipState::default()).collect();
+        let state = Mutex::new(GossipState { rng, slots, deadlines: BTreeMap::new() });
+        let gossip = Arc::new(SimGossip { scheduler, trace, network, state });
+        gossip.schedule_round();
         gossip
     }
 
     /// Attaches a node that has just started.
-    pub(crate) fn plug(self: &Arc<Self>, machine: usize) -> Arc<dyn Discovery> {
-        let (told, sightings) = watch::channel(Arc::default());
+    pub(crate) fn attach_node(self: &Arc<Self>, machine: usize) -> Arc<dyn Discovery> {
+        let (sender, discovered) = watch::channel(Arc::default());
         let mut state = self.state.lock();
-        let place = &mut state.places[machine];
-        place.running = Some(View { own: None, seen: BTreeMap::new(), told });
-        let life = place.life;
-        Arc::new(SimDiscovery { gossip: Arc::downgrade(self), machine, life, sightings })
+        let slot = &mut state.slots[machine];
+        slot.running = Some(GossipView { local: None, seen: BTreeMap::new(), sender });
+        let generation = slot.generation;
+        Arc::new(SimDiscovery { gossip: Arc::downgrade(self), machine, generation, discovered })
     }
 
-    /// Silences a node that has ended.
-    pub(crate) fn unplug(&self, machine: usize) {
+    /// Detaches a node that has stopped.
+    pub(crate) fn detach_node(&self, machine: usize) {
         let mut state = self.state.lock();
-        let place = &mut state.places[machine];
-        place.life += 1;
-        place.running = None;
+        let slot = &mut state.slots[machine];
+        slot.generation += 1;
+        slot.running = None;
     }
 
-    fn plan_round(self: &Arc<Self>) {
+    fn schedule_round(self: &Arc<Self>) {
         let gossip = self.clone();
-        self.agenda.after(ROUND, move || {
-            gossip.round();
-            gossip.plan_round();
+        self.scheduler.schedule_after(ROUND_INTERVAL, move || {
+            gossip.run_gossip_round();
+            gossip.schedule_round();
         });
     }
 
-    fn round(&self) {
-        let now = self.agenda.now();
+    fn run_gossip_round(&self) {
+        let now = self.scheduler.now();
         let mut state = self.state.lock();
-        let machines = state.places.len();
+        let machines = state.slots.len();
         for observer in 0..machines {
             for subject in (0..machines).filter(|subject| *subject != observer) {
-                let audible = self.network.can_talk(observer, subject);
-                if let Some(news) = state.news(observer, subject, audible, now) {
-                    let name = &news.facts.name;
-                    let alive = news.alive;
-                    self.trace.note(now, format_args!("{observer} sees {name} alive={alive}"));
-                    state.tell(observer, news);
+                let reachable = self.network.can_communicate(observer, subject);
+                if let Some(update) =
+                    state.update_due_for_delivery(observer, subject, reachable, now)
+                {
+                    let name = &update.metadata.name;
+                    let alive = update.alive;
+                    self.trace.record(now, format_args!("{observer} sees {name} alive={alive}"));
+                    state.deliver_update(observer, update);
                 }
             }
         }
     }
 
-    fn publish(&self, machine: usize, life: u64, facts: NodeFacts) {
+    fn publish_metadata(&self, machine: usize, generation: u64, metadata: NodeMetadata) {
         let mut state = self.state.lock();
-        let place = &mut state.places[machine];
-        if place.life != life {
+        let slot = &mut state.slots[machine];
+        if slot.generation != generation {
             return;
         }
-        if let Some(view) = &mut place.running {
-            view.own = Some(facts.clone());
+        if let Some(view) = &mut slot.running {
+            view.local = Some(metadata.clone());
         }
-        state.tell(machine, Sighting { facts, alive: true });
+        state.deliver_update(machine, DiscoveredNode { metadata, alive: true });
     }
 }
 
-impl State {
-    /// What the observer now learns of the subject, if it is time.
-    fn news(
+impl GossipState {
+    /// Returns the gossip update about machine `subject` that machine `observer` should now
+    /// receive. Returns `None` if the observer is up to date, or the update's random delay has not
+    /// passed yet.
+    fn update_due_for_delivery(
         &mut self,
         observer: usize,
         subject: usize,
-        audible: bool,
+        reachable: bool,
         now: Moment,
-    ) -> Option<Sighting> {
+    ) -> Option<DiscoveredNode> {
         let pair = (observer, subject);
-        let Some(truth) = self.truth(observer, subject, audible) else {
-            self.due.remove(&pair);
+        let Some(actual) = self.state_if_observer_is_outdated(observer, subject, reachable) else {
+            self.deadlines.remove(&pair);
             return None;
         };
-        let (low, high) = if truth.alive { NEWS_MS } else { SILENCE_MS };
-        let drawn = now + Duration::from_millis(self.dice.between(low, high));
-        let due = *self.due.entry(pair).or_insert(drawn);
-        if now < due {
+        let (low, high) = if actual.alive { PROPAGATION_MS } else { DETECTION_MS };
+        let drawn = now + Duration::from_millis(self.rng.between(low, high));
+        let deadline = *self.deadlines.entry(pair).or_insert(drawn);
+        if now < deadline {
             return None;
         }
-        self.due.remove(&pair);
-        Some(truth)
+        self.deadlines.remove(&pair);
+        Some(actual)
     }
 
-    /// What the observer ought to know of the subject and does not; `None` when it is up to date.
-    fn truth(&self, observer: usize, subject: usize, audible: bool) -> Option<Sighting> {
-        let own = self.places[subject].running.as_ref().and_then(|view| view.own.as_ref());
-        let view = self.places[observer].running.as_ref()?;
-        let truth = match own {
-            Some(facts) if audible => Sighting { facts: facts.clone(), alive: true },
-            // A dead or distant node: only what was known of it before.
+    /// Returns the actual state of machine `subject` if it differs from what machine `observer`
+    /// currently believes, and `None` otherwise.
+    fn state_if_observer_is_outdated(
+        &self,
+        observer: usize,
+        subject: usize,
+        reachable: bool,
+    ) -> Option<DiscoveredNode> {
+        let local = self.slots[subject].running.as_ref().and_then(|view| view.local.as_ref());
+        let view = self.slots[observer].running.as_ref()?;
+        let actual = match local {
+            Some(metadata) if reachable => {
+                DiscoveredNode { metadata: metadata.clone(), alive: true }
+            }
+            // For a dead or unreachable node, keep the last known metadata.
             _ => {
-                let known = view.known_of(subject)?;
-                Sighting { facts: known.facts.clone(), alive: false }
+                let known = view.entry_for(subject)?;
+                DiscoveredNode { metadata: known.metadata.clone(), alive: false }
             }
         };
-        (view.seen.get(&truth.facts.node_id) != Some(&truth)).then_some(truth)
+        (view.seen.get(&actual.metadata.node_id) != Some(&actual)).then_some(actual)
     }
 
-    fn tell(&mut self, observer: usize, news: Sighting) {
-        if let Some(view) = &mut self.places[observer].running {
-            view.seen.insert(news.facts.node_id, news);
-            view.told.send_replace(Arc::new(view.seen.values().cloned().collect()));
+    fn deliver_update(&mut self, observer: usize, update: DiscoveredNode) {
+        if let Some(view) = &mut self.slots[observer].running {
+            view.seen.insert(update.metadata.node_id, update);
+            view.sender.send_replace(Arc::new(view.seen.values().cloned().collect()));
         }
     }
 }
 
-impl View {
-    /// Machines are told apart by their addresses, which they keep for life.
-    fn known_of(&self, machine: usize) -> Option<&Sighting> {
+impl GossipView {
+    /// Finds a machine's entry by its address, which never changes.
+    fn entry_for(&self, machine: usize) -> Option<&DiscoveredNode> {
         let address = crate::cluster::peer_address(machine);
-        self.seen.values().find(|sighting| sighting.facts.peer_address == address)
+        self.seen.values().find(|node| node.metadata.peer_address == address)
     }
 }
 
-/// One node's end of the gossip.
+/// One node's [`Discovery`] handle.
 struct SimDiscovery {
-    gossip: Weak<Gossip>,
+    gossip: Weak<SimGossip>,
     machine: usize,
-    life: u64,
-    sightings: watch::Receiver<Arc<Vec<Sighting>>>,
+    generation: u64,
+    discovered: watch::Receiver<Arc<Vec<DiscoveredNode>>>,
 }
 
 impl Discovery for SimDiscovery {
-    fn sightings(&self) -> watch::Receiver<Arc<Vec<Sighting>>> {
-        self.sightings.clone()
+    fn watch_discovered_nodes(&self) -> watch::Receiver<Arc<Vec<DiscoveredNode>>> {
+        self.discovered.clone()
     }
 
-    fn publish(&self, facts: NodeFacts) {
+    fn publish_metadata(&self, metadata: NodeMetadata) {
         if let Some(gossip) = self.gossip.upgrade() {
-            gossip.publish(self.machine, self.life, facts);
+            gossip.publish_metadata(self.machine, self.generation, metadata);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! What clients asked, when, and what they were told: the evidence that invariants are judged by.
+//! The history of client requests and responses, against which the invariants are checked.
 
 use std::collections::BTreeSet;
 
@@ -8,131 +8,133 @@ use coterie::protocol::quorum::level::Level;
 use coterie::types::{Key, NodeId, Record, Version};
 use parking_lot::Mutex;
 
-use crate::asking::{Outcome, ReadAnswer, Receipt, RequestError, RequestOptions};
+use crate::counters_and_sets::CounterAndSetHistory;
 use crate::invariants::Violation;
-use crate::listing::Listed;
-use crate::machine::Walls;
-use crate::mergeable::Tallied;
-use crate::siblings::Shopped;
-use crate::strong::StrongEvidence;
+use crate::listing::ListResult;
+use crate::machine::WallClockBounds;
+use crate::requests::{Outcome, ReadResponse, Receipt, RequestError, RequestOptions};
+use crate::siblings::SiblingHistory;
+use crate::strong::StrongObservations;
 
-/// What a client asked for.
+/// A client operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Action {
-    /// To store a value that no other operation of the run stores.
+    /// Writes a value that is unique within the run.
     Put(Bytes),
-    /// To store a tombstone.
+    /// Writes a tombstone.
     Delete,
-    /// To read.
+    /// Reads the key.
     Get,
 }
 
-/// What became of it.
+/// The result of an operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Answer {
+pub(crate) enum OperationResult {
     /// A write was acknowledged.
     Written(Receipt),
-    /// A read was answered.
-    Read(ReadAnswer),
-    /// The node said no, or that it does not know.
-    Refused(RequestError),
-    /// The node died before it answered: anything may have happened.
-    NodeDied,
-    /// The node lived and never answered: a fault of its own.
-    Silence,
+    /// A read succeeded.
+    Read(ReadResponse),
+    /// The node returned an error, whose outcome may be unknown.
+    Rejected(RequestError),
+    /// The node crashed before responding, so the outcome is unknown.
+    NodeCrashed,
+    /// The node stayed up but never responded, which is a bug.
+    NoResponse,
 }
 
-/// One operation. Places count the invocations and answers of a run in the order of their time.
+/// One operation in the history. Invocations and responses are ordered by a logical clock.
 #[derive(Clone, Debug)]
 pub(crate) struct Operation {
-    /// Which client; the harness's own reads have numbers above all clients'.
+    /// The number of the simulated client that sent the operation. Reads that the test harness
+    /// makes itself use numbers above those of all clients.
     pub(crate) client: usize,
-    /// The machine of the node that coordinated it.
+    /// The machine of the coordinator.
     pub(crate) machine: usize,
-    /// The key.
     pub(crate) key: Key,
-    /// What was asked for.
     pub(crate) action: Action,
-    /// How.
     pub(crate) options: RequestOptions,
-    /// Place of the invocation.
+    /// The logical time of the invocation.
     pub(crate) invoked: u64,
-    /// Place of the answer; `u64::MAX` while there is none.
-    pub(crate) answered: u64,
-    /// The answer.
-    pub(crate) answer: Option<Answer>,
-    /// What the wall clocks showed at the invocation and at the answer.
-    pub(crate) walls: (Walls, Walls),
+    /// The logical time of the response, or `u64::MAX` if there is none.
+    pub(crate) completed: u64,
+    /// `None` while the operation is in flight.
+    pub(crate) result: Option<OperationResult>,
+    /// The earliest and latest wall clock time of any machine, sampled when the operation was
+    /// invoked and again when its response arrived.
+    pub(crate) wall_clocks: (WallClockBounds, WallClockBounds),
 }
 
 impl Operation {
-    /// The receipt of an acknowledged write.
-    pub(crate) fn acknowledged(&self) -> Option<&Receipt> {
-        match &self.answer {
-            Some(Answer::Written(receipt)) => Some(receipt),
+    /// Returns the receipt if this is an acknowledged write.
+    pub(crate) fn write_receipt(&self) -> Option<&Receipt> {
+        match &self.result {
+            Some(OperationResult::Written(receipt)) => Some(receipt),
             _ => None,
         }
     }
 
-    /// The answer of a read that was answered.
-    pub(crate) fn read(&self) -> Option<&ReadAnswer> {
-        match &self.answer {
-            Some(Answer::Read(read)) => Some(read),
+    /// Returns the reply if this is a successful read.
+    pub(crate) fn read_response(&self) -> Option<&ReadResponse> {
+        match &self.result {
+            Some(OperationResult::Read(read)) => Some(read),
             _ => None,
         }
     }
 
-    /// True of a write that left no trace, if what the client was told is so.
-    pub(crate) fn had_no_effect(&self) -> Option<Outcome> {
-        match &self.answer {
-            Some(Answer::Refused(error)) if error.outcome() != Outcome::Unknown => {
+    /// Returns the outcome in the operation's error, if that outcome guarantees that the operation
+    /// had no effect (`NotAttempted` or `Failed`).
+    pub(crate) fn outcome_if_failed_without_effect(&self) -> Option<Outcome> {
+        match &self.result {
+            Some(OperationResult::Rejected(error)) if error.outcome() != Outcome::Unknown => {
                 Some(error.outcome())
             }
             _ => None,
         }
     }
 
-    /// True when the operation had ended before the other began.
+    /// Returns whether this operation completed before `other` was invoked.
     pub(crate) fn precedes(&self, other: &Operation) -> bool {
-        self.answered < other.invoked
+        self.completed < other.invoked
     }
 }
 
-/// True when any `w` and `r` of the replicas in effect meet.
-pub(crate) fn quorums_meet(write: &Receipt, read: &Receipt) -> bool {
+/// Returns whether the quorums of the write and the read must overlap.
+pub(crate) fn quorums_overlap(write: &Receipt, read: &Receipt) -> bool {
     write.required + read.required > write.replicas.max(read.replicas)
 }
 
-/// When something was read, and by which quorum; `None` is all replicas. Places count invocations
-/// and answers in the order of their time.
+/// The facts about a read that determine which writes it must observe: its start and end in logical
+/// time, and how many replicas it required. If `receipt` is `None`, the read covered all replicas.
 #[derive(Clone, Copy)]
-pub(crate) struct Sight<'e> {
-    pub(crate) evidence: &'e Evidence,
-    pub(crate) began: u64,
+pub(crate) struct ReadWindow<'e> {
+    pub(crate) run: &'e RecordedRun,
+    pub(crate) started: u64,
     pub(crate) ended: u64,
     pub(crate) receipt: Option<&'e Receipt>,
 }
 
-impl<'e> Sight<'e> {
-    /// Of a read of all replicas, once everything has ended.
-    pub(crate) fn last(evidence: &'e Evidence) -> Sight<'e> {
-        Sight { evidence, began: u64::MAX, ended: u64::MAX, receipt: None }
+impl<'e> ReadWindow<'e> {
+    /// Returns the window of a read of all replicas that starts after all operations have ended.
+    pub(crate) fn final_read(run: &'e RecordedRun) -> ReadWindow<'e> {
+        ReadWindow { run, started: u64::MAX, ended: u64::MAX, receipt: None }
     }
 
-    /// Whether it cannot have missed what a write left that was acknowledged at that place.
-    pub(crate) fn sees(&self, answered: u64, receipt: &Receipt) -> bool {
-        let met = self.receipt.is_none_or(|read| quorums_meet(receipt, read));
-        answered < self.began && met && self.evidence.outlasts(receipt)
+    /// Returns whether the read must observe a write that was acknowledged at logical time
+    /// `completed`.
+    pub(crate) fn must_observe_write(&self, completed: u64, receipt: &Receipt) -> bool {
+        let overlaps = self.receipt.is_none_or(|read| quorums_overlap(receipt, read));
+        completed < self.started && overlaps && self.run.is_durable(receipt)
     }
 }
 
-/// True when an answer waited for a majority of the replicas.
-pub(crate) fn is_majority(receipt: &Receipt) -> bool {
+/// Returns whether the request required a majority of the replicas.
+pub(crate) fn required_a_majority(receipt: &Receipt) -> bool {
     2 * receipt.required > receipt.replicas
 }
 
-/// What a level asks for, counted here anew: a judge does not ask the accused.
-pub(crate) fn required(level: Level, replicas: u32) -> u32 {
+/// Returns the number of replicas that `level` requires. Reimplemented so that the checker does not
+/// depend on the code under test.
+pub(crate) fn required_replicas(level: Level, replicas: u32) -> u32 {
     match level {
         Level::One => 1,
         Level::Quorum => replicas / 2 + 1,
@@ -140,35 +142,37 @@ pub(crate) fn required(level: Level, replicas: u32) -> u32 {
     }
 }
 
-/// The operations of a run, as they happen.
+/// Records the operations of a run.
 #[derive(Default)]
 pub(crate) struct History {
-    state: Mutex<Recorded>,
+    state: Mutex<HistoryState>,
 }
 
 #[derive(Default)]
-struct Recorded {
-    place: u64,
+struct HistoryState {
+    clock: u64,
     operations: Vec<Operation>,
-    listings: Vec<Listed>,
+    lists: Vec<ListResult>,
 }
 
-/// Names an operation of a history.
+/// Identifies an operation in a [`History`].
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Ticket(usize);
+pub(crate) struct OperationId(usize);
 
 impl History {
-    /// Records that a client asks.
-    pub(crate) fn invoke(
+    /// Records the invocation of an operation.
+    pub(crate) fn record_invocation(
         &self,
-        (client, machine, walls): (usize, usize, Walls),
+        client: usize,
+        machine: usize,
+        wall_clocks: WallClockBounds,
         key: &Key,
         action: &Action,
         options: &RequestOptions,
-    ) -> Ticket {
+    ) -> OperationId {
         let mut state = self.state.lock();
-        state.place += 1;
-        let invoked = state.place;
+        state.clock += 1;
+        let invoked = state.clock;
         state.operations.push(Operation {
             client,
             machine,
@@ -176,41 +180,47 @@ impl History {
             action: action.clone(),
             options: options.clone(),
             invoked,
-            answered: u64::MAX,
-            answer: None,
-            walls: (walls, walls),
+            completed: u64::MAX,
+            result: None,
+            wall_clocks: (wall_clocks, wall_clocks),
         });
-        Ticket(state.operations.len() - 1)
+        OperationId(state.operations.len() - 1)
     }
 
-    /// Records what it was told.
-    pub(crate) fn answer(&self, ticket: Ticket, answer: Answer, walls: Walls) {
+    /// Records the result of an operation.
+    pub(crate) fn record_result(
+        &self,
+        id: OperationId,
+        result: OperationResult,
+        wall_clocks: WallClockBounds,
+    ) {
         let mut state = self.state.lock();
-        state.place += 1;
-        let answered = state.place;
-        let operation = &mut state.operations[ticket.0];
-        // A dead node's operation may take effect at any later time: it never ends.
-        if !matches!(answer, Answer::NodeDied | Answer::Silence) {
-            operation.answered = answered;
+        state.clock += 1;
+        let completed = state.clock;
+        let operation = &mut state.operations[id.0];
+        // Without a response, the operation may take effect at any later time, so it never
+        // completes.
+        if !matches!(result, OperationResult::NodeCrashed | OperationResult::NoResponse) {
+            operation.completed = completed;
         }
-        operation.answer = Some(answer);
-        operation.walls.1 = walls;
+        operation.result = Some(result);
+        operation.wall_clocks.1 = wall_clocks;
     }
 
-    /// The next place.
-    pub(crate) fn place(&self) -> u64 {
+    /// Advances the logical clock and returns the new time.
+    pub(crate) fn advance_logical_clock(&self) -> u64 {
         let mut state = self.state.lock();
-        state.place += 1;
-        state.place
+        state.clock += 1;
+        state.clock
     }
 
-    /// Records a listing that came to its end.
-    pub(crate) fn listed(&self, listed: Listed) {
-        self.state.lock().listings.push(listed);
+    /// Records a completed list operation.
+    pub(crate) fn record_list(&self, list: ListResult) {
+        self.state.lock().lists.push(list);
     }
 
-    pub(crate) fn listings(&self) -> Vec<Listed> {
-        self.state.lock().listings.clone()
+    pub(crate) fn list_results(&self) -> Vec<ListResult> {
+        self.state.lock().lists.clone()
     }
 
     pub(crate) fn operations(&self) -> Vec<Operation> {
@@ -218,87 +228,107 @@ impl History {
     }
 }
 
-/// What each primary of a key holds, by machine.
-pub(crate) type Held = Vec<(usize, Option<Record>)>;
+/// The record that each primary holds for a key, by machine.
+pub(crate) type ReplicaRecords = Vec<(usize, Option<Record>)>;
 
-/// Everything that a run leaves to be judged.
+/// Everything recorded during a simulation run: the client history and the final state of the
+/// cluster. It is the input of the invariant checks.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Evidence {
-    /// All operations, in the order of their invocation.
+pub(crate) struct RecordedRun {
+    /// All operations, in invocation order.
     pub(crate) operations: Vec<Operation>,
-    /// Listings that came to their end.
-    pub(crate) listings: Vec<Listed>,
-    /// What is left of the keyspace that keeps siblings.
-    pub(crate) shopped: Shopped,
-    /// What is left of the keyspaces of counters and of sets.
-    pub(crate) tallied: Tallied,
-    /// Nodes of the cluster.
+    /// The completed list operations.
+    pub(crate) lists: Vec<ListResult>,
+    /// The results for the keyspace with siblings.
+    pub(crate) siblings: SiblingHistory,
+    /// The results for the counter and set keyspaces.
+    pub(crate) crdts: CounterAndSetHistory,
+    /// The number of nodes.
     pub(crate) machines: u32,
-    /// Nodes that are lost with their disks.
-    pub(crate) burnt: BTreeSet<NodeId>,
-    /// N of the default keyspace.
+    /// The nodes whose data was lost.
+    pub(crate) destroyed: BTreeSet<NodeId>,
+    /// The initial replication factor (N) of the default keyspace.
     pub(crate) replication_factor: u32,
-    /// What N, R and W of the default keyspace were changed to.
-    pub(crate) altered: Option<Replication>,
-    /// Whether deletes were reaped.
-    pub(crate) reaps: bool,
-    /// Whether messages arrived more than once: a refused write may then have a second try.
-    pub(crate) messages_repeated: bool,
-    /// Hints that were left when healing had its time, in words.
+    /// The new N, R and W of the default keyspace, if they were changed during the run.
+    pub(crate) altered_replication: Option<Replication>,
+    /// Whether the run had tombstone reaping enabled, so that deleted and expired records may have
+    /// disappeared.
+    pub(crate) reaping_enabled: bool,
+    /// Whether the network duplicated messages. If so, a write that was reported as rejected may
+    /// still have been applied through a duplicate.
+    pub(crate) messages_duplicated: bool,
+    /// Descriptions of the hints that were still undelivered after the healing phase, in which
+    /// faults stop and the cluster recovers.
     pub(crate) hints_left: Vec<String>,
-    /// Keys that nobody could read at QUORUM or ALL after healing, and what was answered last.
+    /// The keys that could not be read at QUORUM or ALL after healing, with the last error.
     pub(crate) unreadable: Vec<(Key, String)>,
-    /// What every read key's primaries held in the end, by machine.
-    pub(crate) replicas: Vec<(Key, Held)>,
-    /// What the primaries of each key held when they had had the time to become equal, and nobody
-    /// had read; empty when only hints mend.
-    pub(crate) unread: Vec<(Key, Held)>,
-    /// Nodes that did not come up again, and why.
+    /// The final records on the primaries of every key that was read.
+    pub(crate) replicas: Vec<(Key, ReplicaRecords)>,
+    /// The records on each key's primaries after waiting for anti-entropy, and before the final
+    /// reads could repair them. Empty in runs where hinted handoff is the only background repair.
+    pub(crate) replicas_before_reads: Vec<(Key, ReplicaRecords)>,
+    /// The errors of nodes that failed to restart.
     pub(crate) failed_starts: Vec<String>,
-    /// Panics of the code under simulation.
+    /// Panics in the code under test.
     pub(crate) panics: Vec<String>,
-    /// Answers of the final reads at ALL.
+    /// The version of each key that a read at level ALL returned at the end of the run.
     pub(crate) final_reads: Vec<(Key, Option<Version>)>,
-    /// What nodes did wrong, judged as they did it.
-    pub(crate) steps: Vec<Violation>,
-    /// What is left of the strong keyspace, if there was one.
-    pub(crate) strong: StrongEvidence,
+    /// Invariant violations found during the simulation, rather than by the checks at its end.
+    pub(crate) step_violations: Vec<Violation>,
+    /// The results for the strong keyspace, if there was one.
+    pub(crate) strong: StrongObservations,
 }
 
-impl Evidence {
-    /// Whether an acknowledged write is durable on some disk that is left: one that fewer
-    /// acknowledged than burnt promised no more than that.
-    pub(crate) fn outlasts(&self, receipt: &Receipt) -> bool {
-        receipt.acknowledged.iter().any(|node| !self.burnt.contains(node))
+impl RecordedRun {
+    /// Returns whether an acknowledged write is on at least one surviving disk. A write
+    /// acknowledged only by nodes that lost their data may be lost.
+    pub(crate) fn is_durable(&self, receipt: &Receipt) -> bool {
+        receipt.acknowledged.iter().any(|node| !self.destroyed.contains(node))
     }
 
-    /// Whether a read that found nothing of a key may have done so because what it had to find, or
-    /// something newer, was a delete or a value that ended, and has been reaped.
-    pub(crate) fn may_be_reaped(&self, key: &Key, found: Option<Version>, due: Version) -> bool {
-        let ends = |it: &Operation| it.action == Action::Delete || it.options.ttl.is_some();
-        let is_newer = |it: &Operation| match it.acknowledged() {
-            Some(receipt) => receipt.version >= Some(due),
-            None => it.had_no_effect().is_none(),
+    /// Returns whether tombstone reaping can explain why a read of `key` found nothing when it
+    /// should have found `expected`.
+    ///
+    /// Two conditions must hold: reaping is enabled, and some write at or after `expected` was a
+    /// delete or had a TTL. The key's record may then have been purged from storage.
+    pub(crate) fn may_be_explained_by_tombstone_purge(
+        &self,
+        key: &Key,
+        found: Option<Version>,
+        expected: Version,
+    ) -> bool {
+        let is_reapable = |operation: &Operation| {
+            operation.action == Action::Delete || operation.options.ttl.is_some()
         };
-        let mut writes = self.operations.iter().filter(|it| it.action != Action::Get);
-        self.reaps && found.is_none() && writes.any(|it| it.key == *key && ends(it) && is_newer(it))
+        let is_newer = |operation: &Operation| match operation.write_receipt() {
+            Some(receipt) => receipt.version >= Some(expected),
+            None => operation.outcome_if_failed_without_effect().is_none(),
+        };
+        let mut writes = self.operations.iter().filter(|operation| operation.action != Action::Get);
+        self.reaping_enabled
+            && found.is_none()
+            && writes.any(|operation| {
+                operation.key == *key && is_reapable(operation) && is_newer(operation)
+            })
     }
 }
 
-/// Short ways to tell a history in the tests of the invariants.
+/// Helpers for building histories in the tests of the invariants.
 #[cfg(test)]
-pub(crate) mod story {
+pub(crate) mod builders {
+    use std::ops::Range;
+
     use coterie::types::{Incarnation, Timestamp};
 
     use super::*;
 
-    pub(crate) fn version(stamp: u64) -> Version {
-        Version { timestamp: Timestamp(stamp), incarnation: Incarnation(1) }
+    pub(crate) fn version_at(timestamp: u64) -> Version {
+        Version { timestamp: Timestamp(timestamp), incarnation: Incarnation(1) }
     }
 
-    pub(crate) fn receipt(stamp: Option<u64>, required: u32) -> Receipt {
+    pub(crate) fn receipt(timestamp: Option<u64>, required: u32) -> Receipt {
         Receipt {
-            version: stamp.map(version),
+            version: timestamp.map(version_at),
             required,
             replicas: 3,
             acknowledged: (0..u64::from(required)).map(NodeId).collect(),
@@ -306,54 +336,59 @@ pub(crate) mod story {
         }
     }
 
-    /// In a story, places are milliseconds too.
-    fn walls(ms: u64) -> Walls {
-        Walls { earliest_ms: ms, latest_ms: ms, settings: 0 }
+    /// Returns wall clock bounds in which every clock reads exactly `ms`. Hand-built histories use
+    /// their logical time as the wall clock time.
+    fn wall_clocks_at_ms(ms: u64) -> WallClockBounds {
+        WallClockBounds { earliest_ms: ms, latest_ms: ms, adjustments: 0 }
     }
 
-    /// An operation on key `k`, invoked and answered at the given places.
-    pub(crate) fn operation(action: Action, span: (u64, u64), answer: Answer) -> Operation {
+    /// Builds an operation on key `k`. `span` is its invocation and response time.
+    pub(crate) fn operation(
+        action: Action,
+        span: Range<u64>,
+        result: OperationResult,
+    ) -> Operation {
         Operation {
             client: 0,
             machine: 0,
             key: Key::from("k"),
             action,
             options: RequestOptions::default(),
-            invoked: span.0,
-            answered: span.1,
-            answer: Some(answer),
-            walls: (walls(span.0), walls(span.1)),
+            invoked: span.start,
+            completed: span.end,
+            result: Some(result),
+            wall_clocks: (wall_clocks_at_ms(span.start), wall_clocks_at_ms(span.end)),
         }
     }
 
-    /// An acknowledged write of a value at a quorum.
-    pub(crate) fn put(
+    /// Builds an acknowledged write that required `required` replicas.
+    pub(crate) fn acknowledged_put(
         value: &'static str,
-        stamp: u64,
+        timestamp: u64,
         required: u32,
-        span: (u64, u64),
+        span: Range<u64>,
     ) -> Operation {
-        let answer = Answer::Written(receipt(Some(stamp), required));
-        operation(Action::Put(Bytes::from_static(value.as_bytes())), span, answer)
+        let result = OperationResult::Written(receipt(Some(timestamp), required));
+        operation(Action::Put(Bytes::from_static(value.as_bytes())), span, result)
     }
 
-    /// An answered read at a quorum.
-    pub(crate) fn get(
+    /// Builds a successful read that required `required` replicas.
+    pub(crate) fn successful_get(
         found: Option<(&'static str, u64)>,
         required: u32,
-        span: (u64, u64),
+        span: Range<u64>,
     ) -> Operation {
         let value = found.map(|(value, _)| Bytes::from_static(value.as_bytes()));
-        let receipt = receipt(found.map(|(_, stamp)| stamp), required);
+        let receipt = receipt(found.map(|(_, timestamp)| timestamp), required);
         operation(
             Action::Get,
             span,
-            Answer::Read(ReadAnswer { value, receipt, ..ReadAnswer::default() }),
+            OperationResult::Read(ReadResponse { value, receipt, ..ReadResponse::default() }),
         )
     }
 
-    pub(crate) fn evidence(operations: Vec<Operation>) -> Evidence {
-        let shape = Evidence { machines: 3, replication_factor: 3, ..Evidence::default() };
-        Evidence { operations, ..shape }
+    pub(crate) fn recorded_run(operations: Vec<Operation>) -> RecordedRun {
+        let base = RecordedRun { machines: 3, replication_factor: 3, ..RecordedRun::default() };
+        RecordedRun { operations, ..base }
     }
 }

@@ -1,270 +1,306 @@
-//! The leaderless keyspaces of a run: the default one and, in half of the runs, one with another
-//! replication. Its name says N, R and W, and its keys begin with its name, so that a key or a
-//! request tells a judge all that there is to know.
+//! The quorum keyspaces of a run: the default one and, in half of the runs, a second one with
+//! different replication.
+//!
+//! The second keyspace's name encodes its N, R and W, and its keys start with that name. A checker
+//! can therefore derive the replication from a key or a request.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use coterie::config::Replication;
 use coterie::protocol::system::SystemCommand;
-use coterie::protocol::system::keyspace::{DEFAULT_NAME, Mode, ReplicationAsked};
-use coterie::protocol::system::settings::LimitsAsked;
-use coterie::types::{Key, Merge};
+use coterie::protocol::system::keyspace::{DEFAULT_KEYSPACE_NAME, Mode, ReplicationOptions};
+use coterie::protocol::system::limits::LimitOptions;
+use coterie::types::{Key, MergeStrategy};
 
 use crate::cluster::Cluster;
-use crate::dice::Dice;
+use crate::rng::SimRng;
 use crate::run::wait_until;
 
-/// The replication of the second keyspace, if the seed has one.
-pub(crate) fn second(dice: &Dice) -> Option<Replication> {
-    let mut dice = dice.fork("second keyspace");
-    let factor = dice.pick(&[1, 2, 2, 4, 5]);
-    let mut quorum = || u32::try_from(dice.between(1, u64::from(factor))).expect("N is small");
+/// Randomly decides whether this simulation run has a second quorum keyspace besides the default
+/// one, and if so returns its N, R and W.
+pub(crate) fn random_second_keyspace_replication(rng: &SimRng) -> Option<Replication> {
+    let mut rng = rng.fork("second keyspace");
+    let factor = rng.pick(&[1, 2, 2, 4, 5]);
+    let mut quorum = || u32::try_from(rng.between(1, u64::from(factor))).expect("N is small");
     let read_quorum = quorum();
     let write_quorum = quorum();
-    dice.chance(500).then_some(Replication { factor, read_quorum, write_quorum })
+    rng.chance(500).then_some(Replication { factor, read_quorum, write_quorum })
 }
 
-/// The name of the keyspace of this replication.
-pub(crate) fn name(replication: Replication) -> String {
+/// Returns the name of the run's second quorum keyspace, which encodes its N, R and W, as in
+/// `n5r1w4`.
+pub(crate) fn second_keyspace_name(replication: Replication) -> String {
     let Replication { factor, read_quorum, write_quorum } = replication;
     format!("n{factor}r{read_quorum}w{write_quorum}")
 }
 
-/// N of the second keyspace, by its name.
-pub(crate) fn factor_of(name: &str) -> Option<u32> {
+/// Parses the replication factor N from a keyspace name such as `n5r1w4`. Returns `None` for other
+/// names.
+pub(crate) fn parse_replication_factor(name: &str) -> Option<u32> {
     name.strip_prefix('n')?.split_once('r')?.0.parse().ok()
 }
 
-/// A key of the second keyspace.
-pub(crate) fn key(replication: Replication, number: usize) -> Key {
-    Key::from(format!("{}-{number}", name(replication)))
+/// Returns the key with the given number in the additional quorum keyspace that has this
+/// replication. The key starts with the keyspace's name.
+pub(crate) fn second_keyspace_key(replication: Replication, number: usize) -> Key {
+    Key::from(format!("{}-{number}", second_keyspace_name(replication)))
 }
 
-/// The keyspace of a key; `None` for the default one.
-pub(crate) fn of_key(key: &Key) -> Option<Arc<str>> {
+/// Returns the name of a workload key's keyspace, or `None` for the default keyspace. The key's
+/// prefix encodes the name.
+pub(crate) fn keyspace_of_key(key: &Key) -> Option<Arc<str>> {
     let text = key.to_string();
     let (name, _) = text.split_once('-')?;
-    factor_of(name).map(|_| Arc::from(name))
+    parse_replication_factor(name).map(|_| Arc::from(name))
 }
 
-/// Has the cluster create the second keyspace.
-pub(crate) async fn create(cluster: &Cluster, replication: Replication) {
-    create_named(cluster, (&name(replication), Merge::Lww), replication).await;
+/// Creates the run's additional quorum keyspace, which is named after its replication settings.
+pub(crate) async fn create_second_keyspace(cluster: &Cluster, replication: Replication) {
+    create_quorum_keyspace(
+        cluster,
+        &second_keyspace_name(replication),
+        MergeStrategy::Lww,
+        replication,
+    )
+    .await;
 }
 
-/// Makes a keyspace that merges so, replicated as the default one, and waits until all nodes know
-/// it.
-pub(crate) async fn create_merging(cluster: &Cluster, what: (&str, Merge), at_most: Duration) {
-    create_named(cluster, what, cluster.shape.replication).await;
-    let is_known = wait_until(cluster, at_most, || is_known_as(cluster, what.0)).await;
-    assert!(is_known, "a node never heard of {}", what.0);
+/// Creates a keyspace with the given name and merge strategy and the default replication, and waits
+/// until all nodes know it.
+pub(crate) async fn create_keyspace_with_merge_strategy(
+    cluster: &Cluster,
+    name: &str,
+    merge: MergeStrategy,
+    timeout: Duration,
+) {
+    create_quorum_keyspace(cluster, name, merge, cluster.spec.replication).await;
+    let is_known = wait_until(cluster, timeout, || keyspace_is_on_all_nodes(cluster, name)).await;
+    assert!(is_known, "keyspace {name} did not reach all nodes");
 }
 
-fn asked(Replication { factor, read_quorum, write_quorum }: Replication) -> ReplicationAsked {
+fn to_replication_options(
+    Replication { factor, read_quorum, write_quorum }: Replication,
+) -> ReplicationOptions {
     let [factor, read_quorum, write_quorum] = [factor, read_quorum, write_quorum].map(Some);
-    ReplicationAsked { factor, read_quorum, write_quorum }
+    ReplicationOptions { factor, read_quorum, write_quorum }
 }
 
-async fn create_named(cluster: &Cluster, (name, merge): (&str, Merge), replication: Replication) {
+async fn create_quorum_keyspace(
+    cluster: &Cluster,
+    name: &str,
+    merge: MergeStrategy,
+    replication: Replication,
+) {
     let command = SystemCommand::CreateKeyspace {
         name: name.to_owned(),
         mode: Mode::Quorum,
         merge,
-        replication: Some(asked(replication)),
-        limits: LimitsAsked::default(),
+        replication: Some(to_replication_options(replication)),
+        limits: LimitOptions::default(),
     };
-    let node = cluster.nodes().into_iter().next().expect("a settled cluster has nodes");
-    let created = node.decide(command).await;
-    assert!(created.is_ok(), "a cluster without faults made no keyspace: {created:?}");
+    let node = cluster.running_nodes().into_iter().next().expect("a settled cluster has nodes");
+    let created = node.propose(command).await;
+    assert!(created.is_ok(), "cannot create a keyspace in a healthy cluster: {created:?}");
 }
 
-/// Asks one node after another for another N of the default keyspace until that is decided: as long
-/// as partitions are on their way, it is refused.
-pub(crate) async fn alter(cluster: Arc<Cluster>, wanted: Replication) {
-    const TRIES_MAX: usize = 600;
-    let _pending = cluster.change_begins();
-    let replication = asked(wanted);
-    let name = DEFAULT_NAME.to_owned();
-    let limits = LimitsAsked::default();
+/// Changes the replication of the default keyspace, trying one node after another. The change is
+/// rejected while partitions are moving.
+pub(crate) async fn alter_default_keyspace(cluster: Arc<Cluster>, new_replication: Replication) {
+    const MAX_ATTEMPTS: usize = 600;
+    let _pending = cluster.pending_change_guard();
+    let replication = to_replication_options(new_replication);
+    let name = DEFAULT_KEYSPACE_NAME.to_owned();
+    let limits = LimitOptions::default();
     let alter = SystemCommand::AlterKeyspace { name, replication, limits };
-    for attempt in 0..TRIES_MAX {
-        if let Some(mut session) = cluster.session(attempt % cluster.shape.machines) {
+    for attempt in 0..MAX_ATTEMPTS {
+        if let Some(mut session) = cluster.session(attempt % cluster.spec.machines) {
             let node = Arc::clone(&session.node);
             let command = alter.clone();
-            // It may be decided even if nobody lives to tell.
-            cluster.note_altered(wanted);
-            let told = tokio::select! {
+            // Notify the test harness of the new replication settings before proposing them,
+            // because the change may commit even if the node crashes before responding.
+            cluster.set_altered_replication(new_replication);
+            let result = tokio::select! {
                 biased;
-                () = session.ended() => continue,
-                told = node.decide(command) => told,
+                () = session.wait_for_crash() => continue,
+                result = node.propose(command) => result,
             };
-            cluster.note(format_args!("{wanted:?}: {told:?}"));
-            if told.is_ok() {
+            cluster.log(format_args!("{new_replication:?}: {result:?}"));
+            if result.is_ok() {
                 return;
             }
         }
-        cluster.agenda.sleep(Duration::from_millis(500)).await;
+        cluster.scheduler.sleep(Duration::from_millis(500)).await;
     }
 }
 
-/// Whether every node has heard of the second keyspace.
-pub(crate) fn is_known(cluster: &Cluster, replication: Replication) -> bool {
-    is_known_as(cluster, &name(replication))
+/// Returns whether every node knows the additional quorum keyspace that has this replication.
+pub(crate) fn second_keyspace_is_on_all_nodes(cluster: &Cluster, replication: Replication) -> bool {
+    keyspace_is_on_all_nodes(cluster, &second_keyspace_name(replication))
 }
 
-fn is_known_as(cluster: &Cluster, name: &str) -> bool {
-    let nodes = cluster.nodes();
-    nodes.iter().all(|it| it.system().is_some_and(|it| it.keyspace_named(name).is_some()))
+fn keyspace_is_on_all_nodes(cluster: &Cluster, name: &str) -> bool {
+    let nodes = cluster.running_nodes();
+    nodes
+        .iter()
+        .all(|item| item.system_state().is_some_and(|item| item.keyspace_named(name).is_some()))
 }
 
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
 
-    use crate::asking::{Asking, ReadAnswer, Receipt, RequestError, RequestOptions};
+    use crate::requests::{NodeClient, ReadResponse, Receipt, RequestError, RequestOptions};
     use bytes::Bytes;
-    use coterie::protocol::planted::Planted;
+    use coterie::protocol::planted::PlantedBug;
     use coterie::protocol::quorum::level::Level;
-    use coterie::protocol::reaping::Share;
+    use coterie::protocol::reaping::SyncMark;
     use coterie::types::{PartitionId, Timestamp};
 
     use coterie::config::GroupOptions;
 
     use super::*;
-    use crate::cluster::{Mending, Shape};
-    use crate::converging::peek;
-    use crate::disk::Survival;
+    use crate::cluster::{ClusterSpec, RepairMode};
+    use crate::convergence::read_local_record;
+    use crate::disk::UnsyncedDataSurvival;
     use crate::trace::Trace;
 
     const SECOND: Replication = Replication { factor: 2, read_quorum: 1, write_quorum: 2 };
 
-    /// Runs a story on three machines without nodes, in virtual time.
-    fn on_three_machines<F: Future<Output = ()>>(story: impl FnOnce(Arc<Cluster>) -> F) {
+    /// Runs a scenario in virtual time on three machines whose nodes are not started yet.
+    fn run_on_three_machines<F: Future<Output = ()>>(scenario: impl FnOnce(Arc<Cluster>) -> F) {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_time()
             .start_paused(true)
             .build()
             .unwrap();
         runtime.block_on(async {
-            let shape = Shape {
+            let spec = ClusterSpec {
                 machines: 3,
-                late: 0,
+                late_joiners: 0,
                 replication: Replication::default(),
                 partitions: 16,
                 groups: GroupOptions::default(),
                 wal_segment_bytes: 16 * 1024,
-                mending: Mending::Hints,
+                repair_mode: RepairMode::Hints,
             };
-            let cluster = Cluster::new(Arc::new(Trace::new(false)), shape, &Dice::new(1));
-            story(Arc::clone(&cluster)).await;
-            cluster.end();
+            let cluster = Cluster::new(Arc::new(Trace::new(false)), spec, &SimRng::new(1));
+            scenario(Arc::clone(&cluster)).await;
+            cluster.shut_down();
         });
     }
 
-    async fn eventually(cluster: &Cluster, holds: impl Fn() -> bool) {
-        assert!(wait_until(cluster, Duration::from_secs(60), holds).await);
+    async fn assert_eventually(cluster: &Cluster, condition: impl Fn() -> bool) {
+        assert!(wait_until(cluster, Duration::from_secs(60), condition).await);
     }
 
-    async fn start(cluster: &Cluster, machines: std::ops::Range<usize>) {
-        machines.for_each(|machine| cluster.start(machine));
-        let is_ready = || cluster.nodes().iter().all(|node| node.serving().ready);
-        eventually(cluster, is_ready).await;
+    async fn start_nodes_and_wait_until_ready(cluster: &Cluster, machines: std::ops::Range<usize>) {
+        machines.for_each(|machine| cluster.start_node(machine));
+        let is_ready = || cluster.running_nodes().iter().all(|node| node.readiness().ready);
+        assert_eventually(cluster, is_ready).await;
     }
 
-    /// Starts so many nodes, with twenty keys in the second keyspace.
+    /// Starts `machines` nodes, creates a keyspace with the replication `SECOND`, and writes 20
+    /// keys to it.
     async fn start_with_rows(cluster: &Cluster, machines: usize) {
-        start(cluster, 0..machines).await;
-        create(cluster, SECOND).await;
-        eventually(cluster, || is_known(cluster, SECOND)).await;
+        start_nodes_and_wait_until_ready(cluster, 0..machines).await;
+        create_second_keyspace(cluster, SECOND).await;
+        assert_eventually(cluster, || second_keyspace_is_on_all_nodes(cluster, SECOND)).await;
         for number in 0..20 {
-            put(cluster, number % machines, number).await;
+            put_numbered_key(cluster, number % machines, number).await;
         }
     }
 
-    fn options(level: Option<Level>) -> RequestOptions {
-        let keyspace = Some(Arc::from(name(SECOND)));
+    fn second_keyspace_options(level: Option<Level>) -> RequestOptions {
+        let keyspace = Some(Arc::from(second_keyspace_name(SECOND)));
         RequestOptions { keyspace, level, ..RequestOptions::default() }
     }
 
-    async fn put(cluster: &Cluster, machine: usize, number: usize) -> Receipt {
+    async fn put_numbered_key(cluster: &Cluster, machine: usize, number: usize) -> Receipt {
         let node = cluster.session(machine).unwrap().node;
         let value = Bytes::from(number.to_string());
-        node.put(key(SECOND, number), value, options(None)).await.unwrap()
+        node.put(second_keyspace_key(SECOND, number), value, second_keyspace_options(None))
+            .await
+            .unwrap()
     }
 
-    async fn get(cluster: &Cluster, machine: usize) -> Result<ReadAnswer, RequestError> {
+    async fn get(cluster: &Cluster, machine: usize) -> Result<ReadResponse, RequestError> {
         let node = cluster.session(machine).unwrap().node;
-        node.get(key(SECOND, 0), options(Some(Level::All))).await
+        node.get(second_keyspace_key(SECOND, 0), second_keyspace_options(Some(Level::All))).await
     }
 
-    async fn decide(cluster: &Cluster, command: SystemCommand) {
-        cluster.session(1).unwrap().node.decide(command).await.unwrap();
+    async fn propose_command(cluster: &Cluster, command: SystemCommand) {
+        cluster.session(1).unwrap().node.propose(command).await.unwrap();
     }
 
     #[test]
-    fn altered_quorums_hold_for_the_requests_that_follow() {
-        on_three_machines(|cluster| async move {
-            start(&cluster, 0..3).await;
-            create(&cluster, SECOND).await;
-            eventually(&cluster, || is_known(&cluster, SECOND)).await;
-            let before = put(&cluster, 0, 0).await;
+    fn altered_quorums_apply_to_later_requests() {
+        run_on_three_machines(|cluster| async move {
+            start_nodes_and_wait_until_ready(&cluster, 0..3).await;
+            create_second_keyspace(&cluster, SECOND).await;
+            assert_eventually(&cluster, || second_keyspace_is_on_all_nodes(&cluster, SECOND)).await;
+            let before = put_numbered_key(&cluster, 0, 0).await;
             assert_eq!((before.required, before.replicas), (2, 2));
             let replication =
-                ReplicationAsked { factor: Some(3), read_quorum: None, write_quorum: Some(1) };
+                ReplicationOptions { factor: Some(3), read_quorum: None, write_quorum: Some(1) };
             let alter = SystemCommand::AlterKeyspace {
-                name: name(SECOND),
+                name: second_keyspace_name(SECOND),
                 replication,
-                limits: LimitsAsked::default(),
+                limits: LimitOptions::default(),
             };
-            decide(&cluster, alter).await;
+            propose_command(&cluster, alter).await;
             let is_altered = || {
-                let state = cluster.session(0).unwrap().node.system().unwrap();
-                state.keyspace_named(&name(SECOND)).unwrap().replication.factor == 3
+                let state = cluster.session(0).unwrap().node.system_state().unwrap();
+                state.keyspace_named(&second_keyspace_name(SECOND)).unwrap().replication.factor == 3
             };
-            eventually(&cluster, is_altered).await;
-            eventually(&cluster, || cluster.is_settled()).await;
-            let after = put(&cluster, 0, 0).await;
+            assert_eventually(&cluster, is_altered).await;
+            assert_eventually(&cluster, || cluster.is_settled()).await;
+            let after = put_numbered_key(&cluster, 0, 0).await;
             assert_eq!((after.required, after.replicas), (1, 3));
         });
     }
 
-    /// Owners that a larger N made were asked at once, before they had anything.
+    /// Regression test: while a keyspace's replication factor grows, reads at level ONE must still
+    /// find every row. The added owners used to serve reads before they had received any data.
     #[test]
-    fn a_larger_factor_hides_nothing_from_reads_at_one() {
-        on_three_machines(|cluster| async move {
+    fn reads_at_one_see_all_rows_while_factor_grows() {
+        run_on_three_machines(|cluster| async move {
             start_with_rows(&cluster, 3).await;
             let replication =
-                ReplicationAsked { factor: Some(3), read_quorum: Some(1), write_quorum: Some(3) };
-            let name = name(SECOND);
-            let limits = LimitsAsked::default();
-            decide(&cluster, SystemCommand::AlterKeyspace { name, replication, limits }).await;
+                ReplicationOptions { factor: Some(3), read_quorum: Some(1), write_quorum: Some(3) };
+            let name = second_keyspace_name(SECOND);
+            let limits = LimitOptions::default();
+            propose_command(&cluster, SystemCommand::AlterKeyspace { name, replication, limits })
+                .await;
             while !cluster.is_settled() {
-                assert_all_are_there(&cluster).await;
-                cluster.agenda.sleep(Duration::from_millis(1)).await;
+                assert_all_keys_readable(&cluster).await;
+                cluster.scheduler.sleep(Duration::from_millis(1)).await;
             }
-            assert_all_are_there(&cluster).await;
+            assert_all_keys_readable(&cluster).await;
         });
     }
 
-    /// Plants that bug, since random runs meet it too seldom.
+    /// Plants a bug so that new owners serve reads before they have any data. Checks that
+    /// `reads_at_one_see_all_rows_while_factor_grows` then fails. Random runs rarely trigger this
+    /// bug.
     #[test]
     #[should_panic(expected = "left: None")]
-    fn owners_that_are_asked_at_once_are_caught() {
-        Planted::set(Some(Planted::OwnersAtOnce));
-        a_larger_factor_hides_nothing_from_reads_at_one();
+    fn premature_reads_from_new_owners_are_detected() {
+        PlantedBug::set(Some(PlantedBug::AddedOwnersServeImmediately));
+        reads_at_one_see_all_rows_while_factor_grows();
     }
 
-    /// Replicas that had not heard of a change of the ring refused to be compared by who had, and
-    /// those that had by who had not.
+    /// Regression test: a repair must succeed while one replica still has an older ring epoch,
+    /// whichever side starts it. Replicas on different epochs used to reject each other's repair
+    /// requests.
     #[test]
-    fn a_repair_compares_everything_though_the_ring_changes_meanwhile() {
-        [false, true].into_iter().for_each(repair_while_one_has_not_heard_of_a_floor);
+    fn repair_succeeds_across_an_epoch_change() {
+        [false, true].into_iter().for_each(repair_with_lagging_node);
     }
 
-    fn repair_while_one_has_not_heard_of_a_floor(it_repairs: bool) {
-        on_three_machines(move |cluster| async move {
-            start(&cluster, 0..3).await;
+    fn repair_with_lagging_node(lagging_node_repairs: bool) {
+        run_on_three_machines(move |cluster| async move {
+            start_nodes_and_wait_until_ready(&cluster, 0..3).await;
             let node = |machine: usize| cluster.session(machine).unwrap().node;
             let leads = |machine: &usize| {
                 let status = node(*machine).status();
@@ -272,108 +308,127 @@ mod tests {
             };
             let leads = (0..3).find(leads).expect("the system group has a leader");
             let leader = node(leads);
-            let deaf = (leads + 1) % 3;
-            cluster.network.set_deaf(deaf, true);
-            let state = node(leads).system().unwrap();
-            let epoch = |machine: usize| node(machine).system().unwrap().epoch();
+            let lagging = (leads + 1) % 3;
+            cluster.network.set_raft_blocked(lagging, true);
+            let state = node(leads).system_state().unwrap();
+            let epoch = |machine: usize| node(machine).system_state().unwrap().epoch();
             let before = epoch(leads);
-            // A floor that rises begins an epoch, and nothing moves.
-            let share = Share { at: Timestamp(1), epoch: before };
-            for (told, known) in state.members() {
-                let node = *told;
-                let incarnation = known.member.incarnation;
+            // Start a new ring epoch without moving any partition. To do so, report for every
+            // member that partition 0 is in sync. That raises the partition's reap floor (the
+            // timestamp below which tombstones are purged), and such a change increments the epoch.
+            let share = SyncMark { at: Timestamp(1), epoch: before };
+            for (node_id, entry) in state.members() {
+                let node = *node_id;
+                let incarnation = entry.member.incarnation;
                 let partitions = BTreeMap::from([(PartitionId(0), share)]);
-                let shared = SystemCommand::Shared { node, incarnation, partitions };
-                leader.decide(shared).await.unwrap();
+                let shared = SystemCommand::ReportSyncMarks { node, incarnation, partitions };
+                leader.propose(shared).await.unwrap();
             }
-            eventually(&cluster, || epoch(leads) > before).await;
-            assert_eq!(epoch(deaf), before);
-            let repairer = if it_repairs { node(deaf) } else { node(leads) };
-            let begun = repairer.repair(None, None).unwrap();
-            cluster.agenda.sleep(Duration::from_millis(300)).await;
-            cluster.network.set_deaf(deaf, false);
-            let done = || repairer.repair_progress(begun.run).unwrap().is_done();
-            eventually(&cluster, done).await;
-            let progress = repairer.repair_progress(begun.run).unwrap();
+            assert_eventually(&cluster, || epoch(leads) > before).await;
+            assert_eq!(epoch(lagging), before);
+            let repairer = if lagging_node_repairs { node(lagging) } else { node(leads) };
+            let started = repairer.start_repair(None, None).unwrap();
+            cluster.scheduler.sleep(Duration::from_millis(300)).await;
+            cluster.network.set_raft_blocked(lagging, false);
+            let done = || repairer.repair_progress(started.run).unwrap().is_done();
+            assert_eventually(&cluster, done).await;
+            let progress = repairer.repair_progress(started.run).unwrap();
             assert!(progress.compared > 0 && progress.failed == 0, "{progress:?}");
         });
     }
 
-    /// That every node reads every key of twenty at ONE.
-    async fn assert_all_are_there(cluster: &Cluster) {
+    /// Asserts that all 20 keys written by `start_with_rows` can be read at level ONE through every
+    /// node.
+    async fn assert_all_keys_readable(cluster: &Cluster) {
         for (machine, number) in (0..3).flat_map(|machine| (0..20).map(move |it| (machine, it))) {
             let node = cluster.session(machine).unwrap().node;
-            let read = node.get(key(SECOND, number), options(Some(Level::One))).await.unwrap();
+            let read = node
+                .get(second_keyspace_key(SECOND, number), second_keyspace_options(Some(Level::One)))
+                .await
+                .unwrap();
             assert_eq!(read.value, Some(Bytes::from(number.to_string())), "{number} at {machine}");
         }
     }
 
     #[test]
-    fn a_keyspace_is_found_at_once_by_nodes_that_have_not_heard_of_it() {
-        on_three_machines(|cluster| async move {
-            start(&cluster, 0..3).await;
-            create(&cluster, SECOND).await;
-            let has_heard = |machine: &usize| {
-                let state = cluster.session(*machine).unwrap().node.system().unwrap();
-                state.keyspace_named(&name(SECOND)).is_some()
+    fn new_keyspace_is_usable_through_lagging_nodes() {
+        run_on_three_machines(|cluster| async move {
+            start_nodes_and_wait_until_ready(&cluster, 0..3).await;
+            create_second_keyspace(&cluster, SECOND).await;
+            let knows_keyspace = |machine: &usize| {
+                let state = cluster.session(*machine).unwrap().node.system_state().unwrap();
+                state.keyspace_named(&second_keyspace_name(SECOND)).is_some()
             };
-            let deaf: Vec<usize> = (0..3).filter(|machine| !has_heard(machine)).collect();
-            assert!(!deaf.is_empty(), "all had heard already");
-            for machine in deaf {
-                put(&cluster, machine, 0).await;
+            let lagging: Vec<usize> = (0..3).filter(|machine| !knows_keyspace(machine)).collect();
+            assert!(!lagging.is_empty(), "all nodes already know the keyspace");
+            for machine in lagging {
+                put_numbered_key(&cluster, machine, 0).await;
             }
         });
     }
 
     #[test]
-    fn a_dropped_keyspace_is_gone_everywhere_and_a_new_one_of_its_name_is_empty() {
-        on_three_machines(|cluster| async move {
-            start(&cluster, 0..3).await;
-            create(&cluster, SECOND).await;
-            eventually(&cluster, || is_known(&cluster, SECOND)).await;
-            put(&cluster, 0, 0).await;
+    fn recreated_keyspace_is_empty() {
+        run_on_three_machines(|cluster| async move {
+            start_nodes_and_wait_until_ready(&cluster, 0..3).await;
+            create_second_keyspace(&cluster, SECOND).await;
+            assert_eventually(&cluster, || second_keyspace_is_on_all_nodes(&cluster, SECOND)).await;
+            put_numbered_key(&cluster, 0, 0).await;
             assert!(get(&cluster, 1).await.unwrap().value.is_some());
-            decide(&cluster, SystemCommand::DropKeyspace { name: name(SECOND) }).await;
+            propose_command(
+                &cluster,
+                SystemCommand::DropKeyspace { name: second_keyspace_name(SECOND) },
+            )
+            .await;
             let is_gone = || {
-                let states = cluster.nodes().into_iter().map(|node| node.system().unwrap());
-                states.into_iter().all(|state| state.keyspace_named(&name(SECOND)).is_none())
+                let states =
+                    cluster.running_nodes().into_iter().map(|node| node.system_state().unwrap());
+                states
+                    .into_iter()
+                    .all(|state| state.keyspace_named(&second_keyspace_name(SECOND)).is_none())
             };
-            eventually(&cluster, is_gone).await;
-            let told = get(&cluster, 0).await.map_err(|error| error.code());
-            assert_eq!(told, Err("unknown_keyspace"));
-            create(&cluster, SECOND).await;
-            eventually(&cluster, || is_known(&cluster, SECOND)).await;
+            assert_eventually(&cluster, is_gone).await;
+            let result = get(&cluster, 0).await.map_err(|error| error.code());
+            assert_eq!(result, Err("unknown_keyspace"));
+            create_second_keyspace(&cluster, SECOND).await;
+            assert_eventually(&cluster, || second_keyspace_is_on_all_nodes(&cluster, SECOND)).await;
             assert_eq!(get(&cluster, 2).await.unwrap().receipt.version, None);
-            put(&cluster, 2, 0).await;
-            cluster.crash(1, Survival::Everything);
-            start(&cluster, 1..2).await;
-            eventually(&cluster, || cluster.is_settled()).await;
+            put_numbered_key(&cluster, 2, 0).await;
+            cluster.crash(1, UnsyncedDataSurvival::Everything);
+            start_nodes_and_wait_until_ready(&cluster, 1..2).await;
+            assert_eventually(&cluster, || cluster.is_settled()).await;
             assert_eq!(get(&cluster, 1).await.unwrap().value, Some(Bytes::from_static(b"0")));
         });
     }
 
     #[test]
-    fn who_joins_has_the_rows_of_every_keyspace_before_it_is_ready() {
-        on_three_machines(|cluster| async move {
+    fn joining_node_receives_rows_of_all_keyspaces() {
+        run_on_three_machines(|cluster| async move {
             start_with_rows(&cluster, 2).await;
-            start(&cluster, 2..3).await;
-            eventually(&cluster, || cluster.is_settled()).await;
-            let keys: Vec<Key> = (0..20).map(|number| key(SECOND, number)).collect();
-            let own: Vec<&Key> =
-                keys.iter().filter(|key| cluster.primaries(key).contains(&2)).collect();
-            assert!(!own.is_empty());
+            start_nodes_and_wait_until_ready(&cluster, 2..3).await;
+            assert_eventually(&cluster, || cluster.is_settled()).await;
+            let keys: Vec<Key> =
+                (0..20).map(|number| second_keyspace_key(SECOND, number)).collect();
+            let owned: Vec<&Key> =
+                keys.iter().filter(|key| cluster.primary_machines_of(key).contains(&2)).collect();
+            assert!(!owned.is_empty());
             let joined = cluster.session(2).unwrap().node;
-            for key in own {
-                assert!(peek(&joined, Some(&name(SECOND)), key).unwrap().is_some(), "{key}");
+            for key in owned {
+                assert!(
+                    read_local_record(&joined, Some(&second_keyspace_name(SECOND)), key)
+                        .unwrap()
+                        .is_some(),
+                    "{key}"
+                );
             }
         });
     }
 
     #[test]
-    fn a_key_names_its_keyspace_and_that_its_factor() {
+    fn workload_key_encodes_keyspace_name_and_replication_factor() {
         let replication = Replication { factor: 5, read_quorum: 1, write_quorum: 4 };
-        let keyspace = of_key(&key(replication, 7)).unwrap();
-        assert_eq!((&*keyspace, factor_of(&keyspace)), ("n5r1w4", Some(5)));
-        assert_eq!(of_key(&Key::from("key-7")), None);
+        let keyspace = keyspace_of_key(&second_keyspace_key(replication, 7)).unwrap();
+        assert_eq!((&*keyspace, parse_replication_factor(&keyspace)), ("n5r1w4", Some(5)));
+        assert_eq!(keyspace_of_key(&Key::from("key-7")), None);
     }
 }

@@ -1,114 +1,124 @@
-//! A client that lists the default keyspace over and over, a few rows a page, each page of another
-//! node.
+//! A client that repeatedly lists the default keyspace in small pages, requesting each page from a
+//! random node.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie::node::service::listing::{ListRequest, ListedRow, Listing};
+use coterie::node::service::listing::{KeyPage, ListRequest, ListedRow};
 use coterie::protocol::quorum::level::Level;
 
-use crate::asking::RequestOptions;
-use crate::cluster::{Cluster, PATIENCE};
-use crate::dice::Dice;
+use crate::cluster::{Cluster, RESPONSE_TIMEOUT};
 use crate::history::History;
-use crate::invariants::rights_are_kept::{CLIENT, judged};
+use crate::invariants::permissions_are_enforced::{CLIENT, with_permission_check};
+use crate::requests::RequestOptions;
+use crate::rng::SimRng;
 use crate::workload::Workload;
 
-/// How often a page is asked for before the listing is given up.
-const TRIES_MAX: usize = 8;
+/// The number of failed page requests after which the client abandons its current pass over the
+/// keyspace.
+const MAX_ATTEMPTS: usize = 8;
 
-/// What one listing at a quorum came to, all its pages together.
+/// The rows that one complete listing of the keyspace returned at level QUORUM, across all of its
+/// pages.
 #[derive(Clone, Debug)]
-pub(crate) struct Listed {
-    /// Place of the first page's invocation.
-    pub(crate) began: u64,
-    /// Place of the last page's answer.
-    pub(crate) ended: u64,
-    /// All rows.
+pub(crate) struct ListResult {
+    /// The logical time in the operation history at which the first page was requested.
+    pub(crate) started_at: u64,
+    /// The logical time in the operation history at which the last page was received.
+    pub(crate) completed_at: u64,
     pub(crate) rows: Vec<ListedRow>,
 }
 
-/// How many keys more there are where a client lists them: a few for each partition.
+/// The number of keys added to the workload in runs with a listing client, so that each partition
+/// has a few keys to list.
 const LISTED_KEYS: usize = 40;
 
-/// Whether a client lists in this run; then there are more keys. Drawn apart from all else, so that
-/// the other runs are as they were before there were listings.
-pub(crate) fn prepare(workload: &mut Workload, dice: &Dice) -> bool {
-    let lists = dice.fork("listings").chance(500);
+/// Randomly decides whether this run has a client that lists keys, and if so adds keys to the
+/// workload. Uses a forked RNG, so that the choice does not affect other random decisions.
+pub(crate) fn maybe_enable_list_client(workload: &mut Workload, rng: &SimRng) -> bool {
+    let lists = rng.fork("listings").chance(500);
     workload.keys += if lists { LISTED_KEYS } else { 0 };
     lists
 }
 
-/// The client's share of the work.
-pub(crate) fn run(
+/// Runs a client that repeatedly lists the keys of the default keyspace and records the results in
+/// the history.
+pub(crate) fn run_list_client(
     cluster: Arc<Cluster>,
     history: Arc<History>,
-    dice: &Dice,
+    rng: &SimRng,
     workload: Workload,
 ) -> impl Future<Output = ()> + use<> {
-    let dice = dice.fork("lister");
-    CLIENT.scope(0, Lister { cluster, history, dice, workload }.run())
+    let rng = rng.fork("lister");
+    CLIENT.scope(0, ListClient { cluster, history, rng, workload }.run())
 }
 
-struct Lister {
+/// A simulated client that repeatedly lists all keys of the default keyspace.
+struct ListClient {
     cluster: Arc<Cluster>,
     history: Arc<History>,
-    dice: Dice,
+    rng: SimRng,
     workload: Workload,
 }
 
-impl Lister {
-    /// Lists for about as long as the other clients work.
+impl ListClient {
+    /// Lists the keyspace for about as long as the other clients run.
     async fn run(mut self) {
         for _ in 0..self.workload.operations_per_client / 2 {
-            let think = self.dice.between(0, 2 * self.workload.think_ms_max);
-            self.cluster.agenda.sleep(Duration::from_millis(think)).await;
-            if let Some(listed) = self.list().await {
-                self.history.listed(listed);
+            let think = self.rng.between(0, 2 * self.workload.max_think_ms);
+            self.cluster.scheduler.sleep(Duration::from_millis(think)).await;
+            if let Some(result) = self.list_all_pages().await {
+                self.history.record_list(result);
             }
         }
     }
 
-    async fn list(&mut self) -> Option<Listed> {
-        let began = self.history.place();
+    async fn list_all_pages(&mut self) -> Option<ListResult> {
+        let started_at = self.history.advance_logical_clock();
         let mut rows = Vec::new();
         let mut cursor = None;
-        let mut tries = 0;
+        let mut attempts = 0;
         loop {
-            match self.page(cursor.clone()).await {
+            match self.fetch_page(cursor.clone()).await {
                 Some(page) => {
                     rows.extend(page.rows);
                     match page.cursor {
-                        None => return Some(Listed { began, ended: self.history.place(), rows }),
+                        None => {
+                            return Some(ListResult {
+                                started_at,
+                                completed_at: self.history.advance_logical_clock(),
+                                rows,
+                            });
+                        }
                         next => cursor = next,
                     }
                 }
-                None if tries == TRIES_MAX => return None,
+                None if attempts == MAX_ATTEMPTS => return None,
                 None => {
-                    tries += 1;
-                    self.cluster.agenda.sleep(Duration::from_millis(300)).await;
+                    attempts += 1;
+                    self.cluster.scheduler.sleep(Duration::from_millis(300)).await;
                 }
             }
         }
     }
 
-    async fn page(&mut self, cursor: Option<String>) -> Option<Listing> {
-        let machine = self.dice.index(self.cluster.shape.machines);
-        let limit = Some(self.dice.pick(&[1, 1, 2, 5]));
+    async fn fetch_page(&mut self, cursor: Option<String>) -> Option<KeyPage> {
+        let machine = self.rng.random_index(self.cluster.spec.machines);
+        let limit = Some(self.rng.pick(&[1, 1, 2, 5]));
         let request = ListRequest { limit, cursor, prefix: Bytes::new(), keys_only: false };
         let timeout = Some(Duration::from_millis(1000));
         let options = RequestOptions { level: Some(Level::Quorum), timeout, ..Default::default() };
         let mut session = self.cluster.session(machine)?;
         let node = session.clone();
-        self.cluster.note(format_args!("listing asks {machine} {request:?}"));
-        let answer = tokio::select! {
+        self.cluster.log(format_args!("list request to {machine}: {request:?}"));
+        let response = tokio::select! {
             biased;
-            () = session.ended() => None,
-            page = judged(&node.node, node.node.list(request, options.into())) => Some(page),
-            () = self.cluster.agenda.sleep(PATIENCE) => None,
+            () = session.wait_for_crash() => None,
+            page = with_permission_check(&node.node, node.node.list_keys(request, options.into())) => Some(page),
+            () = self.cluster.scheduler.sleep(RESPONSE_TIMEOUT) => None,
         };
-        self.cluster.note(format_args!("listing is told {answer:?}"));
-        answer?.ok()
+        self.cluster.log(format_args!("list response: {response:?}"));
+        response?.ok()
     }
 }

@@ -1,7 +1,8 @@
-//! One simulated machine: its clock, its random numbers, and whether it runs at all.
+//! A simulated machine: its clock, randomness and run state.
 //!
-//! A machine lives several lives, one per start of its node. What an earlier life left running
-//! gets nothing done any more: its timers never fire and its disk jobs never run.
+//! Each start of the machine's node is a new incarnation, which corresponds to a new process. Tasks
+//! left over from an earlier incarnation make no progress: their timers never fire and their disk
+//! jobs never run.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -9,144 +10,159 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
 
-use coterie::node::context::env::{Env, Job};
+use coterie::node::context::env::{BlockingJob, Env};
 use coterie::node::context::observer::GroupObserver;
 use coterie::types::Moment;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::agenda::Agenda;
-use crate::dice::Dice;
+use crate::rng::SimRng;
+use crate::scheduler::Scheduler;
 
-/// Unix milliseconds at the start of a run: 2026-01-01.
+/// The Unix time at the start of a run: 2026-01-01.
 const WALL_START_MS: i64 = 1_767_225_600_000;
 
-/// How long a job on a healthy disk takes at most, in milliseconds.
-const HEALTHY_JOB_MS_MAX: u64 = 3;
+/// The maximum simulated duration of a blocking disk job when the disk has no injected fault.
+const MAX_HEALTHY_JOB_MS: u64 = 3;
 
-/// How long messages take at most, in milliseconds.
-const MESSAGE_MS_MAX: u64 = 1500;
+/// The longest time that the simulated network can delay a message.
+const MAX_MESSAGE_MS: u64 = 1500;
 
-/// How long a clock that drifts takes until it is as far off as it gets, in milliseconds.
+/// The time that a drifting clock takes to reach its full skew.
 const DRIFT_MS: i64 = 5000;
 
-/// What the wall clocks of a cluster show: nodes whose clocks are off go by those of others.
+/// Bounds on the wall-clock time that any node of a cluster may be using. They apply to the whole
+/// cluster, because a node with a skewed clock may adopt the time of its peers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Walls {
-    /// What the earliest of them may show, in Unix milliseconds.
+pub(crate) struct WallClockBounds {
+    /// The earliest possible time, in Unix milliseconds.
     pub(crate) earliest_ms: u64,
-    /// What the latest may show.
+    /// The latest possible time, in Unix milliseconds.
     pub(crate) latest_ms: u64,
-    /// How often they were set so far: between two readings with the same number they only ran.
-    pub(crate) settings: u64,
+    /// The number of times that any machine's clock has been stepped or made to drift so far. If
+    /// two `WallClockBounds` have the same count, no clock was adjusted between them.
+    pub(crate) adjustments: u64,
 }
 
-impl Walls {
-    /// Of all these machines. What a clock showed once, others may still hold it to show.
-    pub(crate) fn of<'m>(machines: impl Iterator<Item = &'m Machine>) -> Walls {
-        let walls = machines.map(|machine| {
-            let skews_ms = *machine.skews_ms.lock();
-            let earliest_ms = machine.ms(skews_ms.0);
-            let latest_ms = machine.ms(skews_ms.1);
-            Walls { earliest_ms, latest_ms, settings: machine.clock_settings.load(SeqCst) }
+impl WallClockBounds {
+    /// Computes the earliest and latest wall-clock time that any node on `machines` could be using.
+    ///
+    /// The bounds cover every skew that a clock has had, not only its current one, because a node
+    /// may still base its time on an old reading of a peer's clock.
+    pub(crate) fn across_machines<'m>(
+        machines: impl Iterator<Item = &'m Machine>,
+    ) -> WallClockBounds {
+        let bounds = machines.map(|machine| {
+            let skew_range_ms = *machine.skew_range_ms.lock();
+            let earliest_ms = machine.wall_ms_with_skew(skew_range_ms.0);
+            let latest_ms = machine.wall_ms_with_skew(skew_range_ms.1);
+            WallClockBounds {
+                earliest_ms,
+                latest_ms,
+                adjustments: machine.clock_adjustments.load(SeqCst),
+            }
         });
-        let both = |a: Walls, b: Walls| Walls {
+        let combine = |a: WallClockBounds, b: WallClockBounds| WallClockBounds {
             earliest_ms: a.earliest_ms.min(b.earliest_ms),
             latest_ms: a.latest_ms.max(b.latest_ms),
-            settings: a.settings + b.settings,
+            adjustments: a.adjustments + b.adjustments,
         };
-        let all = walls.reduce(both).unwrap_or_default();
-        // Who goes by others' clocks is late by as long as their messages took.
-        let late_ms = if all.settings > 0 { MESSAGE_MS_MAX } else { 0 };
-        Walls { earliest_ms: all.earliest_ms - late_ms, ..all }
+        let all = bounds.reduce(combine).unwrap_or_default();
+        // A node whose own clock is skewed adopts its peers' time, which it may underestimate by up
+        // to one message delay. Once any clock has been adjusted, move the lower bound back by that
+        // delay.
+        let late_ms = if all.adjustments > 0 { MAX_MESSAGE_MS } else { 0 };
+        WallClockBounds { earliest_ms: all.earliest_ms - late_ms, ..all }
     }
 }
 
-/// The machine below one node.
+/// The machine that hosts one node.
 pub(crate) struct Machine {
-    agenda: Arc<Agenda>,
-    life: AtomicU64,
+    scheduler: Arc<Scheduler>,
+    incarnation: AtomicU64,
     skew_ms: AtomicI64,
-    /// Since when it drifts there, where it does not jump.
+    /// When the clock started drifting gradually toward `skew_ms`, or `None` if it jumped there at
+    /// once.
     drifts_since: Mutex<Option<Moment>>,
-    /// The least and the greatest that the clock was ever off.
-    skews_ms: Mutex<(i64, i64)>,
-    clock_settings: AtomicU64,
-    job_ms_max: AtomicU64,
+    /// The minimum and maximum skew that the clock has ever had.
+    skew_range_ms: Mutex<(i64, i64)>,
+    clock_adjustments: AtomicU64,
+    max_job_ms: AtomicU64,
     paused: Mutex<bool>,
     resumed: Notify,
 }
 
 impl Machine {
-    pub(crate) fn new(agenda: Arc<Agenda>) -> Arc<Machine> {
+    pub(crate) fn new(scheduler: Arc<Scheduler>) -> Arc<Machine> {
         Arc::new(Machine {
-            agenda,
-            life: AtomicU64::new(0),
+            scheduler,
+            incarnation: AtomicU64::new(0),
             skew_ms: AtomicI64::new(0),
             drifts_since: Mutex::default(),
-            skews_ms: Mutex::default(),
-            clock_settings: AtomicU64::new(0),
-            job_ms_max: AtomicU64::new(HEALTHY_JOB_MS_MAX),
+            skew_range_ms: Mutex::default(),
+            clock_adjustments: AtomicU64::new(0),
+            max_job_ms: AtomicU64::new(MAX_HEALTHY_JOB_MS),
             paused: Mutex::new(false),
             resumed: Notify::new(),
         })
     }
 
-    /// The life that it lives now.
-    pub(crate) fn life(&self) -> u64 {
-        self.life.load(SeqCst)
+    /// Returns the machine's incarnation number, which increases each time its node's process ends.
+    pub(crate) fn incarnation(&self) -> u64 {
+        self.incarnation.load(SeqCst)
     }
 
-    /// Ends the present life.
-    pub(crate) fn end_life(&self) {
-        self.life.fetch_add(1, SeqCst);
+    /// Marks the node's current process as ended, so that its remaining timers and disk jobs never
+    /// complete.
+    pub(crate) fn end_incarnation(&self) {
+        self.incarnation.fetch_add(1, SeqCst);
     }
 
-    /// Sets the wall clock apart from the others', in milliseconds.
+    /// Steps the wall clock to the given skew.
     pub(crate) fn set_skew_ms(&self, skew_ms: i64) {
         self.set_skew(skew_ms, None);
     }
 
-    /// Has a clock that is right run too fast, or too slow, until it is so many milliseconds off.
-    pub(crate) fn drift_to_ms(&self, skew_ms: i64) {
-        self.set_skew(skew_ms, Some(self.agenda.now()));
+    /// Makes an accurate clock run fast or slow until it reaches the given skew.
+    pub(crate) fn start_clock_drift_to_ms(&self, skew_ms: i64) {
+        self.set_skew(skew_ms, Some(self.scheduler.now()));
     }
 
     fn set_skew(&self, skew_ms: i64, drifts_since: Option<Moment>) {
         self.skew_ms.store(skew_ms, SeqCst);
         *self.drifts_since.lock() = drifts_since;
-        let mut skews_ms = self.skews_ms.lock();
-        *skews_ms = (skews_ms.0.min(skew_ms), skews_ms.1.max(skew_ms));
-        self.clock_settings.fetch_add(1, SeqCst);
+        let mut skew_range_ms = self.skew_range_ms.lock();
+        *skew_range_ms = (skew_range_ms.0.min(skew_ms), skew_range_ms.1.max(skew_ms));
+        self.clock_adjustments.fetch_add(1, SeqCst);
     }
 
-    /// By how much the wall clock is off now, in milliseconds.
+    /// Returns the current skew of the wall clock.
     fn skew_ms(&self) -> i64 {
         let skew_ms = self.skew_ms.load(SeqCst);
         let Some(since) = *self.drifts_since.lock() else { return skew_ms };
-        let drifted_ms = self.agenda.now().since(since).as_millis() as i64;
+        let drifted_ms = self.scheduler.now().since(since).as_millis() as i64;
         skew_ms * drifted_ms.min(DRIFT_MS) / DRIFT_MS
     }
 
-    /// What a wall clock shows that is off by so much.
-    fn ms(&self, skew_ms: i64) -> u64 {
+    /// Returns the time on a wall clock with the given skew.
+    fn wall_ms_with_skew(&self, skew_ms: i64) -> u64 {
         let since_start_ms =
-            i64::try_from(self.agenda.now().0 / 1000).expect("runs end within years");
+            i64::try_from(self.scheduler.now().0 / 1000).expect("the run duration fits in i64");
         let wall_ms = WALL_START_MS + since_start_ms + skew_ms;
-        u64::try_from(wall_ms).expect("clocks stay past 1970")
+        u64::try_from(wall_ms).expect("the wall clock is after 1970")
     }
 
-    /// The time that the wall clock shows, in Unix milliseconds.
+    /// Returns the wall-clock time in Unix milliseconds.
     pub(crate) fn wall_ms(&self) -> u64 {
-        self.ms(self.skew_ms())
+        self.wall_ms_with_skew(self.skew_ms())
     }
 
-    /// Makes disk jobs take up to this many milliseconds; `None` for a healthy disk.
-    pub(crate) fn set_job_ms_max(&self, job_ms_max: Option<u64>) {
-        self.job_ms_max.store(job_ms_max.unwrap_or(HEALTHY_JOB_MS_MAX), SeqCst);
+    /// Sets the maximum duration of disk jobs. `None` restores a healthy disk.
+    pub(crate) fn set_max_disk_job_ms(&self, max_job_ms: Option<u64>) {
+        self.max_job_ms.store(max_job_ms.unwrap_or(MAX_HEALTHY_JOB_MS), SeqCst);
     }
 
-    /// Stops timers and disk jobs, as `SIGSTOP` would, or lets them go on.
+    /// Pauses or resumes timers and disk jobs, like `SIGSTOP` and `SIGCONT`.
     pub(crate) fn set_paused(&self, paused: bool) {
         *self.paused.lock() = paused;
         if !paused {
@@ -154,11 +170,11 @@ impl Machine {
         }
     }
 
-    /// Resolves at once while the machine lives the given life unpaused; after a crash, never.
-    async fn runs(&self, life: u64) {
+    /// Waits until the machine is not paused. Never completes if `incarnation` has ended.
+    async fn wait_until_running(&self, incarnation: u64) {
         loop {
             let resumed = self.resumed.notified();
-            if self.life() != life {
+            if self.incarnation() != incarnation {
                 std::future::pending::<()>().await;
             }
             if !*self.paused.lock() {
@@ -169,33 +185,34 @@ impl Machine {
     }
 }
 
-/// The environment of one life of one node.
+/// The simulated [`Env`] (clocks, timers, randomness and blocking jobs) of one node process.
 pub(crate) struct SimEnv {
     machine: Arc<Machine>,
-    life: u64,
-    dice: Mutex<Dice>,
+    incarnation: u64,
+    rng: Mutex<SimRng>,
     threads: usize,
     observer: Option<Arc<dyn GroupObserver>>,
 }
 
 impl SimEnv {
-    /// An environment whose groups are looked at. They believe that there are so many threads.
-    pub(crate) fn watched(
+    /// Creates an environment that reports Raft activity to `observer` and claims to have `threads`
+    /// worker threads.
+    pub(crate) fn with_observer(
         machine: Arc<Machine>,
-        dice: Dice,
+        rng: SimRng,
         threads: usize,
         observer: Arc<dyn GroupObserver>,
     ) -> Arc<SimEnv> {
-        let life = machine.life();
-        let dice = Mutex::new(dice);
+        let incarnation = machine.incarnation();
+        let rng = Mutex::new(rng);
         let observer = Some(observer);
-        Arc::new(SimEnv { machine, life, dice, threads, observer })
+        Arc::new(SimEnv { machine, incarnation, rng, threads, observer })
     }
 
     #[cfg(test)]
-    pub(crate) fn new(machine: Arc<Machine>, dice: Dice) -> Arc<SimEnv> {
-        let life = machine.life();
-        Arc::new(SimEnv { machine, life, dice: Mutex::new(dice), threads: 1, observer: None })
+    pub(crate) fn new(machine: Arc<Machine>, rng: SimRng) -> Arc<SimEnv> {
+        let incarnation = machine.incarnation();
+        Arc::new(SimEnv { machine, incarnation, rng: Mutex::new(rng), threads: 1, observer: None })
     }
 }
 
@@ -204,12 +221,12 @@ impl Env for SimEnv {
         self.observer.clone()
     }
 
-    fn worker_threads(&self) -> usize {
+    fn worker_thread_count(&self) -> usize {
         self.threads
     }
 
     fn now(&self) -> Moment {
-        self.machine.agenda.now()
+        self.machine.scheduler.now()
     }
 
     fn wall_ms(&self) -> u64 {
@@ -217,25 +234,25 @@ impl Env for SimEnv {
     }
 
     fn random(&self) -> u64 {
-        self.dice.lock().next()
+        self.rng.lock().next()
     }
 
     fn sleep_until(&self, moment: Moment) -> Pin<Box<dyn Future<Output = ()> + Send>> {
         let machine = self.machine.clone();
-        let life = self.life;
+        let incarnation = self.incarnation;
         Box::pin(async move {
-            machine.agenda.sleep_until(moment).await;
-            machine.runs(life).await;
+            machine.scheduler.sleep_until(moment).await;
+            machine.wait_until_running(incarnation).await;
         })
     }
 
-    fn run_blocking(&self, job: Job) -> Pin<Box<dyn Future<Output = ()> + Send>> {
+    fn run_blocking(&self, job: BlockingJob) -> Pin<Box<dyn Future<Output = ()> + Send>> {
         let machine = self.machine.clone();
-        let life = self.life;
-        let job_ms = self.dice.lock().between(0, machine.job_ms_max.load(SeqCst));
+        let incarnation = self.incarnation;
+        let job_ms = self.rng.lock().between(0, machine.max_job_ms.load(SeqCst));
         Box::pin(async move {
-            machine.agenda.sleep(Duration::from_millis(job_ms)).await;
-            machine.runs(life).await;
+            machine.scheduler.sleep(Duration::from_millis(job_ms)).await;
+            machine.wait_until_running(incarnation).await;
             job();
         })
     }
@@ -246,45 +263,45 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_paused_machine_runs_its_jobs_when_it_resumes() {
-        let agenda = Agenda::start();
-        let machine = Machine::new(agenda.clone());
-        let env = SimEnv::new(machine.clone(), Dice::new(1));
+    async fn paused_machine_runs_jobs_after_resuming() {
+        let scheduler = Scheduler::start();
+        let machine = Machine::new(scheduler.clone());
+        let env = SimEnv::new(machine.clone(), SimRng::new(1));
         machine.set_paused(true);
         let waker = machine.clone();
-        agenda.after(Duration::from_millis(500), move || waker.set_paused(false));
+        scheduler.schedule_after(Duration::from_millis(500), move || waker.set_paused(false));
         env.run_blocking(Box::new(|| ())).await;
-        assert_eq!(agenda.now().0, 500_000);
+        assert_eq!(scheduler.now().0, 500_000);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_ended_life_never_runs_its_jobs() {
-        let agenda = Agenda::start();
-        let machine = Machine::new(agenda.clone());
-        let env = SimEnv::new(machine.clone(), Dice::new(1));
-        machine.end_life();
-        let job = env.run_blocking(Box::new(|| panic!("a dead machine wrote")));
+    async fn exited_process_never_runs_disk_jobs() {
+        let scheduler = Scheduler::start();
+        let machine = Machine::new(scheduler.clone());
+        let env = SimEnv::new(machine.clone(), SimRng::new(1));
+        machine.end_incarnation();
+        let job = env.run_blocking(Box::new(|| panic!("a crashed machine ran a job")));
         tokio::select! {
             biased;
-            () = job => panic!("a dead machine went on"),
-            () = agenda.sleep(Duration::from_secs(10)) => {}
+            () = job => panic!("a job of a crashed machine completed"),
+            () = scheduler.sleep(Duration::from_secs(10)) => {}
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_wall_clock_follows_virtual_time_and_skew() {
-        let agenda = Agenda::start();
-        let machine = Machine::new(agenda.clone());
-        let env = SimEnv::new(machine.clone(), Dice::new(1));
+    async fn wall_clock_follows_virtual_time_and_skew() {
+        let scheduler = Scheduler::start();
+        let machine = Machine::new(scheduler.clone());
+        let env = SimEnv::new(machine.clone(), SimRng::new(1));
         let before = env.wall_ms();
-        agenda.sleep(Duration::from_millis(250)).await;
+        scheduler.sleep(Duration::from_millis(250)).await;
         machine.set_skew_ms(-100);
         assert_eq!(env.wall_ms(), before + 150);
-        machine.drift_to_ms(700);
+        machine.start_clock_drift_to_ms(700);
         assert_eq!(env.wall_ms(), before + 250);
-        agenda.sleep(Duration::from_millis(2500)).await;
+        scheduler.sleep(Duration::from_millis(2500)).await;
         assert_eq!(env.wall_ms(), before + 2750 + 350);
-        agenda.sleep(Duration::from_millis(5000)).await;
+        scheduler.sleep(Duration::from_millis(5000)).await;
         assert_eq!(env.wall_ms(), before + 7750 + 700);
     }
 }

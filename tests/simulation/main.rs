@@ -1,21 +1,22 @@
-//! Whole clusters in one process on virtual time: every run is a seed.
+//! Deterministic simulation of complete clusters in one process, on virtual time.
 //!
-//! Several nodes run on simulated machines, disks, clocks and a simulated network, while clients
-//! work and faults happen as the seed has them. When all faults have stopped the cluster must
-//! heal, and `invariants/` judges what the clients saw. A seed replays with an identical trace:
+//! Nodes run on simulated machines, disks, clocks and a network. The seed determines the client
+//! workload and the faults. After the faults stop, the cluster must heal, and the checks in
+//! `invariants/` verify the client history. The same seed always produces the same trace.
 //!
-//! * `COTERIE_SIM_SEED=7 cargo test --test simulation replay -- --nocapture` runs one seed, and
-//!   with `COTERIE_SIM_TRACE=1` prints everything that happens in it;
-//! * `COTERIE_SIM_SEEDS=200 cargo test --test simulation fresh` runs 200 new seeds, counting up
-//!   from `COTERIE_SIM_BASE` if that is set;
-//! * `seeds.txt` keeps seeds that once failed, or that reach something rare; they always run.
+//! * `COTERIE_SIM_SEED=7 cargo test --test simulation replay -- --nocapture` runs one seed. Add
+//!   `COTERIE_SIM_TRACE=1` to print every event.
+//! * `COTERIE_SIM_SEEDS=200 cargo test --test simulation fresh` runs 200 new seeds, starting at
+//!   `COTERIE_SIM_BASE` if it is set.
+//! * `seeds.txt` lists regression seeds, which always run.
 
-mod agenda;
-mod asking;
+mod anti_entropy;
 mod clocks;
 mod cluster;
-mod converging;
-mod dice;
+mod convergence;
+mod counters_and_sets;
+mod crdt_checker;
+mod crdt_workload;
 mod directed;
 mod disk;
 mod faults;
@@ -26,19 +27,18 @@ mod keyspaces;
 #[path = "../linearizability/mod.rs"]
 mod linearizability;
 mod listing;
-mod looks;
 mod machine;
 mod memory;
-mod mending;
-mod mergeable;
-mod merging;
 mod network;
 mod planted;
+mod raft_observer;
 mod reaping;
+mod requests;
+mod rng;
 mod run;
 mod scenario;
+mod scheduler;
 mod siblings;
-mod steps;
 mod strong;
 mod trace;
 mod workload;
@@ -47,261 +47,346 @@ use std::collections::BTreeSet;
 use std::fmt::Debug;
 use std::hash::{BuildHasher, RandomState};
 
-// `memory` names them as within the library, which has it, too.
+// The `memory` module is also compiled as part of the library, where it uses paths such as
+// `crate::storage`. These imports make the same paths resolve in this test crate.
 use coterie::{protocol, storage, types};
-use dice::Dice;
-use planted::Planted;
-use run::{Kind, Report, Setup, run};
-use scenario::Security;
-use trace::Counts;
+use planted::InfrastructureBug;
+use rng::SimRng;
+use run::{RunConfig, RunKind, RunReport, run_simulation};
+use scenario::SecurityFeatures;
+use trace::TraceCounts;
 
-/// How many fresh seeds `cargo test` runs.
+/// The number of new random seeds that `fresh_seeds_pass` runs, unless `COTERIE_SIM_SEEDS` is set.
 const FRESH_SEEDS: u64 = 20;
 
-/// Within how many seeds a bug planted under strong keyspaces must be caught.
-const PLANTED_IN_STRONG_SEEDS_MAX: u64 = 200;
+/// The number of seeds within which [`assert_bug_is_caught`] must detect a planted bug.
+const MAX_SEEDS_PER_NODE_BUG: u64 = 200;
 
-/// Within how many seeds a planted bug must be caught.
-const PLANTED_SEEDS_MAX: u64 = 40;
+/// The maximum number of seeds that `every_planted_bug_is_caught` tries for each bug injected into
+/// the simulated network or disk.
+const MAX_SEEDS_PER_INJECTED_BUG: u64 = 40;
 
 #[test]
-fn recorded_seeds_hold() {
+fn recorded_seeds_pass() {
     let recorded = include_str!("seeds.txt").lines().map(|line| line.split('#').next());
     let lines = recorded.filter_map(|text| text.map(str::trim).filter(|text| !text.is_empty()));
-    let seeds: Vec<Setup> = lines
-        .map(|text| recorded_seed(text).expect("seeds.txt: a kind, a decimal seed, a # comment"))
+    let seeds: Vec<RunConfig> = lines
+        .map(|text| {
+            parse_recorded_seed(text).expect(
+                "each line of seeds.txt is a kind, a decimal seed, optional flags and a # comment",
+            )
+        })
         .collect();
-    hold("recorded", &seeds);
+    assert_seeds_pass("recorded", &seeds);
 }
 
-/// It runs without security and leases, and with one driver of groups, as it did when it was
-/// recorded, unless the line says `secure`, `leases` or `threads`.
-fn recorded_seed(text: &str) -> Option<Setup> {
+/// Parses a line of `seeds.txt`.
+///
+/// Security features, the lease workload and multiple Raft drivers are enabled only by the flags
+/// `secure`, `leases` and `threads` respectively. Seeds that were recorded before those options
+/// existed therefore still reproduce the same run.
+fn parse_recorded_seed(text: &str) -> Option<RunConfig> {
     let mut words = text.split_whitespace();
-    let kind = Kind::named(words.next()?)?;
+    let kind = RunKind::from_name(words.next()?)?;
     let seed = words.next()?.parse().ok()?;
     let mut is_secure = false;
     let mut leases = false;
-    let mut threads = false;
+    let mut multiple_raft_drivers = false;
     for word in words {
         match word {
             "secure" => is_secure = true,
             "leases" => leases = true,
-            "threads" => threads = true,
+            "threads" => multiple_raft_drivers = true,
             _ => return None,
         }
     }
-    let security = Security::of(seed, is_secure);
-    Some(Setup { kind, security, leases, threads, ..strong(seed) })
+    let security = SecurityFeatures::for_seed(seed, is_secure);
+    Some(RunConfig {
+        kind,
+        security,
+        leases,
+        multiple_raft_drivers,
+        ..strong_keyspace_run_config(seed)
+    })
 }
 
 #[test]
-fn fresh_seeds_hold() {
-    let count = number("COTERIE_SIM_SEEDS").unwrap_or(FRESH_SEEDS);
-    // The standard library's hasher keys are the operating system's randomness.
-    let base = number("COTERIE_SIM_BASE").unwrap_or_else(|| RandomState::new().hash_one(0) >> 20);
-    println!("fresh seeds from {base}; the same again: COTERIE_SIM_BASE={base}");
-    let seeds: Vec<Setup> = (base..base + count).map(of_any_kind).collect();
-    hold("fresh", &seeds);
+fn fresh_seeds_pass() {
+    let count = number_from_env_var("COTERIE_SIM_SEEDS").unwrap_or(FRESH_SEEDS);
+    // Choose a different first seed on every test run. `RandomState` serves as the source of
+    // randomness, because the operating system seeds it.
+    let base = number_from_env_var("COTERIE_SIM_BASE")
+        .unwrap_or_else(|| RandomState::new().hash_one(0) >> 20);
+    println!("running fresh seeds from {base}; to repeat, set COTERIE_SIM_BASE={base}");
+    let seeds: Vec<RunConfig> = (base..base + count).map(config_for_seed).collect();
+    assert_seeds_pass("fresh", &seeds);
 }
 
 #[test]
-fn replay_of_the_seed_in_the_environment() {
-    let seeds: Vec<Setup> = number("COTERIE_SIM_SEED").into_iter().map(of_any_kind).collect();
-    hold("replayed", &seeds);
+fn replay_seed_from_environment() {
+    let seeds: Vec<RunConfig> =
+        number_from_env_var("COTERIE_SIM_SEED").into_iter().map(config_for_seed).collect();
+    assert_seeds_pass("replayed", &seeds);
 }
 
 #[test]
-fn a_seed_replays_message_by_message() {
-    let kinds = [Kind::Quorum, Kind::Strong, Kind::Ring];
+fn same_seed_produces_same_trace() {
+    let kinds = [RunKind::Quorum, RunKind::Strong, RunKind::Ring];
     for (kind, seed) in kinds.into_iter().flat_map(|kind| (1..=4).map(move |seed| (kind, seed))) {
-        let security = Security::of(seed, true);
-        let threads = seed.is_multiple_of(2);
-        let setup = Setup { kind, security, leases: true, threads, ..strong(seed) };
-        let first = run(setup);
-        let second = run(setup);
-        assert_eq!(first, second, "{kind:?} {seed}: something depends on more than the seed");
-        assert_ne!(first.counts.messages, 0, "{kind:?} {seed}: nothing was sent");
+        let security = SecurityFeatures::for_seed(seed, true);
+        let multiple_raft_drivers = seed.is_multiple_of(2);
+        let setup = RunConfig {
+            kind,
+            security,
+            leases: true,
+            multiple_raft_drivers,
+            ..strong_keyspace_run_config(seed)
+        };
+        let first = run_simulation(setup);
+        let second = run_simulation(setup);
+        assert_eq!(first, second, "{kind:?} seed {seed}: the run is not deterministic");
+        assert_ne!(first.counts.messages, 0, "{kind:?} seed {seed}: no messages were sent");
     }
 }
 
 #[test]
 fn every_planted_bug_is_caught() {
-    for bug in Planted::ALL {
-        let mut broken: BTreeSet<&str> = BTreeSet::new();
-        let caught = (0..PLANTED_SEEDS_MAX).find(|seed| {
-            let kind = Kind::Quorum;
+    for bug in InfrastructureBug::ALL {
+        let mut violated: BTreeSet<&str> = BTreeSet::new();
+        let caught = (0..MAX_SEEDS_PER_INJECTED_BUG).find(|seed| {
+            let kind = RunKind::Quorum;
             let planted = Some(bug);
-            let report = run(Setup { kind, planted, ..strong(*seed) });
-            broken.extend(report.violations.iter().map(|violation| violation.invariant));
-            bug.caught_by().iter().any(|expected| broken.contains(expected))
+            let report =
+                run_simulation(RunConfig { kind, planted, ..strong_keyspace_run_config(*seed) });
+            violated.extend(report.violations.iter().map(|violation| violation.invariant));
+            bug.detecting_invariants().iter().any(|expected| violated.contains(expected))
         });
         let Some(seed) = caught else {
-            let expected = bug.caught_by();
-            panic!("{bug:?} broke {broken:?} in {PLANTED_SEEDS_MAX} seeds, none of {expected:?}");
+            let expected = bug.detecting_invariants();
+            panic!(
+                "{bug:?} violated {violated:?} in {MAX_SEEDS_PER_INJECTED_BUG} seeds, but none of \
+                 {expected:?}"
+            );
         };
         println!("{bug:?} was caught by seed {seed}");
     }
 }
 
-/// A seed with the kind that the environment names, else the one that it stands for itself; and
-/// with its security, leases and drivers, unless the environment says otherwise.
-fn of_any_kind(seed: u64) -> Setup {
-    let security = Security::of(seed, number("COTERIE_SIM_SECURE") != Some(0));
+/// Returns the run configuration for a seed. The `COTERIE_SIM_*` environment variables can override
+/// the kind of run, and whether it uses security features, leases and multiple Raft drivers.
+fn config_for_seed(seed: u64) -> RunConfig {
+    let security =
+        SecurityFeatures::for_seed(seed, number_from_env_var("COTERIE_SIM_SECURE") != Some(0));
     let name = std::env::var("COTERIE_SIM_KIND");
-    let kind = name.map_or(Some(Kind::of(seed)), |name| Kind::named(&name));
+    let kind = name.map_or(Some(RunKind::for_seed(seed)), |name| RunKind::from_name(&name));
     let kind = kind.expect("COTERIE_SIM_KIND must be quorum, strong or ring");
-    let leases = number("COTERIE_SIM_LEASES") != Some(0);
-    let drawn = || Dice::new(seed).fork("threads").chance(500);
-    let threads = number("COTERIE_SIM_THREADS").map_or_else(drawn, |said| said != 0);
-    Setup { kind, security, leases, threads, ..strong(seed) }
+    let leases = number_from_env_var("COTERIE_SIM_LEASES") != Some(0);
+    let default_threads = || SimRng::new(seed).fork("threads").chance(500);
+    let multiple_raft_drivers =
+        number_from_env_var("COTERIE_SIM_THREADS").map_or_else(default_threads, |value| value != 0);
+    RunConfig { kind, security, leases, multiple_raft_drivers, ..strong_keyspace_run_config(seed) }
 }
 
 #[test]
-#[ignore = "takes long; .ci/run names it"]
-fn every_bug_planted_under_strong_keyspaces_is_caught() {
-    for bug in Planted::OF_STRONG {
-        catch(bug, bug.caught_by(), |seed| Setup { planted: Some(bug), ..strong(seed) });
+#[ignore = "slow; run by .ci/run"]
+fn planted_strong_keyspace_bugs_are_caught() {
+    for bug in InfrastructureBug::STRONG_KEYSPACE_BUGS {
+        assert_bug_is_caught(bug, bug.detecting_invariants(), |seed| RunConfig {
+            planted: Some(bug),
+            ..strong_keyspace_run_config(seed)
+        });
     }
-    for (bug, expected) in planted::IN_RAFT {
-        catch(bug, expected, |seed| Setup { node: Some(bug), ..strong(seed) });
-    }
-}
-
-#[test]
-#[ignore = "takes long; .ci/run names it"]
-fn every_bug_planted_under_a_ring_that_changes_is_caught() {
-    for (bug, expected) in planted::IN_RING {
-        catch(bug, expected, |seed| Setup { node: Some(bug), ..of_ring(seed) });
-    }
-}
-
-#[test]
-#[ignore = "takes long; .ci/run names it"]
-fn every_bug_planted_under_wrong_clocks_is_caught() {
-    for (bug, expected) in planted::IN_CLOCKS {
-        catch(bug, expected, |seed| Setup { kind: Kind::Quorum, node: Some(bug), ..strong(seed) });
+    for (bug, expected) in planted::RAFT_BUGS {
+        assert_bug_is_caught(bug, expected, |seed| RunConfig {
+            node_bug: Some(bug),
+            ..strong_keyspace_run_config(seed)
+        });
     }
 }
 
 #[test]
-#[ignore = "takes long; .ci/run names it"]
-fn every_bug_planted_under_listings_is_caught() {
-    for (bug, expected) in planted::IN_LISTINGS {
-        catch(bug, expected, |seed| Setup { kind: Kind::Quorum, node: Some(bug), ..strong(seed) });
+#[ignore = "slow; run by .ci/run"]
+fn planted_ring_change_bugs_are_caught() {
+    for (bug, expected) in planted::RING_CHANGE_BUGS {
+        assert_bug_is_caught(bug, expected, |seed| RunConfig {
+            node_bug: Some(bug),
+            ..ring_change_run_config(seed)
+        });
     }
 }
 
 #[test]
-#[ignore = "takes long; .ci/run names it"]
-fn every_bug_planted_under_watches_is_caught() {
-    for (bug, expected) in planted::IN_WATCHES {
-        catch(bug, expected, |seed| Setup { node: Some(bug), ..strong(seed) });
+#[ignore = "slow; run by .ci/run"]
+fn planted_clock_skew_bugs_are_caught() {
+    for (bug, expected) in planted::CLOCK_SKEW_BUGS {
+        assert_bug_is_caught(bug, expected, |seed| RunConfig {
+            kind: RunKind::Quorum,
+            node_bug: Some(bug),
+            ..strong_keyspace_run_config(seed)
+        });
     }
 }
 
 #[test]
-#[ignore = "takes long; .ci/run names it"]
-fn every_bug_planted_under_leases_is_caught() {
-    for (bug, expected) in planted::IN_LEASES {
-        catch(bug, expected, |seed| Setup { node: Some(bug), leases: true, ..strong(seed) });
+#[ignore = "slow; run by .ci/run"]
+fn planted_list_bugs_are_caught() {
+    for (bug, expected) in planted::LISTING_BUGS {
+        assert_bug_is_caught(bug, expected, |seed| RunConfig {
+            kind: RunKind::Quorum,
+            node_bug: Some(bug),
+            ..strong_keyspace_run_config(seed)
+        });
     }
 }
 
 #[test]
-#[ignore = "takes long; .ci/run names it"]
-fn every_bug_planted_under_contexts_is_caught() {
-    for (bug, expected) in planted::IN_CONTEXTS {
-        catch(bug, expected, |seed| Setup { kind: Kind::Quorum, node: Some(bug), ..strong(seed) });
+#[ignore = "slow; run by .ci/run"]
+fn planted_watch_bugs_are_caught() {
+    for (bug, expected) in planted::WATCH_BUGS {
+        assert_bug_is_caught(bug, expected, |seed| RunConfig {
+            node_bug: Some(bug),
+            ..strong_keyspace_run_config(seed)
+        });
     }
 }
 
 #[test]
-#[ignore = "takes long; .ci/run names it"]
-fn every_bug_planted_under_siblings_is_caught() {
-    for (bug, expected) in planted::IN_SIBLINGS {
-        catch(bug, expected, |seed| Setup { kind: Kind::Quorum, node: Some(bug), ..strong(seed) });
+#[ignore = "slow; run by .ci/run"]
+fn planted_lease_bugs_are_caught() {
+    for (bug, expected) in planted::LEASE_BUGS {
+        assert_bug_is_caught(bug, expected, |seed| RunConfig {
+            node_bug: Some(bug),
+            leases: true,
+            ..strong_keyspace_run_config(seed)
+        });
     }
 }
 
 #[test]
-#[ignore = "takes long; .ci/run names it"]
-fn every_bug_planted_under_counters_and_sets_is_caught() {
-    for (bug, expected) in planted::IN_MERGEABLE {
-        catch(bug, expected, |seed| Setup { kind: Kind::Quorum, node: Some(bug), ..strong(seed) });
+#[ignore = "slow; run by .ci/run"]
+fn planted_context_bugs_are_caught() {
+    for (bug, expected) in planted::CONTEXT_BUGS {
+        assert_bug_is_caught(bug, expected, |seed| RunConfig {
+            kind: RunKind::Quorum,
+            node_bug: Some(bug),
+            ..strong_keyspace_run_config(seed)
+        });
     }
 }
 
 #[test]
-#[ignore = "takes long; .ci/run names it"]
-fn every_bug_planted_under_security_is_caught() {
-    for (bug, has_users, expected) in planted::IN_SECURITY {
-        let security = Security { encrypts: !has_users, has_users };
-        let setup = |seed| Setup { kind: Kind::Quorum, node: Some(bug), security, ..strong(seed) };
-        catch(bug, expected, setup);
+#[ignore = "slow; run by .ci/run"]
+fn planted_sibling_bugs_are_caught() {
+    for (bug, expected) in planted::SIBLING_BUGS {
+        assert_bug_is_caught(bug, expected, |seed| RunConfig {
+            kind: RunKind::Quorum,
+            node_bug: Some(bug),
+            ..strong_keyspace_run_config(seed)
+        });
     }
 }
 
-fn of_ring(seed: u64) -> Setup {
-    Setup { kind: Kind::Ring, ..strong(seed) }
+#[test]
+#[ignore = "slow; run by .ci/run"]
+fn planted_counter_and_set_bugs_are_caught() {
+    for (bug, expected) in planted::COUNTER_AND_SET_BUGS {
+        assert_bug_is_caught(bug, expected, |seed| RunConfig {
+            kind: RunKind::Quorum,
+            node_bug: Some(bug),
+            ..strong_keyspace_run_config(seed)
+        });
+    }
 }
 
-fn strong(seed: u64) -> Setup {
-    let (planted, node, security) = Default::default();
-    let kind = Kind::Strong;
-    let (leases, threads, printing) = Default::default();
-    Setup { seed, kind, planted, node, security, leases, threads, printing }
+#[test]
+#[ignore = "slow; run by .ci/run"]
+fn planted_security_bugs_are_caught() {
+    for (bug, has_users, expected) in planted::SECURITY_BUGS {
+        let security = SecurityFeatures { encrypts: !has_users, has_users };
+        let setup = |seed| RunConfig {
+            kind: RunKind::Quorum,
+            node_bug: Some(bug),
+            security,
+            ..strong_keyspace_run_config(seed)
+        };
+        assert_bug_is_caught(bug, expected, setup);
+    }
 }
 
-/// Runs seed after seed until one breaks what is expected.
-fn catch(bug: impl Debug, expected: &[&str], setup: impl Fn(u64) -> Setup) {
+fn ring_change_run_config(seed: u64) -> RunConfig {
+    RunConfig { kind: RunKind::Ring, ..strong_keyspace_run_config(seed) }
+}
+
+fn strong_keyspace_run_config(seed: u64) -> RunConfig {
+    let (planted, node_bug, security) = Default::default();
+    let kind = RunKind::Strong;
+    let (leases, multiple_raft_drivers, print_trace) = Default::default();
+    RunConfig {
+        seed,
+        kind,
+        planted,
+        node_bug,
+        security,
+        leases,
+        multiple_raft_drivers,
+        print_trace,
+    }
+}
+
+/// Runs the simulation with `bug` planted, on consecutive seeds, until one of the `expected`
+/// invariants is violated. Panics if no seed within the limit violates one.
+fn assert_bug_is_caught(bug: impl Debug, expected: &[&str], setup: impl Fn(u64) -> RunConfig) {
     let is_debug = cfg!(debug_assertions);
-    assert!(is_debug, "bugs can be planted in debug builds only");
-    let mut broken: BTreeSet<&str> = BTreeSet::new();
-    let caught = (0..PLANTED_IN_STRONG_SEEDS_MAX).find(|seed| {
-        let violations = run(setup(*seed)).violations;
-        broken.extend(violations.iter().map(|violation| violation.invariant));
-        expected.iter().any(|expected| broken.contains(expected))
+    assert!(is_debug, "planted bugs require a debug build");
+    let mut violated: BTreeSet<&str> = BTreeSet::new();
+    let caught = (0..MAX_SEEDS_PER_NODE_BUG).find(|seed| {
+        let violations = run_simulation(setup(*seed)).violations;
+        violated.extend(violations.iter().map(|violation| violation.invariant));
+        expected.iter().any(|expected| violated.contains(expected))
     });
     let Some(seed) = caught else {
-        panic!("{bug:?} broke {broken:?} in {PLANTED_IN_STRONG_SEEDS_MAX} seeds");
+        panic!(
+            "{bug:?} was not caught in {MAX_SEEDS_PER_NODE_BUG} seeds; other violations: \
+             {violated:?}"
+        );
     };
-    println!("{bug:?} was caught by seed {seed}: {broken:?}");
+    println!("{bug:?} was caught by seed {seed}: {violated:?}");
 }
 
-/// Runs seeds and fails with all that was violated, and how to see it again.
-fn hold(which: &str, seeds: &[Setup]) {
-    let printing = std::env::var_os("COTERIE_SIM_TRACE").is_some_and(|value| value == "1");
-    let again = |setup: &Setup| run(Setup { printing, ..*setup });
-    let reports: Vec<Report> = seeds.iter().map(again).collect();
-    println!("{}", summary(which, &reports));
-    let broken: Vec<String> = reports.iter().filter_map(complaint).collect();
-    assert!(broken.is_empty(), "\n{}", broken.join("\n"));
+/// Runs the seeds and fails with all violations and the commands to replay them.
+fn assert_seeds_pass(label: &str, seeds: &[RunConfig]) {
+    let print_trace = std::env::var_os("COTERIE_SIM_TRACE").is_some_and(|value| value == "1");
+    let run_one = |setup: &RunConfig| run_simulation(RunConfig { print_trace, ..*setup });
+    let reports: Vec<RunReport> = seeds.iter().map(run_one).collect();
+    println!("{}", format_summary(label, &reports));
+    let failures: Vec<String> = reports.iter().filter_map(failure_message).collect();
+    assert!(failures.is_empty(), "\n{}", failures.join("\n"));
 }
 
-fn summary(which: &str, reports: &[Report]) -> String {
-    let sum = |count: fn(&Counts) -> u64| reports.iter().map(|r| count(&r.counts)).sum::<u64>();
+fn format_summary(label: &str, reports: &[RunReport]) -> String {
+    let sum =
+        |count: fn(&TraceCounts) -> u64| reports.iter().map(|r| count(&r.counts)).sum::<u64>();
     format!(
-        "{} {which} seeds: {} steps, {} messages, {} answers, {} faults",
+        "{} {label} seeds: {} steps, {} messages, {} responses, {} faults",
         reports.len(),
         sum(|counts| counts.steps),
         sum(|counts| counts.messages),
-        sum(|counts| counts.answers),
+        sum(|counts| counts.responses),
         sum(|counts| counts.faults),
     )
 }
 
-fn complaint(report: &Report) -> Option<String> {
-    const SHOWN_MAX: usize = 8;
-    let Setup { seed, kind, security, leases, threads, .. } = report.setup;
+fn failure_message(report: &RunReport) -> Option<String> {
+    const MAX_SHOWN: usize = 8;
+    let RunConfig { seed, kind, security, leases, multiple_raft_drivers, .. } = report.config;
     let kind = kind.name();
-    let secure = u8::from(security != Security::default());
+    let secure = u8::from(security != SecurityFeatures::default());
     let leases = u8::from(leases);
-    let threads = u8::from(threads);
+    let threads = u8::from(multiple_raft_drivers);
     if report.violations.is_empty() {
         return None;
     }
-    let shown = report.violations.iter().take(SHOWN_MAX);
+    let shown = report.violations.iter().take(MAX_SHOWN);
     let lines: Vec<String> =
         shown.map(|violation| format!("  {}: {}", violation.invariant, violation.detail)).collect();
     Some(format!(
@@ -314,7 +399,7 @@ fn complaint(report: &Report) -> Option<String> {
     ))
 }
 
-fn number(variable: &str) -> Option<u64> {
+fn number_from_env_var(variable: &str) -> Option<u64> {
     let text = std::env::var(variable).ok()?;
     let parsed = text.parse();
     Some(parsed.unwrap_or_else(|_| panic!("{variable} must be a decimal number, not {text:?}")))

@@ -1,12 +1,12 @@
-//! An engine without files: deterministic, and honest about what a crash takes away.
+//! A deterministic in-memory storage engine that models data loss on a crash.
 //!
-//! A [`MemoryDisk`] holds what the last checkpoint made durable and outlives the engine. To crash,
-//! drop the engine and open another on the same disk: everything since the checkpoint is gone, as
-//! it is after a power loss with files.
+//! A [`MemoryDisk`] holds the last checkpoint and outlives the engine. To simulate a crash, drop
+//! the engine and open a new one on the same disk. Everything since the checkpoint is lost, as it
+//! would be after a power loss.
 //!
-//! Simulations, tests of the library and benchmarks each have this file as a module of their own.
+//! The simulation, the library's unit tests and the benchmarks each include this file as a module.
 
-#![allow(dead_code, reason = "none of them uses all of it")]
+#![allow(dead_code, reason = "each including crate uses only part of this module")]
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,29 +16,30 @@ use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 
 use crate::protocol::message::Page;
-use crate::storage::engine::{Change, Engine, EngineError, EngineStats};
-use crate::types::{Key, KeyspaceId, Lsn, PartitionId, Place};
+use crate::storage::engine::{Engine, EngineError, EngineStats, RowChange};
+use crate::types::{Key, KeyspaceId, KeyspacePartition, Lsn, PartitionId};
 
-/// A disk in memory, which survives the engine on it.
+/// An in-memory disk that outlives the engine using it.
 #[derive(Debug, Default)]
 pub(crate) struct MemoryDisk {
-    durable: Mutex<Image>,
+    durable: Mutex<EngineContents>,
 }
 
 impl MemoryDisk {
-    /// A disk on which nothing was ever written.
+    /// Creates an empty disk.
     pub(crate) fn new() -> Arc<Self> {
         Arc::default()
     }
 
-    /// Whether a row is durable.
-    pub(crate) fn holds(&self, place: Place, key: &Key) -> bool {
-        self.durable.lock().partition(place).is_some_and(|rows| rows.contains_key(key))
+    /// Returns whether the row is durable.
+    pub(crate) fn contains(&self, location: KeyspacePartition, key: &Key) -> bool {
+        self.durable.lock().partition_rows(location).is_some_and(|rows| rows.contains_key(key))
     }
 
-    /// Flips the last bit of a durable row, if there is one; an engine that is open on the disk
-    /// does not notice.
-    pub(crate) fn damage(&self, (keyspace, partition): Place, key: &Key) {
+    /// Flips one bit in the last byte of a durable row, if it exists. An open engine is not
+    /// affected.
+    pub(crate) fn corrupt_row(&self, partition_key: KeyspacePartition, key: &Key) {
+        let (keyspace, partition) = partition_key;
         let mut image = self.durable.lock();
         let rows = image.keyspaces.get_mut(&keyspace).and_then(|all| all.get_mut(&partition));
         if let Some(value) = rows.and_then(|rows| Arc::make_mut(rows).get_mut(key)) {
@@ -48,30 +49,30 @@ impl MemoryDisk {
         }
     }
 
-    /// Makes this disk as another one is, as putting a copy back does; an engine that is open on it
-    /// does not notice.
+    /// Overwrites this disk with the contents of another, like restoring a disk image. An open
+    /// engine is not affected.
     pub(crate) fn copy_from(&self, other: &MemoryDisk) {
         let image = other.durable.lock().clone();
         *self.durable.lock() = image;
     }
 }
 
-/// An `Engine` in ordinary maps.
+/// An `Engine` backed by ordered maps.
 #[derive(Debug)]
 pub(crate) struct MemoryEngine {
     disk: Arc<MemoryDisk>,
-    image: RwLock<Image>,
+    image: RwLock<EngineContents>,
     checkpoints: AtomicU64,
-    unsettled: AtomicBool,
+    dirty: AtomicBool,
 }
 
 impl MemoryEngine {
-    /// An engine that holds what the disk does.
+    /// Opens an engine with the disk's contents.
     pub(crate) fn open(disk: Arc<MemoryDisk>) -> Self {
         let image = RwLock::new(disk.durable.lock().clone());
         let checkpoints = AtomicU64::new(0);
-        let unsettled = AtomicBool::new(false);
-        MemoryEngine { disk, image, checkpoints, unsettled }
+        let dirty = AtomicBool::new(false);
+        MemoryEngine { disk, image, checkpoints, dirty }
     }
 }
 
@@ -90,11 +91,11 @@ impl Engine for MemoryEngine {
         Ok(())
     }
 
-    fn apply(&self, batch: &[Change], last_lsn: Lsn) -> Result<(), EngineError> {
+    fn apply(&self, batch: &[RowChange], last_lsn: Lsn) -> Result<(), EngineError> {
         let mut image = self.image.write();
-        self.unsettled.store(true, Ordering::Relaxed);
+        self.dirty.store(true, Ordering::Relaxed);
         for change in batch {
-            image.change(change)?;
+            image.apply_change(change)?;
         }
         image.applied = image.applied.max(last_lsn);
         Ok(())
@@ -104,42 +105,44 @@ impl Engine for MemoryEngine {
         self.image.read().applied
     }
 
-    fn get(&self, place: Place, key: &Key) -> Result<Option<Bytes>, EngineError> {
+    fn get(&self, location: KeyspacePartition, key: &Key) -> Result<Option<Bytes>, EngineError> {
         let image = self.image.read();
-        Ok(image.partition(place).and_then(|rows| rows.get(key).cloned()))
+        Ok(image.partition_rows(location).and_then(|rows| rows.get(key).cloned()))
     }
 
-    fn is_unsettled(&self) -> bool {
-        self.unsettled.load(Ordering::Relaxed)
+    fn is_dirty(&self) -> bool {
+        self.dirty.load(Ordering::Relaxed)
     }
 
-    /// It never waits, and says when an engine on files might.
-    fn may_wait(&self, _: Place, _: &Key) -> bool {
-        self.is_unsettled()
+    /// The in-memory engine never blocks. However, whenever it has uncheckpointed changes, it
+    /// reports that a read may block, as a file-backed engine might.
+    fn lookup_may_block(&self, _: KeyspacePartition, _: &Key) -> bool {
+        self.is_dirty()
     }
 
     fn scan(
         &self,
-        place: Place,
+        location: KeyspacePartition,
         after: Option<&Key>,
-        rows_max: usize,
+        max_rows: usize,
     ) -> Result<Page<Bytes>, EngineError> {
         let image = self.image.read();
-        let rows = image.partition(place);
-        Ok(rows.map_or_else(Page::default, |rows| Page::of(rows, after, rows_max.max(1))))
+        let rows = image.partition_rows(location);
+        Ok(rows.map_or_else(Page::default, |rows| Page::from_map(rows, after, max_rows.max(1))))
     }
 
     fn delete_partition(
         &self,
-        (keyspace, partition): Place,
-        rows_max: usize,
+        partition_key: KeyspacePartition,
+        max_rows: usize,
     ) -> Result<bool, EngineError> {
+        let (keyspace, partition) = partition_key;
         let mut image = self.image.write();
-        self.unsettled.store(true, Ordering::Relaxed);
+        self.dirty.store(true, Ordering::Relaxed);
         let partitions = image.keyspaces.get_mut(&keyspace);
         let rows = partitions.and_then(|partitions| partitions.get_mut(&partition));
         let Some(rows) = rows.map(Arc::make_mut) else { return Ok(true) };
-        for _ in 0..rows_max {
+        for _ in 0..max_rows {
             rows.pop_first();
         }
         Ok(rows.is_empty())
@@ -148,7 +151,7 @@ impl Engine for MemoryEngine {
     fn checkpoint(&self) -> Result<(), EngineError> {
         let image = self.image.read();
         *self.disk.durable.lock() = image.clone();
-        self.unsettled.store(false, Ordering::Relaxed);
+        self.dirty.store(false, Ordering::Relaxed);
         self.checkpoints.fetch_add(1, Ordering::Relaxed);
         Ok(())
     }
@@ -158,22 +161,24 @@ impl Engine for MemoryEngine {
     }
 }
 
-/// A partition's rows; shared between the engine and its disk until either changes them, so that a
-/// checkpoint costs as much as there are partitions, not rows.
+/// A partition's rows. They are shared copy-on-write between the engine and its disk, so a
+/// checkpoint copies one pointer per partition instead of every row.
 type Rows = Arc<BTreeMap<Key, Bytes>>;
 
+/// The complete contents of a [`MemoryEngine`] or a [`MemoryDisk`].
 #[derive(Clone, Debug, Default)]
-struct Image {
+struct EngineContents {
     keyspaces: BTreeMap<KeyspaceId, BTreeMap<PartitionId, Rows>>,
     applied: Lsn,
 }
 
-impl Image {
-    fn partition(&self, (keyspace, partition): Place) -> Option<&Rows> {
+impl EngineContents {
+    fn partition_rows(&self, partition_key: KeyspacePartition) -> Option<&Rows> {
+        let (keyspace, partition) = partition_key;
         self.keyspaces.get(&keyspace)?.get(&partition)
     }
 
-    fn change(&mut self, change: &Change) -> Result<(), EngineError> {
+    fn apply_change(&mut self, change: &RowChange) -> Result<(), EngineError> {
         let keyspace = change.keyspace;
         let partitions = self.keyspaces.get_mut(&keyspace);
         let partitions = partitions.ok_or(EngineError::UnknownKeyspace { keyspace })?;

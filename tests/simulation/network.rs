@@ -1,8 +1,9 @@
-//! A message network with bad weather.
+//! A simulated network with fault injection.
 //!
-//! Every pair of machines has at most one connection, as in production. What breaks it is learnt
-//! later and separately at each end; until then messages vanish, afterwards `send` refuses. While
-//! it stands, messages may be delayed, and as the weather has it lost, repeated or reordered.
+//! As in production, each pair of machines has at most one connection. Each side detects a broken
+//! connection separately and after a delay. Until then messages are silently dropped, and
+//! afterwards `send` fails. An established connection delays messages and, depending on the
+//! [`NetworkConditions`], loses, duplicates or reorders them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -10,166 +11,172 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coterie::net::transport::{Inbox, SendError, Transport};
-use coterie::protocol::message::{Class, Message};
+use coterie::protocol::message::{Message, TrafficClass};
 use coterie::types::{GroupId, Moment, NodeId};
 use parking_lot::Mutex;
 
-use crate::agenda::Agenda;
-use crate::dice::Dice;
-use crate::planted::Planted;
+use crate::planted::InfrastructureBug;
+use crate::rng::SimRng;
+use crate::scheduler::Scheduler;
 use crate::trace::Trace;
 
 mod connections;
 #[cfg(test)]
 mod tests;
 
-use connections::Connection;
+use connections::ConnectionId;
 
-/// How the network behaves as a whole.
+/// Fault rates and latency for the entire network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Weather {
-    /// Messages lost, in a thousandth.
+pub(crate) struct NetworkConditions {
+    /// The probability that a message is lost, in thousandths.
     pub(crate) loss_per_mille: u64,
-    /// Messages that arrive twice, in a thousandth.
-    pub(crate) repeat_per_mille: u64,
-    /// Sends refused because a queue is full, in a thousandth.
+    /// The probability that a message is duplicated, in thousandths.
+    pub(crate) duplicate_per_mille: u64,
+    /// The probability that a send fails because the send queue is full, in thousandths.
     pub(crate) congestion_per_mille: u64,
-    /// The longest delay of a message, in milliseconds.
-    pub(crate) delay_ms_max: u64,
-    /// Whether messages may overtake each other.
+    /// The maximum delay of a message.
+    pub(crate) max_delay_ms: u64,
+    /// Whether messages may be reordered.
     pub(crate) reorders: bool,
 }
 
-impl Default for Weather {
+impl Default for NetworkConditions {
     fn default() -> Self {
-        Weather {
+        NetworkConditions {
             loss_per_mille: 0,
-            repeat_per_mille: 0,
+            duplicate_per_mille: 0,
             congestion_per_mille: 0,
-            delay_ms_max: 3,
+            max_delay_ms: 3,
             reorders: false,
         }
     }
 }
 
-/// The network of a run. Machines are named by their index.
+/// The network of a run. Machines are identified by index.
 pub(crate) struct Network {
-    agenda: Arc<Agenda>,
+    scheduler: Arc<Scheduler>,
     trace: Arc<Trace>,
-    state: Mutex<State>,
+    state: Mutex<NetworkState>,
 }
 
-struct State {
-    dice: Dice,
-    planted: Option<Planted>,
-    weather: Weather,
-    stations: Vec<Station>,
-    /// Directions in which nothing passes.
+struct NetworkState {
+    rng: SimRng,
+    planted: Option<InfrastructureBug>,
+    conditions: NetworkConditions,
+    interfaces: Vec<NetworkInterface>,
+    /// The `(from, to)` links that drop all messages.
     blocked: BTreeSet<(usize, usize)>,
-    /// Machines that nothing of Raft groups reaches: they hear no news of the ring.
-    deaf: BTreeSet<usize>,
-    /// Machines that nothing of the system group reaches, while their other groups go on.
-    uninformed: BTreeSet<usize>,
-    /// By end: the connection of the first machine to the second, as the first knows it.
-    ends: BTreeMap<(usize, usize), Connection>,
-    /// Connections ever made.
+    /// The machines that receive no Raft messages. They also miss ring updates, which are
+    /// replicated through Raft.
+    raft_blocked: BTreeSet<usize>,
+    /// The machines that receive no messages of the system group (the Raft group for cluster
+    /// metadata). Their other Raft groups are unaffected.
+    system_group_blocked: BTreeSet<usize>,
+    /// The open connection endpoints. The key `(a, b)` maps to the connection that machine `a`
+    /// believes it has to machine `b`.
+    endpoints: BTreeMap<(usize, usize), ConnectionId>,
+    /// The number of connections established so far.
     connections: u64,
-    /// Connections being made, and ends that are about to learn of a break.
+    /// The pairs of machines for which a connect or disconnect event is already scheduled.
     pending: BTreeSet<(usize, usize)>,
-    /// When the last message in a direction and class arrives; later ones don't overtake it.
-    arrivals: BTreeMap<(usize, usize, Class), Moment>,
+    /// The arrival time of the last message per link and class, used to preserve ordering.
+    arrivals: BTreeMap<(usize, usize, TrafficClass), Moment>,
 }
 
-/// A machine's place in the network.
+/// A machine's network interface.
 #[derive(Default)]
-struct Station {
-    life: u64,
-    running: Option<Running>,
+struct NetworkInterface {
+    incarnation: u64,
+    running: Option<AttachedNode>,
     node_id: Option<NodeId>,
     paused: bool,
-    /// What a paused machine will find when it resumes.
-    held: Vec<Event>,
+    /// The events buffered while the machine is paused.
+    buffered: Vec<InterfaceEvent>,
 }
 
-struct Running {
+/// A running node that is attached to a machine's network interface.
+struct AttachedNode {
     inbox: Arc<dyn Inbox>,
     peers: BTreeSet<NodeId>,
 }
 
-/// Something that one machine's network card does next.
-enum Event {
+/// An event at a machine's network interface.
+enum InterfaceEvent {
     Arrive { from: NodeId, message: Message },
     Connected { peer: NodeId },
     Disconnected { peer: NodeId },
-    Depart { to: usize, class: Class, message: Message },
+    Depart { to: usize, class: TrafficClass, message: Message },
 }
 
 impl Network {
     pub(crate) fn new(
-        agenda: Arc<Agenda>,
+        scheduler: Arc<Scheduler>,
         trace: Arc<Trace>,
         machines: usize,
-        dice: Dice,
+        rng: SimRng,
     ) -> Arc<Network> {
-        let state = State {
-            dice,
+        let state = NetworkState {
+            rng,
             planted: None,
-            weather: Weather::default(),
-            stations: (0..machines).map(|_| Station::default()).collect(),
+            conditions: NetworkConditions::default(),
+            interfaces: (0..machines).map(|_| NetworkInterface::default()).collect(),
             blocked: BTreeSet::new(),
-            deaf: BTreeSet::new(),
-            uninformed: BTreeSet::new(),
-            ends: BTreeMap::new(),
+            raft_blocked: BTreeSet::new(),
+            system_group_blocked: BTreeSet::new(),
+            endpoints: BTreeMap::new(),
             connections: 0,
             pending: BTreeSet::new(),
             arrivals: BTreeMap::new(),
         };
-        Arc::new(Network { agenda, trace, state: Mutex::new(state) })
+        Arc::new(Network { scheduler, trace, state: Mutex::new(state) })
     }
 
-    /// Attaches a node that has just started.
+    /// Connects a node that has just started to the network interface of its machine.
     ///
     /// # Panics
-    /// When the machine's node had another id in an earlier life.
-    pub(crate) fn plug(
+    /// Panics if the machine previously ran a node with a different ID.
+    pub(crate) fn attach(
         self: &Arc<Self>,
         machine: usize,
         node_id: NodeId,
         inbox: Arc<dyn Inbox>,
     ) -> Arc<dyn Transport> {
         let mut state = self.state.lock();
-        let station = &mut state.stations[machine];
-        let before = station.node_id.replace(node_id);
-        assert!(before.is_none_or(|id| id == node_id), "machine {machine} changed its node id");
-        station.running = Some(Running { inbox, peers: BTreeSet::new() });
-        let life = station.life;
-        Arc::new(SimTransport { network: self.clone(), machine, life })
+        let interface = &mut state.interfaces[machine];
+        let before = interface.node_id.replace(node_id);
+        assert!(before.is_none_or(|id| id == node_id), "machine {machine} changed its node ID");
+        interface.running = Some(AttachedNode { inbox, peers: BTreeSet::new() });
+        let incarnation = interface.incarnation;
+        Arc::new(SimTransport { network: self.clone(), machine, incarnation })
     }
 
-    /// Takes a node that has ended off the network; what it sends from now on goes nowhere.
-    pub(crate) fn unplug(self: &Arc<Self>, machine: usize) {
+    /// Detaches the node on `machine` from the network after it has stopped. Any later send through
+    /// its transport fails.
+    pub(crate) fn detach(self: &Arc<Self>, machine: usize) {
         let mut state = self.state.lock();
-        let station = &mut state.stations[machine];
-        station.life += 1;
-        station.running = None;
-        station.held.clear();
-        state.ends.retain(|(end, _), _| *end != machine);
+        let interface = &mut state.interfaces[machine];
+        interface.incarnation += 1;
+        interface.running = None;
+        interface.buffered.clear();
+        state.endpoints.retain(|(owner, _), _| *owner != machine);
         drop(state);
-        self.review();
+        self.update_connections();
     }
 
-    /// Replaces the weather.
-    pub(crate) fn set_weather(&self, weather: Weather) {
-        self.state.lock().weather = weather;
+    /// Sets the network conditions.
+    pub(crate) fn set_conditions(&self, conditions: NetworkConditions) {
+        self.state.lock().conditions = conditions;
     }
 
-    /// Changes the bug that is planted in the network.
-    pub(crate) fn plant(&self, planted: Option<Planted>) {
+    /// Sets the deliberate bug that the network applies to messages, or removes it if `planted` is
+    /// `None`.
+    pub(crate) fn plant_bug(&self, planted: Option<InfrastructureBug>) {
         self.state.lock().planted = planted;
     }
 
-    /// Stops everything in one direction, or lets it pass again.
-    pub(crate) fn set_blocked(self: &Arc<Self>, from: usize, to: usize, blocked: bool) {
+    /// Blocks or unblocks a link in one direction.
+    pub(crate) fn set_link_blocked(self: &Arc<Self>, from: usize, to: usize, blocked: bool) {
         let mut state = self.state.lock();
         if blocked {
             state.blocked.insert((from, to));
@@ -177,201 +184,227 @@ impl Network {
             state.blocked.remove(&(from, to));
         }
         drop(state);
-        self.review();
+        self.update_connections();
     }
 
-    /// Keeps everything of Raft groups from a machine, or lets it pass again.
-    pub(crate) fn set_deaf(&self, machine: usize, deaf: bool) {
+    /// Blocks or unblocks all Raft messages to a machine.
+    pub(crate) fn set_raft_blocked(&self, machine: usize, raft_blocked: bool) {
         let mut state = self.state.lock();
-        if deaf {
-            state.deaf.insert(machine);
+        if raft_blocked {
+            state.raft_blocked.insert(machine);
         } else {
-            state.deaf.remove(&machine);
+            state.raft_blocked.remove(&machine);
         }
     }
 
-    /// Keeps everything of the system group from a machine, or lets it pass again.
-    pub(crate) fn set_uninformed(&self, machine: usize, uninformed: bool) {
+    /// Blocks or unblocks the system group's messages to a machine.
+    pub(crate) fn set_system_group_blocked(&self, machine: usize, system_group_blocked: bool) {
         let mut state = self.state.lock();
-        if uninformed {
-            state.uninformed.insert(machine);
+        if system_group_blocked {
+            state.system_group_blocked.insert(machine);
         } else {
-            state.uninformed.remove(&machine);
+            state.system_group_blocked.remove(&machine);
         }
     }
 
-    /// Stops a machine's network card, or lets it handle what has gathered.
+    /// Pauses a machine's interface, or resumes it and processes the buffered events.
     pub(crate) fn set_paused(self: &Arc<Self>, machine: usize, paused: bool) {
         let mut state = self.state.lock();
-        let station = &mut state.stations[machine];
-        station.paused = paused;
-        let gathered = if paused { Vec::new() } else { std::mem::take(&mut station.held) };
+        let interface = &mut state.interfaces[machine];
+        interface.paused = paused;
+        let buffered = if paused { Vec::new() } else { std::mem::take(&mut interface.buffered) };
         drop(state);
-        gathered.into_iter().for_each(|event| self.perform(machine, event));
-        self.review();
+        buffered.into_iter().for_each(|event| self.dispatch(machine, event));
+        self.update_connections();
     }
 
-    /// True when two running machines can talk both ways right now.
-    pub(crate) fn can_talk(&self, a: usize, b: usize) -> bool {
-        self.state.lock().can_talk(a, b)
+    /// Returns whether two machines are running and can communicate in both directions.
+    pub(crate) fn can_communicate(&self, a: usize, b: usize) -> bool {
+        self.state.lock().can_communicate(a, b)
     }
 
-    fn note(&self, line: std::fmt::Arguments<'_>) {
-        self.trace.note(self.agenda.now(), line);
+    fn trace_event(&self, line: std::fmt::Arguments<'_>) {
+        self.trace.record(self.scheduler.now(), line);
     }
 
-    /// Hands an event to a machine, or keeps it while the machine is paused.
-    fn perform(self: &Arc<Self>, machine: usize, event: Event) {
+    /// Processes an event on a machine, or buffers it if the machine is paused.
+    fn dispatch(self: &Arc<Self>, machine: usize, event: InterfaceEvent) {
         let mut state = self.state.lock();
-        let station = &mut state.stations[machine];
-        if station.paused {
-            station.held.push(event);
+        let interface = &mut state.interfaces[machine];
+        if interface.paused {
+            interface.buffered.push(event);
             return;
         }
-        let Some(inbox) = station.running.as_ref().map(|running| running.inbox.clone()) else {
+        let Some(inbox) = interface.running.as_ref().map(|running| running.inbox.clone()) else {
             return;
         };
         drop(state);
         match event {
-            Event::Arrive { from, message } => inbox.on_messages(from, vec![message]),
-            Event::Connected { peer } => inbox.on_connected(peer),
-            Event::Disconnected { peer } => inbox.on_disconnected(peer),
-            Event::Depart { to, class, message } => self.depart(machine, to, class, message),
+            InterfaceEvent::Arrive { from, message } => inbox.on_messages(from, vec![message]),
+            InterfaceEvent::Connected { peer } => inbox.on_connected(peer),
+            InterfaceEvent::Disconnected { peer } => inbox.on_disconnected(peer),
+            InterfaceEvent::Depart { to, class, message } => {
+                self.transmit(machine, to, class, message)
+            }
         }
     }
 
+    /// Sends a message from the node on `machine` to node `to`. Fails if they have no open
+    /// connection.
     fn send(
         self: &Arc<Self>,
-        (machine, life): (usize, u64),
+        machine: usize,
+        incarnation: u64,
         to: NodeId,
-        class: Class,
+        class: TrafficClass,
         message: Message,
     ) -> Result<(), SendError> {
         let mut state = self.state.lock();
-        let target = state.connected(machine, life, to).ok_or(SendError::NotConnected { to })?;
-        let congestion = state.weather.congestion_per_mille;
-        if state.dice.chance(congestion) {
+        let target = state
+            .connected_machine(machine, incarnation, to)
+            .ok_or(SendError::NotConnected { to })?;
+        let congestion = state.conditions.congestion_per_mille;
+        if state.rng.chance(congestion) {
             return Err(SendError::QueueFull { to, class });
         }
         drop(state);
-        self.perform(machine, Event::Depart { to: target, class, message });
+        self.dispatch(machine, InterfaceEvent::Depart { to: target, class, message });
         Ok(())
     }
 
-    fn depart(self: &Arc<Self>, from: usize, to: usize, class: Class, message: Message) {
-        let now = self.agenda.now();
-        self.trace.count(now, format_args!("{from} -> {to} {class:?} {message:?}"), |counts| {
-            counts.messages += 1;
-        });
+    /// Traces a message and schedules its deliveries, which the network may drop, delay or
+    /// duplicate.
+    fn transmit(self: &Arc<Self>, from: usize, to: usize, class: TrafficClass, message: Message) {
+        let now = self.scheduler.now();
+        self.trace.record_counted(
+            now,
+            format_args!("{from} -> {to} {class:?} {message:?}"),
+            |counts| {
+                counts.messages += 1;
+            },
+        );
         let mut state = self.state.lock();
         let planted = state.planted;
         let (message, reply) = match planted {
-            Some(bug) => bug.meddle(class, message, &mut state.dice),
+            Some(bug) => bug.tamper(class, message, &mut state.rng),
             None => (Some(message), None),
         };
-        let forth = message.map_or_else(Vec::new, |m| state.schedule(from, to, class, m, now));
-        let back = reply.map_or_else(Vec::new, |m| state.schedule(to, from, class, m, now));
+        let outbound =
+            message.map_or_else(Vec::new, |m| state.plan_deliveries(from, to, class, m, now));
+        let inbound =
+            reply.map_or_else(Vec::new, |m| state.plan_deliveries(to, from, class, m, now));
         drop(state);
-        forth.into_iter().for_each(|flight| self.launch(flight));
-        back.into_iter().for_each(|flight| self.launch(flight));
+        outbound.into_iter().for_each(|in_flight| self.schedule_delivery(in_flight));
+        inbound.into_iter().for_each(|in_flight| self.schedule_delivery(in_flight));
     }
 
-    fn launch(self: &Arc<Self>, flight: Flight) {
+    fn schedule_delivery(self: &Arc<Self>, in_flight: InFlightMessage) {
         let network = self.clone();
-        self.agenda.at(flight.arrives, move || network.land(flight));
+        self.scheduler.schedule_at(in_flight.arrival, move || network.deliver(in_flight));
     }
 
-    fn land(self: &Arc<Self>, flight: Flight) {
+    fn deliver(self: &Arc<Self>, in_flight: InFlightMessage) {
         let state = self.state.lock();
-        let passes = !state.blocked.contains(&(flight.from, flight.to))
-            && state.stations[flight.to].life == flight.life;
-        let from = state.stations[flight.from].node_id;
+        let passes = !state.blocked.contains(&(in_flight.from, in_flight.to))
+            && state.interfaces[in_flight.to].incarnation == in_flight.incarnation;
+        let from = state.interfaces[in_flight.from].node_id;
         drop(state);
         match from {
             Some(from) if passes => {
-                self.perform(flight.to, Event::Arrive { from, message: flight.message });
+                self.dispatch(
+                    in_flight.to,
+                    InterfaceEvent::Arrive { from, message: in_flight.message },
+                );
             }
-            _ => self.note(format_args!("{} -x {} vanished", flight.from, flight.to)),
+            _ => self.trace_event(format_args!("{} -x {} dropped", in_flight.from, in_flight.to)),
         }
     }
 }
 
-/// A message under way.
-struct Flight {
+/// A message in flight.
+struct InFlightMessage {
     from: usize,
     to: usize,
-    /// The receiver's life at departure: a connection does not outlive its process.
-    life: u64,
-    arrives: Moment,
+    /// The incarnation of the receiving machine when the message was sent. The message is dropped
+    /// if that machine has restarted since, because a connection does not outlive its process.
+    incarnation: u64,
+    arrival: Moment,
     message: Message,
 }
 
-impl State {
-    /// Decides when, and how often, a message arrives.
-    fn schedule(
+impl NetworkState {
+    /// Decides whether, when and how many times a message arrives.
+    fn plan_deliveries(
         &mut self,
         from: usize,
         to: usize,
-        class: Class,
+        class: TrafficClass,
         message: Message,
         now: Moment,
-    ) -> Vec<Flight> {
-        let weather = self.weather;
+    ) -> Vec<InFlightMessage> {
+        let conditions = self.conditions;
         let group = match &message {
-            Message::Group(of_group) => Some(of_group.group),
+            Message::Group(group_message) => Some(group_message.group),
             Message::Snapshot(chunk) => Some(chunk.group),
             _ => None,
         };
-        let is_missed = |group: GroupId| {
-            let of_system = group == GroupId::SYSTEM;
-            self.deaf.contains(&to) || (of_system && self.uninformed.contains(&to))
+        let is_blocked = |group: GroupId| {
+            let is_system = group == GroupId::SYSTEM;
+            self.raft_blocked.contains(&to)
+                || (is_system && self.system_group_blocked.contains(&to))
         };
-        if group.is_some_and(is_missed) {
+        if group.is_some_and(is_blocked) {
             return Vec::new();
         }
-        if self.blocked.contains(&(from, to)) || self.dice.chance(weather.loss_per_mille) {
+        if self.blocked.contains(&(from, to)) || self.rng.chance(conditions.loss_per_mille) {
             return Vec::new();
         }
-        let copies = 1 + usize::from(self.dice.chance(weather.repeat_per_mille));
-        let life = self.stations[to].life;
+        let copies = 1 + usize::from(self.rng.chance(conditions.duplicate_per_mille));
+        let incarnation = self.interfaces[to].incarnation;
         (0..copies)
             .map(|_| {
-                let arrives = self.arrival(from, to, class, now);
-                Flight { from, to, life, arrives, message: message.clone() }
+                let arrival = self.choose_arrival_time(from, to, class, now);
+                InFlightMessage { from, to, incarnation, arrival, message: message.clone() }
             })
             .collect()
     }
 
-    fn arrival(&mut self, from: usize, to: usize, class: Class, now: Moment) -> Moment {
-        let delay_ms = self.dice.between(1, self.weather.delay_ms_max.max(1));
-        let drawn = now + Duration::from_millis(delay_ms);
-        if self.weather.reorders {
-            return drawn;
+    fn choose_arrival_time(
+        &mut self,
+        from: usize,
+        to: usize,
+        class: TrafficClass,
+        now: Moment,
+    ) -> Moment {
+        let delay_ms = self.rng.between(1, self.conditions.max_delay_ms.max(1));
+        let random_arrival = now + Duration::from_millis(delay_ms);
+        if self.conditions.reorders {
+            return random_arrival;
         }
         let last = self.arrivals.entry((from, to, class)).or_default();
-        *last = drawn.max(*last);
+        *last = random_arrival.max(*last);
         *last
     }
 }
 
-/// One node's end of the network.
+/// A node's handle to the simulated network.
 struct SimTransport {
     network: Arc<Network>,
     machine: usize,
-    life: u64,
+    incarnation: u64,
 }
 
 impl Transport for SimTransport {
-    fn send(&self, to: NodeId, class: Class, message: Message) -> Result<(), SendError> {
-        self.network.send((self.machine, self.life), to, class, message)
+    fn send(&self, to: NodeId, class: TrafficClass, message: Message) -> Result<(), SendError> {
+        self.network.send(self.machine, self.incarnation, to, class, message)
     }
 
     fn is_connected(&self, to: NodeId) -> bool {
-        self.network.state.lock().connected(self.machine, self.life, to).is_some()
+        self.network.state.lock().connected_machine(self.machine, self.incarnation, to).is_some()
     }
 
     fn set_peers(&self, peers: &[(NodeId, SocketAddr)]) {
         let peers = peers.iter().map(|(peer, _)| *peer).collect();
-        self.network.set_peers(self.machine, self.life, peers);
+        self.network.set_peers(self.machine, self.incarnation, peers);
     }
 }

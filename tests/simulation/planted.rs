@@ -1,147 +1,173 @@
-//! Bugs planted on purpose, to prove that the invariants can fail.
+//! Planted bugs: deliberate defects that verify that the invariants can detect real failures.
 //!
-//! Each is planted below the nodes, in the network or in the disk, so that it works whatever the
-//! nodes do; and each names the invariants of which at least one must catch it.
+//! An [`InfrastructureBug`] is injected into the simulated network or disk, so it is independent of
+//! how the nodes are implemented. The `*_BUGS` tables at module level list bugs that are enabled in
+//! the nodes' own code. Each bug comes with a list of invariants, at least one of which must be
+//! violated when the bug is active.
 
 use bytes::Bytes;
 use coterie::protocol::group::command::Command;
 use coterie::protocol::message::{
-    Ask, Class, Forward, Found, Holding, Message, Stored, Write, WriteReply,
+    Forward, GroupRequest, Message, RecordOrVersion, ReplicaReadResult, TrafficClass, Write,
+    WriteAck, WriteReply,
 };
-use coterie::protocol::planted::Planted as NodePlanted;
+use coterie::protocol::planted::PlantedBug as NodePlanted;
 
-use crate::dice::Dice;
 use crate::invariants;
+use crate::rng::SimRng;
 
-/// One planted bug.
+/// A bug injected into the network or the disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Planted {
-    /// Some writes of clients are acknowledged and never delivered.
-    SwallowedWrites,
-    /// Syncs do nothing: a power loss takes what was acknowledged, and a node that can tell stays
-    /// down.
-    ForgetfulDisk,
-    /// Some values change on their way to a replica.
+pub(crate) enum InfrastructureBug {
+    /// Bug: some client writes to a replica are acknowledged but never delivered.
+    DroppedAckedWrites,
+    /// Bug: disk syncs do nothing, so a power loss discards acknowledged writes. A node that
+    /// detects the loss does not start.
+    NoOpSync,
+    /// Bug: some values are modified in transit to a replica.
     AlteredValues,
-    /// Some replicas' answers claim that they hold nothing.
-    EmptyAnswers,
-    /// Hints never arrive.
+    /// Bug: some read replies claim that the replica has no record.
+    EmptyReadReplies,
+    /// Bug: hinted writes are never delivered.
     BlockedHints,
-    /// Writes of clients never arrive, and nobody hears so.
+    /// Bug: client writes to a replica are silently dropped.
     LostWrites,
-    /// Hints and repairs are acknowledged and never delivered.
-    SwallowedRepairs,
-    /// The same once clients have stopped: then every write is a repair.
-    SwallowedRepairsOfAnyClass,
-    /// Hints and repairs forget that their value is to end.
-    ForgottenExpiries,
-    /// Forwarded commands lose their session: nothing tells them from their repetition.
+    /// Bug: hinted writes and repair writes are acknowledged but never delivered.
+    DroppedAckedRepairs,
+    /// Bug: all writes to a replica are acknowledged but never delivered, whatever their traffic
+    /// class.
+    ///
+    /// This replaces `DroppedAckedRepairs` after the clients have stopped. From then on, every
+    /// write is a repair.
+    DroppedAckedRepairsOfAnyClass,
+    /// Bug: hinted writes and repair writes lose their expiry time in transit.
+    StrippedExpiries,
+    /// Bug: commands forwarded to a Raft leader lose their session, so retries are not
+    /// deduplicated.
     StrippedSessions,
 }
 
-impl Planted {
-    pub(crate) const ALL: [Planted; 7] = [
-        Planted::SwallowedWrites,
-        Planted::ForgetfulDisk,
-        Planted::AlteredValues,
-        Planted::EmptyAnswers,
-        Planted::BlockedHints,
-        Planted::SwallowedRepairs,
-        Planted::ForgottenExpiries,
+impl InfrastructureBug {
+    pub(crate) const ALL: [InfrastructureBug; 7] = [
+        InfrastructureBug::DroppedAckedWrites,
+        InfrastructureBug::NoOpSync,
+        InfrastructureBug::AlteredValues,
+        InfrastructureBug::EmptyReadReplies,
+        InfrastructureBug::BlockedHints,
+        InfrastructureBug::DroppedAckedRepairs,
+        InfrastructureBug::StrippedExpiries,
     ];
 
-    /// Those that strong keyspaces show.
-    pub(crate) const OF_STRONG: [Planted; 2] = [Planted::ForgetfulDisk, Planted::StrippedSessions];
+    /// The network and disk bugs that affect strong keyspaces.
+    pub(crate) const STRONG_KEYSPACE_BUGS: [InfrastructureBug; 2] =
+        [InfrastructureBug::NoOpSync, InfrastructureBug::StrippedSessions];
 
-    /// Invariants of which at least one must fail.
-    pub(crate) fn caught_by(self) -> &'static [&'static str] {
+    /// Returns the names of the invariants that can detect this bug. At least one of them must be
+    /// violated when the bug is planted.
+    pub(crate) fn detecting_invariants(self) -> &'static [&'static str] {
         match self {
-            Planted::SwallowedWrites => &[
+            InfrastructureBug::DroppedAckedWrites => &[
                 invariants::acknowledged_write_is_never_lost::NAME,
                 invariants::quorum_read_sees_acknowledged_quorum_write::NAME,
             ],
-            Planted::ForgetfulDisk => &[
+            InfrastructureBug::NoOpSync => &[
                 invariants::acknowledged_write_is_never_lost::NAME,
                 invariants::cluster_serves_after_healing::NAME,
                 invariants::strong_operations_are_linearizable::NAME,
             ],
-            Planted::AlteredValues => &[invariants::answer_is_never_invented::NAME],
-            Planted::EmptyAnswers => {
+            InfrastructureBug::AlteredValues => &[invariants::reads_return_written_values::NAME],
+            InfrastructureBug::EmptyReadReplies => {
                 &[invariants::quorum_read_sees_acknowledged_quorum_write::NAME]
             }
-            Planted::BlockedHints => &[invariants::hints_drain_after_healing::NAME],
-            Planted::LostWrites => &[invariants::cluster_serves_after_healing::NAME],
-            Planted::ForgottenExpiries => &[invariants::values_end_in_time::NAME],
-            Planted::StrippedSessions => &[
+            InfrastructureBug::BlockedHints => &[invariants::hints_drain_after_healing::NAME],
+            InfrastructureBug::LostWrites => &[invariants::cluster_serves_after_healing::NAME],
+            InfrastructureBug::StrippedExpiries => &[invariants::values_expire_on_time::NAME],
+            InfrastructureBug::StrippedSessions => &[
                 invariants::session_at_most_once::NAME,
                 invariants::sessions_execute_once::NAME,
                 invariants::strong_operations_are_linearizable::NAME,
             ],
-            Planted::SwallowedRepairs | Planted::SwallowedRepairsOfAnyClass => {
-                &[invariants::replicas_that_were_read_converge::NAME]
+            InfrastructureBug::DroppedAckedRepairs
+            | InfrastructureBug::DroppedAckedRepairsOfAnyClass => {
+                &[invariants::read_repair_converges::NAME]
             }
         }
     }
 
-    /// What becomes of a message: what goes on to its receiver, and what its sender is told.
-    pub(crate) fn meddle(
+    /// Applies this bug to a message in transit. Returns the message to deliver (`None` to drop
+    /// it), and a forged reply to send back to its sender, if any.
+    pub(crate) fn tamper(
         self,
-        class: Class,
+        class: TrafficClass,
         message: Message,
-        dice: &mut Dice,
+        rng: &mut SimRng,
     ) -> (Option<Message>, Option<Message>) {
         match (self, message) {
-            (Planted::SwallowedWrites, Message::Write(write))
-                if class == Class::Client && dice.chance(500) =>
+            (InfrastructureBug::DroppedAckedWrites, Message::Write(write))
+                if class == TrafficClass::Client && rng.chance(500) =>
             {
-                (None, Some(acknowledge(&write)))
+                (None, Some(forge_write_ack(&write)))
             }
-            (Planted::AlteredValues, Message::Write(write)) if dice.chance(100) => {
-                (Some(Message::Write(altered(write))), None)
+            (InfrastructureBug::AlteredValues, Message::Write(write)) if rng.chance(100) => {
+                (Some(Message::Write(alter_value(write))), None)
             }
-            (Planted::EmptyAnswers, Message::ReadReply(mut reply)) if dice.chance(300) => {
-                reply.outcome = Ok(Found { holding: None, complete: true });
+            (InfrastructureBug::EmptyReadReplies, Message::ReadReply(mut reply))
+                if rng.chance(300) =>
+            {
+                reply.outcome = Ok(ReplicaReadResult { record: None, complete: true });
                 (Some(Message::ReadReply(reply)), None)
             }
-            (Planted::BlockedHints, _) if class == Class::Hint => (None, None),
-            (Planted::LostWrites, Message::Write(_)) if class == Class::Client => (None, None),
-            (Planted::SwallowedRepairs, Message::Write(write)) if class != Class::Client => {
-                (None, Some(acknowledge(&write)))
+            (InfrastructureBug::BlockedHints, _) if class == TrafficClass::Hint => (None, None),
+            (InfrastructureBug::LostWrites, Message::Write(_)) if class == TrafficClass::Client => {
+                (None, None)
             }
-            (Planted::ForgottenExpiries, Message::Write(mut write)) if class != Class::Client => {
+            (InfrastructureBug::DroppedAckedRepairs, Message::Write(write))
+                if class != TrafficClass::Client =>
+            {
+                (None, Some(forge_write_ack(&write)))
+            }
+            (InfrastructureBug::StrippedExpiries, Message::Write(mut write))
+                if class != TrafficClass::Client =>
+            {
                 write.row.record.expires_at = None;
                 (Some(Message::Write(write)), None)
             }
-            (Planted::SwallowedRepairsOfAnyClass, Message::Write(write)) => {
-                (None, Some(acknowledge(&write)))
+            (InfrastructureBug::DroppedAckedRepairsOfAnyClass, Message::Write(write)) => {
+                (None, Some(forge_write_ack(&write)))
             }
-            (Planted::StrippedSessions, Message::Forward(forward)) => {
-                (Some(Message::Forward(stripped(forward))), None)
+            (InfrastructureBug::StrippedSessions, Message::Forward(forward)) => {
+                (Some(Message::Forward(strip_session(forward))), None)
             }
             (_, message) => (Some(message), None),
         }
     }
 
-    /// What the bug turns into when clients have stopped.
-    pub(crate) fn after_healing(self) -> Planted {
+    /// Returns the bug that replaces this one after the clients have stopped and the cluster has
+    /// recovered. For most bugs, that is the same bug.
+    pub(crate) fn after_healing(self) -> InfrastructureBug {
         match self {
-            Planted::SwallowedRepairs => Planted::SwallowedRepairsOfAnyClass,
+            InfrastructureBug::DroppedAckedRepairs => {
+                InfrastructureBug::DroppedAckedRepairsOfAnyClass
+            }
             other => other,
         }
     }
 }
 
-/// Safety of strong keyspaces, as clients and replicas show it, or the core's own assertions: a
-/// panic keeps a cluster from serving.
-const SAFETY: &[&str] = &[
+/// The names of the invariants that can detect a Raft safety bug.
+///
+/// The list includes the liveness invariant `cluster_serves_after_healing`. A safety bug may
+/// trigger an assertion in the Raft core before it violates a safety invariant, and the cluster
+/// then stops serving.
+const RAFT_SAFETY_INVARIANTS: &[&str] = &[
     invariants::cluster_serves_after_healing::NAME,
     invariants::elections_are_safe::NAME,
-    invariants::replicas_never_go_back::NAME,
+    invariants::replica_state_is_monotonic::NAME,
     invariants::replicas_of_a_group_agree::NAME,
     invariants::sessions_execute_once::NAME,
     invariants::strong_operations_are_linearizable::NAME,
     invariants::session_at_most_once::NAME,
-    invariants::replicas_answer_alike::NAME,
+    invariants::replicas_apply_deterministically::NAME,
     "acknowledged_is_kept",
     "applied_is_committed",
     "at_most_one_change_is_uncommitted",
@@ -156,17 +182,17 @@ const SAFETY: &[&str] = &[
     "terms_and_commits_are_monotone",
 ];
 
-/// Bugs of the Raft core, and of what is built on it, that whole nodes show, each with the
-/// invariants of which at least one must fail.
-pub(crate) const IN_RAFT: [(NodePlanted, &[&str]); 11] = [
+/// Bugs to plant in the Raft core and the layers above it, each with the invariants that should
+/// detect it. Only bugs that a simulation of complete nodes can observe are listed.
+pub(crate) const RAFT_BUGS: [(NodePlanted, &[&str]); 11] = [
     (NodePlanted::CommitBeforeMajority, &["committed_is_on_a_quorum"]),
     (NodePlanted::AckBeforeSync, &["durable_before_acknowledged"]),
     (NodePlanted::VoteBeforeSync, &["durable_before_acknowledged"]),
-    (NodePlanted::TwoVotesPerTerm, SAFETY),
-    (NodePlanted::CommitBeyondMatched, SAFETY),
-    (NodePlanted::IgnoreHigherTerm, SAFETY),
-    (NodePlanted::ObeyEarlierTerm, SAFETY),
-    (NodePlanted::TruncateOnOverlap, SAFETY),
+    (NodePlanted::TwoVotesPerTerm, RAFT_SAFETY_INVARIANTS),
+    (NodePlanted::CommitBeyondMatched, RAFT_SAFETY_INVARIANTS),
+    (NodePlanted::IgnoreHigherTerm, RAFT_SAFETY_INVARIANTS),
+    (NodePlanted::ObeyEarlierTerm, RAFT_SAFETY_INVARIANTS),
+    (NodePlanted::TruncateOnOverlap, RAFT_SAFETY_INVARIANTS),
     (NodePlanted::ForgetVoteOnRestart, &["terms_and_commits_are_monotone"]),
     (
         NodePlanted::DedupeOnlyBeforePropose,
@@ -176,100 +202,103 @@ pub(crate) const IN_RAFT: [(NodePlanted, &[&str]); 11] = [
             invariants::strong_operations_are_linearizable::NAME,
         ],
     ),
-    (NodePlanted::ReusedReplicaId, &[invariants::replicas_have_one_home::NAME]),
+    (NodePlanted::ReusedReplicaId, &[invariants::replica_ids_are_unique::NAME]),
 ];
 
-/// What clients see when rows are lost, or read where they are not.
-const ROWS: &[&str] = &[
+/// The invariants that fail when rows are lost or read from the wrong replicas.
+const ROW_LOSS_INVARIANTS: &[&str] = &[
     invariants::acknowledged_write_is_never_lost::NAME,
     invariants::quorum_read_sees_acknowledged_quorum_write::NAME,
-    invariants::quorum_reads_never_go_back::NAME,
-    invariants::additions_are_counted_once::NAME,
+    invariants::quorum_reads_are_monotonic::NAME,
+    invariants::increments_are_counted_once::NAME,
 ];
 
-/// Bugs of nodes while the ring changes, each with the invariants of which at least one must fail.
-pub(crate) const IN_RING: [(NodePlanted, &[&str]); 5] = [
-    (NodePlanted::ReadsFlippedBeforeSync, ROWS),
-    (NodePlanted::WritesToOldOwnersOnly, ROWS),
-    (NodePlanted::QuorumsOfAMoveAdded, ROWS),
-    (NodePlanted::WriteFenceIgnored, ROWS),
-    (NodePlanted::DroppedWhileMoving, ROWS),
+/// Bugs to plant in the handling of ring changes, each with the invariants that should detect it.
+pub(crate) const RING_CHANGE_BUGS: [(NodePlanted, &[&str]); 5] = [
+    (NodePlanted::ReadsFlippedBeforeSync, ROW_LOSS_INVARIANTS),
+    (NodePlanted::WritesToOldOwnersOnly, ROW_LOSS_INVARIANTS),
+    (NodePlanted::MoveQuorumsCombined, ROW_LOSS_INVARIANTS),
+    (NodePlanted::WriteFenceIgnored, ROW_LOSS_INVARIANTS),
+    (NodePlanted::DroppedWhileMoving, ROW_LOSS_INVARIANTS),
 ];
 
-/// Bugs that let wrong clocks decide which write stands, each with the invariants of which at least
-/// one must fail.
-pub(crate) const IN_CLOCKS: [(NodePlanted, &[&str]); 2] = [
-    (NodePlanted::OutrankedCounts, &[invariants::later_writes_supersede::NAME]),
-    (NodePlanted::EngineUnasked, &[invariants::later_writes_supersede::NAME]),
+/// Planted bugs that let clock skew decide which write wins. Each bug is paired with the invariants
+/// that should detect it.
+pub(crate) const CLOCK_SKEW_BUGS: [(NodePlanted, &[&str]); 2] = [
+    (NodePlanted::SupersededWriteCounts, &[invariants::later_writes_supersede::NAME]),
+    (NodePlanted::EngineLookupSkipped, &[invariants::later_writes_supersede::NAME]),
 ];
 
-/// Bugs of listings, each with the invariants of which at least one must fail.
-pub(crate) const IN_LISTINGS: [(NodePlanted, &[&str]); 1] =
-    [(NodePlanted::ListedBeyondComplete, &[invariants::listings_are_whole::NAME])];
+/// Bugs to plant in key listing, each with the invariants that should detect it.
+pub(crate) const LISTING_BUGS: [(NodePlanted, &[&str]); 1] =
+    [(NodePlanted::ListedBeyondComplete, &[invariants::lists_are_complete::NAME])];
 
-/// Bugs of watches, each with the invariants of which at least one must fail.
-pub(crate) const IN_WATCHES: [(NodePlanted, &[&str]); 1] =
-    [(NodePlanted::WatchGapOverlooked, &[invariants::watchers_see_what_is_applied::NAME])];
+/// Bugs to plant in watches, each with the invariants that should detect it.
+pub(crate) const WATCH_BUGS: [(NodePlanted, &[&str]); 1] =
+    [(NodePlanted::WatchGapIgnored, &[invariants::watches_match_applied_entries::NAME])];
 
-/// Bugs of values that end, and of commands that are sent together, each with the invariants of
-/// which at least one must fail.
-pub(crate) const IN_LEASES: [(NodePlanted, &[&str]); 4] = [
-    (NodePlanted::EndsByReadersClock, &[invariants::strong_operations_are_linearizable::NAME]),
-    (NodePlanted::TimeLeapsWithLeaders, &[invariants::lives_follow_the_log::NAME]),
-    (NodePlanted::RenewalIgnored, &[invariants::lives_follow_the_log::NAME]),
-    (NodePlanted::EarlierStepsUnseen, &[invariants::transactions_are_whole::NAME]),
+/// Bugs to plant in the expiry and transactions of strong keyspaces, each with the invariants that
+/// should detect it.
+pub(crate) const LEASE_BUGS: [(NodePlanted, &[&str]); 4] = [
+    (NodePlanted::ExpiryByReaderClock, &[invariants::strong_operations_are_linearizable::NAME]),
+    (NodePlanted::TimeJumpsOnElection, &[invariants::expiry_follows_the_log::NAME]),
+    (NodePlanted::RenewalIgnored, &[invariants::expiry_follows_the_log::NAME]),
+    (NodePlanted::EarlierOperationsInvisible, &[invariants::transactions_are_atomic::NAME]),
 ];
 
-/// Bugs of contexts, each with the invariants of which at least one must fail.
-pub(crate) const IN_CONTEXTS: [(NodePlanted, &[&str]); 1] =
-    [(NodePlanted::ContextIgnored, &[invariants::reads_with_a_context_never_answer_older::NAME])];
+/// Bugs to plant in the handling of causal contexts, each with the invariants that should detect
+/// it.
+pub(crate) const CONTEXT_BUGS: [(NodePlanted, &[&str]); 1] =
+    [(NodePlanted::ContextIgnored, &[invariants::reads_respect_context::NAME])];
 
-/// Bugs of rights, and (`false`) of encryption, with the invariants of which one must fail.
-pub(crate) const IN_SECURITY: [(NodePlanted, bool, &[&str]); 2] = [
-    (NodePlanted::ReadsUnchecked, true, &[invariants::rights_are_kept::NAME]),
-    (NodePlanted::LogInClear, false, &[invariants::disks_keep_secrets::NAME]),
+/// Bugs to plant in security features, each with the invariants that should detect it. The `bool`
+/// selects the feature that the run enables: true for users and permissions, false for encryption
+/// at rest.
+pub(crate) const SECURITY_BUGS: [(NodePlanted, bool, &[&str]); 2] = [
+    (NodePlanted::ReadsUnchecked, true, &[invariants::permissions_are_enforced::NAME]),
+    (NodePlanted::PlaintextWal, false, &[invariants::disks_are_encrypted::NAME]),
 ];
 
-/// Bugs of siblings, each with the invariants of which at least one must fail.
-pub(crate) const IN_SIBLINGS: [(NodePlanted, &[&str]); 4] = [
-    (NodePlanted::RowsReplacedUnjoined, SIBLINGS),
-    (NodePlanted::MintIgnoresContext, SIBLINGS),
-    (NodePlanted::ContextLostOnTheWay, SIBLINGS),
-    (NodePlanted::ContextIgnored, SIBLINGS),
+/// Bugs to plant in the handling of siblings, each with the invariants that should detect it.
+pub(crate) const SIBLING_BUGS: [(NodePlanted, &[&str]); 4] = [
+    (NodePlanted::RowsReplacedWithoutMerge, SIBLING_INVARIANTS),
+    (NodePlanted::CrdtUpdateIgnoresContext, SIBLING_INVARIANTS),
+    (NodePlanted::ContextLostInForwarding, SIBLING_INVARIANTS),
+    (NodePlanted::ContextIgnored, SIBLING_INVARIANTS),
 ];
 
-/// Bugs of counters and sets, each with the invariants of which at least one must fail.
-pub(crate) const IN_MERGEABLE: [(NodePlanted, &[&str]); 3] = [
-    (NodePlanted::TallyStays, &[invariants::additions_are_counted_once::NAME]),
-    (NodePlanted::RowsReplacedUnjoined, &[invariants::additions_are_counted_once::NAME]),
-    (NodePlanted::RowsReplacedUnjoined, &[invariants::sets_have_what_nobody_took_out::NAME]),
+/// Bugs to plant in counters and sets, each with the invariants that should detect it.
+pub(crate) const COUNTER_AND_SET_BUGS: [(NodePlanted, &[&str]); 3] = [
+    (NodePlanted::OldTallyKept, &[invariants::increments_are_counted_once::NAME]),
+    (NodePlanted::RowsReplacedWithoutMerge, &[invariants::increments_are_counted_once::NAME]),
+    (NodePlanted::RowsReplacedWithoutMerge, &[invariants::sets_are_add_wins::NAME]),
 ];
 
-const SIBLINGS: &[&str] = &[invariants::siblings_are_the_causal_maximum::NAME];
+const SIBLING_INVARIANTS: &[&str] = &[invariants::siblings_are_the_causal_maximum::NAME];
 
-fn acknowledge(write: &Write) -> Message {
-    Message::WriteReply(WriteReply { request: write.request, outcome: Ok(Stored::default()) })
+fn forge_write_ack(write: &Write) -> Message {
+    Message::WriteReply(WriteReply { request: write.request, outcome: Ok(WriteAck::default()) })
 }
 
-fn stripped(mut forward: Forward) -> Forward {
-    if let Ask::Propose(bytes) = &forward.ask
+fn strip_session(mut forward: Forward) -> Forward {
+    if let GroupRequest::Propose(bytes) = &forward.operation
         && let Ok(command) = Command::decode(bytes)
     {
-        forward.ask = Ask::Propose(Command { session: None, ..command }.encode());
+        forward.operation = GroupRequest::Propose(Command { session: None, ..command }.encode());
     }
     forward
 }
 
-fn altered(mut write: Write) -> Write {
+fn alter_value(mut write: Write) -> Write {
     write.row.record.value = Some(Bytes::from_static(b"nobody wrote this"));
     write
 }
 
-/// The part of an answer that a reader sees, for tests of the meddling itself.
+/// Returns the record in a read reply.
 #[cfg(test)]
-fn holding(message: &Message) -> Option<&Holding> {
+fn reply_record(message: &Message) -> Option<&RecordOrVersion> {
     match message {
-        Message::ReadReply(reply) => reply.outcome.as_ref().ok()?.holding.as_ref(),
+        Message::ReadReply(reply) => reply.outcome.as_ref().ok()?.record.as_ref(),
         _ => None,
     }
 }
@@ -282,14 +311,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_emptied_answer_holds_nothing() {
+    fn tampered_read_reply_has_no_record() {
         let version = Version { timestamp: Timestamp(1), incarnation: Incarnation(1) };
-        let found = Found { holding: Some(Holding::Version(version)), complete: true };
+        let found =
+            ReplicaReadResult { record: Some(RecordOrVersion::Version(version)), complete: true };
         let reply = Message::ReadReply(ReadReply { request: RequestId(1), outcome: Ok(found) });
-        let mut dice = Dice::new(1);
+        let mut rng = SimRng::new(1);
         let emptied = (0..50).any(|_| {
-            let (passed, _) = Planted::EmptyAnswers.meddle(Class::Client, reply.clone(), &mut dice);
-            passed.is_some_and(|message| holding(&message).is_none())
+            let (passed, _) = InfrastructureBug::EmptyReadReplies.tamper(
+                TrafficClass::Client,
+                reply.clone(),
+                &mut rng,
+            );
+            passed.is_some_and(|message| reply_record(&message).is_none())
         });
         assert!(emptied);
     }

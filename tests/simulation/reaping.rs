@@ -1,4 +1,5 @@
-//! Deletes that are reaped stay deleted, whatever comes late; and bugs planted there are seen.
+//! Tests that deleted keys stay deleted after their tombstones are reaped (purged), and that the
+//! tests detect bugs deliberately planted in reaping.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,53 +8,53 @@ use bytes::Bytes;
 use coterie::config::Replication;
 use coterie::node::service::Node;
 use coterie::node::service::ring_admin::RingChange;
-use coterie::protocol::planted::Planted;
+use coterie::protocol::planted::PlantedBug;
 use coterie::protocol::quorum::level::Level;
-use coterie::protocol::system::placing::Step;
+use coterie::protocol::system::partition_map::MovePhase;
 use coterie::types::Key;
 
-use crate::asking::{Asking, RequestOptions};
-use crate::cluster::{Cluster, Mending, REAPED_AFTER, Shape};
-use crate::converging::peek;
-use crate::dice::Dice;
-use crate::directed::moves::{rehearse, tell};
-use crate::disk::Survival;
-use crate::planted::Planted as NetworkPlanted;
-use crate::run::{start_all, virtually, wait_until};
+use crate::cluster::{Cluster, ClusterSpec, REAP_AFTER, RepairMode};
+use crate::convergence::read_local_record;
+use crate::directed::moves::{assert_detects_planted_bug, predict_keys_that_move};
+use crate::disk::UnsyncedDataSurvival;
+use crate::planted::InfrastructureBug as NetworkPlanted;
+use crate::requests::{NodeClient, RequestOptions};
+use crate::rng::SimRng;
+use crate::run::{run_in_virtual_time, start_initial_nodes, wait_until};
 use crate::trace::Trace;
 
-const SHAPE: Shape = Shape {
+const REAPING_CLUSTER_SPEC: ClusterSpec = ClusterSpec {
     machines: 3,
-    late: 0,
+    late_joiners: 0,
     replication: Replication { factor: 3, read_quorum: 2, write_quorum: 2 },
     partitions: 4,
-    mending: Mending::Reaping,
-    ..crate::directed::SHAPE
+    repair_mode: RepairMode::Reaping,
+    ..crate::directed::SPEC
 };
 
-/// How long anything may take, in virtual time.
-const TIME_MAX: Duration = Duration::from_secs(120);
+/// The timeout of each wait, in virtual time.
+const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// How often a request is tried, once a second.
-const TRIES_MAX: usize = 40;
+/// The number of attempts of a request, one second apart.
+const MAX_ATTEMPTS: usize = 40;
 
-/// A cluster, and a key on it.
-struct Stage {
+/// A cluster and the key under test.
+struct ReapingFixture {
     cluster: Arc<Cluster>,
     key: Key,
 }
 
-impl Stage {
-    async fn set(shape: Shape) -> Stage {
-        let cluster = Cluster::new(Arc::new(Trace::new(false)), shape, &Dice::new(1));
-        start_all(&cluster).await;
-        Stage { cluster, key: Key::from("k") }
+impl ReapingFixture {
+    async fn start(shape: ClusterSpec) -> ReapingFixture {
+        let cluster = Cluster::new(Arc::new(Trace::new(false)), shape, &SimRng::new(1));
+        start_initial_nodes(&cluster).await;
+        ReapingFixture { cluster, key: Key::from("k") }
     }
 
-    /// Stores a value, or deletes it, through a machine.
+    /// Writes a value through a machine, or deletes the key if `value` is `None`.
     async fn write(&self, machine: usize, value: Option<&'static str>, level: Level) {
-        for _ in 0..TRIES_MAX {
-            let node = self.cluster.session(machine).expect("it runs").node;
+        for _ in 0..MAX_ATTEMPTS {
+            let node = self.cluster.session(machine).expect("the node is running").node;
             let options = RequestOptions { level: Some(level), ..RequestOptions::default() };
             let key = self.key.clone();
             let written = match value {
@@ -63,219 +64,261 @@ impl Stage {
             if written.is_ok() {
                 return;
             }
-            self.cluster.agenda.sleep(Duration::from_secs(1)).await;
+            self.cluster.scheduler.sleep(Duration::from_secs(1)).await;
         }
-        panic!("{value:?} could not be written");
+        panic!("cannot write {value:?}");
     }
 
-    /// What a machine's node reads at ALL, and whether it knows of any version.
+    /// Reads the key at level ALL through the node on `machine`. Returns the value, and whether the
+    /// key has any version, which may be a tombstone.
     async fn read(&self, machine: usize) -> (Option<Bytes>, bool) {
-        for _ in 0..TRIES_MAX {
-            let node = self.cluster.session(machine).expect("it runs").node;
+        for _ in 0..MAX_ATTEMPTS {
+            let node = self.cluster.session(machine).expect("the node is running").node;
             let options = RequestOptions { level: Some(Level::All), ..RequestOptions::default() };
             if let Ok(read) = node.get(self.key.clone(), options).await {
                 return (read.value, read.receipt.version.is_some());
             }
-            self.cluster.agenda.sleep(Duration::from_secs(1)).await;
+            self.cluster.scheduler.sleep(Duration::from_secs(1)).await;
         }
-        panic!("nobody answered");
+        panic!("the read at ALL never succeeded");
     }
 
-    /// Waits until nobody holds anything of the key any more; false if that does not come.
-    async fn is_reaped(&self, time: Duration) -> bool {
-        let holds = |machine: usize| {
-            let node = self.cluster.session(machine).expect("it runs").node;
-            peek(&node, None, &self.key).expect("it can be looked at").is_some()
+    /// Waits until no owner has a record of the key. Returns false on timeout.
+    async fn wait_until_tombstone_purged(&self, time: Duration) -> bool {
+        let has_record = |machine: usize| {
+            let node = self.cluster.session(machine).expect("the node is running").node;
+            read_local_record(&node, None, &self.key).expect("the row is readable").is_some()
         };
-        let owners = self.cluster.primaries(&self.key);
-        wait_until(&self.cluster, time, || !owners.iter().any(|owner| holds(*owner))).await
+        let owners = self.cluster.primary_machines_of(&self.key);
+        wait_until(&self.cluster, time, || !owners.iter().any(|owner| has_record(*owner))).await
     }
 
-    fn cut(&self, a: usize, b: usize, blocked: bool) {
-        self.cluster.network.set_blocked(a, b, blocked);
-        self.cluster.network.set_blocked(b, a, blocked);
+    fn set_partitioned(&self, a: usize, b: usize, blocked: bool) {
+        self.cluster.network.set_link_blocked(a, b, blocked);
+        self.cluster.network.set_link_blocked(b, a, blocked);
     }
 }
 
 #[test]
-fn a_delete_is_reaped_once_all_owners_share_it_and_its_room_is_freed() {
-    virtually(async {
-        let stage = Stage::set(SHAPE).await;
-        stage.write(0, Some("v"), Level::All).await;
-        stage.write(1, None, Level::Quorum).await;
-        assert_eq!(stage.read(2).await, (None, true), "a tombstone has a version");
-        assert!(stage.is_reaped(TIME_MAX).await, "it is never reaped");
-        assert_eq!(stage.read(0).await, (None, false));
-        let nodes = stage.cluster.nodes();
+fn tombstone_is_purged_once_all_owners_have_it() {
+    run_in_virtual_time(async {
+        let fixture = ReapingFixture::start(REAPING_CLUSTER_SPEC).await;
+        fixture.write(0, Some("v"), Level::All).await;
+        fixture.write(1, None, Level::Quorum).await;
+        assert_eq!(fixture.read(2).await, (None, true), "a tombstone has a version");
+        assert!(fixture.wait_until_tombstone_purged(TIMEOUT).await, "the tombstone was not reaped");
+        assert_eq!(fixture.read(0).await, (None, false));
+        let nodes = fixture.cluster.running_nodes();
         let freed = |node: &Arc<Node>| {
             let status = node.status();
             let mut activities = status.activities.iter();
-            let told = activities.find(|it| it.name == "reaping").expect("it is shown");
-            told.state == "idle" && !told.detail.ends_with(" 0 rows were")
+            let reaping = activities
+                .find(|activity| activity.name == "reaping")
+                .expect("the status includes reaping");
+            reaping.state == "idle" && !reaping.detail.ends_with(" 0 rows reaped")
         };
         let freed = || nodes.iter().all(freed);
-        assert!(wait_until(&stage.cluster, TIME_MAX, freed).await, "its room is kept");
-        stage.write(2, Some("again"), Level::Quorum).await;
-        assert_eq!(stage.read(1).await, (Some(Bytes::from_static(b"again")), true));
-        stage.cluster.end();
+        assert!(
+            wait_until(&fixture.cluster, TIMEOUT, freed).await,
+            "the tombstone was not swept from disk"
+        );
+        fixture.write(2, Some("again"), Level::Quorum).await;
+        assert_eq!(fixture.read(1).await, (Some(Bytes::from_static(b"again")), true));
+        fixture.cluster.shut_down();
     });
 }
 
 #[test]
-fn without_all_owners_nothing_is_reaped() {
-    virtually(async {
-        let stage = Stage::set(SHAPE).await;
-        stage.write(0, Some("v"), Level::All).await;
-        stage.cluster.crash(2, Survival::Everything);
-        stage.write(1, None, Level::Quorum).await;
-        assert!(!stage.is_reaped_by_two().await, "one of three owners has not got the delete");
-        stage.cluster.start(2);
-        assert!(stage.is_reaped(TIME_MAX).await, "it is never reaped");
-        assert_eq!(stage.read(2).await, (None, false));
-        stage.cluster.end();
+fn tombstone_purge_requires_all_owners() {
+    run_in_virtual_time(async {
+        let fixture = ReapingFixture::start(REAPING_CLUSTER_SPEC).await;
+        fixture.write(0, Some("v"), Level::All).await;
+        fixture.cluster.crash(2, UnsyncedDataSurvival::Everything);
+        fixture.write(1, None, Level::Quorum).await;
+        assert!(
+            !fixture.is_tombstone_purged_without_third_owner().await,
+            "reaped although one owner missed the delete"
+        );
+        fixture.cluster.start_node(2);
+        assert!(fixture.wait_until_tombstone_purged(TIMEOUT).await, "the tombstone was not reaped");
+        assert_eq!(fixture.read(2).await, (None, false));
+        fixture.cluster.shut_down();
     });
 }
 
-impl Stage {
-    /// Whether the first two machines let go of the key while the third is down.
-    async fn is_reaped_by_two(&self) -> bool {
-        let gone = |machine: usize| {
-            let node = self.cluster.session(machine).expect("it runs").node;
-            peek(&node, None, &self.key).expect("it can be looked at").is_none()
+impl ReapingFixture {
+    /// Waits with the third machine down, and returns whether either of the other two purges the
+    /// key's tombstone.
+    async fn is_tombstone_purged_without_third_owner(&self) -> bool {
+        let has_no_record = |machine: usize| {
+            let node = self.cluster.session(machine).expect("the node is running").node;
+            read_local_record(&node, None, &self.key).expect("the row is readable").is_none()
         };
-        wait_until(&self.cluster, REAPED_AFTER * 4, || gone(0) || gone(1)).await
+        wait_until(&self.cluster, REAP_AFTER * 4, || has_no_record(0) || has_no_record(1)).await
     }
 }
 
-/// A hint for one owner waits at a node that is none while the value is deleted and the delete
-/// reaped.
-async fn a_late_hint_brings_nothing_back() -> bool {
-    let stage = Stage::set(Shape { machines: 4, ..SHAPE }).await;
-    let owners = stage.cluster.primaries(&stage.key);
-    let keeper = (0..4).find(|machine| !owners.contains(machine)).expect("one owns nothing of it");
+/// Runs a scenario in which a fallback node holds a hinted write for one owner. The node cannot
+/// deliver the hint until the key has been deleted and its tombstone has been removed. Returns
+/// whether the key stays deleted after the hint is delivered.
+async fn run_late_hint_scenario() -> bool {
+    let fixture = ReapingFixture::start(ClusterSpec { machines: 4, ..REAPING_CLUSTER_SPEC }).await;
+    let owners = fixture.cluster.primary_machines_of(&fixture.key);
+    let fallback =
+        (0..4).find(|machine| !owners.contains(machine)).expect("one machine is not an owner");
     let absent = owners[0];
-    stage.cut(keeper, absent, true);
-    stage.write(keeper, Some("v"), Level::Quorum).await;
-    let ids = stage.cluster.node_ids();
-    let keeps = || {
-        let status = stage.cluster.session(keeper).expect("it runs").node.status();
-        status.members.iter().any(|it| it.node_id == ids[&absent] && it.hint_bytes > 0)
+    fixture.set_partitioned(fallback, absent, true);
+    fixture.write(fallback, Some("v"), Level::Quorum).await;
+    let ids = fixture.cluster.node_ids();
+    let has_hint = || {
+        let status = fixture.cluster.session(fallback).expect("the node is running").node.status();
+        status.members.iter().any(|member| member.node_id == ids[&absent] && member.hint_bytes > 0)
     };
-    assert!(wait_until(&stage.cluster, TIME_MAX, keeps).await, "no hint is kept");
-    stage.write(owners[1], None, Level::All).await;
-    assert!(stage.is_reaped(TIME_MAX).await, "it is never reaped");
-    stage.cut(keeper, absent, false);
-    assert!(wait_until(&stage.cluster, TIME_MAX, || !keeps()).await, "the hint stays");
-    let read = stage.read(owners[1]).await;
-    stage.cluster.end();
+    assert!(wait_until(&fixture.cluster, TIMEOUT, has_hint).await, "no hint was stored");
+    fixture.write(owners[1], None, Level::All).await;
+    assert!(fixture.wait_until_tombstone_purged(TIMEOUT).await, "the tombstone was not reaped");
+    // Let the fallback deliver its hint. The hinted write is older than the removed tombstone, so
+    // it would resurrect the key if the owner applied it.
+    fixture.set_partitioned(fallback, absent, false);
+    assert!(
+        wait_until(&fixture.cluster, TIMEOUT, || !has_hint()).await,
+        "the hint was not drained"
+    );
+    let read = fixture.read(owners[1]).await;
+    fixture.cluster.shut_down();
     read == (None, false)
 }
 
-/// One owner has missed a delete, and is never compared with the others.
-async fn what_is_not_shared_is_not_reaped() -> bool {
-    let stage = Stage::set(Shape { mending: Mending::ReapingUncompared, ..SHAPE }).await;
-    stage.cluster.plant(Some(NetworkPlanted::BlockedHints));
-    stage.write(0, Some("v"), Level::All).await;
-    (0..2).for_each(|other| stage.cut(other, 2, true));
-    stage.write(0, None, Level::Quorum).await;
-    (0..2).for_each(|other| stage.cut(other, 2, false));
-    assert!(wait_until(&stage.cluster, TIME_MAX, || stage.cluster.is_settled()).await);
-    stage.cluster.agenda.sleep(REAPED_AFTER * 4).await;
-    let read = stage.read(2).await;
-    stage.cluster.end();
+/// Runs a scenario in which one owner misses a delete, with hints and anti-entropy disabled. The
+/// other owners must keep their tombstones, or the missed value would reappear. Returns whether the
+/// key stays deleted.
+async fn run_missed_delete_scenario() -> bool {
+    let fixture = ReapingFixture::start(ClusterSpec {
+        repair_mode: RepairMode::ReapingWithoutAntiEntropy,
+        ..REAPING_CLUSTER_SPEC
+    })
+    .await;
+    fixture.cluster.plant_bug(Some(NetworkPlanted::BlockedHints));
+    fixture.write(0, Some("v"), Level::All).await;
+    (0..2).for_each(|other| fixture.set_partitioned(other, 2, true));
+    fixture.write(0, None, Level::Quorum).await;
+    (0..2).for_each(|other| fixture.set_partitioned(other, 2, false));
+    assert!(wait_until(&fixture.cluster, TIMEOUT, || fixture.cluster.is_settled()).await);
+    fixture.cluster.scheduler.sleep(REAP_AFTER * 4).await;
+    let read = fixture.read(2).await;
+    fixture.cluster.shut_down();
     read.0.is_none()
 }
 
-/// A node is down as a partition comes to another node, and a delete is reaped; then it gets the
-/// partition back.
-async fn what_is_left_of_before_does_not_come_back() -> bool {
-    const JOINS: usize = 4;
-    let shape = Shape { machines: 5, late: 1, partitions: 16, ..SHAPE };
-    let (key, partition, lost) = rehearse(shape, JOINS).await.remove(0);
-    let stage = Stage { key, ..Stage::set(shape).await };
-    let by = (0..JOINS).find(|machine| *machine != lost).expect("there are four");
-    let node = |machine: usize| stage.cluster.session(machine).expect("it runs").node;
+/// Returns whether a deleted key stays deleted when a partition returns to a former owner.
+///
+/// 1. A node goes down, and one of its partitions moves to another node.
+/// 2. A key in that partition is deleted, and the tombstone is garbage collected.
+/// 3. The node restarts with the old value, and the partition moves back to it.
+async fn run_returning_owner_scenario() -> bool {
+    const JOINING: usize = 4;
+    let shape =
+        ClusterSpec { machines: 5, late_joiners: 1, partitions: 16, ..REAPING_CLUSTER_SPEC };
+    let (key, partition, lost) = predict_keys_that_move(shape, JOINING).await.remove(0);
+    let fixture = ReapingFixture { key, ..ReapingFixture::start(shape).await };
+    let coordinator =
+        (0..JOINING).find(|machine| *machine != lost).expect("there are four initial nodes");
+    let node = |machine: usize| fixture.cluster.session(machine).expect("the node is running").node;
     let step = || {
-        let state = node(by).system().expect("it has heard of the system group");
-        let mut moving = state.placing().moving();
-        let step = moving.find(|(it, ..)| *it == partition).map(|(.., it)| it.step.clone());
-        (step, state.placing().is_settled(), state.members().len())
+        let state = node(coordinator).system_state().expect("the node has the system state");
+        let mut moving = state.partition_map().active_moves();
+        let step = moving.find(|(it, ..)| *it == partition).map(|(.., it)| it.phase.clone());
+        (step, state.partition_map().is_settled(), state.members().len())
     };
-    stage.write(by, Some("v"), Level::All).await;
-    stage.cluster.start(JOINS);
-    let serves = || matches!(step().0, Some(Step::Serving { .. }));
-    assert!(wait_until(&stage.cluster, TIME_MAX, serves).await, "the partition moves");
-    stage.cluster.crash(lost, Survival::Everything);
+    fixture.write(coordinator, Some("v"), Level::All).await;
+    // Move the partition to a new node, and crash the previous owner before it can drop its rows.
+    fixture.cluster.start_node(JOINING);
+    let serves = || matches!(step().0, Some(MovePhase::Serving { .. }));
+    assert!(
+        wait_until(&fixture.cluster, TIMEOUT, serves).await,
+        "the partition did not start moving"
+    );
+    fixture.cluster.crash(lost, UnsyncedDataSurvival::Everything);
     let arrived = || matches!(step(), (None, true, 5));
-    assert!(wait_until(&stage.cluster, TIME_MAX, arrived).await, "the partition arrives");
-    stage.write(by, None, Level::All).await;
-    assert!(stage.is_reaped(TIME_MAX).await, "it is never reaped");
+    assert!(
+        wait_until(&fixture.cluster, TIMEOUT, arrived).await,
+        "the partition move did not complete"
+    );
+    fixture.write(coordinator, None, Level::All).await;
+    assert!(fixture.wait_until_tombstone_purged(TIMEOUT).await, "the tombstone was not reaped");
 
-    let leave = RingChange { leave: vec![format!("n{JOINS}")], ..RingChange::default() };
-    node(by).change_ring(&leave).await.expect("all that matter are there");
-    stage.cluster.expect_to_leave(JOINS);
-    stage.cluster.start(lost);
-    let gone = || stage.cluster.is_settled() && stage.cluster.session(JOINS).is_none();
-    assert!(wait_until(&stage.cluster, TIME_MAX, gone).await, "the partition comes back");
-    assert!(stage.cluster.primaries(&stage.key).contains(&lost));
-    // What came back would spread.
-    stage.cluster.agenda.sleep(REAPED_AFTER * 2).await;
-    let read = stage.read(by).await;
-    stage.cluster.end();
+    // Remove the new node, so that the partition returns to the owner with the stale row.
+    let leave = RingChange { leave: vec![format!("n{JOINING}")], ..RingChange::default() };
+    node(coordinator).change_ring(&leave).await.expect("the required nodes are up");
+    fixture.cluster.mark_as_leaving(JOINING);
+    fixture.cluster.start_node(lost);
+    let has_left = || fixture.cluster.is_settled() && fixture.cluster.session(JOINING).is_none();
+    assert!(
+        wait_until(&fixture.cluster, TIMEOUT, has_left).await,
+        "the partition did not move back"
+    );
+    assert!(fixture.cluster.primary_machines_of(&fixture.key).contains(&lost));
+    // The node now owns the partition again. If it has kept its stale row, anti-entropy will copy
+    // that row to the other owners. Wait long enough for that to happen.
+    fixture.cluster.scheduler.sleep(REAP_AFTER * 2).await;
+    let read = fixture.read(coordinator).await;
+    fixture.cluster.shut_down();
     read == (None, false)
 }
 
-/// A machine's disks are put back to before a delete that has been reaped since.
-async fn a_disk_that_is_put_back_brings_nothing_back() -> bool {
-    const PUT_BACK: usize = 2;
-    let stage = Stage::set(SHAPE).await;
-    stage.write(0, Some("v"), Level::All).await;
-    stage.cluster.crash(PUT_BACK, Survival::Everything);
-    let backup = stage.cluster.back_up(PUT_BACK);
-    stage.cluster.start(PUT_BACK);
-    stage.write(0, None, Level::All).await;
-    assert!(stage.is_reaped(TIME_MAX).await, "it is never reaped");
-    stage.cluster.crash(PUT_BACK, Survival::Everything);
-    stage.cluster.put_back(PUT_BACK, &backup);
-    stage.cluster.start(PUT_BACK);
-    let says_so = || {
-        let status = stage.cluster.session(PUT_BACK).expect("it runs").node.status();
-        format!("{:?}", status.serving).contains("put back to an earlier state")
+/// Runs a scenario in which a key is deleted and its tombstone removed, and one machine's disks are
+/// then restored from a backup taken before the delete. Returns whether the key stays deleted.
+async fn run_rolled_back_disk_scenario() -> bool {
+    const ROLLED_BACK: usize = 2;
+    let fixture = ReapingFixture::start(REAPING_CLUSTER_SPEC).await;
+    fixture.write(0, Some("v"), Level::All).await;
+    fixture.cluster.crash(ROLLED_BACK, UnsyncedDataSurvival::Everything);
+    let backup = fixture.cluster.copy_disks(ROLLED_BACK);
+    fixture.cluster.start_node(ROLLED_BACK);
+    fixture.write(0, None, Level::All).await;
+    assert!(fixture.wait_until_tombstone_purged(TIMEOUT).await, "the tombstone was not reaped");
+    fixture.cluster.crash(ROLLED_BACK, UnsyncedDataSurvival::Everything);
+    fixture.cluster.restore_disks(ROLLED_BACK, &backup);
+    fixture.cluster.start_node(ROLLED_BACK);
+    let reports_rollback = || {
+        let status =
+            fixture.cluster.session(ROLLED_BACK).expect("the node is running").node.status();
+        format!("{:?}", status.serving).contains("rolled back to an earlier state")
     };
-    if !wait_until(&stage.cluster, REAPED_AFTER * 4, says_so).await {
-        let read = stage.read(0).await;
-        stage.cluster.end();
+    if !wait_until(&fixture.cluster, REAP_AFTER * 4, reports_rollback).await {
+        let read = fixture.read(0).await;
+        fixture.cluster.shut_down();
         return read == (None, false);
     }
-    // As whoever looks after it would do.
-    stage.cluster.crash(PUT_BACK, Survival::Everything);
-    stage.cluster.start(PUT_BACK);
+    // Restart the node, as an operator would.
+    fixture.cluster.crash(ROLLED_BACK, UnsyncedDataSurvival::Everything);
+    fixture.cluster.start_node(ROLLED_BACK);
     assert!(
-        wait_until(&stage.cluster, TIME_MAX, || stage.cluster.is_settled()).await,
-        "it refills"
+        wait_until(&fixture.cluster, TIMEOUT, || fixture.cluster.is_settled()).await,
+        "the node did not refill"
     );
-    stage.cluster.agenda.sleep(REAPED_AFTER * 2).await;
-    let read = stage.read(PUT_BACK).await;
-    stage.cluster.end();
+    fixture.cluster.scheduler.sleep(REAP_AFTER * 2).await;
+    let read = fixture.read(ROLLED_BACK).await;
+    fixture.cluster.shut_down();
     read == (None, false)
 }
 
 #[test]
-fn hints_from_below_the_floor_are_dropped() {
-    tell(Planted::HintsPassTheFloor, a_late_hint_brings_nothing_back);
+fn hints_below_reap_floor_are_dropped() {
+    assert_detects_planted_bug(PlantedBug::HintsIgnoreReapFloor, run_late_hint_scenario);
 }
 
 #[test]
-fn a_node_that_comes_back_to_a_partition_buries_what_it_had_of_it() {
-    tell(Planted::LeftoversKept, what_is_left_of_before_does_not_come_back);
+fn returning_owner_discards_stale_rows() {
+    assert_detects_planted_bug(PlantedBug::LeftoversKept, run_returning_owner_scenario);
 }
 
 #[test]
-fn rows_from_before_a_floor_are_given_up_and_taken_anew() {
-    tell(Planted::OutdatedRowsKept, a_disk_that_is_put_back_brings_nothing_back);
+fn rolled_back_node_drops_rows_and_copies_them_from_peers() {
+    assert_detects_planted_bug(PlantedBug::OutdatedRowsKept, run_rolled_back_disk_scenario);
 }
 
 #[test]
-fn a_floor_rises_only_over_what_owners_were_found_to_share() {
-    tell(Planted::ReapedUnshared, what_is_not_shared_is_not_reaped);
+fn reap_floor_advances_only_after_owners_agree() {
+    assert_detects_planted_bug(PlantedBug::ReapedBeforeSync, run_missed_delete_scenario);
 }

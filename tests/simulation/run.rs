@@ -1,5 +1,5 @@
-//! One run: a cluster comes up, clients and faults have their time, everything heals, and what is
-//! left is read and judged.
+//! One simulation run. It starts a cluster, runs clients while injecting faults, lets the cluster
+//! recover, and then reads the final state and checks the invariants.
 
 use std::cell::RefCell;
 use std::sync::atomic::Ordering::SeqCst;
@@ -7,408 +7,459 @@ use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use coterie::config::Replication;
-use coterie::protocol::planted::Planted as NodePlanted;
+use coterie::protocol::planted::PlantedBug as NodePlanted;
 use coterie::protocol::quorum::level::Level;
 use coterie::types::{Key, Version};
 
-use crate::asking::RequestOptions;
 use crate::cluster::Cluster;
-use crate::converging::{converge, held_by_primaries};
-use crate::dice::Dice;
-use crate::faults::{self, Planned};
-use crate::history::{Action, Answer, Evidence, Held, History};
-use crate::invariants::{self, Violation, disks_keep_secrets, rights_are_kept};
-use crate::mergeable::Chore;
-use crate::merging::Book;
-use crate::planted::Planted;
-use crate::scenario::{Scenario, Security, StrongPart};
-use crate::siblings::Wish;
-use crate::strong::{self, Crew, StrongEvidence};
-use crate::trace::{Counts, Trace};
-use crate::workload::{self, Client, Request, Workload};
-use crate::{keyspaces, listing, mergeable, merging, siblings};
+use crate::convergence::{read_records_from_primaries, wait_for_convergence};
+use crate::counters_and_sets::CounterOrSetOp;
+use crate::crdt_workload::CrdtHistory;
+use crate::faults::{self, PlannedFault};
+use crate::history::{Action, History, OperationResult, RecordedRun, ReplicaRecords};
+use crate::invariants::{self, Violation, disks_are_encrypted, permissions_are_enforced};
+use crate::planted::InfrastructureBug;
+use crate::requests::RequestOptions;
+use crate::rng::SimRng;
+use crate::scenario::{Scenario, SecurityFeatures, StrongScenario};
+use crate::siblings::SiblingOp;
+use crate::strong::{self, StrongObservations, StrongRecorders};
+use crate::trace::{Trace, TraceCounts};
+use crate::workload::{self, LastWriteWinsClient, Request, Workload};
+use crate::{counters_and_sets, crdt_workload, keyspaces, listing, siblings};
 
-/// How often a condition is looked at.
-const POLL: Duration = Duration::from_millis(100);
+/// The interval at which conditions are polled.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How long a fresh cluster may take to come up.
-const START_MAX: Duration = Duration::from_secs(60);
+/// The time limit for a new cluster to start.
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long healing may take: long enough for the largest skew, the longest detection and the
-/// slowest back-off, one after another.
-pub(crate) const HEAL_MAX: Duration = Duration::from_secs(120);
+/// How long the cluster may take to recover after the faults stop. It is long enough for the
+/// largest clock skew, the slowest failure detection and the longest backoff to elapse one after
+/// another.
+pub(crate) const HEAL_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// How long repairs behind an answer may take.
+/// The time allowed for read repair to finish.
 const REPAIR_TIME: Duration = Duration::from_secs(10);
 
-/// The harness's own reads carry this client number.
-const JUDGE: usize = 1000;
+/// The client number under which the test harness records its own final reads in the history.
+const CHECKER_CLIENT: usize = 1000;
 
-/// What a run is about.
+/// Which part of the system a simulation run mainly exercises.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kind {
-    /// The leaderless default keyspace.
+pub(crate) enum RunKind {
+    /// The clients use quorum keyspaces only.
     Quorum,
-    /// A strong keyspace, with a little work on the other one beside it.
+    /// The clients mainly use a strong keyspace, with a light workload on the default keyspace.
     Strong,
-    /// The default keyspace while nodes join and leave; in some runs a strong one beside it.
+    /// The clients use quorum keyspaces, and sometimes a strong keyspace, while nodes join and
+    /// leave the ring.
     Ring,
 }
 
-impl Kind {
-    /// What a seed's runs are about unless somebody says otherwise.
-    pub(crate) fn of(seed: u64) -> Kind {
-        let mut dice = Dice::new(seed).fork("kind");
-        if dice.chance(500) {
-            return Kind::Strong;
+impl RunKind {
+    /// Returns the kind of run that `seed` selects when no kind is specified.
+    pub(crate) fn for_seed(seed: u64) -> RunKind {
+        let mut rng = SimRng::new(seed).fork("kind");
+        if rng.chance(500) {
+            return RunKind::Strong;
         }
-        if dice.chance(500) { Kind::Quorum } else { Kind::Ring }
+        if rng.chance(500) { RunKind::Quorum } else { RunKind::Ring }
     }
 
-    /// Its name in the environment and in `seeds.txt`.
+    /// Returns the name used in the environment and in `seeds.txt`.
     pub(crate) fn name(self) -> &'static str {
         match self {
-            Kind::Quorum => "quorum",
-            Kind::Strong => "strong",
-            Kind::Ring => "ring",
+            RunKind::Quorum => "quorum",
+            RunKind::Strong => "strong",
+            RunKind::Ring => "ring",
         }
     }
 
-    /// The kind of that name.
-    pub(crate) fn named(name: &str) -> Option<Kind> {
-        [Kind::Quorum, Kind::Strong, Kind::Ring].into_iter().find(|kind| kind.name() == name)
+    /// Parses a kind from its name.
+    pub(crate) fn from_name(name: &str) -> Option<RunKind> {
+        [RunKind::Quorum, RunKind::Strong, RunKind::Ring]
+            .into_iter()
+            .find(|kind| kind.name() == name)
     }
 }
 
-/// What to run.
+/// The configuration of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Setup {
+pub(crate) struct RunConfig {
     pub(crate) seed: u64,
-    pub(crate) kind: Kind,
-    pub(crate) planted: Option<Planted>,
-    /// A bug in what every node does.
-    pub(crate) node: Option<NodePlanted>,
-    pub(crate) security: Security,
-    /// Whether clients of strong keyspaces hold leases, and send several commands at once.
+    pub(crate) kind: RunKind,
+    pub(crate) planted: Option<InfrastructureBug>,
+    /// A deliberate bug to enable in every node, to test that the invariants detect it.
+    pub(crate) node_bug: Option<NodePlanted>,
+    pub(crate) security: SecurityFeatures,
+    /// Whether clients of strong keyspaces use leases and transactions.
     pub(crate) leases: bool,
-    /// Whether nodes have several drivers of groups.
-    pub(crate) threads: bool,
-    pub(crate) printing: bool,
+    /// Whether each node divides its Raft groups among several driver tasks, as it does with
+    /// multiple threads.
+    pub(crate) multiple_raft_drivers: bool,
+    pub(crate) print_trace: bool,
 }
 
-/// What came of it.
+/// The result of a run.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Report {
-    pub(crate) setup: Setup,
+pub(crate) struct RunReport {
+    pub(crate) config: RunConfig,
     pub(crate) hash: u64,
-    pub(crate) counts: Counts,
+    pub(crate) counts: TraceCounts,
     pub(crate) violations: Vec<Violation>,
 }
 
 thread_local! {
-    /// Panics of tasks, which their runtime would otherwise keep to itself.
+    /// The messages of panics in spawned tasks. The runtime catches such panics, so they would
+    /// otherwise not fail the test.
     static PANICS: RefCell<Vec<String>> = const { RefCell::new(Vec::new()) };
 }
 
-/// Runs a seed from beginning to end, on a thread of its own so that no run inherits anything
-/// from another.
-pub(crate) fn run(setup: Setup) -> Report {
-    record_panics();
+/// Runs one simulation on a new thread, so that no thread-local state carries over between runs.
+pub(crate) fn run_simulation(config: RunConfig) -> RunReport {
+    install_panic_recorder();
     std::thread::scope(|scope| {
-        let run = scope.spawn(|| run_here(setup));
-        run.join().unwrap_or_else(|_| panic!("seed {}: the harness itself panicked", setup.seed))
+        let run = scope.spawn(|| run_on_this_thread(config));
+        run.join().unwrap_or_else(|_| panic!("seed {}: the test harness panicked", config.seed))
     })
 }
 
-/// Whether code under simulation has panicked: what it took along will not come back.
+/// Returns whether the code under simulation has panicked, in which case the cluster may never
+/// recover.
 pub(crate) fn has_panicked() -> bool {
     PANICS.with(|panics| !panics.borrow().is_empty())
 }
 
-fn record_panics() {
+fn install_panic_recorder() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
-        let before = std::panic::take_hook();
+        let previous_hook = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |info| {
             PANICS.with(|panics| panics.borrow_mut().push(info.to_string()));
-            before(info);
+            previous_hook(info);
         }));
     });
 }
 
-fn run_here(setup: Setup) -> Report {
-    let trace = Arc::new(Trace::new(setup.printing));
-    let mut evidence = virtually(drive(setup, trace.clone()));
+fn run_on_this_thread(config: RunConfig) -> RunReport {
+    let trace = Arc::new(Trace::new(config.print_trace));
+    let mut evidence = run_in_virtual_time(simulate(config, trace.clone()));
     evidence.panics = PANICS.take();
-    let violations = invariants::check_all(&evidence);
-    Report { setup, hash: trace.hash(), counts: trace.counts(), violations }
+    let violations = invariants::check_all_invariants(&evidence);
+    RunReport { config, hash: trace.hash(), counts: trace.counts(), violations }
 }
 
-/// Runs something on a clock that jumps whenever nothing is left to do.
-pub(crate) fn virtually<T>(future: impl Future<Output = T>) -> T {
+/// Runs a future on virtual time, which skips ahead whenever all tasks are idle.
+pub(crate) fn run_in_virtual_time<T>(future: impl Future<Output = T>) -> T {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_time()
         .start_paused(true)
         .build()
-        .expect("a runtime starts");
+        .expect("the runtime starts");
     runtime.block_on(future)
 }
 
-async fn drive(setup: Setup, trace: Arc<Trace>) -> Evidence {
-    let dice = Dice::new(setup.seed);
-    let Scenario { shape, mut workload, plan, strong } = Scenario::draw(&setup, &dice);
-    let lists = setup.kind != Kind::Strong && listing::prepare(&mut workload, &dice);
-    let repeats = plan.iter().any(|planned| planned.fault.repeats_messages());
-    let cluster = Cluster::new(trace, shape, &dice);
-    *cluster.security.lock() = setup.security;
-    cluster.threads.store(setup.threads, SeqCst);
-    cluster.note(format_args!("{setup:?} {shape:?} {workload:?} {strong:?}"));
-    faults::prepare(&cluster, &plan);
-    start_all(&cluster).await;
+/// Runs all phases of one simulation and returns the recorded history.
+async fn simulate(config: RunConfig, trace: Arc<Trace>) -> RecordedRun {
+    let rng = SimRng::new(config.seed);
+    let Scenario { shape, mut workload, plan, strong } = Scenario::generate(&config, &rng);
+    let lists =
+        config.kind != RunKind::Strong && listing::maybe_enable_list_client(&mut workload, &rng);
+    let duplicates_messages = plan.iter().any(|planned| planned.fault.duplicates_messages());
+    // Start the cluster and create the keyspaces, without faults.
+    let cluster = Cluster::new(trace, shape, &rng);
+    *cluster.security.lock() = config.security;
+    cluster.multi_driver.store(config.multiple_raft_drivers, SeqCst);
+    cluster.log(format_args!("{config:?} {shape:?} {workload:?} {strong:?}"));
+    faults::prepare_machines(&cluster, &plan);
+    start_initial_nodes(&cluster).await;
     if strong.is_some() {
-        strong::create(&cluster, &mut dice.fork("creation")).await;
+        strong::create_strong_keyspace(&cluster, &mut rng.fork("creation")).await;
     }
-    if let Some(second) = workload.second {
-        create_second(&cluster, second).await;
+    if let Some(second) = workload.second_keyspace {
+        create_second_keyspace(&cluster, second).await;
     }
-    let shops = setup.kind != Kind::Strong && merging::prepare::<Wish>(repeats, &dice);
-    if shops {
-        siblings::create(&cluster, START_MAX).await;
+    let has_siblings = config.kind != RunKind::Strong
+        && crdt_workload::is_workload_enabled::<SiblingOp>(duplicates_messages, &rng);
+    if has_siblings {
+        siblings::create_siblings_keyspace(&cluster, START_TIMEOUT).await;
     }
-    let clerks = setup.kind != Kind::Strong && merging::prepare::<Chore>(repeats, &dice);
-    if clerks {
-        mergeable::create(&cluster, START_MAX).await;
+    let has_counters = config.kind != RunKind::Strong
+        && crdt_workload::is_workload_enabled::<CounterOrSetOp>(duplicates_messages, &rng);
+    if has_counters {
+        counters_and_sets::create_keyspaces(&cluster, START_TIMEOUT).await;
     }
-    cluster.plant(setup.planted);
-    // From here on: all replicas of a run share its thread.
-    NodePlanted::set(setup.node);
+    cluster.plant_bug(config.planted);
+    // Enable the deliberate node bug only now, so that it cannot disturb the setup above. The
+    // setting is thread-local, and applies to all nodes because they run on this thread.
+    NodePlanted::set(config.node_bug);
     let history = Arc::new(History::default());
-    let crew = Crew::new(cluster.steps.watch.clone(), strong, &dice);
-    let shop = Arc::new(Book::<Wish>::default());
-    let shopping = if shops { Some(&shop) } else { None };
-    let office = Arc::new(Book::<Chore>::default());
-    let counting = if clerks { Some(&office) } else { None };
-    let work = Work { history: &history, workload, crew: &crew, strong, lists, shopping, counting };
-    let watching = safety_phase(&cluster, work, plan, &dice).await;
-    let hints_left = heal(&cluster).await;
-    let unread = converge(&cluster, &workload::keys(&workload)).await;
-    cluster.plant(setup.planted.map(Planted::after_healing));
-    let strong = judge_strong(&cluster, &crew, strong, &dice).await;
-    drop(watching);
-    let mut judge = Judge { cluster: &cluster, history: &history, dice: dice.fork("judge") };
-    let mut evidence = judge.look(&workload::keys(&workload)).await;
-    if shops {
-        evidence.shopped = shop.look(&cluster, dice.fork("shop judge")).await;
+    let strong_clients = StrongRecorders::new(cluster.steps.watch.clone(), strong, &rng);
+    let sibling_history = Arc::new(CrdtHistory::<SiblingOp>::default());
+    let siblings = if has_siblings { Some(&sibling_history) } else { None };
+    let counter_history = Arc::new(CrdtHistory::<CounterOrSetOp>::default());
+    let counters_and_sets = if has_counters { Some(&counter_history) } else { None };
+    let workloads = Workloads {
+        history: &history,
+        workload,
+        strong_clients: &strong_clients,
+        strong,
+        lists,
+        siblings,
+        counters_and_sets,
+    };
+    // Run the clients under faults, then let the cluster heal.
+    let monitors = run_fault_phase(&cluster, workloads, plan, &rng).await;
+    let hints_left = wait_for_recovery(&cluster).await;
+    // Record the contents of the replicas before the final reads. Those reads trigger read repair,
+    // which would hide replicas that had not converged.
+    let unread = wait_for_convergence(&cluster, &workload::workload_keys(&workload)).await;
+    cluster.plant_bug(config.planted.map(InfrastructureBug::after_healing));
+    let strong = collect_strong_keyspace_results(&cluster, &strong_clients, strong, &rng).await;
+    drop(monitors);
+    let mut reader = FinalReader { cluster: &cluster, history: &history, rng: rng.fork("judge") };
+    let mut evidence = reader.collect_final_state(&workload::workload_keys(&workload)).await;
+    if has_siblings {
+        evidence.siblings = sibling_history.final_history(&cluster, rng.fork("shop judge")).await;
     }
-    if clerks {
-        evidence.tallied = office.look(&cluster, dice.fork("office judge")).await;
+    if has_counters {
+        evidence.crdts =
+            counter_history.history_with_final_reads(&cluster, rng.fork("office judge")).await;
     }
-    cluster.end();
+    cluster.shut_down();
     evidence.strong = strong;
-    evidence.unread = unread;
-    evidence.steps.extend(cluster.steps.violations());
+    evidence.replicas_before_reads = unread;
+    evidence.step_violations.extend(cluster.steps.violations());
     evidence.hints_left = hints_left;
     evidence.operations = history.operations();
-    evidence.listings = history.listings();
-    evidence.messages_repeated = repeats;
+    evidence.lists = history.list_results();
+    evidence.messages_duplicated = duplicates_messages;
     evidence.failed_starts.extend(cluster.failed_starts());
     evidence
 }
 
-async fn create_second(cluster: &Cluster, replication: Replication) {
-    keyspaces::create(cluster, replication).await;
-    let is_known = || keyspaces::is_known(cluster, replication);
-    let known = wait_until(cluster, START_MAX, is_known).await;
-    assert!(known, "a node without faults never heard of a keyspace");
+async fn create_second_keyspace(cluster: &Cluster, replication: Replication) {
+    keyspaces::create_second_keyspace(cluster, replication).await;
+    let is_known = || keyspaces::second_keyspace_is_on_all_nodes(cluster, replication);
+    let known = wait_until(cluster, START_TIMEOUT, is_known).await;
+    assert!(known, "the keyspace did not reach every node despite no faults");
 }
 
-/// Waits for the groups to become whole, and takes down what is left of the strong keyspace.
-async fn judge_strong(
+/// Waits for the Raft groups to recover, and records the final state of the strong keyspace.
+async fn collect_strong_keyspace_results(
     cluster: &Cluster,
-    crew: &Crew,
-    part: Option<StrongPart>,
-    dice: &Dice,
-) -> StrongEvidence {
-    let mut evidence = StrongEvidence::default();
-    if let Some(StrongPart { workload, .. }) = part {
-        evidence.unsettled = strong::settle(cluster).await;
-        let mut dice = dice.fork("strong judge");
-        strong::look(cluster, &crew.history, workload.keys, &mut dice, &mut evidence).await;
-        evidence.sightings = crew.watch.sightings();
-        if let Some(followed) = &crew.followed {
-            // Where groups are not whole that is said already.
-            let waits = evidence.unsettled.is_empty();
-            evidence.unfollowed = if waits { followed.catch_up(cluster).await } else { Vec::new() };
-            evidence.stretches = followed.stretches();
+    strong_clients: &StrongRecorders,
+    part: Option<StrongScenario>,
+    rng: &SimRng,
+) -> StrongObservations {
+    let mut evidence = StrongObservations::default();
+    if let Some(StrongScenario { workload, .. }) = part {
+        evidence.unhealthy_groups = strong::wait_until_groups_healthy(cluster).await;
+        let mut rng = rng.fork("strong judge");
+        strong::collect_final_state(
+            cluster,
+            &strong_clients.history,
+            workload.keys,
+            &mut rng,
+            &mut evidence,
+        )
+        .await;
+        evidence.samples = strong_clients.monitor.samples();
+        if let Some(followed) = &strong_clients.watch_log {
+            // Wait for the watches to catch up only if all Raft groups are healthy. A watch on an
+            // unhealthy group cannot catch up, and that group is already reported as a violation.
+            let waits = evidence.unhealthy_groups.is_empty();
+            evidence.lagging_watches =
+                if waits { followed.wait_until_caught_up(cluster).await } else { Vec::new() };
+            evidence.watch_segments = followed.segments();
         }
-        evidence.applied = cluster.steps.applied();
+        evidence.applied = cluster.steps.applied_entries();
     }
     evidence
 }
 
-pub(crate) async fn start_all(cluster: &Cluster) {
-    for machine in 0..cluster.shape.machines - cluster.shape.late {
-        cluster.start(machine);
+pub(crate) async fn start_initial_nodes(cluster: &Cluster) {
+    for machine in 0..cluster.spec.machines - cluster.spec.late_joiners {
+        cluster.start_node(machine);
     }
-    let up = wait_until(cluster, START_MAX, || cluster.is_settled()).await;
-    let warnings: Vec<_> = cluster.nodes().iter().map(|node| node.status().warnings).collect();
-    assert!(up, "a cluster without faults did not come up within {START_MAX:?}: {warnings:?}");
+    let up = wait_until(cluster, START_TIMEOUT, || cluster.is_settled()).await;
+    let warnings: Vec<_> =
+        cluster.running_nodes().iter().map(|node| node.status().warnings).collect();
+    assert!(up, "a cluster without faults did not start within {START_TIMEOUT:?}: {warnings:?}");
 }
 
-/// Waits in virtual time for a condition; false when it did not come true in time.
+/// Polls a condition in virtual time. Returns false on timeout.
 pub(crate) async fn wait_until(
     cluster: &Cluster,
-    at_most: Duration,
-    holds: impl Fn() -> bool,
+    timeout: Duration,
+    condition: impl Fn() -> bool,
 ) -> bool {
-    let deadline = cluster.agenda.now() + at_most;
-    while !holds() {
-        if cluster.agenda.now() >= deadline {
+    let deadline = cluster.scheduler.now() + timeout;
+    while !condition() {
+        if cluster.scheduler.now() >= deadline {
             return false;
         }
-        cluster.agenda.sleep(POLL).await;
+        cluster.scheduler.sleep(POLL_INTERVAL).await;
     }
     true
 }
 
-/// What goes on while faults happen.
-struct Work<'a> {
+/// The workloads that run during the fault phase.
+struct Workloads<'a> {
     history: &'a Arc<History>,
     workload: Workload,
-    crew: &'a Crew,
-    strong: Option<StrongPart>,
+    strong_clients: &'a StrongRecorders,
+    strong: Option<StrongScenario>,
     /// Whether a client lists the default keyspace.
     lists: bool,
-    /// Where clients of a keyspace that keeps siblings leave what they did.
-    shopping: Option<&'a Arc<Book<Wish>>>,
-    /// The same of clients of counters and sets.
-    counting: Option<&'a Arc<Book<Chore>>>,
+    /// The history of the siblings workload, if it runs.
+    siblings: Option<&'a Arc<CrdtHistory<SiblingOp>>>,
+    /// The history of the counter and set workload, if it runs.
+    counters_and_sets: Option<&'a Arc<CrdtHistory<CounterOrSetOp>>>,
 }
 
-/// Returns whoever goes on watching the groups; it stops when that is dropped.
-async fn safety_phase(
+/// Runs the client workloads while injecting the planned faults, until both are done. Returns the
+/// background monitoring tasks, which keep running until the returned set is dropped.
+async fn run_fault_phase(
     cluster: &Arc<Cluster>,
-    work: Work<'_>,
-    plan: Vec<Planned>,
-    dice: &Dice,
+    workloads: Workloads<'_>,
+    plan: Vec<PlannedFault>,
+    rng: &SimRng,
 ) -> tokio::task::JoinSet<()> {
-    let start = cluster.agenda.now();
+    let start = cluster.scheduler.now();
     let mut tasks = tokio::task::JoinSet::new();
-    for number in 0..work.workload.clients {
+    for number in 0..workloads.workload.clients {
         let cluster = cluster.clone();
-        let history = work.history.clone();
-        let dice = dice.fork(&format!("client {number}"));
-        let client = Client { number, cluster, history, dice, workload: work.workload };
-        tasks.spawn(rights_are_kept::CLIENT.scope(number, client.run()));
+        let history = workloads.history.clone();
+        let rng = rng.fork(&format!("client {number}"));
+        let client =
+            LastWriteWinsClient { number, cluster, history, rng, workload: workloads.workload };
+        tasks.spawn(permissions_are_enforced::CLIENT.scope(number, client.run()));
     }
-    if work.lists {
-        tasks.spawn(listing::run(cluster.clone(), work.history.clone(), dice, work.workload));
+    if workloads.lists {
+        tasks.spawn(listing::run_list_client(
+            cluster.clone(),
+            workloads.history.clone(),
+            rng,
+            workloads.workload,
+        ));
     }
-    if let Some(shop) = work.shopping {
-        for shopper in shop.clients(cluster, dice, work.workload) {
-            tasks.spawn(rights_are_kept::CLIENT.scope(1, shopper));
+    if let Some(sibling_history) = workloads.siblings {
+        for client in sibling_history.client_futures(cluster, rng, workloads.workload) {
+            tasks.spawn(permissions_are_enforced::CLIENT.scope(1, client));
         }
     }
-    if let Some(office) = work.counting {
-        for clerk in office.clients(cluster, dice, work.workload) {
-            tasks.spawn(rights_are_kept::CLIENT.scope(2, clerk));
+    if let Some(counter_history) = workloads.counters_and_sets {
+        for client in counter_history.client_futures(cluster, rng, workloads.workload) {
+            tasks.spawn(permissions_are_enforced::CLIENT.scope(2, client));
         }
     }
-    let mut watching = tokio::task::JoinSet::new();
+    let mut monitors = tokio::task::JoinSet::new();
     if cluster.security.lock().has_users {
-        watching.spawn(rights_are_kept::administer(cluster.clone(), dice.fork("administrator")));
+        monitors.spawn(permissions_are_enforced::run_access_admin_workload(
+            cluster.clone(),
+            rng.fork("administrator"),
+        ));
     }
-    if let Some(StrongPart { workload, looks_every }) = work.strong {
-        work.crew.start(cluster, workload, dice, &mut tasks);
-        watching.spawn(work.crew.watch.clone().run(cluster.clone(), looks_every));
-        work.crew.start_watcher(cluster, dice, &mut watching);
+    if let Some(StrongScenario { workload, poll_interval }) = workloads.strong {
+        workloads.strong_clients.start_clients(cluster, workload, rng, &mut tasks);
+        monitors
+            .spawn(workloads.strong_clients.monitor.clone().run(cluster.clone(), poll_interval));
+        workloads.strong_clients.start_watcher(cluster, rng, &mut monitors);
     }
-    tasks.spawn(faults::afflict(cluster.clone(), plan, start));
+    tasks.spawn(faults::inject_faults(cluster.clone(), plan, start));
     tasks.join_all().await;
-    watching
+    monitors
 }
 
-/// All faults have stopped: waits for the cluster to become whole, and returns what hints it keeps
-/// in spite of that.
-async fn heal(cluster: &Cluster) -> Vec<String> {
-    cluster.note(format_args!("healing"));
-    let whole = || cluster.is_settled() && cluster.hints().is_empty();
-    wait_until(cluster, HEAL_MAX, || whole() || has_panicked()).await;
-    cluster.hints()
+/// Waits for the cluster to recover after the faults stop. Returns descriptions of the hinted
+/// writes that are still undelivered.
+async fn wait_for_recovery(cluster: &Cluster) -> Vec<String> {
+    cluster.log(format_args!("healing"));
+    let is_healed = || cluster.is_settled() && cluster.describe_pending_hints().is_empty();
+    wait_until(cluster, HEAL_TIMEOUT, || is_healed() || has_panicked()).await;
+    cluster.describe_pending_hints()
 }
 
-/// Reads everything once clients are done.
-struct Judge<'a> {
+/// Collects the final state after the clients have finished.
+struct FinalReader<'a> {
     cluster: &'a Cluster,
     history: &'a History,
-    dice: Dice,
+    rng: SimRng,
 }
 
-impl Judge<'_> {
-    async fn look(&mut self, keys: &[Key]) -> Evidence {
-        let shape = self.cluster.shape;
-        let mut evidence = Evidence {
-            machines: u32::try_from(shape.machines).expect("clusters are small"),
-            burnt: self.cluster.burnt(),
+impl FinalReader<'_> {
+    async fn collect_final_state(&mut self, keys: &[Key]) -> RecordedRun {
+        let shape = self.cluster.spec;
+        let mut evidence = RecordedRun {
+            machines: u32::try_from(shape.machines).expect("the machine count fits in u32"),
+            destroyed: self.cluster.destroyed_nodes(),
             replication_factor: shape.replication.factor,
-            altered: self.cluster.altered(),
-            reaps: shape.mending.reaps(),
-            ..Evidence::default()
+            altered_replication: self.cluster.altered_replication(),
+            reaping_enabled: shape.repair_mode.reaps_tombstones(),
+            ..RecordedRun::default()
         };
         for key in keys {
-            self.read_finally(key, &mut evidence).await;
+            self.read_at_quorum_then_all(key, &mut evidence).await;
         }
-        self.cluster.agenda.sleep(REPAIR_TIME).await;
+        self.cluster.scheduler.sleep(REPAIR_TIME).await;
         for key in keys {
-            let held = self.hold(key, &mut evidence.failed_starts);
-            evidence.replicas.push((key.clone(), held));
+            let records = self.primary_records(key, &mut evidence.failed_starts);
+            evidence.replicas.push((key.clone(), records));
         }
-        evidence.steps = disks_keep_secrets::judge(self.cluster).await;
-        evidence.steps.extend(rights_are_kept::BROKEN.take());
+        evidence.step_violations = disks_are_encrypted::check(self.cluster).await;
+        evidence.step_violations.extend(permissions_are_enforced::VIOLATIONS.take());
         evidence
     }
 
-    /// Reads a key at QUORUM, then at ALL.
-    async fn read_finally(&mut self, key: &Key, evidence: &mut Evidence) {
+    /// Reads a key at QUORUM and then at ALL.
+    async fn read_at_quorum_then_all(&mut self, key: &Key, evidence: &mut RecordedRun) {
         for level in [Level::Quorum, Level::All] {
-            match self.read(key, level).await {
+            match self.read_with_retries(key, level).await {
                 Ok(version) if level == Level::All => {
                     evidence.final_reads.push((key.clone(), version));
                 }
                 Ok(_) => {}
-                Err(told) => evidence.unreadable.push((key.clone(), told)),
+                Err(error) => evidence.unreadable.push((key.clone(), error)),
             }
         }
     }
 
-    /// Reads from one node after another until one answers.
-    async fn read(&mut self, key: &Key, level: Level) -> Result<Option<Version>, String> {
-        const TRIES_MAX: usize = 20;
+    /// Reads `key` at `level`, retrying on random nodes until a read succeeds. Returns the version
+    /// that was read, or the last error.
+    async fn read_with_retries(
+        &mut self,
+        key: &Key,
+        level: Level,
+    ) -> Result<Option<Version>, String> {
+        const MAX_ATTEMPTS: usize = 20;
         let timeout = Some(Duration::from_secs(5));
-        let mut told = "no node runs".to_owned();
-        for _ in 0..TRIES_MAX {
-            let machine = self.dice.index(self.cluster.shape.machines);
+        let mut error = "no node is running".to_owned();
+        for _ in 0..MAX_ATTEMPTS {
+            let machine = self.rng.random_index(self.cluster.spec.machines);
             let options = RequestOptions { level: Some(level), timeout, ..Default::default() };
             let request = Request { machine, key: key.clone(), action: Action::Get, options };
-            match workload::ask(self.cluster, self.history, JUDGE, request).await {
-                Some(Answer::Read(read)) => return Ok(read.receipt.version),
-                Some(answer) => told = format!("{level}: {answer:?}"),
+            match workload::send_request(self.cluster, self.history, CHECKER_CLIENT, request).await
+            {
+                Some(OperationResult::Read(read)) => return Ok(read.receipt.version),
+                Some(response) => error = format!("{level}: {response:?}"),
                 None => {}
             }
-            self.cluster.agenda.sleep(Duration::from_secs(1)).await;
+            self.cluster.scheduler.sleep(Duration::from_secs(1)).await;
         }
-        Err(told)
+        Err(error)
     }
 
-    /// What each primary of a key holds, by machine.
-    fn hold(&self, key: &Key, failures: &mut Vec<String>) -> Held {
-        let held = held_by_primaries(self.cluster, key, failures);
-        let found = held.len();
-        let in_effect = self.cluster.in_effect(key);
-        if found as u64 != u64::from(in_effect) {
-            failures
-                .push(format!("{found} primaries of {key} could be looked at, not {in_effect}"));
+    /// Returns the record of `key` on each of its primary replicas, by machine. Adds a message to
+    /// `failures` if a replica cannot be inspected.
+    fn primary_records(&self, key: &Key, failures: &mut Vec<String>) -> ReplicaRecords {
+        let records = read_records_from_primaries(self.cluster, key, failures);
+        let found = records.len();
+        let expected = self.cluster.replica_count(key);
+        if found as u64 != u64::from(expected) {
+            failures.push(format!("inspected {found} primaries of {key}, expected {expected}"));
         }
-        held
+        records
     }
 }

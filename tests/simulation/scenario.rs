@@ -1,289 +1,359 @@
-//! What a seed stands for: a cluster, who works on it, and what goes wrong.
+//! Generates a simulation run's cluster, workload and fault plan from its seed.
+//!
+//! Each call to `SimRng::fork` derives an independent RNG from a label. Drawing from a forked RNG
+//! does not change the output of any other. New random choices therefore use their own fork, so
+//! that the seeds in `seeds.txt` still reproduce the same runs.
 
 use std::time::Duration;
 
 use coterie::config::{GroupOptions, HistoryLimits, Replication};
 use coterie::types::Moment;
 
-use crate::cluster::{Mending, Shape};
-use crate::dice::Dice;
-use crate::faults::{self, Fault, Planned};
+use crate::cluster::{ClusterSpec, RepairMode};
+use crate::faults::{self, Fault, PlannedFault};
 use crate::keyspaces;
-use crate::run::{Kind, Setup};
+use crate::rng::SimRng;
+use crate::run::{RunConfig, RunKind};
 use crate::strong::client::StrongWorkload;
-use crate::strong::keys::Keys;
+use crate::strong::keys::KeyCounts;
 use crate::workload::Workload;
 
-/// Keys that clients hold for short lives, where they do.
-const LEASES: usize = 3;
+/// The number of lease keys in runs that use leases.
+const LEASE_KEYS: usize = 3;
 
-/// What a seed stands for.
+/// The cluster, workload and faults of a run.
 pub(crate) struct Scenario {
-    pub(crate) shape: Shape,
+    pub(crate) shape: ClusterSpec,
     pub(crate) workload: Workload,
-    pub(crate) plan: Vec<Planned>,
-    pub(crate) strong: Option<StrongPart>,
+    pub(crate) plan: Vec<PlannedFault>,
+    pub(crate) strong: Option<StrongScenario>,
 }
 
-/// What protects a cluster.
+/// The security features enabled in a run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Security {
-    /// Whether nodes encrypt their directories: every other one from its second start on.
+pub(crate) struct SecurityFeatures {
+    /// Whether nodes encrypt their data directories. Half of the nodes start unencrypted, and
+    /// enable encryption when they first restart.
     pub(crate) encrypts: bool,
-    /// Whether clients are users, who need rights.
+    /// Whether clients authenticate and need permissions.
     pub(crate) has_users: bool,
 }
 
-impl Security {
-    /// The security that a seed stands for, if it is to have any. No dice are thrown for it.
-    pub(crate) fn of(seed: u64, is_any: bool) -> Security {
-        Security { encrypts: is_any && seed % 3 == 1, has_users: is_any && seed % 4 == 1 }
+impl SecurityFeatures {
+    /// Derives the security features from the seed, without drawing from the RNG. If `enabled` is
+    /// false, all features are off.
+    pub(crate) fn for_seed(seed: u64, enabled: bool) -> SecurityFeatures {
+        SecurityFeatures { encrypts: enabled && seed % 3 == 1, has_users: enabled && seed % 4 == 1 }
     }
 }
 
-/// What there is of a strong keyspace.
+/// The workload and monitoring settings for the strong keyspace in a simulation run.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct StrongPart {
+pub(crate) struct StrongScenario {
     pub(crate) workload: StrongWorkload,
-    /// How often every replica is looked at.
-    pub(crate) looks_every: Duration,
+    /// The interval at which the Raft state of every replica is sampled.
+    pub(crate) poll_interval: Duration,
 }
 
 impl Scenario {
-    /// That of a kind, drawn from a seed.
-    pub(crate) fn draw(setup: &Setup, dice: &Dice) -> Scenario {
-        let mut scenario = match setup.kind {
-            Kind::Quorum => of_quorum(dice),
-            Kind::Strong => of_strong(dice),
-            Kind::Ring => of_ring(dice),
+    /// Generates a scenario of the configured kind.
+    pub(crate) fn generate(config: &RunConfig, rng: &SimRng) -> Scenario {
+        let mut scenario = match config.kind {
+            RunKind::Quorum => generate_quorum_scenario(rng),
+            RunKind::Strong => generate_strong_keyspace_scenario(rng),
+            RunKind::Ring => generate_ring_change_scenario(rng),
         };
-        if let Some(part) = scenario.strong.as_mut().filter(|_| setup.leases) {
-            part.workload.keys.leases = LEASES;
+        if let Some(part) = scenario.strong.as_mut().filter(|_| config.leases) {
+            part.workload.keys.leases = LEASE_KEYS;
         }
         scenario
     }
 }
 
-fn of_quorum(dice: &Dice) -> Scenario {
-    let mending = Mending::draw(dice);
-    let mut dice = dice.fork("scenario");
-    let machines = dice.pick(&[2, 3, 3, 3, 4, 5, 5]);
-    let (read_quorum, write_quorum) = dice.pick(&[(2, 2), (2, 2), (2, 2), (1, 3), (3, 1)]);
+fn generate_quorum_scenario(rng: &SimRng) -> Scenario {
+    let repair = RepairMode::random(rng);
+    let mut rng = rng.fork("scenario");
+    let machines = rng.pick(&[2, 3, 3, 3, 4, 5, 5]);
+    let (read_quorum, write_quorum) = rng.pick(&[(2, 2), (2, 2), (2, 2), (1, 3), (3, 1)]);
     let replication = Replication { factor: 3, read_quorum, write_quorum };
-    let think_ms_max = dice.pick(&[20, 300, 1000]);
-    let operations = dice.between(20, 100);
+    let max_think_ms = rng.pick(&[20, 300, 1000]);
+    let operations = rng.between(20, 100);
     let mut workload = Workload {
-        clients: usize::try_from(dice.between(2, 6)).expect("few clients"),
-        operations_per_client: usize::try_from(operations).expect("few operations"),
-        keys: usize::try_from(dice.between(1, 8)).expect("few keys"),
-        sloppy: dice.chance(400),
-        think_ms_max,
-        second: keyspaces::second(&dice),
-        ttl_per_mille: dice.fork("expiry").pick(&[0, 300, 900]),
+        clients: usize::try_from(rng.between(2, 6)).expect("the count fits in usize"),
+        operations_per_client: usize::try_from(operations).expect("the count fits in usize"),
+        keys: usize::try_from(rng.between(1, 8)).expect("the count fits in usize"),
+        sloppy: rng.chance(400),
+        max_think_ms,
+        second_keyspace: keyspaces::random_second_keyspace_replication(&rng),
+        ttl_per_mille: rng.fork("expiry").pick(&[0, 300, 900]),
     };
-    // Faults fall into the time in which the clients are at work, and a little beyond.
-    let phase = Duration::from_millis((think_ms_max / 2 + 100) * operations);
-    let mut plan = faults::plan(&mut dice, machines, phase, faults::KINDS);
-    // Others must have what is lost.
-    let loses = machines > 2 && write_quorum > 1 && dice.fork("engine loss").chance(400);
-    if loses && faults::lose_an_engine(&mut plan) {
-        workload.second = None;
+    // Estimate how long the clients will run, with some margin, and plan the faults within that
+    // period.
+    let phase = Duration::from_millis((max_think_ms / 2 + 100) * operations);
+    let mut plan = faults::plan_faults(&mut rng, machines, phase, faults::FAULT_KINDS);
+    // Plan the loss of a node's storage engine only if every acknowledged write also has a copy on
+    // another node.
+    let loses = machines > 2 && write_quorum > 1 && rng.fork("engine loss").chance(400);
+    if loses && faults::add_engine_loss_to_first_crash(&mut plan) {
+        workload.second_keyspace = None;
     }
     let partitions = 16;
     let groups = GroupOptions::default();
     let wal_segment_bytes = 16 * 1024;
-    let shape =
-        Shape { machines, late: 0, replication, partitions, groups, wal_segment_bytes, mending };
+    let shape = ClusterSpec {
+        machines,
+        late_joiners: 0,
+        replication,
+        partitions,
+        groups,
+        wal_segment_bytes,
+        repair_mode: repair,
+    };
     Scenario { shape, workload, plan, strong: None }
 }
 
-fn of_strong(dice: &Dice) -> Scenario {
-    let mending = Mending::draw(dice);
-    let mut dice = dice.fork("strong scenario");
-    let machines = dice.pick(&[3, 3, 4, 5, 5]);
-    let late = if machines > 3 { dice.index(3).saturating_sub(1) } else { 0 };
+fn generate_strong_keyspace_scenario(rng: &SimRng) -> Scenario {
+    let repair = RepairMode::random(rng);
+    let mut rng = rng.fork("strong scenario");
+    let machines = rng.pick(&[3, 3, 4, 5, 5]);
+    let late_joiners = if machines > 3 { rng.random_index(3).saturating_sub(1) } else { 0 };
     let replication = Replication { factor: 3, read_quorum: 2, write_quorum: 2 };
-    let log_entries_max = dice.pick(&[8, 30, 100, 256]);
+    let max_log_entries = rng.pick(&[8, 30, 100, 256]);
     let groups = GroupOptions {
-        log_entries_max,
-        log_entries_kept: dice.between(0, log_entries_max / 2),
-        snapshot_chunk_bytes: dice.pick(&[64, 500, 256 << 10]),
-        record_bytes_max: dice.pick(&[100, 4000]),
-        lease_reads: dice.fork("lease reads").chance(500),
+        max_log_entries,
+        retained_log_entries: rng.between(0, max_log_entries / 2),
+        snapshot_chunk_bytes: rng.pick(&[64, 500, 256 << 10]),
+        max_record_bytes: rng.pick(&[100, 4000]),
+        lease_reads: rng.fork("lease reads").chance(500),
         watch_history: HistoryLimits {
-            events_max: dice.fork("watch history").pick(&[8, 64, 65_536]),
-            bytes_max: 1 << 20,
+            max_events: rng.fork("watch history").pick(&[8, 64, 65_536]),
+            max_bytes: 1 << 20,
         },
     };
-    let partitions = dice.pick(&[16, 16, 16, 32, 64]);
-    // The system group's state is one row and must fit.
+    let partitions = rng.pick(&[16, 16, 16, 32, 64]);
+    // Use larger WAL segments than in quorum runs. The system group's state is a single row, which
+    // must fit in one segment.
     let wal_segment_bytes = 64 * 1024;
-    let shape =
-        Shape { machines, late, replication, partitions, groups, wal_segment_bytes, mending };
-    let think_ms_max = dice.pick(&[20, 100, 400]);
-    let commands = dice.between(20, 80);
-    let mut strong = StrongWorkload {
-        clients: usize::try_from(dice.between(2, 6)).expect("few clients"),
-        commands_per_client: usize::try_from(commands).expect("few commands"),
-        keys: Keys::draw(&mut dice),
-        think_ms_max,
-        sessions_per_mille: dice.pick(&[0, 500, 900]),
+    let shape = ClusterSpec {
+        machines,
+        late_joiners,
+        replication,
+        partitions,
+        groups,
+        wal_segment_bytes,
+        repair_mode: repair,
     };
-    let phase = Duration::from_millis((think_ms_max / 2 + 100) * commands);
-    let mut plan = faults::plan(&mut dice, machines, phase, faults::KINDS_WITH_GROUPS);
-    let phase_ms = (think_ms_max / 2 + 100) * commands;
-    for machine in machines - late..machines {
-        let begins = Moment(dice.between(0, phase_ms) * 1000);
-        let joins = Planned { begins, ends: begins, fault: Fault::Join { machine } };
-        plan.retain(|planned| !faults::collide(planned, &joins));
+    let max_think_ms = rng.pick(&[20, 100, 400]);
+    let commands = rng.between(20, 80);
+    let mut strong = StrongWorkload {
+        clients: usize::try_from(rng.between(2, 6)).expect("the count fits in usize"),
+        commands_per_client: usize::try_from(commands).expect("the count fits in usize"),
+        keys: KeyCounts::random(&mut rng),
+        max_think_ms,
+        sessions_per_mille: rng.pick(&[0, 500, 900]),
+    };
+    let phase = Duration::from_millis((max_think_ms / 2 + 100) * commands);
+    let mut plan = faults::plan_faults(&mut rng, machines, phase, faults::FAULT_KINDS_WITH_RAFT);
+    let phase_ms = (max_think_ms / 2 + 100) * commands;
+    for machine in machines - late_joiners..machines {
+        let starts = Moment(rng.between(0, phase_ms) * 1000);
+        let joins = PlannedFault { starts, ends: starts, fault: Fault::Join { machine } };
+        plan.retain(|planned| !faults::faults_conflict(planned, &joins));
         plan.push(joins);
     }
     let workload = Workload {
-        clients: dice.index(3),
+        clients: rng.random_index(3),
         operations_per_client: 20,
         keys: 3,
         sloppy: false,
-        second: None,
+        second_keyspace: None,
         ttl_per_mille: 0,
-        think_ms_max: think_ms_max * 4,
+        max_think_ms: max_think_ms * 4,
     };
-    let looks_every = Duration::from_millis(dice.pick(&[50, 200, 1000]));
-    if plan.iter().any(|planned| planned.fault.repeats_messages()) {
-        // A proposal that arrives twice is executed twice, unless its session tells.
+    let poll_interval = Duration::from_millis(rng.pick(&[50, 200, 1000]));
+    if plan.iter().any(|planned| planned.fault.duplicates_messages()) {
+        // If the network can duplicate messages, use a session for every command. A duplicated
+        // proposal without a session would be executed twice.
         strong.sessions_per_mille = 1000;
     }
-    Scenario { shape, workload, plan, strong: Some(StrongPart { workload: strong, looks_every }) }
+    Scenario {
+        shape,
+        workload,
+        plan,
+        strong: Some(StrongScenario { workload: strong, poll_interval }),
+    }
 }
 
-/// A machine that hears nothing of the ring around a moment.
-fn deaf_about(dice: &mut Dice, moment: Moment, machines: usize) -> Planned {
-    let begins = moment - Duration::from_millis(dice.between(0, 300));
-    let ends = moment + Duration::from_millis(dice.between(500, 8000));
-    Planned { begins, ends, fault: Fault::Deaf { machine: dice.index(machines) } }
+/// Plans a fault that keeps a random machine from receiving ring updates around the time `moment`.
+fn plan_missed_ring_updates(rng: &mut SimRng, moment: Moment, machines: usize) -> PlannedFault {
+    let starts = moment - Duration::from_millis(rng.between(0, 300));
+    let ends = moment + Duration::from_millis(rng.between(500, 8000));
+    PlannedFault {
+        starts,
+        ends,
+        fault: Fault::DropRaftMessages { machine: rng.random_index(machines) },
+    }
 }
 
-/// At least three nodes are on the ring at any time.
-fn of_ring(dice: &Dice) -> Scenario {
-    let mending = Mending::draw(dice);
-    let mut dice = dice.fork("ring scenario");
-    let founding = dice.pick(&[3, 3, 4, 5]);
-    let late = dice.index(4).min(7 - founding);
-    let leaving = dice.index(founding - 2).max(usize::from(late == 0 && founding > 3));
-    let machines = founding + late;
-    let replication = dice.pick(&[(3, 2, 2), (3, 2, 2), (3, 1, 3), (2, 1, 2), (1, 1, 1)]);
+/// Generates a scenario with ring changes. The ring always has at least three nodes.
+fn generate_ring_change_scenario(rng: &SimRng) -> Scenario {
+    let repair = RepairMode::random(rng);
+    let mut rng = rng.fork("ring scenario");
+    let initial_nodes = rng.pick(&[3, 3, 4, 5]);
+    let late_joiners = rng.random_index(4).min(7 - initial_nodes);
+    let leaving = rng
+        .random_index(initial_nodes - 2)
+        .max(usize::from(late_joiners == 0 && initial_nodes > 3));
+    let machines = initial_nodes + late_joiners;
+    let replication = rng.pick(&[(3, 2, 2), (3, 2, 2), (3, 1, 3), (2, 1, 2), (1, 1, 1)]);
     let (factor, read_quorum, write_quorum) = replication;
     let replication = Replication { factor, read_quorum, write_quorum };
-    let think_ms_max = dice.pick(&[10, 40, 150]);
-    let operations = dice.between(40, 150);
+    let max_think_ms = rng.pick(&[10, 40, 150]);
+    let operations = rng.between(40, 150);
     let mut workload = Workload {
-        clients: usize::try_from(dice.between(2, 6)).expect("few clients"),
-        operations_per_client: usize::try_from(operations).expect("few operations"),
-        keys: usize::try_from(dice.between(2, 12)).expect("few keys"),
-        sloppy: dice.chance(300),
-        ttl_per_mille: dice.pick(&[0, 0, 200]),
-        think_ms_max,
-        second: keyspaces::second(&dice).filter(|second| second.factor <= 2),
+        clients: usize::try_from(rng.between(2, 6)).expect("the count fits in usize"),
+        operations_per_client: usize::try_from(operations).expect("the count fits in usize"),
+        keys: usize::try_from(rng.between(2, 12)).expect("the count fits in usize"),
+        sloppy: rng.chance(300),
+        ttl_per_mille: rng.pick(&[0, 0, 200]),
+        max_think_ms,
+        second_keyspace: keyspaces::random_second_keyspace_replication(&rng)
+            .filter(|second| second.factor <= 2),
     };
-    let phase_ms = (think_ms_max / 2 + 100) * operations;
-    let kinds = dice.pick(&[0, faults::KINDS, faults::KINDS]);
-    let mut plan = faults::plan(&mut dice, machines, Duration::from_millis(phase_ms), kinds);
+    let phase_ms = (max_think_ms / 2 + 100) * operations;
+    let kinds = rng.pick(&[0, faults::FAULT_KINDS, faults::FAULT_KINDS]);
+    let mut plan = faults::plan_faults(&mut rng, machines, Duration::from_millis(phase_ms), kinds);
     let mut changes: Vec<Fault> =
-        (founding..machines).map(|machine| Fault::Join { machine }).collect();
-    if let Some(replace) = replacing(&dice, (founding, late, leaving)) {
+        (initial_nodes..machines).map(|machine| Fault::Join { machine }).collect();
+    if let Some(replace) = plan_node_replacement(&rng, initial_nodes, late_joiners, leaving) {
         changes[0] = replace;
     }
-    let first = dice.index(founding);
-    changes.extend((0..leaving).map(|n| Fault::Leave { machine: (first + n) % founding }));
+    let first = rng.random_index(initial_nodes);
+    changes.extend((0..leaving).map(|n| Fault::Leave { machine: (first + n) % initial_nodes }));
     for change in changes {
-        let begins = Moment(dice.between(300, phase_ms * 2 / 3) * 1000);
-        plan_change(&mut dice, &mut plan, (begins, change), machines);
+        let starts = Moment(rng.between(300, phase_ms * 2 / 3) * 1000);
+        plan_ring_change(&mut rng, &mut plan, starts, change, machines);
     }
-    let replaces = plan.iter().any(|it| matches!(it.fault, Fault::Replace { .. }));
-    let burns = burning(&dice, founding, phase_ms);
-    let burns = burns.filter(|_| founding > 3 && leaving == 0 && factor == 3 && !replaces);
-    let is_spared = burns.is_none();
-    match burns {
-        Some(burns) => {
-            plan.retain(|planned| !faults::collide(planned, &burns));
-            plan.push(burns);
-            // Of one copy, or two, nothing may be left.
-            workload.second = None;
+    let replaces = plan.iter().any(|planned| matches!(planned.fault, Fault::Replace { .. }));
+    let machine_loss = plan_machine_loss(&rng, initial_nodes, phase_ms);
+    let machine_loss =
+        machine_loss.filter(|_| initial_nodes > 3 && leaving == 0 && factor == 3 && !replaces);
+    let no_machine_loss = machine_loss.is_none();
+    match machine_loss {
+        Some(machine_loss) => {
+            plan.retain(|planned| !faults::faults_conflict(planned, &machine_loss));
+            plan.push(machine_loss);
+            // Omit the second keyspace from this run. It has only one or two replicas, so it could
+            // lose data when the machine is destroyed.
+            workload.second_keyspace = None;
         }
-        None => altering(&dice, &mut plan, factor, (phase_ms, machines)),
+        None => plan_replication_change(&rng, &mut plan, factor, phase_ms, machines),
     }
-    let partitions = dice.pick(&[4, 4, 16]);
+    let partitions = rng.pick(&[4, 4, 16]);
     let groups = GroupOptions::default();
     let wal_segment_bytes = 64 * 1024;
-    let shape =
-        Shape { machines, late, replication, partitions, groups, wal_segment_bytes, mending };
-    let repeats = plan.iter().any(|planned| planned.fault.repeats_messages());
-    let strong = beside(&dice, (think_ms_max, repeats)).filter(|_| factor == 3 && is_spared);
+    let shape = ClusterSpec {
+        machines,
+        late_joiners,
+        replication,
+        partitions,
+        groups,
+        wal_segment_bytes,
+        repair_mode: repair,
+    };
+    let duplicates_messages = plan.iter().any(|planned| planned.fault.duplicates_messages());
+    let strong = optional_strong_scenario(&rng, max_think_ms, duplicates_messages)
+        .filter(|_| factor == 3 && no_machine_loss);
     Scenario { shape, workload, plan, strong }
 }
 
-/// Whoever hears late of a change of the ring is what the fences are for.
-fn plan_change(
-    dice: &mut Dice,
-    plan: &mut Vec<Planned>,
-    (begins, fault): (Moment, Fault),
+/// Adds a ring change to the fault plan. In most runs, also makes one machine learn of the change
+/// late, to test that requests routed with an outdated ring are rejected.
+fn plan_ring_change(
+    rng: &mut SimRng,
+    plan: &mut Vec<PlannedFault>,
+    starts: Moment,
+    fault: Fault,
     machines: usize,
 ) {
-    let change = Planned { begins, ends: begins, fault };
-    plan.retain(|planned| !faults::collide(planned, &change));
+    let change = PlannedFault { starts, ends: starts, fault };
+    plan.retain(|planned| !faults::faults_conflict(planned, &change));
     plan.push(change);
-    let deaf = deaf_about(dice, begins, machines);
-    if dice.chance(700) && !plan.iter().any(|planned| faults::collide(planned, &deaf)) {
-        plan.push(deaf);
+    let missed_updates = plan_missed_ring_updates(rng, starts, machines);
+    if rng.chance(700)
+        && !plan.iter().any(|planned| faults::faults_conflict(planned, &missed_updates))
+    {
+        plan.push(missed_updates);
     }
 }
 
-/// A machine that burns down, in some runs. Three nodes must be left, and of each row one more copy
-/// than is lost. The founder's address is what others join by.
-fn burning(dice: &Dice, founding: usize, phase_ms: u64) -> Option<Planned> {
-    let mut dice = dice.fork("burning");
-    let burns = dice.chance(500);
-    let machine = 1 + dice.index(founding - 1);
-    let begins = Moment(dice.between(300, phase_ms * 2 / 3) * 1000);
-    burns.then_some(Planned { begins, ends: begins, fault: Fault::Burn { machine } })
+/// Randomly decides whether a machine is permanently lost during the run, and returns that fault if
+/// so.
+///
+/// The caller must discard the fault unless three nodes and a copy of every row would remain. The
+/// bootstrap node is never chosen, because other nodes join through its address.
+fn plan_machine_loss(rng: &SimRng, initial_nodes: usize, phase_ms: u64) -> Option<PlannedFault> {
+    let mut rng = rng.fork("burning");
+    let machine_loss = rng.chance(500);
+    let machine = 1 + rng.random_index(initial_nodes - 1);
+    let starts = Moment(rng.between(300, phase_ms * 2 / 3) * 1000);
+    machine_loss.then_some(PlannedFault { starts, ends: starts, fault: Fault::Destroy { machine } })
 }
 
-/// The default keyspace gets another N, in some runs: never more than there are nodes at any time.
-/// Drawn apart from all else.
-fn altering(dice: &Dice, plan: &mut Vec<Planned>, factor: u32, (phase_ms, machines): (u64, usize)) {
-    let mut dice = dice.fork("altering");
-    let other = dice.pick(&[1, 2, 3, 3]);
-    let begins = Moment(dice.between(300, phase_ms * 2 / 3) * 1000);
-    if dice.chance(350) && other != factor {
-        let majority = Replication::majority_of(other);
+/// Plans a change of the default keyspace's replication factor in some runs. The factor never
+/// exceeds the number of nodes.
+fn plan_replication_change(
+    rng: &SimRng,
+    plan: &mut Vec<PlannedFault>,
+    factor: u32,
+    phase_ms: u64,
+    machines: usize,
+) {
+    let mut rng = rng.fork("altering");
+    let other = rng.pick(&[1, 2, 3, 3]);
+    let starts = Moment(rng.between(300, phase_ms * 2 / 3) * 1000);
+    if rng.chance(350) && other != factor {
+        let majority = Replication::with_majority_quorums(other);
         let read_one = Replication { read_quorum: 1, write_quorum: other, ..majority };
         let write_one = Replication { read_quorum: other, write_quorum: 1, ..majority };
-        // Drawn on its own: what comes with the change is as it was when all were majorities.
+        // Pick the quorums with a forked RNG. Drawing from `rng` would shift all later random
+        // choices, and change the runs of seeds that were recorded before this choice existed.
         let quorums = [majority, read_one, write_one];
-        let replication = dice.fork("quorums").pick(&quorums);
-        plan_change(&mut dice, plan, (begins, Fault::Alter { replication }), machines);
+        let replication = rng.fork("quorums").pick(&quorums);
+        plan_ring_change(&mut rng, plan, starts, Fault::Alter { replication }, machines);
     }
 }
 
-/// One who joins takes the place of a node, in some runs in which none leaves. Drawn apart from all
-/// else.
-fn replacing(dice: &Dice, (founding, late, leaving): (usize, usize, usize)) -> Option<Fault> {
-    let mut dice = dice.fork("replacing");
-    let replaces = late > 0 && leaving == 0 && dice.chance(500);
-    replaces.then(|| Fault::Replace { old: dice.index(founding), new: founding })
+/// Randomly decides whether the first joining node replaces an existing node, and returns that
+/// fault if so. This only happens in runs in which no node leaves.
+fn plan_node_replacement(
+    rng: &SimRng,
+    initial_nodes: usize,
+    late: usize,
+    leaving: usize,
+) -> Option<Fault> {
+    let mut rng = rng.fork("replacing");
+    let replaces = late > 0 && leaving == 0 && rng.chance(500);
+    replaces.then(|| Fault::Replace { old: rng.random_index(initial_nodes), new: initial_nodes })
 }
 
-/// A strong keyspace beside the leaderless ones, in some runs. Drawn apart from all else, so that
-/// the others are as they were before there were any.
-fn beside(dice: &Dice, (think_ms_max, repeats): (u64, bool)) -> Option<StrongPart> {
-    let mut dice = dice.fork("strong beside");
+/// Randomly decides whether a run with quorum keyspaces also uses a strong keyspace, and returns
+/// its settings if so.
+fn optional_strong_scenario(
+    rng: &SimRng,
+    max_think_ms: u64,
+    duplicates_messages: bool,
+) -> Option<StrongScenario> {
+    let mut rng = rng.fork("strong beside");
     let workload = StrongWorkload {
-        clients: usize::try_from(dice.between(1, 3)).expect("few clients"),
-        commands_per_client: usize::try_from(dice.between(20, 60)).expect("few commands"),
-        keys: Keys::draw(&mut dice),
-        think_ms_max: think_ms_max * 2,
-        // A proposal that arrives twice is executed twice, unless its session tells.
-        sessions_per_mille: if repeats { 1000 } else { dice.pick(&[0, 500, 900]) },
+        clients: usize::try_from(rng.between(1, 3)).expect("the count fits in usize"),
+        commands_per_client: usize::try_from(rng.between(20, 60)).expect("the count fits in usize"),
+        keys: KeyCounts::random(&mut rng),
+        max_think_ms: max_think_ms * 2,
+        // If the network can duplicate messages, use a session for every command. A duplicated
+        // proposal without a session would be executed twice.
+        sessions_per_mille: if duplicates_messages { 1000 } else { rng.pick(&[0, 500, 900]) },
     };
-    let looks_every = Duration::from_millis(dice.pick(&[200, 1000]));
-    dice.chance(400).then_some(StrongPart { workload, looks_every })
+    let poll_interval = Duration::from_millis(rng.pick(&[200, 1000]));
+    rng.chance(400).then_some(StrongScenario { workload, poll_interval })
 }

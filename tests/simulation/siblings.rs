@@ -1,107 +1,117 @@
-//! Shoppers: clients of a keyspace that keeps siblings, who write beside each other, merge what
-//! they have read, and are told what stands.
+//! The workload for a keyspace that keeps siblings. Clients write concurrently and overwrite the
+//! siblings that they have read.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use coterie::node::service::Node;
-use coterie::types::{Key, Merge};
+use coterie::types::{Key, MergeStrategy};
 
-use crate::asking::{Asking, ReadAnswer, RequestError, RequestOptions};
 use crate::cluster::Cluster;
-use crate::dice::Dice;
+use crate::crdt_workload::{
+    CrdtCall, CrdtHistory, CrdtOp, CrdtResponse, CrdtResult, CrdtValues, FinalReads,
+    read_from_all_replicas,
+};
 use crate::keyspaces;
-use crate::merging::{Answer, Book, Call, Errand, Finally, Told, Values, read_finally};
+use crate::requests::{NodeClient, ReadResponse, RequestError, RequestOptions};
+use crate::rng::SimRng;
 
 const KEYSPACE: &str = "carts";
 
-/// What a shopper asks for.
+/// An operation on a key with siblings.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Wish {
-    /// A value that no other visit writes.
+pub(crate) enum SiblingOp {
+    /// Writes a value that no other operation writes.
     Put(String),
     Delete,
     Get,
 }
 
-impl Errand for Wish {
+impl CrdtOp for SiblingOp {
     const CLIENT: &'static str = "shopper";
     const KEY: &'static str = "cart";
     const KEYS: usize = 3;
 
-    fn draw(dice: &mut Dice, name: String, _known: Option<&Values>) -> Wish {
-        match dice.between(0, 99) {
-            0..45 => Wish::Put(name),
-            45..52 => Wish::Delete,
-            _ => Wish::Get,
+    fn generate(rng: &mut SimRng, name: String, _known: Option<&CrdtValues>) -> SiblingOp {
+        match rng.between(0, 99) {
+            0..45 => SiblingOp::Put(name),
+            45..52 => SiblingOp::Delete,
+            _ => SiblingOp::Get,
         }
     }
 
-    fn gives_context(&self, dice: &mut Dice) -> bool {
-        dice.chance(if self.is_read() { 400 } else { 700 })
+    fn should_send_causal_context(&self, rng: &mut SimRng) -> bool {
+        rng.chance(if self.is_read() { 400 } else { 700 })
     }
 
     fn is_read(&self) -> bool {
-        *self == Wish::Get
+        *self == SiblingOp::Get
     }
 
     fn keyspace(&self) -> &'static str {
         KEYSPACE
     }
 
-    async fn ask(
+    async fn execute(
         &self,
         node: &Node,
         key: Key,
         options: RequestOptions,
-    ) -> Result<Answer, RequestError> {
+    ) -> Result<CrdtResponse, RequestError> {
         match self {
-            Wish::Put(value) => {
+            SiblingOp::Put(value) => {
                 let value = Bytes::from(value.clone());
-                node.put(key, value, options).await.map(Answer::Changed)
+                node.put(key, value, options).await.map(CrdtResponse::Changed)
             }
-            Wish::Delete => node.delete(key, options).await.map(Answer::Changed),
-            Wish::Get => node.get(key, options).await.map(Answer::Read),
+            SiblingOp::Delete => node.delete(key, options).await.map(CrdtResponse::Changed),
+            SiblingOp::Get => node.get(key, options).await.map(CrdtResponse::Read),
         }
     }
 
-    fn told(&self, read: ReadAnswer) -> Told {
-        Told::Values(values(&read), read.receipt)
+    fn to_result(&self, read: ReadResponse) -> CrdtResult {
+        CrdtResult::Values(sibling_values(&read), read.receipt)
     }
 
-    fn leaves(&self) -> Option<Values> {
+    fn covered_values(&self) -> Option<CrdtValues> {
         match self {
-            Wish::Put(value) => Some(Values::from([value.clone()])),
-            Wish::Delete | Wish::Get => None,
+            SiblingOp::Put(value) => Some(CrdtValues::from([value.clone()])),
+            SiblingOp::Delete | SiblingOp::Get => None,
         }
     }
 }
 
-/// What shoppers leave to be judged.
+/// The history and final reads of the siblings workload.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Shopped {
-    pub(crate) visits: Vec<Call<Wish>>,
-    pub(crate) finally: Finally<Values>,
+pub(crate) struct SiblingHistory {
+    pub(crate) calls: Vec<CrdtCall<SiblingOp>>,
+    pub(crate) final_reads: FinalReads<CrdtValues>,
 }
 
-/// Makes the keyspace and waits until all nodes know it.
-pub(crate) async fn create(cluster: &Cluster, at_most: Duration) {
-    keyspaces::create_merging(cluster, (KEYSPACE, Merge::Siblings), at_most).await;
+/// Creates the keyspace for the siblings workload, and waits until all nodes know it.
+pub(crate) async fn create_siblings_keyspace(cluster: &Cluster, timeout: Duration) {
+    keyspaces::create_keyspace_with_merge_strategy(
+        cluster,
+        KEYSPACE,
+        MergeStrategy::Siblings,
+        timeout,
+    )
+    .await;
 }
 
-impl Book<Wish> {
-    /// Reads every key at ALL.
-    pub(crate) async fn look(&self, cluster: &Cluster, mut dice: Dice) -> Shopped {
-        let mut finally = Vec::new();
-        for key in 0..Wish::KEYS {
-            let read = read_finally(cluster, (key, &Wish::Get), &mut dice).await;
-            finally.push((key, read.map(|read| values(&read))));
+impl CrdtHistory<SiblingOp> {
+    /// Reads every key of the siblings keyspace at level ALL, and returns these final values
+    /// together with the recorded client calls.
+    pub(crate) async fn final_history(&self, cluster: &Cluster, mut rng: SimRng) -> SiblingHistory {
+        let mut final_reads = Vec::new();
+        for key in 0..SiblingOp::KEYS {
+            let read = read_from_all_replicas(cluster, key, &SiblingOp::Get, &mut rng).await;
+            final_reads.push((key, read.map(|read| sibling_values(&read))));
         }
-        Shopped { visits: self.calls(), finally }
+        SiblingHistory { calls: self.calls(), final_reads }
     }
 }
 
-fn values(read: &ReadAnswer) -> Values {
+fn sibling_values(read: &ReadResponse) -> CrdtValues {
     let all = if read.siblings.is_empty() { read.value.as_slice() } else { &read.siblings };
     all.iter().map(|value| String::from_utf8_lossy(value).into_owned()).collect()
 }

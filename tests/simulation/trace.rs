@@ -1,60 +1,60 @@
-//! What happened in a run, line by line: hashed always, printed when asked.
+//! The event trace of a run. It is always hashed and optionally printed.
 //!
-//! Two runs of one seed must give the same hash; a difference means that something in the code
-//! under simulation depends on more than the seed.
+//! Two runs of the same seed must have the same hash. A difference means that the code under
+//! simulation is not deterministic.
 
 use std::fmt::{self, Write};
 
 use coterie::types::Moment;
 use parking_lot::Mutex;
 
-/// The events of one run.
+/// The event trace of one simulation run, which keeps a hash of all events and counts them.
 pub(crate) struct Trace {
-    printing: bool,
-    state: Mutex<State>,
+    print_events: bool,
+    state: Mutex<TraceState>,
 }
 
-struct State {
-    hash: Fnv,
-    counts: Counts,
+struct TraceState {
+    hash: FnvHasher,
+    counts: TraceCounts,
 }
 
-/// How much happened.
+/// Event counts of a run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Counts {
-    /// Lines of the trace.
+pub(crate) struct TraceCounts {
+    /// The number of trace lines.
     pub(crate) steps: u64,
-    /// Messages that nodes gave to the network.
+    /// The number of messages that nodes sent.
     pub(crate) messages: u64,
-    /// Faults that began.
+    /// The number of injected faults.
     pub(crate) faults: u64,
-    /// Client operations that were answered.
-    pub(crate) answers: u64,
+    /// The number of client operations that completed.
+    pub(crate) responses: u64,
 }
 
 impl Trace {
-    pub(crate) fn new(printing: bool) -> Self {
-        let state = State { hash: Fnv::default(), counts: Counts::default() };
-        Trace { printing, state: Mutex::new(state) }
+    pub(crate) fn new(print_events: bool) -> Self {
+        let state = TraceState { hash: FnvHasher::default(), counts: TraceCounts::default() };
+        Trace { print_events, state: Mutex::new(state) }
     }
 
-    /// Adds a line.
-    pub(crate) fn note(&self, now: Moment, line: fmt::Arguments<'_>) {
-        self.count(now, line, |_| ());
+    /// Records an event.
+    pub(crate) fn record(&self, now: Moment, line: fmt::Arguments<'_>) {
+        self.record_counted(now, line, |_| ());
     }
 
-    /// Adds a line and counts what it stands for.
-    pub(crate) fn count(
+    /// Records an event, and calls the given closure to update the event counts.
+    pub(crate) fn record_counted(
         &self,
         now: Moment,
         line: fmt::Arguments<'_>,
-        count: impl FnOnce(&mut Counts),
+        update_counts: impl FnOnce(&mut TraceCounts),
     ) {
         let mut state = self.state.lock();
         state.counts.steps += 1;
-        count(&mut state.counts);
+        update_counts(&mut state.counts);
         writeln!(state.hash, "{} {line}", now.0).expect("hashing never fails");
-        if self.printing {
+        if self.print_events {
             println!("{:>10.3} {line}", now.0 as f64 / 1e6);
         }
     }
@@ -63,21 +63,21 @@ impl Trace {
         self.state.lock().hash.0
     }
 
-    pub(crate) fn counts(&self) -> Counts {
+    pub(crate) fn counts(&self) -> TraceCounts {
         self.state.lock().counts
     }
 }
 
-/// FNV-1a over the text of the trace.
-struct Fnv(u64);
+/// An FNV-1a hash of the trace text.
+struct FnvHasher(u64);
 
-impl Default for Fnv {
+impl Default for FnvHasher {
     fn default() -> Self {
-        Fnv(0xcbf2_9ce4_8422_2325)
+        FnvHasher(0xcbf2_9ce4_8422_2325)
     }
 }
 
-impl Write for Fnv {
+impl Write for FnvHasher {
     fn write_str(&mut self, text: &str) -> fmt::Result {
         for byte in text.bytes() {
             self.0 = (self.0 ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3);
@@ -91,10 +91,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_hash_tells_order_and_time() {
+    fn trace_hash_depends_on_event_order_and_time() {
         let hash = |lines: &[(u64, &str)]| {
             let trace = Trace::new(false);
-            lines.iter().for_each(|(at, line)| trace.note(Moment(*at), format_args!("{line}")));
+            lines.iter().for_each(|(at, line)| trace.record(Moment(*at), format_args!("{line}")));
             trace.hash()
         };
         assert_eq!(hash(&[(1, "a"), (2, "b")]), hash(&[(1, "a"), (2, "b")]));

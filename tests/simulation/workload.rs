@@ -1,5 +1,5 @@
-//! Clients: each asks one thing after another of whatever node it likes, and writes down what it
-//! is told.
+//! The client for last-write-wins keyspaces. It sends one operation at a time to a random node and
+//! records the result in the history.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,105 +10,109 @@ use coterie::config::Replication;
 use coterie::protocol::quorum::level::Level;
 use coterie::types::{Key, Version};
 
-use crate::asking::{Asking, Outcome, RequestOptions};
-use crate::cluster::{Cluster, PATIENCE, Session};
-use crate::dice::Dice;
-use crate::history::{Action, Answer, History};
+use crate::cluster::{Cluster, RESPONSE_TIMEOUT, Session};
+use crate::history::{Action, History, OperationResult};
 use crate::keyspaces;
+use crate::requests::{NodeClient, Outcome, RequestOptions};
+use crate::rng::SimRng;
 
-/// What the clients of a run do.
+/// The client workload of a run.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Workload {
     pub(crate) clients: usize,
     pub(crate) operations_per_client: usize,
-    /// Keys of each keyspace.
+    /// The number of keys per keyspace.
     pub(crate) keys: usize,
-    /// The replication of the second keyspace, if there is one.
-    pub(crate) second: Option<Replication>,
-    /// Whether some writes allow fallbacks to count.
+    /// The replication settings of the second keyspace, if there is one.
+    pub(crate) second_keyspace: Option<Replication>,
+    /// Whether some writes use a sloppy quorum.
     pub(crate) sloppy: bool,
-    /// How many values expire, in a thousandth.
+    /// The fraction of puts that have a TTL, in thousandths.
     pub(crate) ttl_per_mille: u64,
-    /// Longest pause of a client between two operations, in milliseconds.
-    pub(crate) think_ms_max: u64,
+    /// The maximum think time between a client's operations.
+    pub(crate) max_think_ms: u64,
 }
 
-/// One client of a run.
-pub(crate) struct Client {
+/// A simulated client of the last-write-wins keyspaces.
+pub(crate) struct LastWriteWinsClient {
     pub(crate) number: usize,
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) history: Arc<History>,
-    pub(crate) dice: Dice,
+    pub(crate) rng: SimRng,
     pub(crate) workload: Workload,
 }
 
-/// The keys of a run.
-pub(crate) fn keys(workload: &Workload) -> Vec<Key> {
+/// Returns all keys of a run.
+pub(crate) fn workload_keys(workload: &Workload) -> Vec<Key> {
     let keys = 0..workload.keys;
-    let second = workload.second.into_iter();
-    let of_second = second.flat_map(|it| keys.clone().map(move |key| keyspaces::key(it, key)));
-    keys.clone().map(|key| Key::from(format!("key-{key}"))).chain(of_second).collect()
+    let second = workload.second_keyspace.into_iter();
+    let second_keys = second.flat_map(|replication| {
+        keys.clone().map(move |key| keyspaces::second_keyspace_key(replication, key))
+    });
+    keys.clone().map(|key| Key::from(format!("key-{key}"))).chain(second_keys).collect()
 }
 
-impl Client {
-    /// Performs the client's share of the work.
+impl LastWriteWinsClient {
+    /// Runs the client's operations.
     pub(crate) async fn run(mut self) {
-        let keys = keys(&self.workload);
+        let keys = workload_keys(&self.workload);
         let mut seen: BTreeMap<Key, Version> = BTreeMap::new();
         for count in 0..self.workload.operations_per_client {
-            let think = self.dice.between(0, self.workload.think_ms_max);
-            self.cluster.agenda.sleep(Duration::from_millis(think)).await;
-            let machine = self.dice.index(self.cluster.shape.machines);
-            let key = keys[self.dice.index(keys.len())].clone();
-            let action = self.action(count);
-            let mut options = self.options(&action, &key);
-            if action != Action::Get && self.dice.chance(300) {
+            let think = self.rng.between(0, self.workload.max_think_ms);
+            self.cluster.scheduler.sleep(Duration::from_millis(think)).await;
+            let machine = self.rng.random_index(self.cluster.spec.machines);
+            let key = keys[self.rng.random_index(keys.len())].clone();
+            let action = self.random_action(count);
+            let mut options = self.random_options(&action, &key);
+            if action != Action::Get && self.rng.chance(300) {
                 options.context = seen.get(&key).copied();
             }
-            if action == Action::Get && self.reads_on(count) {
+            if action == Action::Get && self.should_read_send_causal_context(count) {
                 options.context = seen.get(&key).copied();
             }
-            options.ttl = self.ttl(&action, count);
+            options.ttl = self.random_ttl(&action, count);
             let request = Request { machine, key: key.clone(), action, options };
-            let answer = ask(&self.cluster, &self.history, self.number, request).await;
-            if let Some(version) = answer.and_then(|answer| version_of(&answer)) {
+            let response = send_request(&self.cluster, &self.history, self.number, request).await;
+            if let Some(version) = response.and_then(|response| version_of(&response)) {
                 let known = seen.entry(key).or_insert(version);
                 *known = version.max(*known);
             }
         }
     }
 
-    fn action(&mut self, count: usize) -> Action {
-        let mark = self.cluster.mark();
-        match self.dice.between(0, 99) {
+    fn random_action(&mut self, count: usize) -> Action {
+        let mark = self.cluster.plaintext_marker_suffix();
+        match self.rng.between(0, 99) {
             0..45 => Action::Put(Bytes::from(format!("c{}-{count}{mark}", self.number))),
             45..52 => Action::Delete,
             _ => Action::Get,
         }
     }
 
-    /// Whether a read gives back what the client has seen. Drawn apart, as a ttl is.
-    fn reads_on(&self, count: usize) -> bool {
-        self.dice.fork(&format!("read on {count}")).chance(300)
+    /// Decides whether a read, the client's `count`th operation, sends a causal context. The
+    /// context is the last version that the client saw, and it asks for a value at least that new.
+    /// Uses a forked RNG, so that the choice does not affect other random decisions.
+    fn should_read_send_causal_context(&self, count: usize) -> bool {
+        self.rng.fork(&format!("read on {count}")).chance(300)
     }
 
-    /// Drawn apart from all else, so that runs without expiries are as they were before there were
-    /// any.
-    fn ttl(&self, action: &Action, count: usize) -> Option<Duration> {
-        let mut dice = self.dice.fork(&format!("ttl {count}"));
-        let expires = matches!(action, Action::Put(_)) && dice.chance(self.workload.ttl_per_mille);
-        expires.then(|| Duration::from_millis(dice.pick(&[1, 100, 1_000, 5_000, 30_000])))
+    /// Chooses the TTL of a write. Uses a forked RNG, so that the choice does not affect other
+    /// random decisions.
+    fn random_ttl(&self, action: &Action, count: usize) -> Option<Duration> {
+        let mut rng = self.rng.fork(&format!("ttl {count}"));
+        let expires = matches!(action, Action::Put(_)) && rng.chance(self.workload.ttl_per_mille);
+        expires.then(|| Duration::from_millis(rng.pick(&[1, 100, 1_000, 5_000, 30_000])))
     }
 
-    fn options(&mut self, action: &Action, key: &Key) -> RequestOptions {
-        let replicas = self.cluster.in_effect(key);
+    fn random_options(&mut self, action: &Action, key: &Key) -> RequestOptions {
+        let replicas = self.cluster.replica_count(key);
         let levels = [None, Some(Level::One), Some(Level::Quorum), Some(Level::All)];
-        let level = self.dice.pick(&[levels[0], levels[1], levels[2], levels[2], levels[3]]);
-        let explicit = self.dice.chance(150);
-        let quorum = u32::try_from(self.dice.between(1, u64::from(replicas))).ok();
+        let level = self.rng.pick(&[levels[0], levels[1], levels[2], levels[2], levels[3]]);
+        let explicit = self.rng.chance(150);
+        let quorum = u32::try_from(self.rng.between(1, u64::from(replicas))).ok();
         let writes = *action != Action::Get;
-        let sloppy = self.workload.sloppy && writes && self.dice.chance(500);
-        let timeout_ms = self.dice.pick(&[200, 1000, 1000, 3000]);
+        let sloppy = self.workload.sloppy && writes && self.rng.chance(500);
+        let timeout_ms = self.rng.pick(&[200, 1000, 1000, 3000]);
         RequestOptions {
             level,
             quorum: quorum.filter(|_| explicit),
@@ -119,15 +123,17 @@ impl Client {
     }
 }
 
-fn version_of(answer: &Answer) -> Option<Version> {
-    match answer {
-        Answer::Written(receipt) => receipt.version,
-        Answer::Read(read) => read.receipt.version,
-        Answer::Refused(_) | Answer::NodeDied | Answer::Silence => None,
+fn version_of(response: &OperationResult) -> Option<Version> {
+    match response {
+        OperationResult::Written(receipt) => receipt.version,
+        OperationResult::Read(read) => read.receipt.version,
+        OperationResult::Rejected(_)
+        | OperationResult::NodeCrashed
+        | OperationResult::NoResponse => None,
     }
 }
 
-/// One request to one machine's node.
+/// A client request, together with the simulated machine whose node should receive it.
 pub(crate) struct Request {
     pub(crate) machine: usize,
     pub(crate) key: Key,
@@ -135,58 +141,70 @@ pub(crate) struct Request {
     pub(crate) options: RequestOptions,
 }
 
-/// Asks a machine's node and records it; `None` when no node runs there.
-pub(crate) async fn ask(
+/// Sends a request and records it in the history. Returns `None` if the node is not running.
+pub(crate) async fn send_request(
     cluster: &Cluster,
     history: &History,
     client: usize,
     request: Request,
-) -> Option<Answer> {
+) -> Option<OperationResult> {
     let mut session = cluster.session(request.machine)?;
     let mut request = request;
-    request.options.keyspace = keyspaces::of_key(&request.key);
+    request.options.keyspace = keyspaces::keyspace_of_key(&request.key);
     let Request { machine, key, action, options } = &request;
-    let ticket = history.invoke((client, *machine, cluster.walls()), key, action, options);
-    cluster.note(format_args!("c{client} asks {machine} {key} {action:?} {options:?}"));
-    let node = session.clone();
-    let answer = tokio::select! {
-        biased;
-        () = session.ended() => Answer::NodeDied,
-        answer = perform(node, key.clone(), action.clone(), options.clone()) => answer,
-        () = cluster.agenda.sleep(PATIENCE) => Answer::Silence,
-    };
-    cluster.trace.count(
-        cluster.agenda.now(),
-        format_args!("c{client} is told {}", shortly(&answer)),
-        |counts| counts.answers += 1,
+    let ticket = history.record_invocation(
+        client,
+        *machine,
+        cluster.wall_clock_bounds(),
+        key,
+        action,
+        options,
     );
-    history.answer(ticket, answer.clone(), cluster.walls());
-    Some(answer)
+    cluster.log(format_args!("c{client} request to {machine}: {key} {action:?} {options:?}"));
+    let node = session.clone();
+    let response = tokio::select! {
+        biased;
+        () = session.wait_for_crash() => OperationResult::NodeCrashed,
+        response = execute_operation(node, key.clone(), action.clone(), options.clone()) => response,
+        () = cluster.scheduler.sleep(RESPONSE_TIMEOUT) => OperationResult::NoResponse,
+    };
+    cluster.trace.record_counted(
+        cluster.scheduler.now(),
+        format_args!("c{client} response: {}", summarize_result(&response)),
+        |counts| counts.responses += 1,
+    );
+    history.record_result(ticket, response.clone(), cluster.wall_clock_bounds());
+    Some(response)
 }
 
-async fn perform(session: Session, key: Key, action: Action, options: RequestOptions) -> Answer {
+async fn execute_operation(
+    session: Session,
+    key: Key,
+    action: Action,
+    options: RequestOptions,
+) -> OperationResult {
     let written = match action {
         Action::Get => {
             return match session.node.get(key, options).await {
-                Ok(read) => Answer::Read(read),
-                Err(error) => Answer::Refused(error),
+                Ok(read) => OperationResult::Read(read),
+                Err(error) => OperationResult::Rejected(error),
             };
         }
         Action::Put(value) => session.node.put(key, value, options).await,
         Action::Delete => session.node.delete(key, options).await,
     };
-    written.map_or_else(Answer::Refused, Answer::Written)
+    written.map_or_else(OperationResult::Rejected, OperationResult::Written)
 }
 
-fn shortly(answer: &Answer) -> String {
-    match answer {
-        Answer::Written(receipt) => format!("written {receipt:?}"),
-        Answer::Read(read) => format!("read {:?} {:?}", read.value, read.receipt),
-        Answer::Refused(error) => {
+fn summarize_result(response: &OperationResult) -> String {
+    match response {
+        OperationResult::Written(receipt) => format!("written {receipt:?}"),
+        OperationResult::Read(read) => format!("read {:?} {:?}", read.value, read.receipt),
+        OperationResult::Rejected(error) => {
             let outcome: Outcome = error.outcome();
             format!("{outcome}: {error}")
         }
-        Answer::NodeDied => "nothing: the node died".to_owned(),
-        Answer::Silence => "nothing".to_owned(),
+        OperationResult::NodeCrashed => "none: the node crashed".to_owned(),
+        OperationResult::NoResponse => "none: timed out".to_owned(),
     }
 }

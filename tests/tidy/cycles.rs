@@ -1,76 +1,86 @@
-//! Finds files of `src/` that import each other in a circle: none of them can be understood, moved
-//! or tested without the others.
+//! Finds import cycles among the files in `src/`. A file in a cycle cannot be understood, moved or
+//! tested without the others.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::scanner::Source;
+use crate::scanner::SourceFile;
 
-/// Which files import which, by their place in the list.
-type Imports = Vec<BTreeSet<usize>>;
+/// The import graph: for each file, the indexes of the files that it imports.
+type ImportGraph = Vec<BTreeSet<usize>>;
 
-/// The circles among the files, largest first; each names its files in order.
-pub(crate) fn cycles(sources: &[Source]) -> Vec<Vec<String>> {
-    let rust = |source: &&Source| source.path.starts_with("src/") && !source.test_only;
-    let files: Vec<&Source> = sources.iter().filter(rust).collect();
-    let modules: BTreeMap<String, usize> =
-        files.iter().enumerate().map(|(at, file)| (module_of(&file.path), at)).collect();
-    let imports: Imports = files.iter().map(|file| imports_of(file, &modules)).collect();
-    let reached: Vec<BTreeSet<usize>> = (0..files.len()).map(|at| reach(at, &imports)).collect();
-    let mut circles: Vec<Vec<String>> = Vec::new();
+/// Returns the import cycles, largest first, each as a list of paths.
+pub(crate) fn find_import_cycles(sources: &[SourceFile]) -> Vec<Vec<String>> {
+    let is_production = |source: &&SourceFile| source.path.starts_with("src/") && !source.test_only;
+    let files: Vec<&SourceFile> = sources.iter().filter(is_production).collect();
+    let modules: BTreeMap<String, usize> = files
+        .iter()
+        .enumerate()
+        .map(|(index, file)| (module_path_of_file(&file.path), index))
+        .collect();
+    let imports: ImportGraph = files.iter().map(|file| imports_of(file, &modules)).collect();
+    let reachable: Vec<BTreeSet<usize>> =
+        (0..files.len()).map(|index| transitive_imports(index, &imports)).collect();
+    let mut components: Vec<Vec<String>> = Vec::new();
     let mut seen = BTreeSet::new();
-    for at in 0..files.len() {
-        let circle = reached[at].iter().copied().filter(|to| reached[*to].contains(&at));
-        let circle: Vec<usize> = circle.collect();
-        if circle.len() > 1 && seen.insert(circle[0]) {
-            circles.push(circle.iter().map(|file| files[*file].path.clone()).collect());
+    // Two files are in the same cycle if each can reach the other.
+    for index in 0..files.len() {
+        let component =
+            reachable[index].iter().copied().filter(|to| reachable[*to].contains(&index));
+        let component: Vec<usize> = component.collect();
+        if component.len() > 1 && seen.insert(component[0]) {
+            components.push(component.iter().map(|file| files[*file].path.clone()).collect());
         }
     }
-    circles.sort_by_key(|circle| std::cmp::Reverse(circle.len()));
-    circles
+    components.sort_by_key(|component| std::cmp::Reverse(component.len()));
+    components
 }
 
-/// `src/node/raft/mod.rs` is `node::raft`.
-fn module_of(path: &str) -> String {
+/// Converts a path to a module path: `src/node/raft/mod.rs` becomes `node::raft`.
+fn module_path_of_file(path: &str) -> String {
     let path = path.trim_start_matches("src/").trim_end_matches(".rs");
     let path = path.strip_suffix("/mod").unwrap_or(path);
     path.replace('/', "::")
 }
 
-/// The files whose items a file names by `crate::…`. A module that it declares is no import.
-fn imports_of(file: &Source, modules: &BTreeMap<String, usize>) -> BTreeSet<usize> {
+/// Returns the files that `file` refers to through `crate::` paths. A `mod` declaration is not an
+/// import.
+fn imports_of(file: &SourceFile, modules: &BTreeMap<String, usize>) -> BTreeSet<usize> {
     let code: Vec<&str> = file.production_code().map(|(_, line)| line).collect();
     let code = code.join(" ");
     let mut found = BTreeSet::new();
-    for (at, start) in code.match_indices("crate::") {
-        let mut named = Vec::new();
-        expand("", &code[at + start.len()..], &mut named);
-        found.extend(named.iter().filter_map(|path| nearest(path, modules)));
+    for (offset, start) in code.match_indices("crate::") {
+        let mut paths = Vec::new();
+        expand_import_path("", &code[offset + start.len()..], &mut paths);
+        found.extend(paths.iter().filter_map(|path| defining_file(path, modules)));
     }
     found
 }
 
-/// Writes out `a::{b, c::{d, e}}` as `a::b`, `a::c::d` and `a::c::e`; returns what follows it.
-fn expand<'a>(prefix: &str, text: &'a str, named: &mut Vec<String>) -> &'a str {
+/// Expands the import path at the start of `text` and appends the results to `paths`. For example,
+/// `a::{b, c::{d, e}}` yields `a::b`, `a::c::d` and `a::c::e`. Returns the text after the import
+/// path.
+fn expand_import_path<'a>(prefix: &str, text: &'a str, paths: &mut Vec<String>) -> &'a str {
     let end = text.find(|c: char| !(c.is_alphanumeric() || "_:".contains(c)));
     let (word, mut rest) = text.split_at(end.unwrap_or(text.len()));
     let path = format!("{prefix}{word}");
     if !(rest.starts_with('{') && (word.is_empty() || word.ends_with("::"))) {
-        named.push(path);
+        paths.push(path);
         return rest;
     }
     while rest.starts_with(['{', ',']) {
         rest = rest[1..].trim_start();
         if !rest.starts_with('}') {
-            rest = expand(&path, rest, named);
-            // ` as name` belongs to the member before it.
+            rest = expand_import_path(&path, rest, paths);
+            // Skip a trailing ` as name`.
             rest = &rest[rest.find([',', '}']).unwrap_or(rest.len())..];
         }
     }
     rest.strip_prefix('}').unwrap_or(rest)
 }
 
-/// The file in which a path leads, which may go on within it: to a type and its method, say.
-fn nearest(path: &str, modules: &BTreeMap<String, usize>) -> Option<usize> {
+/// Returns the index of the file that defines the item at `path`. That is the file of the longest
+/// prefix of `path` that names a module.
+fn defining_file(path: &str, modules: &BTreeMap<String, usize>) -> Option<usize> {
     let mut path = path.trim_end_matches("::self").trim_end_matches("::");
     loop {
         if let Some(file) = modules.get(path) {
@@ -80,18 +90,18 @@ fn nearest(path: &str, modules: &BTreeMap<String, usize>) -> Option<usize> {
     }
 }
 
-/// All files that one leads to by imports, itself included if it is one of them.
-fn reach(from: usize, imports: &Imports) -> BTreeSet<usize> {
-    let mut reached = BTreeSet::new();
+/// Returns all files that `from` imports transitively. Includes `from` only if it is in a cycle.
+fn transitive_imports(from: usize, imports: &ImportGraph) -> BTreeSet<usize> {
+    let mut reachable = BTreeSet::new();
     let mut next = vec![from];
     while let Some(file) = next.pop() {
-        next.extend(imports[file].iter().copied().filter(|to| reached.insert(*to)));
+        next.extend(imports[file].iter().copied().filter(|to| reachable.insert(*to)));
     }
-    reached
+    reachable
 }
 
 #[test]
-fn a_circle_is_found_through_groups_and_further_files() {
+fn cycle_is_found_through_grouped_and_transitive_imports() {
     let files = [
         ("src/a.rs", "use crate::{b::{C, d::E as F}, types::Key};"),
         ("src/b.rs", "mod d;"),
@@ -99,6 +109,7 @@ fn a_circle_is_found_through_groups_and_further_files() {
         ("src/g/mod.rs", "use crate::a::A;"),
         ("src/types.rs", ""),
     ];
-    let sources: Vec<Source> = files.iter().map(|(path, text)| Source::new(path, text)).collect();
-    assert_eq!(cycles(&sources), [["src/a.rs", "src/b/d.rs", "src/g/mod.rs"]]);
+    let sources: Vec<SourceFile> =
+        files.iter().map(|(path, text)| SourceFile::new(path, text)).collect();
+    assert_eq!(find_import_cycles(&sources), [["src/a.rs", "src/b/d.rs", "src/g/mod.rs"]]);
 }

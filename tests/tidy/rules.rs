@@ -1,44 +1,44 @@
-//! The house's rules on single files. Each names the line at fault and says what to do instead.
+//! Style rules that apply to a single file. Each violation names the offending line and the fix.
 
 use std::collections::BTreeSet;
 
-use crate::scanner::{Source, module_name};
+use crate::scanner::{SourceFile, module_name};
 
-/// A rule broken: where, and what to do instead.
+/// A violation of a rule.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Finding {
+pub(crate) struct RuleViolation {
     pub(crate) path: String,
-    /// Counted from 1.
+    /// The line number, starting at 1.
     pub(crate) line: usize,
-    pub(crate) advice: String,
+    pub(crate) remedy: String,
 }
 
-/// A rule on one file.
-pub(crate) type Rule = fn(&Source) -> Vec<Finding>;
+/// A style rule: a function that returns the violations in one source file.
+pub(crate) type Rule = fn(&SourceFile) -> Vec<RuleViolation>;
 
-/// Every rule on Rust files.
+/// All rules, by name.
 pub(crate) const RULES: [(&str, Rule); 11] = [
-    ("import direction", import_direction),
-    ("room direction", room_direction),
-    ("upward paths", upward_paths),
-    ("purity of protocol", protocol_purity),
-    ("module names", module_names),
-    ("glob re-exports", glob_re_exports),
-    ("unfinished code", unfinished_code),
-    ("unfinished notes", unfinished_notes),
-    ("sleeping tests", sleeping_tests),
-    ("unwrapping", unwrapping),
-    ("ignored tests", ignored_tests),
+    ("import direction", check_import_direction),
+    ("node import direction", check_node_import_direction),
+    ("upward paths", check_chained_super_paths),
+    ("purity of protocol", check_protocol_purity),
+    ("module names", check_module_names),
+    ("glob re-exports", check_glob_re_exports),
+    ("unfinished code", check_unfinished_code),
+    ("unfinished notes", check_todo_comments),
+    ("sleeping tests", check_sleeps_in_tests),
+    ("unwrapping", check_unwrap_in_production_code),
+    ("ignored tests", check_ignored_tests),
 ];
 
-/// Layers and what each may import, itself aside.
+/// The top-level modules, each with the other modules that it may import.
 const LAYERS: [(&str, &[&str]); 17] = [
     ("types", &[]),
     ("proto", &[]),
     ("protocol", &["types"]),
     ("config", &["types", "protocol"]),
     ("codec", &["types", "protocol", "proto"]),
-    ("pieces", &[]),
+    ("chunked_writes", &[]),
     ("sealing", &["types"]),
     ("telemetry", &["types", "protocol", "config"]),
     ("overview", &["types", "config", "telemetry", "proto"]),
@@ -96,8 +96,8 @@ const LAYERS: [(&str, &[&str]); 17] = [
     ),
 ];
 
-/// The rooms of `src/node`; each may import those before it.
-const ROOMS: [&str; 12] = [
+/// The modules of `src/node`. Each may import only those listed before it.
+const NODE_LAYERS: [&str; 12] = [
     "context",
     "peers",
     "topology",
@@ -112,120 +112,128 @@ const ROOMS: [&str; 12] = [
     "launch",
 ];
 
-/// What a pure layer must not name, and what it does instead.
-const IMPURE: [(&str, &str); 13] = [
-    ("async", "return a value that says what to do; the driver in node/ does it"),
-    ("await", "return a value that says what to do; the driver in node/ does it"),
-    ("tokio", "return a value that says what to do; the driver in node/ does it"),
-    ("spawn", "return a value that says what to do; the driver in node/ does it"),
+/// Identifiers that must not appear in `src/protocol`, which has to be free of I/O, clocks and
+/// randomness. Each is paired with advice on what to do instead.
+const IMPURE_IDENTIFIERS: [(&str, &str); 13] = [
+    ("async", "return an action for the driver in node/ to execute"),
+    ("await", "return an action for the driver in node/ to execute"),
+    ("tokio", "return an action for the driver in node/ to execute"),
+    ("spawn", "return an action for the driver in node/ to execute"),
     ("Instant", "take `now: Moment` as a parameter"),
     ("SystemTime", "take the wall clock as a parameter"),
     ("rand", "take a random number as a parameter"),
-    ("fs", "leave files to storage/"),
-    ("TcpStream", "leave sockets to net/"),
-    ("TcpListener", "leave sockets to net/"),
-    ("UdpSocket", "leave sockets to net/"),
-    ("HashMap", "use BTreeMap: its order is the same in every run"),
-    ("HashSet", "use BTreeSet: its order is the same in every run"),
+    ("fs", "do file I/O in storage/"),
+    ("TcpStream", "do network I/O in net/"),
+    ("TcpListener", "do network I/O in net/"),
+    ("UdpSocket", "do network I/O in net/"),
+    ("HashMap", "use BTreeMap, whose iteration order is deterministic"),
+    ("HashSet", "use BTreeSet, whose iteration order is deterministic"),
 ];
 
 const VAGUE_MODULES: [&str; 9] =
     ["util", "utils", "common", "helper", "helpers", "manager", "misc", "base", "shared"];
 
-/// Tests that may sleep, and why.
-pub(crate) const SLEEPERS: &[(&str, &str)] = &[
-    ("tests/simulation/agenda.rs", "sleeps in virtual time, which this file makes"),
-    ("tests/cluster/harness.rs", "asks real processes again and again, up to a deadline"),
-    ("tests/containers/crew.rs", "writers that rest when they were refused"),
-    ("tests/crash/load.rs", "writers that rest when they were refused"),
-    ("tests/cluster/memory.rs", "callers that rest when they were refused"),
-    ("benches/size/load.rs", "callers that rest when they were refused"),
-    ("tests/crash/plan.rs", "lets real nodes work until a random moment, at which they die"),
-    ("src/api/batch/tests.rs", "sleeps in virtual time, which stands for the work of an item"),
-    ("benches/ceiling/main.rs", "idle cost is cost over time"),
-    ("benches/ceiling/process.rs", "asks real processes again and again, up to a deadline"),
-    ("src/cli/bench/driver.rs", "stands for the time that a server takes"),
-    ("src/net/connections/port/tests.rs", "an unread answer ends its connection in virtual time"),
+/// The test files that are allowed to sleep, with the reason.
+pub(crate) const SLEEP_ALLOWLIST: &[(&str, &str)] = &[
+    ("tests/simulation/scheduler.rs", "implements virtual time and sleeps in it"),
+    ("tests/cluster/harness.rs", "polls real processes until a deadline"),
+    ("tests/containers/workers.rs", "writers back off after a rejection"),
+    ("tests/crash/load.rs", "writers back off after a rejection"),
+    ("tests/cluster/memory.rs", "callers back off after a rejection"),
+    ("benches/size/load.rs", "callers back off after a rejection"),
+    ("tests/crash/plan.rs", "lets real nodes run for a random time before killing them"),
+    ("src/api/batch/tests.rs", "simulates the work of an item in virtual time"),
+    ("benches/ceiling/main.rs", "measures idle cost over a fixed period"),
+    ("benches/ceiling/process.rs", "polls real processes until a deadline"),
+    ("src/cli/bench/driver.rs", "simulates server latency"),
+    ("src/net/connections/port/tests.rs", "waits in virtual time for a write timeout"),
     ("src/net/peer/tests/exchange.rs", "fills a socket's buffers until they stay full"),
-    ("src/net/peer/tests/lifecycle.rs", "asks for a condition that nothing announces"),
+    ("src/net/peer/tests/lifecycle.rs", "polls for a condition that has no notification"),
 ];
 
-impl Source {
-    fn finding(&self, line: usize, advice: impl Into<String>) -> Finding {
-        Finding { path: self.path.clone(), line: line + 1, advice: advice.into() }
+impl SourceFile {
+    fn violation_at(&self, line: usize, remedy: impl Into<String>) -> RuleViolation {
+        RuleViolation { path: self.path.clone(), line: line + 1, remedy: remedy.into() }
     }
 
-    fn in_src(&self) -> bool {
+    fn is_in_src_dir(&self) -> bool {
         self.path.starts_with("src/")
     }
 
-    /// `net` for `src/net/peer.rs` and for `src/net.rs`.
-    fn layer(&self) -> Option<&str> {
+    /// Returns the top-level module: `net` for both `src/net/peer.rs` and `src/net.rs`.
+    fn top_level_module(&self) -> Option<&str> {
         let inside = self.path.strip_prefix("src/")?;
         let first = inside.split('/').next()?;
         Some(first.strip_suffix(".rs").unwrap_or(first))
     }
 }
 
-fn import_direction(source: &Source) -> Vec<Finding> {
-    let Some(layer) = source.layer().filter(|layer| !matches!(*layer, "lib" | "main")) else {
+fn check_import_direction(source: &SourceFile) -> Vec<RuleViolation> {
+    let Some(layer) = source.top_level_module().filter(|layer| !matches!(*layer, "lib" | "main"))
+    else {
         return Vec::new();
     };
     let Some((_, allowed)) = LAYERS.iter().find(|(name, _)| *name == layer) else {
-        let advice = format!("{layer} is no layer: put it into one, or add it to tests/tidy");
-        return vec![source.finding(0, advice)];
+        let remedy = format!(
+            "{layer} is not a known layer: move it into one, or add it to LAYERS in \
+             tests/tidy/rules.rs"
+        );
+        return vec![source.violation_at(0, remedy)];
     };
-    let wrong = imports(&source.code).into_iter();
-    wrong
+    let imported = imported_modules(&source.code).into_iter();
+    imported
         .filter(|(_, to)| {
             let is_layer = LAYERS.iter().any(|(name, _)| name == to);
             is_layer && to != layer && !allowed.contains(&to.as_str())
         })
-        .map(|(at, to)| {
-            let may = if allowed.is_empty() { "nothing".to_owned() } else { allowed.join(", ") };
-            let advice = format!(
-                "{layer} must not import {to} (it may import {may}): move the shared part to a \
-                 layer further left, or pass it in through a trait"
+        .map(|(line_index, to)| {
+            let allowed_list = if allowed.is_empty() { "nothing".to_owned() } else { allowed.join(", ") };
+            let remedy = format!(
+                "{layer} must not import {to} (it may import {allowed_list}): move the shared code to a \
+                 lower layer, or pass it in through a trait"
             );
-            source.finding(at, advice)
+            source.violation_at(line_index, remedy)
         })
         .collect()
 }
 
-/// Within `src/node`, rooms import only those before them.
-fn room_direction(source: &Source) -> Vec<Finding> {
+/// Checks that each module of `src/node` imports only from the modules before it.
+fn check_node_import_direction(source: &SourceFile) -> Vec<RuleViolation> {
     let Some(path) = source.path.strip_prefix("src/node/") else { return Vec::new() };
-    let room = leading_word(path);
-    let floor = |name: &str| ROOMS.iter().position(|room| *room == name);
-    let Some(own) = floor(&room) else {
-        let advice = format!("{room} is no room of src/node: put it into one of {ROOMS:?}");
-        return if room == "mod" { Vec::new() } else { vec![source.finding(0, advice)] };
+    let module = leading_word(path);
+    let rank = |name: &str| NODE_LAYERS.iter().position(|module| *module == name);
+    let Some(own_rank) = rank(&module) else {
+        let remedy = format!(
+            "{module} is not a known module of src/node: move it into one of {NODE_LAYERS:?}"
+        );
+        return if module == "mod" { Vec::new() } else { vec![source.violation_at(0, remedy)] };
     };
-    let named = source.code.match_indices("crate::node::");
-    let above = named.filter_map(|(byte, path)| {
+    let node_paths = source.code.match_indices("crate::node::");
+    let upward = node_paths.filter_map(|(byte, path)| {
         let to = leading_word(&source.code[byte + path.len()..]);
         let line = source.code[..byte].matches('\n').count();
-        (floor(&to)? > own).then_some((line, to))
+        (rank(&to)? > own_rank).then_some((line, to))
     });
-    above
-        .filter(|(line, _)| !source.in_tests(*line) && !source.test_only)
+    upward
+        .filter(|(line, _)| !source.is_in_test_module(*line) && !source.test_only)
         .map(|(line, to)| {
-            let advice = format!(
-                "{room} must not import {to}, which stands on it: move what both need below them"
+            let remedy = format!(
+                "{module} must not import {to}, which is a higher layer: move the shared code to a \
+                 lower one"
             );
-            source.finding(line, advice)
+            source.violation_at(line, remedy)
         })
         .collect()
 }
 
-/// Modules at the top of the crate that code names by `crate::…`, with their lines.
-fn imports(code: &str) -> Vec<(usize, String)> {
+/// Returns the top-level modules that the code refers to through `crate::`, with their lines.
+fn imported_modules(code: &str) -> Vec<(usize, String)> {
     let mut found = Vec::new();
     for (byte, path) in code.match_indices("crate::") {
         let line = code[..byte].matches('\n').count();
         let rest = &code[byte + path.len()..];
         let names = match rest.strip_prefix('{') {
-            Some(group) => group_members(group),
+            Some(group) => import_group_members(group),
             None => vec![leading_word(rest)],
         };
         found.extend(names.into_iter().map(|name| (line, name)));
@@ -233,8 +241,9 @@ fn imports(code: &str) -> Vec<(usize, String)> {
     found
 }
 
-/// The first words of the members of `{a::b, c::{d, e}}`.
-fn group_members(group: &str) -> Vec<String> {
+/// Returns the first path segment of each member of a braced import group. For `{a::b, c::{d, e}}`,
+/// these are `a` and `c`.
+fn import_group_members(group: &str) -> Vec<String> {
     let mut depth = 0_usize;
     let mut members = Vec::new();
     let mut member = String::new();
@@ -257,128 +266,153 @@ fn leading_word(text: &str) -> String {
     text.chars().take_while(|c| c.is_alphanumeric() || *c == '_').collect()
 }
 
-fn upward_paths(source: &Source) -> Vec<Finding> {
-    if !source.in_src() {
+/// Flags code in `src` that reaches other modules through chained `super` paths.
+fn check_chained_super_paths(source: &SourceFile) -> Vec<RuleViolation> {
+    if !source.is_in_src_dir() {
         return Vec::new();
     }
-    let advice = "write the path from `crate::`, so that its layer is seen";
-    lines_with(source, |line| line.contains("super::super::"), advice)
+    let remedy = "use a path that starts with `crate::`, so that the layer is visible";
+    flag_matching_lines(source, |line| line.contains("super::super::"), remedy)
 }
 
-fn protocol_purity(source: &Source) -> Vec<Finding> {
-    if source.layer() != Some("protocol") {
+/// Flags code in `src/protocol` that uses I/O, clocks or other sources of nondeterminism.
+fn check_protocol_purity(source: &SourceFile) -> Vec<RuleViolation> {
+    if source.top_level_module() != Some("protocol") {
         return Vec::new();
     }
     let mut found = Vec::new();
-    for (at, line) in source.production_code() {
-        let named: BTreeSet<&str> = words(line).collect();
-        let impure = IMPURE.iter().filter(|(word, _)| named.contains(word));
-        found.extend(impure.map(|(word, instead)| {
-            source.finding(at, format!("protocol/ is pure and does not name `{word}`: {instead}"))
+    for (line_index, line) in source.production_code() {
+        let identifiers: BTreeSet<&str> = identifiers_in_line(line).collect();
+        let impure = IMPURE_IDENTIFIERS.iter().filter(|(word, _)| identifiers.contains(word));
+        found.extend(impure.map(|(word, alternative)| {
+            source.violation_at(
+                line_index,
+                format!("protocol/ must be pure and cannot use `{word}`: {alternative}"),
+            )
         }));
         if line.contains("thread::") {
-            let advice = "protocol/ is pure and starts no thread: leave that to node/";
-            found.push(source.finding(at, advice));
+            let remedy = "protocol/ must be pure and cannot use threads: start them in node/";
+            found.push(source.violation_at(line_index, remedy));
         }
     }
     found
 }
 
-fn words(line: &str) -> impl Iterator<Item = &str> {
+fn identifiers_in_line(line: &str) -> impl Iterator<Item = &str> {
     line.split(|c: char| !c.is_alphanumeric() && c != '_').filter(|word| !word.is_empty())
 }
 
-fn module_names(source: &Source) -> Vec<Finding> {
+fn check_module_names(source: &SourceFile) -> Vec<RuleViolation> {
     let stem = source.path.rsplit('/').next().unwrap_or_default().trim_end_matches(".rs");
-    let declared = source.code.lines().enumerate().filter_map(|(at, line)| {
+    let declared = source.code.lines().enumerate().filter_map(|(line_index, line)| {
         let declares = line.trim_end().ends_with(['{', ';']);
-        Some((at, module_name(line.trim()).filter(|_| declares)?))
+        Some((line_index, module_name(line.trim()).filter(|_| declares)?))
     });
     let all = std::iter::once((0, stem.to_owned())).chain(declared);
     all.filter(|(_, name)| VAGUE_MODULES.contains(&name.as_str()))
-        .map(|(at, name)| {
-            let advice = format!("`{name}` says nothing: name the module for the idea it holds");
-            source.finding(at, advice)
+        .map(|(line_index, name)| {
+            let remedy = format!(
+                "`{name}` is too vague: name the module after the concept that it implements"
+            );
+            source.violation_at(line_index, remedy)
         })
         .collect()
 }
 
-fn glob_re_exports(source: &Source) -> Vec<Finding> {
+fn check_glob_re_exports(source: &SourceFile) -> Vec<RuleViolation> {
     let is_glob = |line: &str| {
         let line = line.trim();
         let public = line.starts_with("pub use") || line.starts_with("pub(");
         public && line.contains(" use ") && line.ends_with("*;")
     };
-    lines_with(source, is_glob, "name what is re-exported: a glob hides where things come from")
+    flag_matching_lines(
+        source,
+        is_glob,
+        "list the re-exported items: a glob hides where they are defined",
+    )
 }
 
-fn unfinished_code(source: &Source) -> Vec<Finding> {
+fn check_unfinished_code(source: &SourceFile) -> Vec<RuleViolation> {
     let calls = ["todo!", "unimplemented!", "dbg!"];
     let unfinished = |line: &str| calls.iter().any(|call| line.contains(call));
-    lines_with(source, unfinished, "finish it, or leave it out and open an issue")
+    flag_matching_lines(source, unfinished, "finish the code, or remove it and open an issue")
 }
 
-fn unfinished_notes(source: &Source) -> Vec<Finding> {
-    // Spelt in halves, or this file would find itself.
+fn check_todo_comments(source: &SourceFile) -> Vec<RuleViolation> {
+    // Each forbidden word is written in two parts, so that this rule does not flag its own source
+    // file.
     let notes = [concat!("TO", "DO"), concat!("FIX", "ME"), concat!("XX", "X")];
     let lines = source.text.lines().enumerate();
-    let noted = lines.filter(|(_, line)| words(line).any(|word| notes.contains(&word)));
-    noted.map(|(at, _)| source.finding(at, "do it, or open an issue: notes in code rot")).collect()
+    let flagged =
+        lines.filter(|(_, line)| identifiers_in_line(line).any(|word| notes.contains(&word)));
+    flagged
+        .map(|(line_index, _)| {
+            source.violation_at(line_index, "resolve the note, or replace it with an issue")
+        })
+        .collect()
 }
 
-fn sleeping_tests(source: &Source) -> Vec<Finding> {
-    let excused = SLEEPERS.iter().any(|(path, _)| *path == source.path);
+fn check_sleeps_in_tests(source: &SourceFile) -> Vec<RuleViolation> {
+    let is_allowed = SLEEP_ALLOWLIST.iter().any(|(path, _)| *path == source.path);
     let sleeps = |line: &str| line.contains("thread::sleep") || line.contains("time::sleep");
     let lines = source.code.lines().enumerate();
-    let is_test = |at| source.in_tests(at) || source.test_only;
-    let asleep = lines.filter(|(at, line)| !excused && sleeps(line) && is_test(*at));
-    let advice = "wait for the condition itself; where time is the subject, add the file and the \
-                  reason to SLEEPERS in tests/tidy/rules.rs";
-    asleep.map(|(at, _)| source.finding(at, advice)).collect()
+    let is_test = |line_index| source.is_in_test_module(line_index) || source.test_only;
+    let sleeping =
+        lines.filter(|(line_index, line)| !is_allowed && sleeps(line) && is_test(*line_index));
+    let remedy = "wait for the condition instead of sleeping; if the test is about time, add the file and \
+         the reason to SLEEP_ALLOWLIST in tests/tidy/rules.rs";
+    sleeping.map(|(line_index, _)| source.violation_at(line_index, remedy)).collect()
 }
 
-fn unwrapping(source: &Source) -> Vec<Finding> {
-    if !source.in_src() {
+fn check_unwrap_in_production_code(source: &SourceFile) -> Vec<RuleViolation> {
+    if !source.is_in_src_dir() {
         return Vec::new();
     }
     let raw: Vec<&str> = source.text.lines().collect();
     let mut found = Vec::new();
-    for (at, line) in source.production_code() {
+    for (line_index, line) in source.production_code() {
         if line.contains(".unwrap()") {
-            let advice = "return an error, or `expect(\"invariant: …\")` where none is possible";
-            found.push(source.finding(at, advice));
+            let remedy =
+                "return an error, or use `expect(\"invariant: …\")` if failure is impossible";
+            found.push(source.violation_at(line_index, remedy));
         }
-        let stated = raw[at].contains(".expect(\"invariant: ");
-        if raw[at].contains(".expect(\"") && line.contains(".expect(") && !stated {
-            let advice = "begin the text with `invariant: ` and say why failure is impossible, or \
-                          return an error";
-            found.push(source.finding(at, advice));
+        let states_invariant = raw[line_index].contains(".expect(\"invariant: ");
+        if raw[line_index].contains(".expect(\"") && line.contains(".expect(") && !states_invariant
+        {
+            let remedy = "start the message with `invariant: ` and explain why failure is impossible, or \
+                 return an error";
+            found.push(source.violation_at(line_index, remedy));
         }
     }
     found
 }
 
-fn ignored_tests(source: &Source) -> Vec<Finding> {
+fn check_ignored_tests(source: &SourceFile) -> Vec<RuleViolation> {
     let bare = |line: &str| {
         let line = line.trim();
         line.starts_with("#[ignore") && !line.contains('=')
     };
-    lines_with(source, bare, "say what the test needs: #[ignore = \"…\"]")
+    flag_matching_lines(source, bare, "state what the test requires: #[ignore = \"…\"]")
 }
 
-fn lines_with(source: &Source, wrong: impl Fn(&str) -> bool, advice: &str) -> Vec<Finding> {
-    let lines = source.code.lines().enumerate().filter(|(_, line)| wrong(line));
-    lines.map(|(at, _)| source.finding(at, advice)).collect()
+fn flag_matching_lines(
+    source: &SourceFile,
+    is_violation: impl Fn(&str) -> bool,
+    remedy: &str,
+) -> Vec<RuleViolation> {
+    let lines = source.code.lines().enumerate().filter(|(_, line)| is_violation(line));
+    lines.map(|(line_index, _)| source.violation_at(line_index, remedy)).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// Name of the rule, path, text at fault, text in order.
-    type Case<'a> = (&'a str, &'a str, &'a str, &'a str);
+    /// A test case for a style rule. The fields are the rule name, a file path, source text that
+    /// violates the rule, and source text that passes it.
+    type RuleTestCase<'a> = (&'a str, &'a str, &'a str, &'a str);
 
-    const CASES: [Case<'_>; 18] = [
+    const CASES: [RuleTestCase<'_>; 18] = [
         ("import direction", "src/storage/a.rs", "use crate::net::x;", "use crate::types::x;"),
         (
             "import direction",
@@ -390,15 +424,15 @@ mod tests {
         ("import direction", "src/extra.rs", "fn f() {}", ""),
         ("import direction", "src/node/a.rs", "fn f() { crate::proto::v1::x() }", "// crate::api"),
         (
-            "room direction",
+            "node import direction",
             "src/node/peers/a.rs",
             "use crate::node::raft::x;",
             "use crate::node::x;",
         ),
-        ("room direction", "src/node/attic.rs", "fn f() {}", ""),
+        ("node import direction", "src/node/attic.rs", "fn f() {}", ""),
         ("upward paths", "src/net/a.rs", "use super::super::node;", "use super::b;"),
         ("purity of protocol", "src/protocol/a.rs", "async fn f() {}", "fn f(now: Moment) {}"),
-        ("purity of protocol", "src/protocol/a.rs", "use std::collections::HashMap;", TESTED),
+        ("purity of protocol", "src/protocol/a.rs", "use std::collections::HashMap;", TEST_MODULE),
         ("purity of protocol", "src/protocol/a.rs", "std::thread::yield_now()", "SocketAddr"),
         ("module names", "src/node/util.rs", "", ""),
         ("module names", "src/node/a.rs", "pub(crate) mod common;", "// mod common;"),
@@ -409,31 +443,35 @@ mod tests {
         ("ignored tests", "tests/a.rs", "#[ignore]", "#[ignore = \"needs root\"]"),
     ];
 
-    const TESTED: &str = "#[cfg(test)]\nmod tests {\n use std::collections::HashMap;\n}";
+    const TEST_MODULE: &str = "#[cfg(test)]\nmod tests {\n use std::collections::HashMap;\n}";
 
-    fn broken(name: &str, path: &str, text: &str) -> usize {
+    fn count_violations(name: &str, path: &str, text: &str) -> usize {
         let rule = RULES.iter().find(|(rule, _)| *rule == name).unwrap().1;
-        rule(&Source::new(path, text)).len()
+        rule(&SourceFile::new(path, text)).len()
     }
 
     #[test]
-    fn every_rule_can_fail_and_can_pass() {
-        for (name, path, wrong, right) in CASES {
-            assert!(broken(name, path, wrong) > 0, "{name} lets pass: {wrong}");
-            let right_path = if right.is_empty() { "src/lib.rs" } else { path };
-            assert_eq!(broken(name, right_path, right), 0, "{name} refuses: {right}");
+    fn every_rule_flags_bad_code_and_accepts_good_code() {
+        for (name, path, invalid, valid) in CASES {
+            assert!(count_violations(name, path, invalid) > 0, "{name} does not flag: {invalid}");
+            let valid_path = if valid.is_empty() { "src/lib.rs" } else { path };
+            assert_eq!(
+                count_violations(name, valid_path, valid),
+                0,
+                "{name} wrongly flags: {valid}"
+            );
         }
     }
 
     #[test]
-    fn notes_and_sleeps_are_found() {
+    fn todo_comments_and_sleeps_in_tests_are_flagged() {
         let note = format!("// {}{}: later", "TO", "DO");
-        assert_eq!(broken("unfinished notes", "src/a.rs", &note), 1);
-        assert_eq!(broken("unfinished notes", "src/a.rs", "// to do"), 0);
+        assert_eq!(count_violations("unfinished notes", "src/a.rs", &note), 1);
+        assert_eq!(count_violations("unfinished notes", "src/a.rs", "// to do"), 0);
         let sleep = "fn f() { std::thread::sleep(x) }";
-        assert_eq!(broken("sleeping tests", "tests/a.rs", sleep), 1);
-        assert_eq!(broken("sleeping tests", "src/a.rs", sleep), 0);
+        assert_eq!(count_violations("sleeping tests", "tests/a.rs", sleep), 1);
+        assert_eq!(count_violations("sleeping tests", "src/a.rs", sleep), 0);
         let inline = format!("#[cfg(test)]\nmod tests {{\n{sleep}\n}}");
-        assert_eq!(broken("sleeping tests", "src/a.rs", &inline), 1);
+        assert_eq!(count_violations("sleeping tests", "src/a.rs", &inline), 1);
     }
 }

@@ -1,50 +1,53 @@
-//! Reads Rust source as far as the rules need it: what is code, where functions and test modules
-//! begin and end. A scanner of characters and braces, not a parser: macros may fool it, plainly
+//! A minimal Rust scanner for the style rules. It separates code from comments and literals, and
+//! finds test modules.
+//!
+//! It matches characters and braces rather than parsing, so macros can confuse it, but ordinary
 //! formatted code does not.
 
 use std::ops::Range;
 
 /// One source file.
-pub(crate) struct Source {
-    /// Its path from the top of the repository, with `/`.
+pub(crate) struct SourceFile {
+    /// The path relative to the repository root, with `/` as the separator.
     pub(crate) path: String,
-    /// The text as it stands.
+    /// The original text.
     pub(crate) text: String,
-    /// The same with comments and the insides of literals blanked, character by character.
+    /// The text with comments and literals replaced by spaces.
     pub(crate) code: String,
-    /// Lines of inline test modules, counted from 0.
+    /// The zero-based line ranges of the file's inline test modules.
     pub(crate) tests: Vec<Range<usize>>,
-    /// True when the whole file is compiled for tests only.
+    /// Whether the whole file is compiled only for tests.
     pub(crate) test_only: bool,
 }
 
-impl Source {
-    pub(crate) fn new(path: &str, text: &str) -> Source {
-        let code = blank(text);
-        let tests = test_modules(&code);
+impl SourceFile {
+    pub(crate) fn new(path: &str, text: &str) -> SourceFile {
+        let code = replace_comments_and_literals_with_spaces(text);
+        let tests = inline_test_module_ranges(&code);
         let test_only = path.starts_with("tests/") || path.starts_with("benches/");
-        Source { path: path.to_owned(), text: text.to_owned(), code, tests, test_only }
+        SourceFile { path: path.to_owned(), text: text.to_owned(), code, tests, test_only }
     }
 
-    /// Lines of production code with their numbers, counted from 0; none in a test-only file.
+    /// Returns the lines of production code with their zero-based numbers. Empty for a test-only
+    /// file.
     pub(crate) fn production_code(&self) -> impl Iterator<Item = (usize, &str)> {
         let lines = self.code.lines().enumerate();
-        lines.filter(|(number, _)| !self.test_only && !self.in_tests(*number))
+        lines.filter(|(number, _)| !self.test_only && !self.is_in_test_module(*number))
     }
 
-    /// Whether a line belongs to an inline test module.
-    pub(crate) fn in_tests(&self, line: usize) -> bool {
+    /// Returns whether a line is inside an inline test module.
+    pub(crate) fn is_in_test_module(&self, line: usize) -> bool {
         self.tests.iter().any(|module| module.contains(&line))
     }
 
-    /// Names of the modules that this file declares for tests only, to be found in other files.
+    /// Returns the test-only modules that are declared in this file but defined in other files.
     pub(crate) fn test_only_modules(&self) -> Vec<String> {
-        let gated = gated_items(&self.code).into_iter();
-        gated.filter(|item| item.ends == ';').filter_map(|item| item.module).collect()
+        let gated = test_only_items(&self.code).into_iter();
+        gated.filter(|item| item.terminator == ';').filter_map(|item| item.module).collect()
     }
 }
 
-/// The name in `mod name`, whatever its visibility.
+/// Extracts the name from a `mod` declaration with any visibility.
 pub(crate) fn module_name(line: &str) -> Option<String> {
     let mut words = line.split_whitespace().skip_while(|word| *word != "mod");
     words.next()?;
@@ -52,102 +55,112 @@ pub(crate) fn module_name(line: &str) -> Option<String> {
     Some(name.to_owned()).filter(|name| !name.is_empty())
 }
 
-/// Blanks comments and the insides of string and character literals; keeps lines as they are.
-pub(crate) fn blank(text: &str) -> String {
+/// Replaces comments and string and character literals with spaces, preserving line breaks.
+pub(crate) fn replace_comments_and_literals_with_spaces(text: &str) -> String {
     let characters: Vec<char> = text.chars().collect();
     let mut code = String::with_capacity(text.len());
-    let mut at = 0;
-    while at < characters.len() {
-        let end = literal_or_comment(&characters, at).unwrap_or(at + 1);
-        if end == at + 1 {
-            code.push(characters[at]);
+    let mut position = 0;
+    while position < characters.len() {
+        let end = literal_or_comment_end(&characters, position).unwrap_or(position + 1);
+        if end == position + 1 {
+            code.push(characters[position]);
         } else {
-            characters[at..end].iter().for_each(|c| code.push(if *c == '\n' { '\n' } else { ' ' }));
+            characters[position..end]
+                .iter()
+                .for_each(|c| code.push(if *c == '\n' { '\n' } else { ' ' }));
         }
-        at = end;
+        position = end;
     }
     code
 }
 
-/// Where the comment or literal that begins here ends; `None` when none begins.
-fn literal_or_comment(text: &[char], at: usize) -> Option<usize> {
-    let rest = &text[at..];
+/// Returns the end of the comment or literal that starts at `start`, if there is one.
+fn literal_or_comment_end(text: &[char], start: usize) -> Option<usize> {
+    let rest = &text[start..];
     match rest {
-        ['/', '/', ..] => Some(at + rest.iter().position(|c| *c == '\n').unwrap_or(rest.len())),
-        ['/', '*', ..] => Some(block_comment_end(text, at)),
-        ['"', ..] => Some(string_end(text, at + 1)),
-        ['\'', ..] => character_end(text, at),
-        ['r', '"' | '#', ..] if !continues_word(text, at) => raw_string_end(text, at + 1),
-        ['b' | 'c', 'r', '"' | '#', ..] if !continues_word(text, at) => {
-            raw_string_end(text, at + 2)
+        ['/', '/', ..] => Some(start + rest.iter().position(|c| *c == '\n').unwrap_or(rest.len())),
+        ['/', '*', ..] => Some(block_comment_end(text, start)),
+        ['"', ..] => Some(string_literal_end(text, start + 1)),
+        ['\'', ..] => char_literal_end(text, start),
+        ['r', '"' | '#', ..] if !follows_identifier_char(text, start) => {
+            raw_string_end(text, start + 1)
+        }
+        ['b' | 'c', 'r', '"' | '#', ..] if !follows_identifier_char(text, start) => {
+            raw_string_end(text, start + 2)
         }
         _ => None,
     }
 }
 
-fn continues_word(text: &[char], at: usize) -> bool {
-    at > 0 && (text[at - 1].is_alphanumeric() || text[at - 1] == '_')
+fn follows_identifier_char(text: &[char], position: usize) -> bool {
+    position > 0 && (text[position - 1].is_alphanumeric() || text[position - 1] == '_')
 }
 
-fn block_comment_end(text: &[char], at: usize) -> usize {
+fn block_comment_end(text: &[char], start: usize) -> usize {
     let mut depth = 0;
-    let mut here = at;
-    while here < text.len() {
-        match &text[here..] {
-            ['/', '*', ..] => (depth, here) = (depth + 1, here + 2),
-            ['*', '/', ..] => (depth, here) = (depth - 1, here + 2),
-            _ => here += 1,
+    let mut position = start;
+    while position < text.len() {
+        match &text[position..] {
+            ['/', '*', ..] => {
+                depth += 1;
+                position += 2;
+            }
+            ['*', '/', ..] => {
+                depth -= 1;
+                position += 2;
+            }
+            _ => position += 1,
         }
         if depth == 0 {
             break;
         }
     }
-    here
+    position
 }
 
-fn string_end(text: &[char], inside: usize) -> usize {
-    let mut here = inside;
-    while here < text.len() {
-        match text[here] {
-            '\\' => here += 2,
-            '"' => return here + 1,
-            _ => here += 1,
+fn string_literal_end(text: &[char], inside: usize) -> usize {
+    let mut position = inside;
+    while position < text.len() {
+        match text[position] {
+            '\\' => position += 2,
+            '"' => return position + 1,
+            _ => position += 1,
         }
     }
     text.len()
 }
 
-/// `'a'` and `'\n'` are literals, `'a` is a lifetime.
-fn character_end(text: &[char], at: usize) -> Option<usize> {
-    match &text[at..] {
+/// Returns the end of a character literal such as `'a'` or `'\n'`, or `None` for a lifetime.
+fn char_literal_end(text: &[char], start: usize) -> Option<usize> {
+    match &text[start..] {
         ['\'', '\\', _, rest @ ..] => {
-            Some(at + 3 + rest.iter().position(|c| *c == '\'').map_or(rest.len(), |end| end + 1))
+            Some(start + 3 + rest.iter().position(|c| *c == '\'').map_or(rest.len(), |end| end + 1))
         }
-        ['\'', _, '\'', ..] => Some(at + 3),
+        ['\'', _, '\'', ..] => Some(start + 3),
         _ => None,
     }
 }
 
-fn raw_string_end(text: &[char], at: usize) -> Option<usize> {
-    let hashes = text[at..].iter().take_while(|c| **c == '#').count();
-    if text.get(at + hashes) != Some(&'"') {
+fn raw_string_end(text: &[char], start: usize) -> Option<usize> {
+    let hashes = text[start..].iter().take_while(|c| **c == '#').count();
+    if text.get(start + hashes) != Some(&'"') {
         return None;
     }
     let closes = |end: usize| {
         text[end] == '"'
             && text[end + 1..].iter().take(hashes).filter(|c| **c == '#').count() == hashes
     };
-    let inside = at + hashes + 1;
+    let inside = start + hashes + 1;
     Some((inside..text.len()).find(|end| closes(*end)).map_or(text.len(), |end| end + 1 + hashes))
 }
 
-/// The end of the block whose opening brace is the first at or after `from`.
+/// Returns the end of the first block that opens at or after `from`.
 fn block_end(code: &[char], from: usize) -> Option<usize> {
     let mut depth = 0_usize;
-    for (at, c) in code.iter().enumerate().skip(from) {
+    for (position, c) in code.iter().enumerate().skip(from) {
         match c {
             '{' => depth += 1,
-            '}' if depth <= 1 => return Some(at),
+            '}' if depth <= 1 => return Some(position),
             '}' => depth -= 1,
             _ => {}
         }
@@ -155,38 +168,38 @@ fn block_end(code: &[char], from: usize) -> Option<usize> {
     None
 }
 
-fn line_of(code: &[char], at: usize) -> usize {
-    code[..at].iter().filter(|c| **c == '\n').count()
+fn line_number_at(code: &[char], position: usize) -> usize {
+    code[..position].iter().filter(|c| **c == '\n').count()
 }
 
-/// Something that `#[cfg(test)]`, or `#[cfg(all(test, …))]`, stands before.
-struct Gated {
-    /// Byte of the attribute.
-    at: usize,
-    /// The module's name, if it is one.
+/// An item annotated with `#[cfg(test)]` or `#[cfg(all(test, …))]`.
+struct TestOnlyItem {
+    /// The byte offset of the item's `#[cfg]` attribute in the file.
+    offset: usize,
+    /// The module name, if the item is a module.
     module: Option<String>,
-    /// What comes first: `{` of a body, or `;`.
-    ends: char,
+    /// The character that ends the item's header: `{` or `;`.
+    terminator: char,
 }
 
-fn gated_items(code: &str) -> Vec<Gated> {
+fn test_only_items(code: &str) -> Vec<TestOnlyItem> {
     let mut items = Vec::new();
-    for (at, _) in code.match_indices("#[cfg(") {
-        let Some(end) = code[at..].find(']') else { continue };
-        let condition = &code[at..at + end];
+    for (offset, _) in code.match_indices("#[cfg(") {
+        let Some(end) = code[offset..].find(']') else { continue };
+        let condition = &code[offset..offset + end];
         let for_tests = condition.split(|c: char| !c.is_alphanumeric()).any(|word| word == "test");
         if !for_tests || condition.contains("not(test") {
             continue;
         }
-        let item = after_attributes(&code[at + end + 1..]);
-        let head = item.split(['{', ';']).next().unwrap_or_default();
-        let ends = item[head.len()..].chars().next().unwrap_or(';');
-        items.push(Gated { at, module: module_name(head), ends });
+        let item = skip_attributes(&code[offset + end + 1..]);
+        let header = item.split(['{', ';']).next().unwrap_or_default();
+        let terminator = item[header.len()..].chars().next().unwrap_or(';');
+        items.push(TestOnlyItem { offset, module: module_name(header), terminator });
     }
     items
 }
 
-fn after_attributes(mut item: &str) -> &str {
+fn skip_attributes(mut item: &str) -> &str {
     loop {
         item = item.trim_start();
         match item.strip_prefix("#[").and_then(|rest| rest.split_once(']')) {
@@ -196,15 +209,15 @@ fn after_attributes(mut item: &str) -> &str {
     }
 }
 
-/// Lines of every inline module for tests, its attributes included.
-fn test_modules(code: &str) -> Vec<Range<usize>> {
+/// Returns the line range of every inline test module, including its attributes.
+fn inline_test_module_ranges(code: &str) -> Vec<Range<usize>> {
     let characters: Vec<char> = code.chars().collect();
     let mut modules: Vec<Range<usize>> = Vec::new();
-    let inline = |item: &Gated| item.ends == '{' && item.module.is_some();
-    for item in gated_items(code).into_iter().filter(inline) {
-        let at = code[..item.at].chars().count();
-        if let Some(end) = block_end(&characters, at) {
-            modules.push(line_of(&characters, at)..line_of(&characters, end) + 1);
+    let inline = |item: &TestOnlyItem| item.terminator == '{' && item.module.is_some();
+    for item in test_only_items(code).into_iter().filter(inline) {
+        let start = code[..item.offset].chars().count();
+        if let Some(end) = block_end(&characters, start) {
+            modules.push(line_number_at(&characters, start)..line_number_at(&characters, end) + 1);
         }
     }
     modules
@@ -215,7 +228,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn comments_and_literals_are_blanked_and_code_stays() {
+    fn only_comments_and_literals_are_replaced_with_spaces() {
         let cases = [
             ("a // unwrap\nb", "a          \nb"),
             ("a /* x /* y */ z */ b", "a                   b"),
@@ -226,14 +239,14 @@ mod tests {
             ("attr\"{\"", "attr   "),
         ];
         for (text, code) in cases {
-            assert_eq!(blank(text), code, "{text}");
+            assert_eq!(replace_comments_and_literals_with_spaces(text), code, "{text}");
         }
     }
 
     #[test]
-    fn inline_test_modules_are_no_production() {
+    fn inline_test_modules_are_not_production_code() {
         let text = "fn a() {}\n#[cfg(test)]\nmod tests {\n  fn b() { \"}\"; }\n}\nfn c() {}\n";
-        let source = Source::new("src/a.rs", text);
+        let source = SourceFile::new("src/a.rs", text);
         assert_eq!(source.tests, std::iter::once(1..5).collect::<Vec<_>>());
         assert_eq!(source.production_code().count(), 2);
         let production: Vec<usize> = source.production_code().map(|(line, _)| line).collect();
@@ -241,16 +254,17 @@ mod tests {
     }
 
     #[test]
-    fn gates_with_more_conditions_and_attributes_count_and_their_opposite_does_not() {
+    fn cfg_all_test_is_test_only_but_cfg_not_test_is_not() {
         let all = "#[cfg(all(test, target_os = \"linux\"))]\n#[allow(x)]\nmod tests {\n}\n";
-        assert_eq!(Source::new("src/a.rs", all).production_code().count(), 0);
+        assert_eq!(SourceFile::new("src/a.rs", all).production_code().count(), 0);
         let not = "#[cfg(not(test))]\nmod real {\n}\n";
-        assert_eq!(Source::new("src/a.rs", not).production_code().count(), 3);
+        assert_eq!(SourceFile::new("src/a.rs", not).production_code().count(), 3);
     }
 
     #[test]
-    fn a_test_module_in_another_file_is_named_and_hides_nothing_here() {
-        let source = Source::new("src/a.rs", "#[cfg(test)]\npub(crate) mod tests;\nfn c() {}\n");
+    fn test_module_in_separate_file_is_listed_and_following_code_stays_production() {
+        let source =
+            SourceFile::new("src/a.rs", "#[cfg(test)]\npub(crate) mod tests;\nfn c() {}\n");
         assert_eq!(source.test_only_modules(), ["tests"]);
         assert_eq!(source.production_code().count(), 3);
     }

@@ -1,41 +1,41 @@
-//! A node's report for operators, on the wire: its state, its ring, and changes and repairs of it.
+//! Protobuf conversions for node status, the ring, ring changes and repair progress.
 
-use crate::codec::{self, Result, same_fields, told};
+use crate::codec::{self, Result, impl_to_proto, same_fields};
 use crate::node::context::status;
-use crate::node::service::drain::Drained;
+use crate::node::service::drain::DrainOutcome;
 use crate::node::service::repair::RepairProgress;
 use crate::node::service::ring_admin::RingChange;
 use crate::proto::v1;
 use crate::types::Epoch;
 
-/// Messages that have the fields of what the node tells.
-macro_rules! alike {
+/// Implements `From` for messages whose fields have the same names as those of the source type.
+macro_rules! impl_from {
     ($($from:ty => $message:ident { $($field:ident)* })*) => {$(
         impl From<$from> for v1::$message {
-            fn from(it: $from) -> Self {
-                same_fields!(v1::$message, it => $($field)*)
+            fn from(source: $from) -> Self {
+                same_fields!(v1::$message, source => $($field)*)
             }
         }
 
-        told! {
-            $from => v1::$message: |it| it.into();
-            $from => Option<v1::$message>: |it| Some(it.into());
+        impl_to_proto! {
+            $from => v1::$message: |source| source.into();
+            $from => Option<v1::$message>: |source| Some(source.into());
         }
     )*};
 }
 
-alike! {
+impl_from! {
     status::NodeStatus => StatusResponse {
-        program_version cluster_id node_id name incarnation serving members ring replication
+        binary_version cluster_id node_id name incarnation serving members ring replication
         activities warnings raft hot_keys concurrent_writes_discarded quorums
     }
-    status::Serving => Serving { ready reason }
-    status::Quorums => Quorums { partitions readable writable missing }
+    status::Readiness => Serving { ready reason }
+    status::QuorumAvailability => Quorums { partitions readable writable missing }
     status::MemberStatus => Member {
         node_id name state is_self connected peer_address client_address zone vnodes partitions
-        hint_bytes load_per_second complete agrees read_latency_us write_latency_us slow standing
+        hint_bytes load_per_second complete agrees read_latency_us write_latency_us slow ring_state
     }
-    status::RingSummary => RingSummary { epoch partitions vnodes digest unsettled }
+    status::RingSummary => RingSummary { epoch partitions vnodes digest moving }
     status::ReplicationStatus => ReplicationStatus {
         replication_factor read_quorum write_quorum
         replicas_in_effect read_quorum_in_effect write_quorum_in_effect
@@ -44,25 +44,25 @@ alike! {
         groups led leaderless waiting installing system_leader snapshots_sent snapshots_installed
     }
     status::HotKey => HotKey { keyspace key requests_per_second share_percent }
-    status::Activity => Activity { name state detail }
+    status::ActivityStatus => Activity { name state detail }
     status::RingView => RingResponse { summary members partitions }
     status::PartitionView => Partition { partition primaries leader }
     status::KeyOwners => OwnersResponse { key token partition owners }
-    status::OwnerView => Owner { node_id name role state client_address }
-    status::PlanView => RingPlan {
+    status::PreferenceListEntryView => Owner { node_id name role state client_address }
+    status::RingChangePreview => RingPlan {
         epoch partitions copies bytes_estimated groups shares moves at_risk
     }
-    status::ShareView => RingShare { node_id name gains loses }
-    status::MoveView => PartitionMove { partition to from step waiting }
+    status::NodePartitionChangeView => RingShare { node_id name gains loses }
+    status::PartitionMoveView => PartitionMove { partition to from phase waiting }
     status::TransfersView => TransfersResponse {
-        epoch settled partitions unmoved moves groups members bytes_taken_over
+        epoch settled partitions pending moves groups members bytes_received
     }
-    status::StandingView => MemberStanding { node_id name standing holds }
-    Drained => Drained { leaders_left requests_left }
+    status::MemberTransitionView => MemberRingState { node_id name ring_state holds }
+    DrainOutcome => DrainNodeResponse { leaders_left requests_left }
 }
 
-/// The part of a node's status that clients need to find whom to ask.
-pub(super) fn for_clients(status: v1::StatusResponse) -> v1::StatusResponse {
+/// Reduces a node's status to the fields that clients need to route requests.
+pub(super) fn retain_routing_fields(status: v1::StatusResponse) -> v1::StatusResponse {
     let v1::StatusResponse { cluster_id, node_id, name, members, ring, .. } = status;
     let member = |v1::Member { node_id, name, state, client_address, zone, .. }| v1::Member {
         node_id,
@@ -76,21 +76,24 @@ pub(super) fn for_clients(status: v1::StatusResponse) -> v1::StatusResponse {
     v1::StatusResponse { cluster_id, node_id, name, members, ring, ..Default::default() }
 }
 
-/// A change that may be empty: to plan nothing shows what is under way.
-pub(super) fn change(change: v1::RingChange) -> RingChange {
-    same_fields!(RingChange, change => join leave remove force,
-        replace: change.replace.into_iter().map(|it| (it.old, it.new)).collect(),
-        expected_epoch: change.expected_epoch.map(Epoch))
+/// Converts a protobuf ring change to the internal type. An empty change is accepted, because
+/// clients call `PlanRing` with an empty change to list the partition moves that are already in
+/// progress.
+pub(super) fn ring_change_from_proto(proto: v1::RingChange) -> RingChange {
+    same_fields!(RingChange, proto => join leave remove force,
+        replace: proto.replace.into_iter().map(|pair| (pair.old, pair.new)).collect(),
+        expected_epoch: proto.expected_epoch.map(Epoch))
 }
 
-/// A change that is to be made.
-pub(super) fn asked(asked: v1::RingChange) -> Result<RingChange> {
-    let v1::RingChange { join, leave, replace, remove, .. } = &asked;
+/// Converts a ring change that is about to be applied, and rejects an empty one.
+pub(super) fn non_empty_ring_change_from_proto(proto: v1::RingChange) -> Result<RingChange> {
+    let v1::RingChange { join, leave, replace, remove, .. } = &proto;
     if join.is_empty() && leave.is_empty() && replace.is_empty() && remove.is_empty() {
-        let right = "is empty, as are leave, replace and remove; name a member, or give its id";
-        return Err(codec::invalid("join", right));
+        let problem = "the ring change is empty; specify a member name or ID in join, leave, replace or \
+             remove";
+        return Err(codec::invalid("join", problem));
     }
-    Ok(change(asked))
+    Ok(ring_change_from_proto(proto))
 }
 
 impl From<RepairProgress> for v1::RepairResponse {

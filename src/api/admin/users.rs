@@ -1,4 +1,4 @@
-//! Users, roles and tokens on the wire.
+//! Protobuf conversions for users, roles and tokens.
 
 use std::collections::BTreeSet;
 
@@ -6,71 +6,84 @@ use crate::codec::{Result, invalid};
 use crate::node::service::Node;
 use crate::node::service::access::NewToken;
 use crate::proto::v1;
-use crate::protocol::access::{self, BUILT_IN_ROLES, Grant, INVITATION_MS, Right};
+use crate::protocol::access::{
+    self, BUILT_IN_ROLES, DEFAULT_JOIN_AND_LOGIN_TTL_MS, Grant, Permission,
+};
 use crate::protocol::system::SystemState;
 use crate::types::Sha256;
 
-/// The users of a cluster.
-pub(super) fn users(state: &SystemState) -> Vec<v1::User> {
-    state.access().users().keys().map(|name| user(state, name)).collect()
+/// Returns all users.
+pub(super) fn users_to_proto(state: &SystemState) -> Vec<v1::User> {
+    state.access().users().keys().map(|name| user_to_proto(state, name)).collect()
 }
 
-/// A user with its roles; none where there is no such user.
-pub(super) fn user(state: &SystemState, name: &str) -> v1::User {
-    let known = state.access().users().get(name);
-    let roles = known.map(|user| user.roles.iter().cloned().collect()).unwrap_or_default();
+/// Returns a user and their roles. The role list is empty if the user does not exist.
+pub(super) fn user_to_proto(state: &SystemState, name: &str) -> v1::User {
+    let found = state.access().users().get(name);
+    let roles = found.map(|user| user.roles.iter().cloned().collect()).unwrap_or_default();
     v1::User { name: name.to_owned(), roles }
 }
 
-/// The roles of a cluster, with their grants.
-pub(super) fn roles(state: &SystemState) -> Vec<v1::Role> {
+/// Returns all roles and their grants.
+pub(super) fn roles_to_proto(state: &SystemState) -> Vec<v1::Role> {
     let role = |(name, grants): (&str, BTreeSet<Grant>)| v1::Role {
         name: name.to_owned(),
-        grants: grants.into_iter().map(|grant| told(state, grant)).collect(),
+        grants: grants.into_iter().map(|grant| grant_to_proto(state, grant)).collect(),
         built_in: BUILT_IN_ROLES.iter().any(|(built_in, _)| *built_in == name),
     };
     state.access().roles().map(role).collect()
 }
 
-fn told(state: &SystemState, Grant { right, keyspace, prefix }: Grant) -> v1::Grant {
+fn grant_to_proto(state: &SystemState, Grant { permission, keyspace, prefix }: Grant) -> v1::Grant {
     let keyspace = keyspace.and_then(|id| state.keyspace(id));
     let keyspace = keyspace.map(|keyspace| keyspace.name.clone()).unwrap_or_default();
-    v1::Grant { right: right.name().to_owned(), keyspace, prefix }
+    v1::Grant { permission: permission.name().to_owned(), keyspace, prefix }
 }
 
-/// Grants as the cluster keeps them.
-pub(super) fn grants(node: &Node, sent: Vec<v1::Grant>) -> Result<BTreeSet<Grant>> {
-    let grant = |v1::Grant { right: name, keyspace, prefix }: v1::Grant| {
-        let right = Right::ALL.into_iter().find(|right| right.name() == name);
-        let all = Right::ALL.map(Right::name).join(", ");
-        let right =
-            right.ok_or_else(|| invalid("right", format!("{name:?} is none; use one of {all}")))?;
-        node.grant(right, keyspace, prefix)
+/// Parses grants and resolves their keyspace names to IDs.
+pub(super) fn parse_grants(node: &Node, protos: Vec<v1::Grant>) -> Result<BTreeSet<Grant>> {
+    let grant = |v1::Grant { permission: name, keyspace, prefix }: v1::Grant| {
+        let permission = Permission::ALL.into_iter().find(|permission| permission.name() == name);
+        let valid_names = Permission::ALL.map(Permission::name).join(", ");
+        let permission = permission.ok_or_else(|| {
+            invalid("permission", format!("unknown permission {name:?}; use one of {valid_names}"))
+        })?;
+        node.build_grant(permission, keyspace, prefix)
     };
-    sent.into_iter().map(grant).collect()
+    protos.into_iter().map(grant).collect()
 }
 
-/// The tokens of users, and those by which nodes join, without their secrets.
-pub(super) fn tokens(state: &SystemState) -> Vec<v1::Token> {
-    let tokens = state.access().tokens().iter().map(|(hash, it)| token(hash, it));
-    let join_tokens = state.access().join_tickets().map(|(hash, it)| v1::Token {
-        id: hash.name(),
-        user: it.maker.clone(),
-        created_ms: it.expires_ms.saturating_sub(INVITATION_MS),
-        expires_ms: Some(it.expires_ms),
+/// Returns all user tokens and join tokens, without their secrets.
+pub(super) fn tokens_to_proto(state: &SystemState) -> Vec<v1::Token> {
+    let tokens = state.access().tokens().iter().map(|(hash, entry)| token_to_proto(hash, entry));
+    let join_tokens = state.access().join_tokens().map(|(hash, entry)| v1::Token {
+        id: hash.short_id(),
+        user: entry.creator.clone(),
+        created_ms: entry.expires_ms.saturating_sub(DEFAULT_JOIN_AND_LOGIN_TTL_MS),
+        expires_ms: Some(entry.expires_ms),
         login: false,
-        joins: Some(it.nodes.saturating_sub(it.used_by.len() as u32)),
+        joins_left: Some(entry.max_nodes.saturating_sub(entry.used_by.len() as u32)),
     });
     tokens.chain(join_tokens).collect()
 }
 
-fn token(hash: &Sha256, token: &access::Token) -> v1::Token {
+fn token_to_proto(hash: &Sha256, token: &access::Token) -> v1::Token {
     let access::Token { user, created_ms, expires_ms, is_login } = token.clone();
-    v1::Token { id: hash.name(), user, created_ms, expires_ms, login: is_login, joins: None }
+    v1::Token {
+        id: hash.short_id(),
+        user,
+        created_ms,
+        expires_ms,
+        login: is_login,
+        joins_left: None,
+    }
 }
 
 impl From<NewToken> for v1::NewToken {
-    fn from(made: NewToken) -> Self {
-        v1::NewToken { token: Some(token(&made.hash, &made.token)), secret: made.secret }
+    fn from(created: NewToken) -> Self {
+        v1::NewToken {
+            token: Some(token_to_proto(&created.hash, &created.token)),
+            secret: created.secret,
+        }
     }
 }

@@ -3,18 +3,18 @@ use tonic::metadata::MetadataValue;
 
 use super::*;
 
-fn message(result: Result<impl std::fmt::Debug>) -> String {
-    result.expect_err("an error was due").to_string()
+fn error_message(result: Result<impl std::fmt::Debug>) -> String {
+    result.expect_err("expected an error").to_string()
 }
 
-fn header(text: &str) -> MetadataMap {
+fn metadata_with_timeout(text: &str) -> MetadataMap {
     let mut metadata = MetadataMap::new();
     metadata.insert(TIMEOUT_HEADER, MetadataValue::try_from(text).expect("ascii"));
     metadata
 }
 
 #[test]
-fn timeouts_have_every_unit_leave_time_for_the_answer_and_are_cut_at_the_limit() {
+fn timeout_is_parsed_shortened_and_capped() {
     let limits = Limits::default();
     let cases = [
         ("2S", Duration::from_millis(1900)),
@@ -22,19 +22,24 @@ fn timeouts_have_every_unit_leave_time_for_the_answer_and_are_cut_at_the_limit()
         ("250000u", Duration::from_millis(200)),
         ("10m", Duration::from_millis(8)),
         ("99999995n", Duration::from_nanos(79_999_996)),
-        ("2M", limits.request_timeout_max),
-        ("99999999H", limits.request_timeout_max),
+        ("2M", limits.max_request_timeout),
+        ("99999999H", limits.max_request_timeout),
     ];
     for (text, expected) in cases {
-        assert_eq!(of_grpc(&header(text), &limits), Ok(Some(expected)), "{text}");
+        assert_eq!(
+            timeout_from_metadata(&metadata_with_timeout(text), &limits),
+            Ok(Some(expected)),
+            "{text}"
+        );
     }
-    assert_eq!(of_grpc(&MetadataMap::new(), &limits), Ok(None));
+    assert_eq!(timeout_from_metadata(&MetadataMap::new(), &limits), Ok(None));
 }
 
 #[test]
-fn malformed_timeouts_are_refused() {
+fn malformed_timeout_is_rejected() {
     for text in ["", "S", "5", "5s", "-5S", "+5S", "1.5S", "123456789S", "0S", "5 S", "five"] {
-        let error = message(of_grpc(&header(text), &Limits::default()));
+        let error =
+            error_message(timeout_from_metadata(&metadata_with_timeout(text), &Limits::default()));
         assert!(error.starts_with("grpc-timeout: "), "{text}: {error}");
         assert!(error.contains(&format!("{text:?}")), "{text}: {error}");
     }
@@ -42,7 +47,7 @@ fn malformed_timeouts_are_refused() {
 
 proptest! {
     #[test]
-    fn no_timeout_header_panics(text in "[ -~]{0,12}") {
-        let _ = of_grpc(&header(&text), &Limits::default());
+    fn timeout_parser_never_panics(text in "[ -~]{0,12}") {
+        let _ = timeout_from_metadata(&metadata_with_timeout(&text), &Limits::default());
     }
 }

@@ -1,113 +1,140 @@
-//! Headers that say how a request is to be served: contexts of reads and writes; conditions (RFC
-//! 9110, section 13.1) and sessions of writes to strong keyspaces.
+//! Parses the request headers for causal contexts, conditions (RFC 9110, section 13.1) and
+//! sessions.
 //!
-//! A condition that no keyspace can judge as it was meant is refused, never ignored.
+//! Conditions and sessions apply to writes to strong keyspaces. A condition that cannot be
+//! evaluated as intended is rejected, never ignored.
 
 use axum::http::HeaderMap;
 
-use crate::api::http::reply::CONTEXT;
-use crate::api::http::uri::plain_number;
+use crate::api::http::reply::CONTEXT_HEADER;
+use crate::api::http::uri::parse_digits;
 use crate::codec::{self, Result, invalid};
 use crate::proto::v1;
-use crate::protocol::group::command::{Expect, SessionStamp};
+use crate::protocol::group::command::{Precondition, SessionTag};
 use crate::protocol::kv::{Guarantee, RequestError, RequestOptions};
 
-/// The header that tells a write from its own repetition.
-pub(crate) const SESSION: &str = "coterie-session";
+/// Header that identifies a write so that its retries can be deduplicated.
+pub(crate) const SESSION_HEADER: &str = "coterie-session";
 
-/// Adds a request's context to its options, of which the query may have one as well as the header.
-pub(crate) fn with_context(headers: &HeaderMap, options: RequestOptions) -> Result<RequestOptions> {
-    let Some(text) = single(headers, CONTEXT)? else { return Ok(options) };
-    if options.seen.is_some() {
-        let problem = "is given twice: as a header, and as the parameter context";
-        return Err(invalid(CONTEXT, problem));
+/// Adds the causal context from the request's context header to `options`. Fails if the query
+/// string already supplied a context.
+pub(crate) fn apply_context_header(
+    headers: &HeaderMap,
+    options: RequestOptions,
+) -> Result<RequestOptions> {
+    let Some(text) = unique_header_value(headers, CONTEXT_HEADER)? else { return Ok(options) };
+    if options.causal_token.is_some() {
+        let problem = "specified twice; use either the header or the context parameter";
+        return Err(invalid(CONTEXT_HEADER, problem));
     }
-    match codec::seen(text) {
-        Ok(seen) => Ok(RequestOptions { seen: Some(seen), ..options }),
-        Err(RequestError::Invalid { problem, .. }) => Err(invalid(CONTEXT, problem)),
+    match codec::parse_context(text) {
+        Ok(seen) => Ok(RequestOptions { causal_token: Some(seen), ..options }),
+        Err(RequestError::Invalid { problem, .. }) => Err(invalid(CONTEXT_HEADER, problem)),
         Err(other) => Err(other),
     }
 }
 
-/// Refuses these headers where there is no one key that they could belong to.
-pub(crate) fn without(headers: &HeaderMap, names: &[&'static str], who: &str) -> Result<()> {
+/// Fails if `headers` contains any of `names`, which are headers that only apply to single-key
+/// requests. `request_name` describes the kind of request in the error message.
+pub(crate) fn reject_single_key_headers(
+    headers: &HeaderMap,
+    names: &[&'static str],
+    request_name: &str,
+) -> Result<()> {
     match names.iter().find(|name| headers.contains_key(**name)) {
-        Some(&name) => Err(invalid(name, format!("belongs to one key; {who} takes none"))),
+        Some(&name) => Err(invalid(
+            name,
+            format!("only applies to single-key requests, not to {request_name}"),
+        )),
         None => Ok(()),
     }
 }
 
-/// Adds a write's condition and session to its options.
-pub(crate) fn of_write(headers: &HeaderMap, options: RequestOptions) -> Result<RequestOptions> {
-    with(Guarantee::of_group(expect(headers)?, session(headers)?), options)
+/// Adds a write's condition and session headers to `options`.
+pub(crate) fn apply_write_headers(
+    headers: &HeaderMap,
+    options: RequestOptions,
+) -> Result<RequestOptions> {
+    add_guarantee(
+        Guarantee::for_strong_write(parse_precondition(headers)?, parse_session_header(headers)?),
+        options,
+    )
 }
 
-/// Adds a read's session, which the node will refuse: its sender takes the read for a write.
-pub(crate) fn of_read(headers: &HeaderMap, options: RequestOptions) -> Result<RequestOptions> {
-    with(Guarantee::of_group(None, session(headers)?), options)
+/// Adds the session header of a read request to `options`. Sessions apply only to writes. The
+/// header is still passed on, so that the node rejects the read instead of silently ignoring the
+/// header.
+pub(crate) fn apply_read_headers(
+    headers: &HeaderMap,
+    options: RequestOptions,
+) -> Result<RequestOptions> {
+    add_guarantee(Guarantee::for_strong_write(None, parse_session_header(headers)?), options)
 }
 
-fn with(group: Guarantee, options: RequestOptions) -> Result<RequestOptions> {
-    Ok(RequestOptions { guarantee: options.guarantee.and(group)?, ..options })
+fn add_guarantee(group: Guarantee, options: RequestOptions) -> Result<RequestOptions> {
+    Ok(RequestOptions { guarantee: options.guarantee.combine(group)?, ..options })
 }
 
-fn expect(headers: &HeaderMap) -> Result<Option<Expect>> {
-    let if_match = single(headers, "if-match")?;
-    let if_none_match = single(headers, "if-none-match")?;
+/// Parses `If-Match` and `If-None-Match`.
+fn parse_precondition(headers: &HeaderMap) -> Result<Option<Precondition>> {
+    let if_match = unique_header_value(headers, "if-match")?;
+    let if_none_match = unique_header_value(headers, "if-none-match")?;
     match (if_match, if_none_match) {
         (None, None) => Ok(None),
-        (Some("*"), None) => Ok(Some(Expect::Present)),
-        (Some(tag), None) => matching(tag).map(Some),
-        (None, Some("*")) => Ok(Some(Expect::Absent)),
+        (Some("*"), None) => Ok(Some(Precondition::Present)),
+        (Some(tag), None) => parse_if_match(tag).map(Some),
+        (None, Some("*")) => Ok(Some(Precondition::Absent)),
         (None, Some(tag)) => {
-            let right = "a write takes If-None-Match: *, for a key without a value";
-            Err(invalid("if-none-match", format!("{tag} is not a condition here; {right}")))
+            let hint = "writes only support If-None-Match: *, which requires the key to be absent";
+            Err(invalid("if-none-match", format!("unsupported value {tag}; {hint}")))
         }
-        (Some(_), Some(_)) => Err(invalid("if-none-match", "cannot be joined with if-match")),
+        (Some(_), Some(_)) => Err(invalid("if-none-match", "cannot be combined with if-match")),
     }
 }
 
-fn matching(tag: &str) -> Result<Expect> {
+fn parse_if_match(tag: &str) -> Result<Precondition> {
     if tag.starts_with("W/") {
-        // A weak tag matches nothing (RFC 9110, section 13.1.1).
-        return Ok(codec::NEVER);
+        // A weak entity tag never matches (RFC 9110, section 13.1.1).
+        return Ok(codec::ALWAYS_FAILS);
     }
     let inner = tag.strip_prefix('"').and_then(|rest| rest.strip_suffix('"'));
     let Some(inner) = inner.filter(|inner| !inner.contains('"')) else {
-        let right = "send one ETag, as in \"0192f3a4b5c60000-0000000000000000\", or *";
-        return Err(invalid("if-match", format!("{tag} is not an entity tag; {right}")));
+        let hint =
+            "use * or one ETag in double quotes, such as \"0192f3a4b5c60000-0000000000000000\"";
+        return Err(invalid("if-match", format!("invalid entity tag {tag}; {hint}")));
     };
-    // A tag that this cluster never gave out is a tag all the same, of another value.
-    Ok(inner.parse().map_or(codec::NEVER, codec::changed_at))
+    // A quoted entity tag is valid HTTP even if it does not contain a Coterie version. Treat such a
+    // tag as a condition that never matches.
+    Ok(inner.parse().map_or(codec::ALWAYS_FAILS, codec::version_precondition))
 }
 
-/// A session as `client/sequence` or `client/sequence/acknowledged`.
-fn session(headers: &HeaderMap) -> Result<Option<SessionStamp>> {
-    let Some(text) = single(headers, SESSION)? else { return Ok(None) };
-    let sent = parse_session(text).ok_or_else(|| {
-        let right = "send client/sequence or client/sequence/acknowledged, as in \
-                     0123456789abcdef/2/1";
-        invalid(SESSION, format!("{text:?} is not a session; {right}"))
+/// Parses the session header: `client/sequence` or `client/sequence/acknowledged`.
+fn parse_session_header(headers: &HeaderMap) -> Result<Option<SessionTag>> {
+    let Some(text) = unique_header_value(headers, SESSION_HEADER)? else { return Ok(None) };
+    let proto = parse_session(text).ok_or_else(|| {
+        let hint =
+            "use client/sequence or client/sequence/acknowledged, such as 0123456789abcdef/2/1";
+        invalid(SESSION_HEADER, format!("invalid session {text:?}; {hint}"))
     })?;
-    codec::stamp(&sent).map(Some)
+    codec::parse_session(&proto).map(Some)
 }
 
 fn parse_session(text: &str) -> Option<v1::Session> {
     let mut parts = text.split('/');
     let client = parts.next()?.to_owned();
-    let sequence = plain_number(parts.next()?)?;
-    let acknowledged = parts.next().map_or(Some(0), plain_number)?;
+    let sequence = parse_digits(parts.next()?)?;
+    let acknowledged = parts.next().map_or(Some(0), parse_digits)?;
     parts.next().is_none().then_some(v1::Session { client, sequence, acknowledged })
 }
 
-/// A header that may be given once.
-fn single<'h>(headers: &'h HeaderMap, name: &'static str) -> Result<Option<&'h str>> {
+/// Returns the value of a header that may appear at most once.
+fn unique_header_value<'h>(headers: &'h HeaderMap, name: &'static str) -> Result<Option<&'h str>> {
     let mut values = headers.get_all(name).into_iter();
     let Some(value) = values.next() else { return Ok(None) };
     if values.next().is_some() {
-        return Err(invalid(name, "is given twice"));
+        return Err(invalid(name, "specified twice; send this header only once"));
     }
-    value.to_str().map(|text| Some(text.trim())).map_err(|_| invalid(name, "is not ASCII text"))
+    value.to_str().map(|text| Some(text.trim())).map_err(|_| invalid(name, "must be ASCII text"))
 }
 
 #[cfg(test)]
@@ -116,13 +143,13 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::protocol::kv::Seen;
+    use crate::protocol::kv::CausalToken;
     use crate::types::{ClientId, Revision, Version};
 
-    const OURS: &str = "\"0000000000000007-0000000000000000\"";
-    const FOREIGN: &str = "\"0000000000000007-0000000000000009\"";
+    const STRONG_VERSION_ETAG: &str = "\"0000000000000007-0000000000000000\"";
+    const QUORUM_VERSION_ETAG: &str = "\"0000000000000007-0000000000000009\"";
 
-    fn headers(pairs: &[(&'static str, &'static str)]) -> HeaderMap {
+    fn header_map_from_pairs(pairs: &[(&'static str, &'static str)]) -> HeaderMap {
         let mut headers = HeaderMap::new();
         for (name, value) in pairs {
             headers.append(*name, HeaderValue::from_static(value));
@@ -130,61 +157,77 @@ mod tests {
         headers
     }
 
-    fn asked(pairs: &[(&'static str, &'static str)]) -> Result<RequestOptions> {
-        of_write(&headers(pairs), RequestOptions::default())
+    fn parse_write_headers(pairs: &[(&'static str, &'static str)]) -> Result<RequestOptions> {
+        apply_write_headers(&header_map_from_pairs(pairs), RequestOptions::default())
     }
 
     #[test]
-    fn conditions_become_expectations() {
+    fn conditional_headers_are_parsed() {
         let cases = [
-            ("if-match", "*", Expect::Present),
-            ("if-match", OURS, Expect::Revision(Revision(7))),
-            ("if-match", " \"0000000000000007-0000000000000000\" ", Expect::Revision(Revision(7))),
-            ("if-match", FOREIGN, codec::NEVER),
-            ("if-match", "\"xyzzy\"", codec::NEVER),
-            ("if-match", "\"\"", codec::NEVER),
-            ("if-match", "W/\"0000000000000007-0000000000000000\"", codec::NEVER),
-            ("if-none-match", "*", Expect::Absent),
+            ("if-match", "*", Precondition::Present),
+            ("if-match", STRONG_VERSION_ETAG, Precondition::Revision(Revision(7))),
+            (
+                "if-match",
+                " \"0000000000000007-0000000000000000\" ",
+                Precondition::Revision(Revision(7)),
+            ),
+            ("if-match", QUORUM_VERSION_ETAG, codec::ALWAYS_FAILS),
+            ("if-match", "\"xyzzy\"", codec::ALWAYS_FAILS),
+            ("if-match", "\"\"", codec::ALWAYS_FAILS),
+            ("if-match", "W/\"0000000000000007-0000000000000000\"", codec::ALWAYS_FAILS),
+            ("if-none-match", "*", Precondition::Absent),
         ];
         for (name, value, expected) in cases {
-            let options = asked(&[(name, value)]).expect(value);
-            let guarantee = Guarantee::Guarded { expect: Some(expected), session: None };
+            let options = parse_write_headers(&[(name, value)]).expect(value);
+            let guarantee = Guarantee::StrongWrite { expect: Some(expected), session: None };
             assert_eq!(options.guarantee, guarantee, "{name}: {value}");
         }
-        assert_eq!(asked(&[]), Ok(RequestOptions::default()));
+        assert_eq!(parse_write_headers(&[]), Ok(RequestOptions::default()));
     }
 
     #[test]
-    fn a_context_comes_by_header_or_by_parameter_and_not_by_both() {
-        let version: Version = OURS.trim_matches('"').parse().expect("a version");
-        let sent = headers(&[(CONTEXT, "0000000000000007-0000000000000000")]);
-        let by_header = with_context(&sent, RequestOptions::default()).map(|it| it.seen);
-        assert_eq!(by_header, Ok(Some(Seen::Version(version))));
-        let asked =
-            RequestOptions { seen: Some(Seen::Version(version)), ..RequestOptions::default() };
-        assert_eq!(with_context(&HeaderMap::new(), asked.clone()), Ok(asked.clone()));
-        let both = with_context(&sent, asked).expect_err("twice").to_string();
-        assert!(both.starts_with("x-coterie-context: is given twice"), "{both}");
-        let bad = with_context(&headers(&[(CONTEXT, "7")]), RequestOptions::default());
+    fn context_in_both_header_and_query_is_rejected() {
+        let version: Version = STRONG_VERSION_ETAG.trim_matches('"').parse().expect("a version");
+        let request_headers =
+            header_map_from_pairs(&[(CONTEXT_HEADER, "0000000000000007-0000000000000000")]);
+        let by_header = apply_context_header(&request_headers, RequestOptions::default())
+            .map(|options| options.causal_token);
+        assert_eq!(by_header, Ok(Some(CausalToken::Version(version))));
+        let from_query = RequestOptions {
+            causal_token: Some(CausalToken::Version(version)),
+            ..RequestOptions::default()
+        };
+        assert_eq!(
+            apply_context_header(&HeaderMap::new(), from_query.clone()),
+            Ok(from_query.clone())
+        );
+        let both =
+            apply_context_header(&request_headers, from_query).expect_err("twice").to_string();
+        assert!(both.starts_with("x-coterie-context: specified twice"), "{both}");
+        let bad = apply_context_header(
+            &header_map_from_pairs(&[(CONTEXT_HEADER, "7")]),
+            RequestOptions::default(),
+        );
         let bad = bad.expect_err("no version").to_string();
         assert!(bad.starts_with("x-coterie-context: ") && bad.contains("\"7\""), "{bad}");
     }
 
-    /// Headers, and two texts that the error has.
-    type Case = (&'static [(&'static str, &'static str)], &'static str, &'static str);
+    /// A test case, consisting of the request headers, the expected prefix of the error message,
+    /// and a substring that the message must contain.
+    type RejectedHeaderCase = (&'static [(&'static str, &'static str)], &'static str, &'static str);
 
     #[test]
-    fn what_cannot_be_judged_is_refused() {
+    fn unsupported_conditions_are_rejected() {
         const TWO: &str = "\"a\", \"b\"";
-        let cases: [Case; 8] = [
-            (&[("if-match", "7")], "if-match: ", "is not an entity tag"),
-            (&[("if-match", "")], "if-match: ", "is not an entity tag"),
-            (&[("if-match", "\"")], "if-match: ", "is not an entity tag"),
-            (&[("if-match", TWO)], "if-match: ", "send one ETag"),
-            (&[("if-none-match", OURS)], "if-none-match: ", "If-None-Match: *"),
-            (&[("if-match", "*"), ("if-none-match", "*")], "if-none-match: ", "joined"),
+        let cases: [RejectedHeaderCase; 8] = [
+            (&[("if-match", "7")], "if-match: ", "invalid entity tag"),
+            (&[("if-match", "")], "if-match: ", "invalid entity tag"),
+            (&[("if-match", "\"")], "if-match: ", "invalid entity tag"),
+            (&[("if-match", TWO)], "if-match: ", "one ETag in double quotes"),
+            (&[("if-none-match", STRONG_VERSION_ETAG)], "if-none-match: ", "If-None-Match: *"),
+            (&[("if-match", "*"), ("if-none-match", "*")], "if-none-match: ", "combined"),
             (&[("if-match", "*"), ("if-match", "*")], "if-match: ", "twice"),
-            (&[("if-match", "\u{f6}")], "if-match: ", "is not"),
+            (&[("if-match", "\u{f6}")], "if-match: ", "must be ASCII"),
         ];
         for (pairs, field, part) in cases {
             let mut all = HeaderMap::new();
@@ -192,24 +235,29 @@ mod tests {
                 let value = HeaderValue::from_bytes(value.as_bytes()).expect("a header");
                 all.append(HeaderName::from_bytes(name.as_bytes()).expect("a name"), value);
             }
-            let error = of_write(&all, RequestOptions::default()).expect_err(part).to_string();
+            let error =
+                apply_write_headers(&all, RequestOptions::default()).expect_err(part).to_string();
             assert!(error.starts_with(field) && error.contains(part), "{pairs:?}: {error}");
         }
     }
 
     #[test]
-    fn sessions_are_client_sequence_and_acknowledged() {
-        let stamp = |sequence, acknowledged| {
+    fn session_header_is_parsed() {
+        let tag = |sequence, acknowledged| {
             let client = ClientId(0xab);
             let session =
-                Some(SessionStamp { client, sequence, acknowledged, opens: true, request: None });
-            Guarantee::Guarded { expect: None, session }
+                Some(SessionTag { client, sequence, acknowledged, can_open: true, request: None });
+            Guarantee::StrongWrite { expect: None, session }
         };
-        let session = |text| asked(&[(SESSION, text)]).map(|options| options.guarantee);
-        assert_eq!(session("00000000000000ab/1"), Ok(stamp(1, 0)));
-        assert_eq!(session("00000000000000AB/12/7"), Ok(stamp(12, 7)));
-        let read = of_read(&headers(&[(SESSION, "00000000000000ab/1")]), RequestOptions::default());
-        assert_eq!(read.map(|options| options.guarantee), Ok(stamp(1, 0)));
+        let session =
+            |text| parse_write_headers(&[(SESSION_HEADER, text)]).map(|options| options.guarantee);
+        assert_eq!(session("00000000000000ab/1"), Ok(tag(1, 0)));
+        assert_eq!(session("00000000000000AB/12/7"), Ok(tag(12, 7)));
+        let read = apply_read_headers(
+            &header_map_from_pairs(&[(SESSION_HEADER, "00000000000000ab/1")]),
+            RequestOptions::default(),
+        );
+        assert_eq!(read.map(|options| options.guarantee), Ok(tag(1, 0)));
         for bad in [
             "",
             "00000000000000ab",
@@ -231,14 +279,14 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_header_panics(
-            name in prop::sample::select(vec!["if-match", "if-none-match", SESSION, CONTEXT]),
+        fn header_parsers_never_panic(
+            name in prop::sample::select(vec!["if-match", "if-none-match", SESSION_HEADER, CONTEXT_HEADER]),
             value in "[ -~ö]{0,40}|[0-9a-f]{16}/[0-9]{0,21}(/[0-9]{0,21})?",
         ) {
             let value = HeaderValue::from_bytes(value.as_bytes()).expect("a header");
             let headers = HeaderMap::from_iter([(HeaderName::from_static(name), value)]);
-            let _read = of_write(&headers, RequestOptions::default());
-            let _read = with_context(&headers, RequestOptions::default());
+            let _parsed = apply_write_headers(&headers, RequestOptions::default());
+            let _parsed = apply_context_header(&headers, RequestOptions::default());
         }
     }
 }

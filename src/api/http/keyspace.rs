@@ -1,5 +1,7 @@
-//! `/v1/{keyspace}`: GET of one page of its keys, and POST of several steps of a strong keyspace,
-//! together or not at all. A POST of a batch is in `operations`.
+//! Handlers for `/v1/{keyspace}`.
+//!
+//! GET lists a page of keys or starts a watch. POST runs a transaction on a strong keyspace, or a
+//! batch (see the `operations` module) if the query has `op=batch`.
 
 use std::sync::Arc;
 
@@ -11,64 +13,75 @@ use axum::http::{HeaderMap, Method};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
-use crate::api::http::reply::{self, CONTEXT, HttpError, ValueBody};
+use crate::api::http::reply::{self, CONTEXT_HEADER, HttpError, ValueBody};
 use crate::api::http::{body, condition, kv, operations, uri, watch};
-use crate::api::{batch, rights};
-use crate::codec::{self, Result, Told, invalid, same_fields};
+use crate::api::{auth, batch};
+use crate::codec::{self, Result, ToProto, invalid, same_fields};
 use crate::node::service::Node;
-use crate::node::service::listing::{ListedRow, Listing};
+use crate::node::service::listing::{KeyPage, ListedRow};
 use crate::proto::v1;
 use crate::proto::v1::condition::Expect;
-use crate::proto::v1::step::Action;
-use crate::protocol::kv::{Guarantee, RequestOptions};
+use crate::proto::v1::operation::Action;
+use crate::protocol::kv::{Guarantee, RequestError, RequestOptions};
 
-/// The advice for a body that cannot be read.
-const RIGHT: &str = "send {\"steps\":[{\"key\":\"k\",\"put\":\"v\"}]}; a step has one of put, \
-                     append, delete, check, read, get_and_delete, replace, add, change_set and \
-                     expires_at_ms";
+/// A description of the JSON format of a transaction, which is appended to parse errors.
+const TRANSACTION_USAGE: &str = "expected {\"operations\":[{\"key\":\"k\",\"put\":\"v\"}]}, where each \
+                     operation has a key and one of put, append, delete, check, read, \
+                     get_and_delete, replace, add, change_set or expires_at_ms \
+                     (for a batch, add ?op=batch to the URL)";
 
-pub(crate) async fn serve(State(node): State<Arc<Node>>, request: Request) -> Response {
+/// Handles a request to `/v1/{keyspace}`: a listing, a watch, a batch or a transaction.
+pub(crate) async fn handle_keyspace_request(
+    State(node): State<Arc<Node>>,
+    request: Request,
+) -> Response {
     let (parts, body) = request.into_parts();
-    let served = match parts.method {
-        Method::GET | Method::HEAD if uri::has(&parts.uri, uri::WATCH) => {
-            watch(&node, &parts).await
+    let result = match parts.method {
+        Method::GET | Method::HEAD if uri::has_param(&parts.uri, uri::WATCH_PARAM) => {
+            watch_keyspace(&node, &parts).await
         }
-        Method::GET | Method::HEAD => list(&node, &parts).await,
-        Method::POST if uri::has(&parts.uri, uri::OP) => {
-            operations::serve(&node, &parts, body).await
+        Method::GET | Method::HEAD => list_keys(&node, &parts).await,
+        Method::POST if uri::has_param(&parts.uri, uri::OP_PARAM) => {
+            operations::handle_batch_request(&node, &parts, body).await
         }
-        Method::POST => transact(&node, &parts, body).await,
-        _ => return reply::method_not_allowed(&parts.method, "GET, HEAD, POST"),
+        Method::POST => run_transaction(&node, &parts, body).await,
+        _ => return reply::method_not_allowed_response(&parts.method, "GET, HEAD, POST"),
     };
-    served.unwrap_or_else(IntoResponse::into_response)
+    result.unwrap_or_else(IntoResponse::into_response)
 }
 
-async fn watch(node: &Node, parts: &Parts) -> Result<Response, HttpError> {
-    watch::watch(node, parts, uri::keyspace(parts.uri.path())?, None).await
+async fn watch_keyspace(node: &Node, parts: &Parts) -> Result<Response, HttpError> {
+    watch::handle_watch_request(node, parts, uri::parse_keyspace_path(parts.uri.path())?, None)
+        .await
 }
 
-async fn list(node: &Node, parts: &Parts) -> Result<Response, HttpError> {
-    let keyspace = Some(Arc::from(uri::keyspace(parts.uri.path())?));
-    let uri::Asked { options, listing, .. } = uri::asked(uri::LIST, &parts.uri, node.limits())?;
-    let options = condition::of_read(&parts.headers, options)?;
-    condition::without(&parts.headers, &[CONTEXT], "a listing")?;
-    let caller = rights::caller(&parts.extensions);
+async fn list_keys(node: &Node, parts: &Parts) -> Result<Response, HttpError> {
+    let keyspace = Some(Arc::from(uri::parse_keyspace_path(parts.uri.path())?));
+    let uri::QueryParams { options, listing, .. } =
+        uri::parse_query(uri::LIST_QUERY, &parts.uri, node.limits())?;
+    let options = condition::apply_read_headers(&parts.headers, options)?;
+    condition::reject_single_key_headers(&parts.headers, &[CONTEXT_HEADER], "a list request")?;
+    let caller = auth::caller_from_extensions(&parts.extensions);
     let options = RequestOptions { keyspace, caller, ..options };
-    Ok(Json(page(node.list(listing, options).await?)).into_response())
+    Ok(Json(key_page_to_body(node.list_keys(listing, options).await?)).into_response())
 }
 
+/// The JSON response body for one page of a key listing.
 #[derive(Serialize)]
 struct PageBody {
     rows: Vec<RowBody>,
-    /// Null when all is listed.
+    /// The cursor from which a client requests the next page. Null on the last page.
     cursor: Option<String>,
 }
 
+/// One listed key in a [`PageBody`].
 #[derive(Serialize)]
 struct RowBody {
     key: String,
-    /// In a form for bytes, too: one value must not keep the others from being listed.
+    /// The row's value, if the listing includes values. A value that is not UTF-8 is hex-encoded,
+    /// so that it does not fail the whole page.
     #[serde(flatten)]
     value: Option<ValueBody>,
     version: String,
@@ -80,47 +93,55 @@ struct RowBody {
     is_set: bool,
 }
 
-fn page(listing: Listing) -> PageBody {
+fn key_page_to_body(listing: KeyPage) -> PageBody {
     let row = |row: ListedRow| {
         same_fields!(RowBody, row => key version siblings is_set,
-            value: row.value.map(ValueBody::from), expires_at_ms: row.expires_at.told())
+            value: row.value.map(ValueBody::from), expires_at_ms: row.expires_at.to_proto())
     };
     PageBody { rows: listing.rows.into_iter().map(row).collect(), cursor: listing.cursor }
 }
 
-async fn transact(node: &Node, parts: &Parts, body: Body) -> Result<Response, HttpError> {
-    let keyspace = Some(Arc::from(uri::keyspace(parts.uri.path())?));
-    let options = uri::asked(uri::WRITE, &parts.uri, node.limits())?.options;
-    let caller = rights::caller(&parts.extensions);
-    let options = RequestOptions { keyspace, caller, ..of_whole(&parts.headers, options)? };
-    let body = body::read_transaction(&parts.headers, body, node.limits()).await?;
-    let steps = steps(&body)?;
-    batch::admit("steps", steps.len(), node.limits())?;
-    let done = kv::ask(node, codec::transaction(steps, options)?).await?;
-    Ok(kv::led(node, &done, reply::transacted(&done)))
+async fn run_transaction(node: &Node, parts: &Parts, body: Body) -> Result<Response, HttpError> {
+    let keyspace = Some(Arc::from(uri::parse_keyspace_path(parts.uri.path())?));
+    let options = uri::parse_query(uri::WRITE_QUERY, &parts.uri, node.limits())?.options;
+    let caller = auth::caller_from_extensions(&parts.extensions);
+    let options =
+        RequestOptions { keyspace, caller, ..with_transaction_headers(&parts.headers, options)? };
+    let body = body::read_batch_body(&parts.headers, body, node.limits()).await?;
+    let operations = parse_operations(&body)?;
+    batch::check_item_count("operations", operations.len(), node.limits())?;
+    let executed = kv::execute(node, codec::parse_transaction(operations, options)?).await?;
+    Ok(kv::add_leader_header(node, &executed, reply::transaction_response(&executed)))
 }
 
-/// The session of a transaction; its conditions stand in its steps.
-fn of_whole(headers: &HeaderMap, options: RequestOptions) -> Result<RequestOptions> {
-    let options = condition::of_write(headers, options)?;
-    let options = condition::with_context(headers, options)?;
+/// Adds the values of a transaction request's session and causal context headers to `options`.
+/// Rejects `If-Match` and `If-None-Match`, because a transaction expresses its conditions as
+/// `check` operations.
+fn with_transaction_headers(
+    headers: &HeaderMap,
+    options: RequestOptions,
+) -> Result<RequestOptions> {
+    let options = condition::apply_write_headers(headers, options)?;
+    let options = condition::apply_context_header(headers, options)?;
     match options.guarantee {
-        Guarantee::Guarded { expect: Some(_), .. } => {
-            Err(invalid("if-match", "belongs to a key; use a step with check"))
+        Guarantee::StrongWrite { expect: Some(_), .. } => {
+            Err(invalid("if-match", "does not apply to transactions; use a check operation"))
         }
         _ => Ok(options),
     }
 }
 
+/// The JSON request body of a transaction.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct TransactionBody {
-    steps: Vec<StepBody>,
+    operations: Vec<OperationBody>,
 }
 
+/// One operation in the JSON request body of a transaction.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct StepBody {
+struct OperationBody {
     key: String,
     put: Option<String>,
     append: Option<String>,
@@ -130,12 +151,16 @@ struct StepBody {
     get_and_delete: Option<bool>,
     replace: Option<String>,
     add: Option<i64>,
-    change_set: Option<kv::UpdateBody>,
+    change_set: Option<kv::SetUpdateBody>,
     expires_at_ms: Option<u64>,
 }
 
 #[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
+#[serde(
+    deny_unknown_fields,
+    expecting = r#"a condition such as {"present":true} or {"value":"v"}"#
+)]
+/// The condition of a transaction's `check` operation, in JSON. Exactly one field must be set.
 struct CheckBody {
     absent: Option<bool>,
     present: Option<bool>,
@@ -143,16 +168,28 @@ struct CheckBody {
     value: Option<String>,
 }
 
-/// The steps in a body, as gRPC has them.
-fn steps(body: &[u8]) -> Result<Vec<v1::Step>> {
-    let TransactionBody { steps } = body::parse(body, RIGHT)?;
-    steps.into_iter().map(step).collect()
+/// Parses the JSON body of a transaction into protobuf operations, as the gRPC service would
+/// receive them.
+fn parse_operations(body: &[u8]) -> Result<Vec<v1::Operation>> {
+    let TransactionBody { operations } = body::parse_json_body(body, TRANSACTION_USAGE)
+        .map_err(|error| find_malformed_operation(body).unwrap_or(error))?;
+    operations.into_iter().map(parse_operation).collect()
 }
 
-fn step(body: StepBody) -> Result<v1::Step> {
+/// Given a body that failed to parse, returns an error that identifies the first malformed
+/// operation.
+fn find_malformed_operation(body: &[u8]) -> Option<RequestError> {
+    let json: Value = body::parse_json_body(body, TRANSACTION_USAGE).ok()?;
+    json.get("operations")?.as_array()?.iter().enumerate().find_map(|(index, operation)| {
+        let problem = OperationBody::deserialize(operation).err()?.to_string();
+        Some(operations::malformed_operation_error(index, operation, &problem, TRANSACTION_USAGE))
+    })
+}
+
+fn parse_operation(body: OperationBody) -> Result<v1::Operation> {
     let key = body.key;
-    let check = body.check.map(|check| one_condition(&key, check)).transpose()?;
-    let set = |kv::UpdateBody { add, remove }| Action::ChangeSet(v1::SetChange { add, remove });
+    let check = body.check.map(|check| parse_check_condition(&key, check)).transpose()?;
+    let set = |kv::SetUpdateBody { add, remove }| Action::ChangeSet(v1::SetChange { add, remove });
     let actions = [
         body.put.map(|text| Action::Put(Bytes::from(text))),
         body.append.map(|text| Action::Append(Bytes::from(text))),
@@ -165,12 +202,14 @@ fn step(body: StepBody) -> Result<v1::Step> {
         body.change_set.map(set),
         body.expires_at_ms.map(Action::ExpiresAtMs),
     ];
-    let action = only(actions.into_iter().flatten())
-        .ok_or_else(|| invalid("body", format!("the step of {key:?} is not clear; {RIGHT}")))?;
-    Ok(v1::Step { key, action: Some(action) })
+    let action = exactly_one(actions.into_iter().flatten()).ok_or_else(|| {
+        let problem = format!("the operation on key {key:?} must have exactly one action");
+        invalid("operations", format!("{problem}; {TRANSACTION_USAGE}"))
+    })?;
+    Ok(v1::Operation { key, action: Some(action) })
 }
 
-fn one_condition(key: &str, check: CheckBody) -> Result<v1::Condition> {
+fn parse_check_condition(key: &str, check: CheckBody) -> Result<v1::Condition> {
     let CheckBody { absent, present, version, value } = check;
     let expected = [
         absent.map(Expect::Absent),
@@ -178,15 +217,19 @@ fn one_condition(key: &str, check: CheckBody) -> Result<v1::Condition> {
         version.map(Expect::Version),
         value.map(Expect::Value),
     ];
-    let expect = only(expected.into_iter().flatten()).ok_or_else(|| {
-        let right = "a check has one of absent, present, version and value";
-        invalid("body", format!("the check of {key:?} is not clear; {right}"))
+    let expect = exactly_one(expected.into_iter().flatten()).ok_or_else(|| {
+        let hint =
+            "set one of absent, present, version or value, such as \"check\":{\"absent\":true}";
+        invalid(
+            "operations",
+            format!("the check on key {key:?} must have exactly one condition; {hint}"),
+        )
     })?;
     Ok(v1::Condition { expect: Some(expect) })
 }
 
-/// The item, if there is exactly one.
-fn only<T>(mut items: impl Iterator<Item = T>) -> Option<T> {
+/// Returns the only item of `items`, or `None` if there are no items or more than one.
+fn exactly_one<T>(mut items: impl Iterator<Item = T>) -> Option<T> {
     let first = items.next()?;
     items.next().is_none().then_some(first)
 }
@@ -200,15 +243,18 @@ mod tests {
     use crate::protocol::kv;
     use crate::types::{Expiry, Incarnation, Key, Revision, Timestamp, Version};
 
-    fn parse(body: &str) -> Result<Vec<(Key, command::Action)>> {
-        let asked = codec::transaction(steps(body.as_bytes())?, RequestOptions::default())?;
-        let kv::Operation::Transact(steps) = asked.operation else { panic!("{asked:?}") };
-        Ok(steps)
+    fn parse_transaction_body(body: &str) -> Result<Vec<(Key, command::Action)>> {
+        let request = codec::parse_transaction(
+            parse_operations(body.as_bytes())?,
+            RequestOptions::default(),
+        )?;
+        let kv::Operation::Transact(operations) = request.operation else { panic!("{request:?}") };
+        Ok(operations)
     }
 
     #[test]
-    fn every_step_has_its_json() {
-        let body = r#"{"steps":[
+    fn every_transaction_operation_is_parsed() {
+        let body = r#"{"operations":[
             {"key":"a{t}","put":"1"},
             {"key":"b{t}","append":"ö"},
             {"key":"c{t}","delete":true},
@@ -223,70 +269,75 @@ mod tests {
             {"key":"l{t}","change_set":{"remove":["a"]}},
             {"key":"m{t}","expires_at_ms":0}
         ]}"#;
-        use command::{Action, Expect};
+        use command::{Action, Precondition};
         let expected = [
             ("a{t}", Action::Put(Bytes::from_static(b"1"))),
             ("b{t}", Action::Append(Bytes::from("ö"))),
             ("c{t}", Action::Delete),
-            ("d{t}", Action::Check(Expect::Absent)),
-            ("e{t}", Action::Check(Expect::Present)),
-            ("f{t}", Action::Check(Expect::Revision(Revision(7)))),
-            ("g{t}", Action::Check(Expect::Value(Bytes::new()))),
+            ("d{t}", Action::Check(Precondition::Absent)),
+            ("e{t}", Action::Check(Precondition::Present)),
+            ("f{t}", Action::Check(Precondition::Revision(Revision(7)))),
+            ("g{t}", Action::Check(Precondition::Value(Bytes::new()))),
             ("h{t}", Action::Read),
             ("i{t}", Action::GetAndDelete),
             ("j{t}", Action::Replace(Bytes::from_static(b"1"))),
             ("k{t}", Action::Add(-1)),
-            ("l{t}", Action::UpdateSet(codec::set_update(vec![], vec!["a".to_owned()]))),
-            ("m{t}", Action::SetEnd(None)),
+            ("l{t}", Action::UpdateSet(codec::build_set_update(vec![], vec!["a".to_owned()]))),
+            ("m{t}", Action::SetExpiry(None)),
         ];
         let expected = expected.map(|(key, action)| (Key::from(key), action)).to_vec();
-        assert_eq!(parse(body), Ok(expected));
+        assert_eq!(parse_transaction_body(body), Ok(expected));
     }
 
     #[test]
-    fn what_is_not_clear_is_refused() {
+    fn malformed_transaction_is_rejected() {
         let cases = [
             ("", "body: "),
             ("[]", "body: "),
-            ("{}", "missing field `steps`"),
-            (r#"{"steps":[]}"#, "steps: is empty"),
-            (r#"{"steps":[{"key":"k"}]}"#, "the step of \"k\" is not clear"),
-            (r#"{"steps":[{"put":"v"}]}"#, "missing field `key`"),
-            (r#"{"steps":[{"key":"","put":"v"}]}"#, "key: is empty"),
-            (r#"{"steps":[{"key":"k","put":"v","append":"w"}]}"#, "is not clear"),
-            (r#"{"steps":[{"key":"k","delete":false}]}"#, "delete of k is false"),
-            (r#"{"steps":[{"key":"k","put":1}]}"#, "body: "),
-            (r#"{"steps":[{"key":"k","set":"v"}]}"#, "unknown field `set`"),
-            (r#"{"steps":[{"key":"k","check":{}}]}"#, "the check of \"k\" is not clear"),
-            (r#"{"steps":[{"key":"k","check":{"absent":false}}]}"#, "expects nothing"),
-            (r#"{"steps":[{"key":"k","check":{"value":"v","absent":true}}]}"#, "not clear"),
-            (r#"{"steps":[{"key":"k","check":{"version":"1"}}]}"#, "receipt's version"),
-            (r#"{"steps":[],"w":2}"#, "unknown field `w`"),
+            ("{}", "missing field `operations`"),
+            (r#"{"operations":[]}"#, "must have at least one operation"),
+            (r#"{"operations":[{"key":"k"}]}"#, "on key \"k\" must have exactly one action"),
+            (r#"{"operations":[{"put":"v"}]}"#, "index 0: missing field `key`"),
+            (r#"{"operations":[{"key":"","put":"v"}]}"#, "key: must not be empty"),
+            (r#"{"operations":[{"key":"k","put":"v","append":"w"}]}"#, "exactly one action"),
+            (r#"{"operations":[{"key":"k","delete":false}]}"#, "delete is false for key \"k\""),
+            (r#"{"operations":[{"key":"k","put":1}]}"#, "index 0: invalid type: integer `1`"),
+            (r#"{"operations":[{"key":"k","set":"v"}]}"#, "index 0: unknown field `set`"),
+            (r#"{"operations":[{"key":"k","check":{}}]}"#, "the check on key \"k\" must have"),
+            (r#"{"operations":[{"key":"k","check":{"absent":false}}]}"#, "cannot be false"),
+            (
+                r#"{"operations":[{"key":"k","check":{"value":"v","absent":true}}]}"#,
+                "exactly one condition",
+            ),
+            (r#"{"operations":[{"key":"k","check":{"version":"1"}}]}"#, "an earlier receipt"),
+            (r#"{"operations":[],"w":2}"#, "unknown field `w`"),
         ];
         for (body, part) in cases {
-            let error = parse(body).expect_err(body).to_string();
+            let error = parse_transaction_body(body).expect_err(body).to_string();
             assert!(error.contains(part), "{body}: {error}");
         }
     }
 
     #[test]
-    fn a_transaction_has_its_conditions_in_its_steps() {
-        let of = |name: &'static str, value: &'static str| {
+    fn transaction_rejects_conditional_headers() {
+        let options_with = |name: &'static str, value: &'static str| {
             let headers = HeaderMap::from_iter([(
                 axum::http::HeaderName::from_static(name),
                 axum::http::HeaderValue::from_static(value),
             )]);
-            of_whole(&headers, RequestOptions::default())
+            with_transaction_headers(&headers, RequestOptions::default())
         };
-        let error = of("if-match", "*").expect_err("a condition").to_string();
-        assert!(error.contains("a step with check"), "{error}");
-        assert!(of("if-none-match", "*").is_err());
-        let session = of("coterie-session", "0123456789abcdef/1").expect("fine").guarantee;
-        assert!(matches!(session, Guarantee::Guarded { session: Some(_), .. }));
+        let error = options_with("if-match", "*").expect_err("a condition").to_string();
+        assert!(error.contains("use a check operation"), "{error}");
+        assert!(options_with("if-none-match", "*").is_err());
+        let session = options_with("coterie-session", "0123456789abcdef/1")
+            .expect("a valid session")
+            .guarantee;
+        assert!(matches!(session, Guarantee::StrongWrite { session: Some(_), .. }));
     }
 
     #[test]
-    fn a_page_has_text_as_value_and_other_bytes_in_hexadecimal() {
+    fn key_listing_encodes_binary_values_as_hex() {
         let version = Version { timestamp: Timestamp(1), incarnation: Incarnation(2) };
         let listed = |key, value: Option<&'static [u8]>, expires_at| ListedRow {
             key: Key::from(key),
@@ -303,7 +354,8 @@ mod tests {
             listed("d", Some(b"v"), None),
             listed("e", Some(b"[]"), None),
         ];
-        let told = serde_json::to_value(page(Listing { rows, cursor: None })).expect("JSON");
+        let actual =
+            serde_json::to_value(key_page_to_body(KeyPage { rows, cursor: None })).expect("JSON");
         let version = version.to_string();
         let expected = json!({ "cursor": null, "rows": [
             { "key": "a", "value": "v", "version": version },
@@ -312,6 +364,6 @@ mod tests {
             { "key": "d", "value": "v", "version": version, "siblings": 2 },
             { "key": "e", "value": "[]", "version": version, "is_set": true },
         ]});
-        assert_eq!(told, expected);
+        assert_eq!(actual, expected);
     }
 }

@@ -1,4 +1,6 @@
-//! `/kv/{key}` and `/v1/{keyspace}/{key}`: PUT, GET, HEAD and DELETE, and in a keyspace POST.
+//! HTTP handlers for single keys: `/kv/{key}` and `/v1/{keyspace}/{key}`.
+//!
+//! Both paths support PUT, GET, HEAD and DELETE. `/v1/{keyspace}/{key}` also supports POST.
 
 use std::mem::take;
 use std::sync::Arc;
@@ -11,282 +13,349 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use serde::Deserialize;
 
+use crate::api::auth;
 use crate::api::batch;
-use crate::api::http::body::{self, Form, OCTET_STREAM};
+use crate::api::http::body::{self, OCTET_STREAM, ValueFormat};
 use crate::api::http::reply::{self, HttpError};
-use crate::api::http::uri::{self, Kind};
+use crate::api::http::uri::{self, AllowedParams};
 use crate::api::http::{condition, watch};
-use crate::api::kv::{leader_address, leader_after};
-use crate::api::rights;
+use crate::api::kv::{leader_address, leader_for_error};
 use crate::codec::{self, Result, invalid};
 use crate::node::service::Node;
 use crate::protocol::group::command::Action;
-use crate::protocol::group::reply::StepResult;
+use crate::protocol::group::reply::TxnOpResult;
 use crate::protocol::kv::{self, Operation, Receipt, Reply, RequestOptions};
-use crate::protocol::system::keyspace::DEFAULT_NAME;
+use crate::protocol::system::keyspace::DEFAULT_KEYSPACE_NAME;
 use crate::types::{Key, Version};
 
-const METHODS: &str = "GET, HEAD, PUT, DELETE";
-const METHODS_IN_KEYSPACE: &str = "GET, HEAD, PUT, DELETE, POST";
+const ALLOWED_METHODS: &str = "GET, HEAD, PUT, DELETE";
+const ALLOWED_METHODS_IN_KEYSPACE: &str = "GET, HEAD, PUT, DELETE, POST";
 
-pub(crate) async fn serve(State(node): State<Arc<Node>>, request: Request) -> Response {
+/// Handles a request for a single key by dispatching on the HTTP method.
+pub(crate) async fn handle_key_request(
+    State(node): State<Arc<Node>>,
+    request: Request,
+) -> Response {
     let (parts, body) = request.into_parts();
-    let in_keyspace = uri::names_keyspace(parts.uri.path());
-    let served = match parts.method {
-        Method::GET | Method::HEAD if uri::has(&parts.uri, uri::WATCH) => {
-            watch(&node, &parts).await
+    let in_keyspace = uri::path_has_keyspace(parts.uri.path());
+    let result = match parts.method {
+        Method::GET | Method::HEAD if uri::has_param(&parts.uri, uri::WATCH_PARAM) => {
+            watch_key(&node, &parts).await
         }
-        Method::GET | Method::HEAD => get(&node, &parts).await,
-        Method::PUT => put(&node, &parts, body).await,
-        Method::DELETE => delete(&node, &parts).await,
-        Method::POST if in_keyspace => post(&node, &parts, body).await,
-        _ if in_keyspace => return reply::method_not_allowed(&parts.method, METHODS_IN_KEYSPACE),
-        _ => return reply::method_not_allowed(&parts.method, METHODS),
+        Method::GET | Method::HEAD => handle_get(&node, &parts).await,
+        Method::PUT => handle_put(&node, &parts, body).await,
+        Method::DELETE => handle_delete(&node, &parts).await,
+        Method::POST if in_keyspace => handle_post(&node, &parts, body).await,
+        _ if in_keyspace => {
+            return reply::method_not_allowed_response(&parts.method, ALLOWED_METHODS_IN_KEYSPACE);
+        }
+        _ => return reply::method_not_allowed_response(&parts.method, ALLOWED_METHODS),
     };
-    served.unwrap_or_else(IntoResponse::into_response)
+    result.unwrap_or_else(IntoResponse::into_response)
 }
 
-/// A change that a POST to a key asks for.
+/// The operation that a POST request performs on a key, selected by the `op` query parameter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Post {
+enum PostOperation {
     Append,
     GetAndSet,
     Increment,
     UpdateSet,
 }
 
-/// Each with its name in `op`, and what it takes besides.
-const POSTS: [(&str, (Post, Kind)); 4] = [
-    ("append", (Post::Append, Kind { name: "an append", takes: CHANGE })),
-    ("get-and-set", (Post::GetAndSet, Kind { name: "get-and-set", takes: CHANGE })),
-    ("increment", (Post::Increment, Kind { name: "an increment", takes: ADDITION })),
-    ("update", (Post::UpdateSet, Kind { name: "an update of a set", takes: CHANGE })),
+/// The values of the `op` parameter, each with its operation and the query parameters it accepts.
+const POST_OPERATIONS: [(&str, (PostOperation, AllowedParams)); 4] = [
+    ("append", (PostOperation::Append, AllowedParams { name: "an append", allowed: POST_PARAMS })),
+    (
+        "get-and-set",
+        (PostOperation::GetAndSet, AllowedParams { name: "get-and-set", allowed: POST_PARAMS }),
+    ),
+    (
+        "increment",
+        (
+            PostOperation::Increment,
+            AllowedParams { name: "an increment", allowed: INCREMENT_PARAMS },
+        ),
+    ),
+    (
+        "update",
+        (PostOperation::UpdateSet, AllowedParams { name: "a set update", allowed: POST_PARAMS }),
+    ),
 ];
-const CHANGE: &[&str] = &["op", "w", "level", "timeout", "sloppy", "context"];
-const ADDITION: &[&str] = &["op", "by", "w", "level", "timeout", "sloppy", "context"];
+const POST_PARAMS: &[&str] = &["op", "w", "level", "timeout", "sloppy", "context"];
+const INCREMENT_PARAMS: &[&str] = &["op", "by", "w", "level", "timeout", "sloppy", "context"];
 
-/// The key that a request is about, and what its query and headers say.
-struct Asked {
+/// A single-key request, parsed from the path, query and headers.
+struct KeyRequest {
     name: String,
-    query: uri::Asked,
+    query: uri::QueryParams,
 }
 
-impl Asked {
-    fn of(kind: Kind, node: &Node, parts: &Parts) -> Result<Asked> {
-        let place = uri::place(parts.uri.path())?;
-        let query = uri::asked(kind, &parts.uri, node.limits())?;
-        let options = condition::with_context(&parts.headers, query.options)?;
+impl KeyRequest {
+    fn parse(kind: AllowedParams, node: &Node, parts: &Parts) -> Result<KeyRequest> {
+        let path = uri::parse_key_path(parts.uri.path())?;
+        let query = uri::parse_query(kind, &parts.uri, node.limits())?;
+        let options = condition::apply_context_header(&parts.headers, query.options)?;
         let options = match kind {
-            uri::READ => condition::of_read(&parts.headers, options)?,
-            _ => condition::of_write(&parts.headers, options)?,
+            uri::READ_QUERY => condition::apply_read_headers(&parts.headers, options)?,
+            _ => condition::apply_write_headers(&parts.headers, options)?,
         };
-        let keyspace = place.keyspace.map(Arc::from);
-        let caller = rights::caller(&parts.extensions);
+        let keyspace = path.keyspace.map(Arc::from);
+        let caller = auth::caller_from_extensions(&parts.extensions);
         let options = RequestOptions { keyspace, caller, ..options };
-        Ok(Asked { name: place.key, query: uri::Asked { options, ..query } })
+        Ok(KeyRequest { name: path.key, query: uri::QueryParams { options, ..query } })
     }
 
-    async fn ask(self, node: &Node, operation: Operation) -> Result<(String, Reply), HttpError> {
+    /// Executes `operation` on the requested key. Returns the key's name and the node's reply.
+    async fn execute(
+        self,
+        node: &Node,
+        operation: Operation,
+    ) -> Result<(String, Reply), HttpError> {
         let key = Key::from(self.name.as_str());
         let request = kv::Request { key, operation, options: self.query.options };
-        Ok((self.name, ask(node, request).await?))
+        Ok((self.name, execute(node, request).await?))
     }
 }
 
-async fn get(node: &Node, parts: &Parts) -> Result<Response, HttpError> {
-    let asked = Asked::of(uri::READ, node, parts)?;
-    let operation = Operation::Get { one: asked.query.one };
-    let (name, reply) = asked.ask(node, operation).await?;
+async fn handle_get(node: &Node, parts: &Parts) -> Result<Response, HttpError> {
+    let request = KeyRequest::parse(uri::READ_QUERY, node, parts)?;
+    let operation = Operation::Get { one: request.query.require_single_value };
+    let (name, reply) = request.execute(node, operation).await?;
     let leader = leader_address(node, reply.receipt.leader);
-    Ok(reply::with_leader(read_reply(&name, reply, &parts.headers)?, leader))
+    Ok(reply::with_leader_header(build_read_response(&name, reply, &parts.headers)?, leader))
 }
 
-async fn watch(node: &Node, parts: &Parts) -> Result<Response, HttpError> {
-    let place = uri::place(parts.uri.path())?;
-    let keyspace = place.keyspace.unwrap_or_else(|| DEFAULT_NAME.to_owned());
-    watch::watch(node, parts, keyspace, Some(Key::from(place.key))).await
+async fn watch_key(node: &Node, parts: &Parts) -> Result<Response, HttpError> {
+    let path = uri::parse_key_path(parts.uri.path())?;
+    let keyspace = path.keyspace.unwrap_or_else(|| DEFAULT_KEYSPACE_NAME.to_owned());
+    watch::handle_watch_request(node, parts, keyspace, Some(Key::from(path.key))).await
 }
 
-async fn put(node: &Node, parts: &Parts, body: Body) -> Result<Response, HttpError> {
-    let asked = Asked::of(uri::PUT, node, parts)?;
-    let (value, text) = sent_value(node, parts, body).await?;
-    let operation = Operation::Put { value, ttl: asked.query.ttl };
-    let (name, done) = asked.ask(node, operation).await?;
-    Ok(answer(node, &done, reply::Body { value: text, ..reply::Body::of(&name) }))
+async fn handle_put(node: &Node, parts: &Parts, body: Body) -> Result<Response, HttpError> {
+    let request = KeyRequest::parse(uri::PUT_QUERY, node, parts)?;
+    let (value, text) = read_value_from_body(node, parts, body).await?;
+    let operation = Operation::Put { value, ttl: request.query.ttl };
+    let (name, executed) = request.execute(node, operation).await?;
+    Ok(json_response_with_leader(
+        node,
+        &executed,
+        reply::KeyResponse { value: text, ..reply::KeyResponse::new(&name) },
+    ))
 }
 
-async fn delete(node: &Node, parts: &Parts) -> Result<Response, HttpError> {
-    let asked = Asked::of(uri::WRITE, node, parts)?;
-    let (name, done) = asked.ask(node, Operation::Delete).await?;
-    Ok(answer(node, &done, reply::Body::of(&name)))
+async fn handle_delete(node: &Node, parts: &Parts) -> Result<Response, HttpError> {
+    let request = KeyRequest::parse(uri::WRITE_QUERY, node, parts)?;
+    let (name, executed) = request.execute(node, Operation::Delete).await?;
+    Ok(json_response_with_leader(node, &executed, reply::KeyResponse::new(&name)))
 }
 
-async fn post(node: &Node, parts: &Parts, body: Body) -> Result<Response, HttpError> {
-    let (post, kind) = *uri::posted(&parts.uri, &POSTS)?;
-    let asked = Asked::of(kind, node, parts)?;
+/// Executes the [`PostOperation`] that the `op` query parameter selects.
+async fn handle_post(node: &Node, parts: &Parts, body: Body) -> Result<Response, HttpError> {
+    let (post, kind) = *uri::lookup_op_param(&parts.uri, &POST_OPERATIONS)?;
+    let request = KeyRequest::parse(kind, node, parts)?;
     let operation = match post {
-        Post::Increment => {
-            if !body::read(&parts.headers, body, node.limits()).await?.is_empty() {
-                let right = "is not empty; an increment says by=5 in its query";
-                return Err(invalid("body", right).into());
+        PostOperation::Increment => {
+            if !body::read_value_body(&parts.headers, body, node.limits()).await?.is_empty() {
+                let usage =
+                    "must be empty for an increment; pass the amount in the query, such as by=5";
+                return Err(invalid("body", usage).into());
             }
-            Operation::Increment { by: asked.query.by }
+            Operation::Increment { by: request.query.increment_by }
         }
-        Post::UpdateSet => {
-            let body = body::read_transaction(&parts.headers, body, node.limits()).await?;
-            let right = r#"send {"add":["a"],"remove":["b"]}, or one of the two"#;
-            let UpdateBody { add, remove } = body::parse(&body, right)?;
-            batch::elements(add, remove, node.limits())?
+        PostOperation::UpdateSet => {
+            let body = body::read_batch_body(&parts.headers, body, node.limits()).await?;
+            let usage = r#"expected {"add":["a"],"remove":["b"]}; either field may be omitted"#;
+            let SetUpdateBody { add, remove } = body::parse_json_body(&body, usage)?;
+            batch::build_set_update(add, remove, node.limits())?
         }
-        Post::Append | Post::GetAndSet => {
-            let (value, _) = sent_value(node, parts, body).await?;
-            let adds = post == Post::Append;
-            let action = if adds { Action::Append(value) } else { Action::GetAndSet(value) };
-            Operation::Transact(vec![(Key::from(asked.name.as_str()), action)])
+        PostOperation::Append | PostOperation::GetAndSet => {
+            let (value, _) = read_value_from_body(node, parts, body).await?;
+            let is_append = post == PostOperation::Append;
+            let action = if is_append { Action::Append(value) } else { Action::GetAndSet(value) };
+            Operation::Transact(vec![(Key::from(request.name.as_str()), action)])
         }
     };
-    let asked_for = operation.clone();
-    let (name, mut done) = asked.ask(node, operation).await?;
-    if post == Post::GetAndSet {
-        let step = done.steps.pop().unwrap_or_default();
-        return Ok(led(node, &done, replaced(&name, step, &done.receipt, &parts.headers)));
+    let requested = operation.clone();
+    let (name, mut executed) = request.execute(node, operation).await?;
+    if post == PostOperation::GetAndSet {
+        let result = executed.results.pop().unwrap_or_default();
+        return Ok(add_leader_header(
+            node,
+            &executed,
+            build_get_and_set_response(&name, result, &executed.receipt, &parts.headers),
+        ));
     }
-    let body = told(&asked_for, &name, &mut done);
-    Ok(answer(node, &done, body))
+    let body = build_response_body(&requested, &name, &mut executed);
+    Ok(json_response_with_leader(node, &executed, body))
 }
 
-/// The answer to an operation in JSON, its receipt aside.
-pub(crate) fn told<'a>(operation: &Operation, key: &'a str, done: &mut Reply) -> reply::Body<'a> {
-    let body = reply::Body::of(key);
-    let elements = matches!(operation, Operation::Get { .. }).then(|| done.elements());
-    match (operation, done.value.take()) {
-        (Operation::Get { .. } | Operation::Exists, None) => reply::Body::absent(key),
+/// Builds the JSON response body for `operation` from the node's reply, `executed`. The caller adds
+/// the receipt (the metadata about how the request was served).
+pub(crate) fn build_response_body<'a>(
+    operation: &Operation,
+    key: &'a str,
+    executed: &mut Reply,
+) -> reply::KeyResponse<'a> {
+    let body = reply::KeyResponse::new(key);
+    let elements = matches!(operation, Operation::Get { .. }).then(|| executed.elements());
+    match (operation, executed.value.take()) {
+        (Operation::Get { .. } | Operation::Exists, None) => reply::KeyResponse::not_found(key),
         (Operation::Get { .. }, Some(value)) => {
-            let siblings = take(&mut done.siblings);
+            let siblings = take(&mut executed.siblings);
             let elements = elements.unwrap_or_default();
-            let in_digits = |value: Bytes| reply::Body { former: value.into(), ..body };
-            held(key, value, siblings, elements).unwrap_or_else(in_digits)
+            let as_hex =
+                |value: Bytes| reply::KeyResponse { text_or_hex_value: value.into(), ..body };
+            build_value_body(key, value, siblings, elements).unwrap_or_else(as_hex)
         }
         (Operation::Increment { .. }, _) => {
-            reply::Body { value: Some(done.count.to_string()), ..body }
+            reply::KeyResponse { value: Some(executed.count.to_string()), ..body }
         }
-        (Operation::UpdateSet(_), _) => reply::Body { size: Some(done.count), ..body },
-        (Operation::Transact(steps), _) => match steps.as_slice() {
-            [(_, Action::GetAndSet(_))] => former(key, done.steps.pop().unwrap_or_default()),
-            _ => reply::Body { value_bytes: Some(done.value_bytes_after()), ..body },
+        (Operation::UpdateSet(_), _) => reply::KeyResponse { size: Some(executed.count), ..body },
+        (Operation::Transact(operations), _) => match operations.as_slice() {
+            [(_, Action::GetAndSet(_))] => {
+                previous_value_body(key, executed.results.pop().unwrap_or_default())
+            }
+            _ => reply::KeyResponse { value_bytes: Some(executed.final_value_bytes()), ..body },
         },
         (Operation::Exists | Operation::Put { .. } | Operation::Delete, _) => body,
     }
 }
 
+/// The JSON request body of a set update: the elements to add and to remove.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct UpdateBody {
+pub(crate) struct SetUpdateBody {
     #[serde(default)]
     pub(crate) add: Vec<String>,
     #[serde(default)]
     pub(crate) remove: Vec<String>,
 }
 
-/// The value in a request's body, also as text where it came as such.
-async fn sent_value(node: &Node, parts: &Parts, body: Body) -> Result<(Bytes, Option<String>)> {
-    let body = body::read(&parts.headers, body, node.limits()).await?;
-    match Form::of_body(&parts.headers) {
-        Form::Raw => Ok((body, None)),
-        Form::Json => {
-            let text = body::text(&body)?;
+/// Reads the value to store from a request body. Returns the value's bytes and, if the body was
+/// JSON, the same value as text.
+async fn read_value_from_body(
+    node: &Node,
+    parts: &Parts,
+    body: Body,
+) -> Result<(Bytes, Option<String>)> {
+    let body = body::read_value_body(&parts.headers, body, node.limits()).await?;
+    match ValueFormat::from_content_type_header(&parts.headers) {
+        ValueFormat::Raw => Ok((body, None)),
+        ValueFormat::Json => {
+            let text = body::parse_value_body(&body)?;
             Ok((Bytes::from(text.clone()), Some(text)))
         }
     }
 }
 
-/// The node's reply. An error names the leader that the request should have gone to.
-pub(crate) async fn ask(node: &Node, request: kv::Request) -> Result<Reply, HttpError> {
+/// Executes a request. On error, adds the address of the partition's leader to the response.
+pub(crate) async fn execute(node: &Node, request: kv::Request) -> Result<Reply, HttpError> {
     let key = request.key.clone();
     node.call(request).await.map_err(|error| {
-        let address = leader_after(node, &key, &error);
+        let address = leader_for_error(node, &key, &error);
         HttpError::from(error).with_leader(address)
     })
 }
 
-/// A response that names the leader of what was asked, if it has one.
-pub(crate) fn led(node: &Node, done: &Reply, response: Response) -> Response {
-    reply::with_leader(response, leader_address(node, done.receipt.leader))
+/// Adds the leader's address to a response, if the reply names a leader.
+pub(crate) fn add_leader_header(node: &Node, executed: &Reply, response: Response) -> Response {
+    reply::with_leader_header(response, leader_address(node, executed.receipt.leader))
 }
 
-fn answer(node: &Node, done: &Reply, body: reply::Body<'_>) -> Response {
-    led(node, done, reply::answer(body, &done.receipt))
+fn json_response_with_leader(
+    node: &Node,
+    executed: &Reply,
+    body: reply::KeyResponse<'_>,
+) -> Response {
+    add_leader_header(node, executed, reply::json_response(body, &executed.receipt))
 }
 
-/// The reply to a read, in the form that the client accepts.
-fn read_reply(key: &str, answer: Reply, headers: &HeaderMap) -> Result<Response, HttpError> {
-    let elements = answer.elements();
-    let Reply { value, siblings, receipt, .. } = answer;
-    let Some(value) = value else { return Ok(reply::not_found(key, &receipt)) };
-    if receipt.version.is_some_and(|version| is_known(version, headers)) {
+/// Builds the response to a read in the format that the client accepts.
+fn build_read_response(key: &str, read: Reply, headers: &HeaderMap) -> Result<Response, HttpError> {
+    let elements = read.elements();
+    let Reply { value, siblings, receipt, .. } = read;
+    let Some(value) = value else { return Ok(reply::not_found_response(key, &receipt)) };
+    if receipt.version.is_some_and(|version| matches_if_none_match(version, headers)) {
         return Ok((StatusCode::NOT_MODIFIED, reply::receipt_headers(&receipt)).into_response());
     }
-    // Several siblings have no raw form.
-    if siblings.is_empty() && Form::accepted(headers) == Form::Raw {
-        return Ok(raw_reply(value, &receipt));
+    // If the key has multiple siblings, respond with JSON even if the client asked for raw bytes,
+    // because a raw body can hold only one value.
+    if siblings.is_empty() && ValueFormat::from_accept_header(headers) == ValueFormat::Raw {
+        return Ok(octet_stream_response(value, &receipt));
     }
-    let body = held(key, value, siblings, elements).map_err(|_| not_text())?;
-    Ok(reply::answer(body, &receipt))
+    let body = build_value_body(key, value, siblings, elements).map_err(|_| not_utf8_error())?;
+    Ok(reply::json_response(body, &receipt))
 }
 
-/// The content of a key in JSON; its one value untouched if that is no text.
-fn held(
+/// Builds the JSON body for a key's siblings, set elements or single value. If the single value is
+/// not UTF-8, returns its bytes as `Err`, so that the caller can hex-encode or reject it.
+fn build_value_body(
     key: &str,
     value: Bytes,
     siblings: Vec<Bytes>,
     elements: Vec<String>,
-) -> Result<reply::Body<'_>, Bytes> {
-    let body = reply::Body::of(key);
+) -> Result<reply::KeyResponse<'_>, Bytes> {
+    let body = reply::KeyResponse::new(key);
     if !siblings.is_empty() {
         let values = siblings.into_iter().map(reply::ValueBody::from).collect();
-        return Ok(reply::Body { values: Some(values), ..body });
+        return Ok(reply::KeyResponse { values: Some(values), ..body });
     }
     if !elements.is_empty() {
-        return Ok(reply::Body { elements: Some(elements), ..body });
+        return Ok(reply::KeyResponse { elements: Some(elements), ..body });
     }
-    Ok(reply::Body { value: Some(codec::text_or_bytes(value)?), ..body })
+    Ok(reply::KeyResponse { value: Some(codec::text_or_bytes(value)?), ..body })
 }
 
-/// The value that a key had before a write, in the form that the client accepts.
-fn replaced(key: &str, step: StepResult, receipt: &Receipt, headers: &HeaderMap) -> Response {
-    match (step.former, Form::accepted(headers)) {
-        (Some(value), Form::Raw) => raw_reply(value, receipt),
+/// Builds the response to a get-and-set in the format that the client accepts.
+fn build_get_and_set_response(
+    key: &str,
+    result: TxnOpResult,
+    receipt: &Receipt,
+    headers: &HeaderMap,
+) -> Response {
+    match (result.previous, ValueFormat::from_accept_header(headers)) {
+        (Some(value), ValueFormat::Raw) => octet_stream_response(value, receipt),
         (value, _) => {
-            let step = StepResult { former: value, ..step };
-            former(key, step).with(receipt).into_response()
+            let result = TxnOpResult { previous: value, ..result };
+            previous_value_body(key, result).with_receipt(receipt).into_response()
         }
     }
 }
 
-/// The former value in JSON, in hexadecimal if it is no text: it is nowhere else any more.
-fn former(key: &str, step: StepResult) -> reply::Body<'_> {
-    let former = step.former.map(Into::into).unwrap_or_default();
-    reply::Body { existed: Some(step.existed), former, ..reply::Body::of(key) }
+/// Builds the JSON body that returns a key's previous value after a get-and-set.
+///
+/// A value that is not UTF-8 is hex-encoded. It must not be rejected, because it has been
+/// overwritten and the client cannot read it again.
+fn previous_value_body(key: &str, result: TxnOpResult) -> reply::KeyResponse<'_> {
+    let text_or_hex_value = result.previous.map(Into::into).unwrap_or_default();
+    reply::KeyResponse {
+        existed: Some(result.existed),
+        text_or_hex_value,
+        ..reply::KeyResponse::new(key)
+    }
 }
 
-fn raw_reply(value: Bytes, receipt: &Receipt) -> Response {
+fn octet_stream_response(value: Bytes, receipt: &Receipt) -> Response {
     let content_type = [(header::CONTENT_TYPE, OCTET_STREAM)];
     (reply::receipt_headers(receipt), content_type, value).into_response()
 }
 
-fn not_text() -> HttpError {
-    let message = format!("the value is not UTF-8 text; ask for it with Accept: {OCTET_STREAM}");
+fn not_utf8_error() -> HttpError {
+    let message = format!("the value is not valid UTF-8; request it with Accept: {OCTET_STREAM}");
     HttpError::new(StatusCode::NOT_ACCEPTABLE, "not_text", message)
 }
 
-/// Whether the client has this version already, by `If-None-Match`.
-fn is_known(version: Version, headers: &HeaderMap) -> bool {
-    let tag = reply::etag(version);
+/// Returns whether `If-None-Match` shows that the client already has `version`.
+fn matches_if_none_match(version: Version, headers: &HeaderMap) -> bool {
+    let tag = reply::format_etag(version);
     let values = headers.get_all(header::IF_NONE_MATCH).into_iter();
-    values.filter_map(|value| value.to_str().ok()).flat_map(|value| value.split(',')).any(|known| {
-        let known = known.trim();
-        known == "*" || known.strip_prefix("W/").unwrap_or(known) == tag
-    })
+    values.filter_map(|value| value.to_str().ok()).flat_map(|value| value.split(',')).any(
+        |candidate| {
+            let candidate = candidate.trim();
+            candidate == "*" || candidate.strip_prefix("W/").unwrap_or(candidate) == tag
+        },
+    )
 }
 
 #[cfg(test)]

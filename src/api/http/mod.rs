@@ -1,7 +1,8 @@
-//! The HTTP interface: keys under `/kv/` and `/v1/{keyspace}/`, and what operators look at.
+//! The HTTP API: keys under `/kv/` and `/v1/{keyspace}/`, and the monitoring endpoints.
 //!
-//! Every error has the body `{"error","code"}`, with `outcome` where replicas were concerned; a
-//! request is refused rather than half understood (unknown parameters, malformed escapes).
+//! Every error response is a JSON object with the fields `error` (the message) and `code`. If the
+//! request could have reached replicas, the field `outcome` also states whether it took effect.
+//! Parsing is strict: unknown parameters and malformed percent-escapes are rejected.
 
 mod body;
 mod condition;
@@ -25,95 +26,109 @@ use serde_json::json;
 use tonic::Status;
 
 pub(crate) use self::reply::HttpError;
-use crate::api::{inspect, rights};
-use crate::codec::{self, Origin};
+use crate::api::{auth, inspect};
+use crate::codec::{self, RequestOrigin};
 use crate::net::bodies::is_grpc;
-use crate::node::context::status::{NodeStatus, Quorums, Serving};
+use crate::node::context::status::{NodeStatus, QuorumAvailability, Readiness};
 use crate::node::service::Node;
-use crate::protocol::access::{Demand, Right};
+use crate::protocol::access::{Permission, RequiredAccess};
 use crate::protocol::kv::RequestOptions;
-use crate::telemetry::prometheus_text;
+use crate::telemetry::to_prometheus_text;
 
-/// The answer to `/`: where to go from there.
-const INDEX: &str = include_str!("index.txt");
+/// The response to `GET /`: a summary of the API.
+const API_SUMMARY: &str = include_str!("index.txt");
 
+/// Builds the router for the HTTP data API and the monitoring endpoints.
 pub(crate) fn router(node: Arc<Node>) -> Router {
     Router::new()
-        .route("/kv", any(kv::serve))
-        .route("/kv/", any(kv::serve))
-        .route("/kv/{*key}", any(kv::serve))
-        .route("/v1/{keyspace}", any(keyspace::serve))
-        .route("/v1/{keyspace}/", any(kv::serve))
-        .route("/v1/{keyspace}/{*key}", any(kv::serve))
-        .route("/", get(async || INDEX))
-        // 200 while the process lives.
+        .route("/kv", any(kv::handle_key_request))
+        .route("/kv/", any(kv::handle_key_request))
+        .route("/kv/{*key}", any(kv::handle_key_request))
+        .route("/v1/{keyspace}", any(keyspace::handle_keyspace_request))
+        .route("/v1/{keyspace}/", any(kv::handle_key_request))
+        .route("/v1/{keyspace}/{*key}", any(kv::handle_key_request))
+        .route("/", get(async || API_SUMMARY))
+        // Liveness: returns 200 as long as the process is running.
         .route("/healthz", get(async || "ok\n"))
-        .route("/readyz", get(readyz))
-        .route("/status", get(status))
-        .route("/overview", get(overview))
-        .route("/ui", get(page::index))
-        .route("/ui/", get(page::index))
-        .route("/ui/page.css", get(page::style))
-        .route("/ui/page.js", get(page::script))
-        .route("/ring", get(ring))
-        .route("/inspect", get(inspect))
-        .route("/transfers", get(transfers))
-        .route("/metrics", get(metrics))
-        .route("/coterie.cluster.v1.Peer/{*method}", any(joins_at))
-        .method_not_allowed_fallback(read_only)
-        .fallback(unknown_path)
+        .route("/readyz", get(handle_readiness_probe))
+        .route("/status", get(handle_node_status))
+        .route("/overview", get(handle_cluster_overview))
+        .route("/ui", get(page::serve_index))
+        .route("/ui/", get(page::serve_index))
+        .route("/ui/page.css", get(page::serve_stylesheet))
+        .route("/ui/page.js", get(page::serve_script))
+        .route("/ring", get(handle_ring_request))
+        .route("/inspect", get(handle_inspect_request))
+        .route("/transfers", get(handle_transfers_request))
+        .route("/metrics", get(handle_metrics_scrape))
+        .route("/coterie.cluster.v1.Peer/{*method}", any(reject_peer_rpc))
+        .method_not_allowed_fallback(reject_non_get_method)
+        .fallback(reject_unknown_path)
         .with_state(node)
 }
 
-/// Whether a path is one of the data's, and not one that operators look at.
-pub(crate) fn is_data(path: &str) -> bool {
+/// Returns whether `path` belongs to the data API, as opposed to a monitoring endpoint.
+pub(crate) fn is_data_path(path: &str) -> bool {
     path == "/kv" || path.starts_with("/kv/") || path.starts_with("/v1/")
 }
 
-async fn read_only(method: Method) -> Response {
-    reply::method_not_allowed(&method, "GET, HEAD")
+async fn reject_non_get_method(method: Method) -> Response {
+    reply::method_not_allowed_response(&method, "GET, HEAD")
 }
 
-/// Tells a node that was given a client address as its seed where nodes join.
-async fn joins_at(State(node): State<Arc<Node>>) -> Response {
-    let peers = node.facts().peer_address;
-    Status::unimplemented(format!("this port is for clients: nodes join at {peers}")).into_http()
+/// Handles a peer RPC that arrives on the client port, which happens when a joining node is given a
+/// client address as its seed. Responds with an error that names this node's peer address.
+async fn reject_peer_rpc(State(node): State<Arc<Node>>) -> Response {
+    let peer_address = node.initial_gossip_metadata().peer_address;
+    Status::unimplemented(format!(
+        "this is the client port; to join the cluster, use the peer address {peer_address}"
+    ))
+    .into_http()
 }
 
-/// A path that nothing serves; for a gRPC client, a service that does not exist.
-async fn unknown_path(request: Request) -> Response {
+/// Responds to a request for an unknown path with 404, or with `UNIMPLEMENTED` for a gRPC client.
+async fn reject_unknown_path(request: Request) -> Response {
     let path = request.uri().path();
     if is_grpc(request.headers()) {
-        let status = Status::unimplemented(format!("no service answers {path}"));
+        let status = Status::unimplemented(format!("unknown gRPC service or method: {path}"));
         return status.into_http::<Body>();
     }
-    let message = format!("no such path: {path}; GET / lists the paths");
+    let message = format!("unknown path {path}; GET / lists the available paths");
     HttpError::new(StatusCode::NOT_FOUND, "unknown_path", message).into_response()
 }
 
-/// The media type of the exposition format that metrics are written in.
+/// Media type of the OpenMetrics exposition format.
 const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-/// The older format, of which ours is a valid instance; browsers show it.
+/// Media type of the older Prometheus text format, which browsers can display.
 const PROMETHEUS_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// 200 while the node serves, else 503 and the reason: for whoever spreads requests over nodes.
-/// With `?quorum=true` only if every partition has its quorum, too: for whoever watches a cluster.
-/// Strangers are told no more than that.
-pub(crate) async fn readyz(
+/// Readiness probe for load balancers: 200 while the node is serving, otherwise 503 with the
+/// reason.
+///
+/// With `?quorum=true`, every partition must also have a quorum, which suits cluster monitoring.
+/// Callers without the observe permission get only the status code.
+pub(crate) async fn handle_readiness_probe(
     State(node): State<Arc<Node>>,
     request: Request,
 ) -> Result<Response, HttpError> {
-    let quorums = if uri::asks_quorum(request.uri())? { node.quorums() } else { None };
-    let caller = rights::caller(request.extensions());
-    let may_know = node.permit(caller.as_deref(), Demand::Cluster(Right::Observe)).is_ok();
-    let response = readiness(node.serving(), quorums);
-    Ok(if may_know { response } else { response.status().into_response() })
+    let quorums = if uri::is_quorum_check_requested(request.uri())? {
+        node.partition_availability()
+    } else {
+        None
+    };
+    let caller = auth::caller_from_extensions(request.extensions());
+    let may_observe =
+        node.authorize(caller.as_deref(), RequiredAccess::Cluster(Permission::Observe)).is_ok();
+    let response = readiness_response(node.readiness(), quorums);
+    Ok(if may_observe { response } else { response.status().into_response() })
 }
 
-fn readiness(serving: Serving, quorums: Option<Quorums>) -> Response {
-    let lacking = quorums.as_ref().filter(|quorums| !quorums.are_whole());
-    let Serving { ready, reason } = match lacking {
-        Some(lacking) if serving.ready => Serving { ready: false, reason: lacking.to_string() },
+fn readiness_response(serving: Readiness, quorums: Option<QuorumAvailability>) -> Response {
+    let missing_quorums = quorums.as_ref().filter(|quorums| !quorums.is_fully_available());
+    let Readiness { ready, reason } = match missing_quorums {
+        Some(missing_quorums) if serving.ready => {
+            Readiness { ready: false, reason: missing_quorums.to_string() }
+        }
         _ => serving,
     };
     let mut body = json!({ "ready": ready, "reason": reason });
@@ -124,47 +139,63 @@ fn readiness(serving: Serving, quorums: Option<Quorums>) -> Response {
     (status, Json(body)).into_response()
 }
 
-pub(crate) async fn status(State(node): State<Arc<Node>>, request: Request) -> Json<NodeStatus> {
-    Json(node.status_for(rights::caller(request.extensions()).as_deref()))
+/// Returns the node's status, limited to what the caller may see.
+pub(crate) async fn handle_node_status(
+    State(node): State<Arc<Node>>,
+    request: Request,
+) -> Json<NodeStatus> {
+    Json(node.status_for_caller(auth::caller_from_extensions(request.extensions()).as_deref()))
 }
 
-/// The whole cluster at a glance, with its load of the last minutes.
-async fn overview(State(node): State<Arc<Node>>) -> Response {
-    Json(node.overview(true).await).into_response()
+/// Returns the cluster overview, including recent load history.
+async fn handle_cluster_overview(State(node): State<Arc<Node>>) -> Response {
+    Json(node.cluster_overview(true).await).into_response()
 }
 
-/// All partitions, or with `?key=` where that key lies, and `&keyspace=` of another keyspace.
-pub(crate) async fn ring(
+/// Handles `GET /ring`. Returns all partitions of the ring or, with `?key=` and an optional
+/// `&keyspace=`, the replicas of one key.
+pub(crate) async fn handle_ring_request(
     State(node): State<Arc<Node>>,
     request: Request,
 ) -> Result<Response, HttpError> {
-    let Some((key, options)) = uri::ring_key(request.uri())? else {
-        return Ok(Json(node.ring()).into_response());
+    let Some((key, options)) = uri::parse_ring_query(request.uri())? else {
+        return Ok(Json(node.ring_view()).into_response());
     };
-    let options = RequestOptions { caller: rights::caller(request.extensions()), ..options };
-    Ok(Json(node.owners_in(&codec::key(key)?, options).await?).into_response())
+    let options =
+        RequestOptions { caller: auth::caller_from_extensions(request.extensions()), ..options };
+    Ok(Json(node.owners_in_keyspace(&codec::parse_key(key)?, options).await?).into_response())
 }
 
-/// Each replica's copy of the key in `?key=`, and with `&keyspace=` of another keyspace.
-async fn inspect(State(node): State<Arc<Node>>, request: Request) -> Result<Response, HttpError> {
-    let asked = uri::inspected(request.uri())?;
-    let origin = Origin { caller: rights::caller(request.extensions()), timeout: None };
-    Ok(Json(inspect::inspect(&node, asked, origin).await?).into_response())
+/// Returns each replica's copy of the key given by `?key=` and an optional `&keyspace=`.
+async fn handle_inspect_request(
+    State(node): State<Arc<Node>>,
+    request: Request,
+) -> Result<Response, HttpError> {
+    let inspect_request = uri::parse_inspect_query(request.uri())?;
+    let origin =
+        RequestOrigin { caller: auth::caller_from_extensions(request.extensions()), timeout: None };
+    Ok(Json(inspect::inspect(&node, inspect_request, origin).await?).into_response())
 }
 
-pub(crate) async fn transfers(State(node): State<Arc<Node>>) -> Result<Response, HttpError> {
-    Ok(Json(node.transfers()?).into_response())
+/// Handles `GET /transfers`, which lists the partition transfers in progress.
+pub(crate) async fn handle_transfers_request(
+    State(node): State<Arc<Node>>,
+) -> Result<Response, HttpError> {
+    Ok(Json(node.transfer_progress()?).into_response())
 }
 
-/// The metrics, in the format that the scraper prefers.
-pub(crate) async fn metrics(State(node): State<Arc<Node>>, headers: HeaderMap) -> Response {
-    let format = metrics_type(&headers);
+/// Returns the metrics in the format that the scraper accepts.
+pub(crate) async fn handle_metrics_scrape(
+    State(node): State<Arc<Node>>,
+    headers: HeaderMap,
+) -> Response {
+    let format = metrics_content_type(&headers);
     let text = node.metrics_text();
-    let text = if format == OPEN_METRICS { text } else { prometheus_text(&text) };
+    let text = if format == OPEN_METRICS { text } else { to_prometheus_text(&text) };
     ([(header::CONTENT_TYPE, format)], text).into_response()
 }
 
-fn metrics_type(headers: &HeaderMap) -> &'static str {
+fn metrics_content_type(headers: &HeaderMap) -> &'static str {
     let accept = headers.get(header::ACCEPT).and_then(|value| value.to_str().ok());
     let open_metrics = accept.is_some_and(|accept| accept.contains("application/openmetrics-text"));
     if open_metrics { OPEN_METRICS } else { PROMETHEUS_TEXT }

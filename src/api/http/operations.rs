@@ -1,5 +1,7 @@
-//! `POST /v1/{keyspace}?op=batch`: operations on keys, each with the answer that it would have by
-//! itself. Those on one key follow one another, the others are done at once.
+//! Handler for batches: `POST /v1/{keyspace}?op=batch`.
+//!
+//! Each operation gets the result it would have as a separate request. Operations on the same key
+//! run in order, and all others run concurrently.
 
 use std::sync::Arc;
 
@@ -12,12 +14,12 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::api::batch::{self, ReplyBudget};
-use crate::api::http::condition::{self, SESSION};
-use crate::api::http::reply::{CONTEXT, HttpError};
-use crate::api::http::uri::{self, Kind};
+use crate::api::http::condition::{self, SESSION_HEADER};
+use crate::api::http::reply::{CONTEXT_HEADER, HttpError};
+use crate::api::http::uri::{self, AllowedParams};
 use crate::api::http::{body, kv};
-use crate::api::kv::batch_time;
-use crate::api::{error, rights};
+use crate::api::kv::batch_timeout;
+use crate::api::{auth, error};
 use crate::codec::{Result, invalid};
 use crate::config::Limits;
 use crate::node::service::Node;
@@ -27,27 +29,34 @@ use crate::protocol::kv::{Operation, Reply, Request, RequestError, RequestOption
 use crate::protocol::quorum::Outcome;
 use crate::types::{Key, from_hex};
 
-const BATCH: Kind = Kind { name: "a batch", takes: &["op", "level", "timeout"] };
+const BATCH_QUERY: AllowedParams =
+    AllowedParams { name: "a batch", allowed: &["op", "level", "timeout"] };
 
-/// Headers of a request for one key.
-const OF_ONE_KEY: &[&str] = &["if-match", "if-none-match", SESSION, CONTEXT];
+/// Request headers that apply only to single-key requests. A batch that has one of them is
+/// rejected.
+const SINGLE_KEY_HEADERS: &[&str] = &["if-match", "if-none-match", SESSION_HEADER, CONTEXT_HEADER];
 
-/// The advice for a body that cannot be read.
-const RIGHT: &str = "send {\"operations\":[{\"op\":\"put\",\"key\":\"k\",\"value\":\"v\"}]}";
+/// The expected form of a batch, appended to parse errors.
+const BATCH_USAGE: &str =
+    "expected {\"operations\":[{\"op\":\"put\",\"key\":\"k\",\"value\":\"v\"}]}";
 
-/// Characters of an operation, and of what is wrong with it, that its refusal repeats.
-const SHOWN_CHARS_MAX: usize = 200;
+/// Maximum number of characters that an error message quotes from a malformed operation. The same
+/// limit applies to the parser's description of the problem.
+const MAX_QUOTED_CHARS: usize = 200;
 
+/// The JSON request body of a batch. The operations are parsed later, one by one, so that an error
+/// can identify the malformed one.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct BatchBody {
     operations: Vec<Value>,
 }
 
-/// An operation, with the names that a request for its key has in its query and its body.
+/// One operation of a batch. The field names match the parameters and body of the corresponding
+/// single-key request.
 #[derive(Deserialize)]
 #[serde(tag = "op", rename_all = "kebab-case", deny_unknown_fields)]
-enum Sent {
+enum BatchOperation {
     Get {
         key: String,
     },
@@ -86,89 +95,112 @@ enum Sent {
     },
 }
 
-impl Sent {
-    /// The key, and what is to be done with it.
-    fn read(self, limits: &Limits) -> Result<(String, Operation)> {
-        let alone = |key: String, action| {
-            let steps = vec![(Key::from(key.as_str()), action)];
-            (key, Operation::Transact(steps))
+impl BatchOperation {
+    /// Converts an operation from the JSON body of a batch into its key and the [`Operation`] for
+    /// the node to execute.
+    fn into_operation(self, limits: &Limits) -> Result<(String, Operation)> {
+        let single_operation = |key: String, action| {
+            let operations = vec![(Key::from(key.as_str()), action)];
+            (key, Operation::Transact(operations))
         };
         Ok(match self {
-            Sent::Get { key } => (key, Operation::Get { one: false }),
-            Sent::Exists { key } => (key, Operation::Exists),
-            Sent::Put { key, value, value_hex, ttl } => {
-                let ttl = ttl.as_deref().map(uri::life).transpose()?;
-                (key, Operation::Put { value: sent_bytes(value, value_hex)?, ttl })
+            BatchOperation::Get { key } => (key, Operation::Get { one: false }),
+            BatchOperation::Exists { key } => (key, Operation::Exists),
+            BatchOperation::Put { key, value, value_hex, ttl } => {
+                let ttl = ttl.as_deref().map(uri::parse_ttl).transpose()?;
+                (key, Operation::Put { value: parse_text_or_hex_value(value, value_hex)?, ttl })
             }
-            Sent::Delete { key } => (key, Operation::Delete),
-            Sent::Increment { key, by } => (key, Operation::Increment { by: by.unwrap_or(1) }),
-            Sent::Update { key, add, remove } => (key, batch::elements(add, remove, limits)?),
-            Sent::Append { key, value, value_hex } => {
-                alone(key, Action::Append(sent_bytes(value, value_hex)?))
+            BatchOperation::Delete { key } => (key, Operation::Delete),
+            BatchOperation::Increment { key, by } => {
+                (key, Operation::Increment { by: by.unwrap_or(1) })
             }
-            Sent::GetAndSet { key, value, value_hex } => {
-                alone(key, Action::GetAndSet(sent_bytes(value, value_hex)?))
+            BatchOperation::Update { key, add, remove } => {
+                (key, batch::build_set_update(add, remove, limits)?)
+            }
+            BatchOperation::Append { key, value, value_hex } => {
+                single_operation(key, Action::Append(parse_text_or_hex_value(value, value_hex)?))
+            }
+            BatchOperation::GetAndSet { key, value, value_hex } => {
+                single_operation(key, Action::GetAndSet(parse_text_or_hex_value(value, value_hex)?))
             }
         })
     }
 }
 
-/// The value that an operation has as text or in hexadecimal digits.
-fn sent_bytes(text: Option<String>, digits: Option<String>) -> Result<Bytes> {
+/// Returns an operation's value, which is given either as text or as hex.
+fn parse_text_or_hex_value(text: Option<String>, digits: Option<String>) -> Result<Bytes> {
     match (text, digits) {
         (Some(text), None) => Ok(Bytes::from(text)),
         (None, Some(digits)) => {
             let value = from_hex(&digits).map(Bytes::from);
-            value.ok_or_else(|| invalid("value_hex", "is not hexadecimal"))
+            value
+                .ok_or_else(|| invalid("value_hex", "must be an even number of hexadecimal digits"))
         }
-        _ => Err(invalid("value", "an operation that writes has one of value and value_hex")),
+        _ => Err(invalid("value", "exactly one of value and value_hex is required")),
     }
 }
 
-/// The operations in a body with their keys. One that is not clear keeps all from being done.
-fn operations(body: &[u8], limits: &Limits) -> Result<Vec<(String, Operation)>> {
-    let BatchBody { operations } = body::parse(body, RIGHT)?;
-    batch::admit("operations", operations.len(), limits)?;
-    let read = |(place, sent): (usize, Value)| {
-        let operation = match Sent::deserialize(&sent) {
-            Ok(known) => known.read(limits).map_err(|error| error.to_string()),
-            Err(error) => Err(error.to_string()),
-        };
-        operation.map_err(|problem| {
-            let shown = |text: String| text.chars().take(SHOWN_CHARS_MAX).collect::<String>();
-            let sent = shown(sent.to_string());
-            let problem = shown(problem);
-            invalid("operations", format!("[{place}] is {sent}: {problem}; {RIGHT}"))
-        })
-    };
-    operations.into_iter().enumerate().map(read).collect()
+/// Returns the error for the malformed operation at `index` of a batch or transaction.
+pub(crate) fn malformed_operation_error(
+    index: usize,
+    json: &Value,
+    problem: &str,
+    usage: &str,
+) -> RequestError {
+    let truncate = |text: &str| text.chars().take(MAX_QUOTED_CHARS).collect::<String>();
+    let got = truncate(&json.to_string());
+    let problem = truncate(problem);
+    let message = format!("invalid operation at index {index}: {problem}; got {got}; {usage}");
+    invalid("operations", message)
 }
 
-pub(crate) async fn serve(node: &Node, parts: &Parts, body: Body) -> Result<Response, HttpError> {
-    let kind = *uri::posted(&parts.uri, &[("batch", BATCH)])?;
-    let keyspace = Some(Arc::from(uri::keyspace(parts.uri.path())?));
-    let options = uri::asked(kind, &parts.uri, node.limits())?.options;
-    condition::without(&parts.headers, OF_ONE_KEY, "a batch")?;
-    let caller = rights::caller(&parts.extensions);
+/// Parses a batch body into keys and operations. One malformed operation fails the whole batch.
+fn parse_batch(body: &[u8], limits: &Limits) -> Result<Vec<(String, Operation)>> {
+    let BatchBody { operations } = body::parse_json_body(body, BATCH_USAGE)?;
+    batch::check_item_count("operations", operations.len(), limits)?;
+    let parse = |(index, raw): (usize, Value)| {
+        let operation = match BatchOperation::deserialize(&raw) {
+            Ok(parsed) => parsed.into_operation(limits).map_err(|error| error.to_string()),
+            Err(error) => Err(error.to_string()),
+        };
+        operation.map_err(|problem| malformed_operation_error(index, &raw, &problem, BATCH_USAGE))
+    };
+    operations.into_iter().enumerate().map(parse).collect()
+}
+
+/// Executes the operations of a batch and responds with one result for each.
+pub(crate) async fn handle_batch_request(
+    node: &Node,
+    parts: &Parts,
+    body: Body,
+) -> Result<Response, HttpError> {
+    let kind = *uri::lookup_op_param(&parts.uri, &[("batch", BATCH_QUERY)])?;
+    let keyspace = Some(Arc::from(uri::parse_keyspace_path(parts.uri.path())?));
+    let options = uri::parse_query(kind, &parts.uri, node.limits())?.options;
+    condition::reject_single_key_headers(&parts.headers, SINGLE_KEY_HEADERS, "a batch")?;
+    let caller = auth::caller_from_extensions(&parts.extensions);
     let options = RequestOptions { keyspace, caller, ..options };
-    let body = body::read_transaction(&parts.headers, body, node.limits()).await?;
+    let body = body::read_batch_body(&parts.headers, body, node.limits()).await?;
     let mut keys = Vec::new();
     let mut items = Vec::new();
-    for (key, operation) in operations(&body, node.limits())? {
+    for (key, operation) in parse_batch(&body, node.limits())? {
         items.push(Request { key: Key::from(key.as_str()), operation, options: options.clone() });
         keys.push(key);
     }
-    node.permit_batch(&options, items.iter().cloned())?;
+    node.authorize_batch(&options, items.iter().cloned())?;
     let budget = ReplyBudget::new(node.limits(), &node.clients.pending);
-    let start = |item| answer(node, item, &budget);
+    let start = |item| execute_batch_item(node, item, &budget);
     let reads: Vec<bool> = items.iter().map(is_read).collect();
-    let when_cut_off = |place: usize| if reads[place] { Outcome::Failed } else { Outcome::Unknown };
-    let time = batch_time(node, &options);
-    let outputs = batch::run(&keys, items, time, when_cut_off, start).await;
-    let late = |(output, key): (Result<String, v1::Error>, &String)| {
-        output.unwrap_or_else(|late| refusal(key, StatusCode::GATEWAY_TIMEOUT, late))
+    let timeout_outcome =
+        |index: usize| if reads[index] { Outcome::Failed } else { Outcome::Unknown };
+    let timeout = batch_timeout(node, &options);
+    let outputs = batch::run_batch(&keys, items, timeout, timeout_outcome, start).await;
+    let to_json = |(output, key): (Result<String, v1::Error>, &String)| {
+        output.unwrap_or_else(|timeout_error| {
+            encode_item_error(key, StatusCode::GATEWAY_TIMEOUT, timeout_error)
+        })
     };
-    let results: Vec<String> = outputs.into_iter().zip(&keys).map(late).collect();
+    let results: Vec<String> = outputs.into_iter().zip(&keys).map(to_json).collect();
     let body = format!("{{\"results\":[{}]}}", results.join(","));
     Ok(([(header::CONTENT_TYPE, "application/json")], body).into_response())
 }
@@ -177,59 +209,76 @@ fn is_read(item: &Request) -> bool {
     matches!(item.operation, Operation::Get { .. } | Operation::Exists)
 }
 
-/// Has the node do one operation; the answer in JSON.
-async fn answer(node: &Node, item: Request, budget: &ReplyBudget) -> String {
+/// Executes one operation and returns its result as JSON.
+async fn execute_batch_item(node: &Node, item: Request, budget: &ReplyBudget) -> String {
     let key = item.key.to_string();
     let operation = item.operation.clone();
     let is_read = is_read(&item);
-    let tells_value = match &operation {
+    let returns_value = match &operation {
         Operation::Get { .. } => true,
-        Operation::Transact(steps) => matches!(steps[..], [(_, Action::GetAndSet(_))]),
+        Operation::Transact(operations) => matches!(operations[..], [(_, Action::GetAndSet(_))]),
         _ => false,
     };
-    let done = async {
-        // What a write has replaced is told in any case: it is nowhere else any more.
-        let _turn = if tells_value && !is_read { Some(budget.turn().await) } else { None };
-        if tells_value {
-            budget.check()?;
+    let execution = async {
+        // A get-and-set must return the previous value even if that takes the batch response over
+        // its size limit, because the value is overwritten and cannot be read again. To bound the
+        // excess, a semaphore limits how many get-and-set operations run at once.
+        let _permit = if returns_value && !is_read {
+            Some(budget.acquire_write_permit().await)
+        } else {
+            None
+        };
+        if returns_value {
+            budget.check_not_exhausted()?;
         }
         let mut reply = node.call(item).await?;
-        let spent = if tells_value { budget.spend(value_bytes(&reply)) } else { Ok(()) };
+        let spent = if returns_value {
+            budget.add_response_bytes(returned_value_bytes(&reply))
+        } else {
+            Ok(())
+        };
+        // If the value does not fit in the response, fail the operation only if it is a read. A
+        // write has already been applied, so its result must be returned.
         if is_read {
             spent?;
         }
-        let body = kv::told(&operation, &key, &mut reply);
-        let text = json(body.status(), body.with(&reply.receipt).0);
-        match tells_value {
-            true if is_read => budget.hold(text.len())?,
-            true => budget.hold_anyway(text.len()),
+        let body = kv::build_response_body(&operation, &key, &mut reply);
+        let text = encode_item_result(body.status(), body.with_receipt(&reply.receipt).0);
+        match returns_value {
+            true if is_read => budget.reserve_node_memory(text.len())?,
+            true => budget.force_reserve_node_memory(text.len()),
             false => {}
         }
         Ok::<String, RequestError>(text)
     };
-    let refused = |error| refusal(&key, error::statuses(&error).1, error::batch_error(&error));
-    done.await.unwrap_or_else(refused)
+    let to_error_json = |error| {
+        encode_item_error(&key, error::status_codes(&error).1, error::to_batch_item_error(&error))
+    };
+    execution.await.unwrap_or_else(to_error_json)
 }
 
-fn value_bytes(reply: &Reply) -> usize {
-    let former = reply.steps.iter().filter_map(|step| step.former.as_ref());
-    reply.value.iter().chain(&reply.siblings).chain(former).map(Bytes::len).sum()
+/// Returns the size of the values that `reply` returns to the client.
+fn returned_value_bytes(reply: &Reply) -> usize {
+    let previous = reply.results.iter().filter_map(|result| result.previous.as_ref());
+    reply.value.iter().chain(&reply.siblings).chain(previous).map(Bytes::len).sum()
 }
 
+/// The JSON result of one batch operation: its HTTP status and the fields of its body.
 #[derive(Serialize)]
-struct Answer<T> {
+struct BatchItemResult<T> {
     status: u16,
     #[serde(flatten)]
-    told: T,
+    body: T,
 }
 
-fn json(status: StatusCode, told: impl Serialize) -> String {
-    let answer = Answer { status: status.as_u16(), told };
-    serde_json::to_string(&answer).expect("invariant: an answer has only text for map keys")
+fn encode_item_result(status: StatusCode, body: impl Serialize) -> String {
+    let result = BatchItemResult { status: status.as_u16(), body };
+    serde_json::to_string(&result).expect("invariant: a result always serializes to JSON")
 }
 
+/// The JSON body of a batch operation that failed.
 #[derive(Serialize)]
-struct Refusal<'a> {
+struct BatchItemError<'a> {
     error: String,
     code: String,
     outcome: String,
@@ -238,9 +287,12 @@ struct Refusal<'a> {
     key: &'a str,
 }
 
-fn refusal(key: &str, status: StatusCode, error: v1::Error) -> String {
+fn encode_item_error(key: &str, status: StatusCode, error: v1::Error) -> String {
     let v1::Error { message, code, outcome, retry_after_ms } = error;
-    json(status, Refusal { error: message, code, outcome, retry_after_ms, key })
+    encode_item_result(
+        status,
+        BatchItemError { error: message, code, outcome, retry_after_ms, key },
+    )
 }
 
 #[cfg(test)]
@@ -250,12 +302,12 @@ mod tests {
     use super::*;
     use crate::codec;
 
-    fn read(body: &str) -> Result<Vec<(String, Operation)>> {
-        operations(body.as_bytes(), &Limits::default())
+    fn parse_batch_with_default_limits(body: &str) -> Result<Vec<(String, Operation)>> {
+        parse_batch(body.as_bytes(), &Limits::default())
     }
 
     #[test]
-    fn every_operation_has_its_json() {
+    fn every_batch_operation_is_parsed() {
         let body = r#"{"operations":[
             {"op":"get","key":"a"},
             {"op":"exists","key":"b"},
@@ -275,7 +327,7 @@ mod tests {
             value: Bytes::from(text),
             ttl: minutes.map(|minutes| std::time::Duration::from_secs(60 * minutes)),
         };
-        let alone = |key, action| Operation::Transact(vec![(Key::from(key), action)]);
+        let single_operation = |key, action| Operation::Transact(vec![(Key::from(key), action)]);
         let one = || Bytes::from_static(b"1");
         let expected = [
             ("a", Operation::Get { one: false }),
@@ -285,51 +337,63 @@ mod tests {
             ("e", Operation::Delete),
             ("f", Operation::Increment { by: 1 }),
             ("g", Operation::Increment { by: -5 }),
-            ("h", Operation::UpdateSet(codec::set_update(vec!["x".to_owned()], vec![]))),
-            ("i", alone("i", Action::Append(one()))),
-            ("j", alone("j", Action::GetAndSet(one()))),
+            ("h", Operation::UpdateSet(codec::build_set_update(vec!["x".to_owned()], vec![]))),
+            ("i", single_operation("i", Action::Append(one()))),
+            ("j", single_operation("j", Action::GetAndSet(one()))),
             ("k", Operation::Put { value: Bytes::from_static(&[0xff, 0]), ttl: None }),
-            ("l", alone("l", Action::Append(one()))),
-            ("m", alone("m", Action::GetAndSet(one()))),
+            ("l", single_operation("l", Action::Append(one()))),
+            ("m", single_operation("m", Action::GetAndSet(one()))),
         ];
         let expected = expected.map(|(key, operation)| (key.to_owned(), operation)).to_vec();
-        assert_eq!(read(body), Ok(expected));
+        assert_eq!(parse_batch_with_default_limits(body), Ok(expected));
     }
 
     #[test]
-    fn what_is_not_clear_is_refused_with_its_place_and_what_was_sent() {
+    fn malformed_operation_error_has_index_and_input() {
         let cases = [
             (r#"{"op":"prepend","key":"k"}"#, "unknown variant `prepend`"),
             (r#"{"key":"k","value":"v"}"#, "missing field `op`"),
             (r#"{"op":"get"}"#, "missing field `key`"),
-            (r#"{"op":"put","key":"k"}"#, "has one of value and value_hex"),
-            (r#"{"op":"put","key":"k","value":"v","value_hex":"76"}"#, "has one of value and"),
-            (r#"{"op":"append","key":"k","value_hex":"7"}"#, "value_hex: is not hexadecimal"),
+            (r#"{"op":"put","key":"k"}"#, "exactly one of value and value_hex"),
+            (r#"{"op":"put","key":"k","value":"v","value_hex":"76"}"#, "exactly one of value and"),
+            (r#"{"op":"append","key":"k","value_hex":"7"}"#, "value_hex: must be an even number"),
             (r#"{"op":"get","key":"k","value":"v"}"#, "unknown field `value`"),
             (r#"{"op":"increment","key":"k","by":"5"}"#, "invalid type: string \"5\""),
-            (r#"{"op":"put","key":"k","value":"v","ttl":"30"}"#, "ttl: \"30\" is not a ttl"),
-            (r#"{"op":"update","key":"k"}"#, "add: is empty, and so is remove"),
+            (r#"{"op":"put","key":"k","value":"v","ttl":"30"}"#, "ttl: invalid TTL \"30\""),
+            (r#"{"op":"update","key":"k"}"#, "add and remove are both empty"),
             ("7", "invalid type: integer `7`"),
         ];
-        for (sent, problem) in cases {
-            let body = format!(r#"{{"operations":[{{"op":"get","key":"k"}},{sent}]}}"#);
-            let error = read(&body).expect_err(sent).to_string();
-            assert!(error.starts_with("operations: [1] is "), "{sent}: {error}");
-            assert!(error.contains(problem) && error.ends_with(RIGHT), "{sent}: {error}");
-            let word = sent.trim_matches(['{', '}']).split(',').next().expect("a first part");
-            assert!(error.contains(word), "{sent}: {error}");
+        for (raw, problem) in cases {
+            let body = format!(r#"{{"operations":[{{"op":"get","key":"k"}},{raw}]}}"#);
+            let error = parse_batch_with_default_limits(&body).expect_err(raw).to_string();
+            assert!(
+                error.starts_with("operations: invalid operation at index 1: "),
+                "{raw}: {error}"
+            );
+            assert!(error.contains(problem) && error.ends_with(BATCH_USAGE), "{raw}: {error}");
+            let first_field =
+                raw.trim_matches(['{', '}']).split(',').next().expect("a first field");
+            assert!(error.contains(first_field), "{raw}: {error}");
         }
         let long = "ö".repeat(5000);
-        for sent in [json!({ "op": "x", "value": long }), json!({ "op": long })] {
-            let body = json!({ "operations": [sent] }).to_string();
-            assert!(read(&body).expect_err("unknown").to_string().len() < 1000);
+        for raw in [json!({ "op": "x", "value": long }), json!({ "op": long })] {
+            let body = json!({ "operations": [raw] }).to_string();
+            assert!(
+                parse_batch_with_default_limits(&body).expect_err("unknown").to_string().len()
+                    < 1000
+            );
         }
-        for whole in ["", "[]", "{}", r#"{"operations":[],"w":2}"#] {
-            let error = read(whole).expect_err(whole).to_string();
-            assert!(error.starts_with("body: ") && error.ends_with(RIGHT), "{whole}: {error}");
+        for document in ["", "[]", "{}", r#"{"operations":[],"w":2}"#] {
+            let error = parse_batch_with_default_limits(document).expect_err(document).to_string();
+            assert!(
+                error.starts_with("body: ") && error.ends_with(BATCH_USAGE),
+                "{document}: {error}"
+            );
         }
         let many = vec![r#"{"op":"get","key":"k"}"#; 1001].join(",");
-        let error = read(&format!(r#"{{"operations":[{many}]}}"#)).expect_err("too many");
-        assert!(error.to_string().starts_with("operations: batch_keys_max is 1000; got 1001"));
+        let error = parse_batch_with_default_limits(&format!(r#"{{"operations":[{many}]}}"#))
+            .expect_err("too many");
+        let expected = "operations: too many items: --max-batch-keys is 1000, got 1001";
+        assert!(error.to_string().starts_with(expected));
     }
 }

@@ -1,32 +1,36 @@
-//! The ring page: three files that are part of the program. They hold no data, so anybody may
-//! fetch them. The page asks for its data with the token of the person who looks.
+//! Serves the web console, which consists of three files embedded in the binary.
+//!
+//! The files contain no cluster data and need no authentication. The console fetches its data with
+//! the token that the user enters.
 
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
 
-/// The page runs no script but its own, asks no other host, and is framed by no other page.
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src data:; \
+/// Content security policy: only the console's own script runs, it contacts no other host, and it
+/// cannot be framed.
+const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src data:; \
                       connect-src 'self'; form-action 'none'; base-uri 'none'; \
                       frame-ancestors 'none'";
 
-pub(super) async fn index() -> Response {
-    file("text/html; charset=utf-8", include_str!("page/index.html"))
+/// Serves the HTML of the node's status page.
+pub(super) async fn serve_index() -> Response {
+    static_file_response("text/html; charset=utf-8", include_str!("page/index.html"))
 }
 
-pub(super) async fn style() -> Response {
-    file("text/css; charset=utf-8", include_str!("page/page.css"))
+pub(super) async fn serve_stylesheet() -> Response {
+    static_file_response("text/css; charset=utf-8", include_str!("page/page.css"))
 }
 
-pub(super) async fn script() -> Response {
-    file("text/javascript; charset=utf-8", include_str!("page/page.js"))
+pub(super) async fn serve_script() -> Response {
+    static_file_response("text/javascript; charset=utf-8", include_str!("page/page.js"))
 }
 
-fn file(media_type: &'static str, text: &'static str) -> Response {
+fn static_file_response(media_type: &'static str, text: &'static str) -> Response {
     let headers = [
         (header::CONTENT_TYPE, media_type),
-        (header::CONTENT_SECURITY_POLICY, POLICY),
+        (header::CONTENT_SECURITY_POLICY, CONTENT_SECURITY_POLICY),
         (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
-        // After an upgrade a browser must not mix the files of two versions.
+        // Prevent the browser from mixing files of two versions after an upgrade.
         (header::CACHE_CONTROL, "no-cache"),
     ];
     (headers, text).into_response()

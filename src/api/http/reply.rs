@@ -1,4 +1,4 @@
-//! Bodies and headers of HTTP replies.
+//! HTTP response bodies and headers.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -12,19 +12,19 @@ use serde_json::{Value, json};
 
 use crate::api::error;
 use crate::codec;
-use crate::protocol::group::reply::StepResult;
+use crate::protocol::group::reply::TxnOpResult;
 use crate::protocol::kv::{Receipt, Reply, RequestError};
 use crate::types::{Version, hex};
 
 pub(crate) const RECEIPT_HEADER: &str = "coterie-receipt";
-/// The header that tells when a value ends, in Unix milliseconds.
+/// Header that carries a value's expiry time, in Unix milliseconds.
 pub(crate) const EXPIRES_AT_HEADER: HeaderName = HeaderName::from_static("x-coterie-expires-at");
 
-/// The header that carries a key's context: of requests, what the client has seen; of answers, what
-/// it may give back.
-pub(crate) const CONTEXT: &str = "x-coterie-context";
+/// Header that carries a key's causal context. Clients copy it from a response into later requests
+/// for the same key.
+pub(crate) const CONTEXT_HEADER: &str = "x-coterie-context";
 
-/// An error, and the body of its answer.
+/// An HTTP error response. The serialized fields form its JSON body.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 pub(crate) struct HttpError {
     #[serde(rename = "error")]
@@ -33,7 +33,7 @@ pub(crate) struct HttpError {
     #[serde(skip_serializing_if = "Option::is_none")]
     outcome: Option<&'static str>,
     #[serde(flatten)]
-    found: Option<Box<Found>>,
+    condition: Option<Box<FailedCondition>>,
     #[serde(skip)]
     status: StatusCode,
     #[serde(skip)]
@@ -43,49 +43,55 @@ pub(crate) struct HttpError {
 }
 
 impl HttpError {
-    /// An error that concerns no replica.
+    /// Creates an error without an `outcome` field, for a failure that does not involve any
+    /// replica.
     pub(crate) fn new(status: StatusCode, code: &'static str, message: String) -> Self {
         let outcome = None;
-        let found = None;
+        let condition = None;
         let leader = None;
         let retry_after = None;
-        HttpError { status, code, message, outcome, found, leader, retry_after }
+        HttpError { status, code, message, outcome, condition, leader, retry_after }
     }
 
-    /// Names the node that leads the partition.
+    /// Sets the client address of the partition's leader, which the error response reports in a
+    /// header.
     #[must_use]
     pub(crate) fn with_leader(self, leader: Option<SocketAddr>) -> Self {
         HttpError { leader, ..self }
     }
 }
 
-/// The state of a key whose condition did not hold.
+/// The current state of a key whose condition failed.
 #[derive(Debug, PartialEq, Eq, Serialize)]
-struct Found {
-    /// The step of the transaction, from 0.
-    step: usize,
+struct FailedCondition {
+    /// Zero-based index of the failed operation in the transaction.
+    operation_index: usize,
     /// Whether the key had a value.
     found: bool,
-    /// The value, unless it is no text or a repeated answer leaves it out for its size.
+    /// The key's current value. Omitted if it is not UTF-8.
+    ///
+    /// It can also be omitted when a client retries a request. The retry is served from the
+    /// response that the client's session cached, and large values are not cached.
     #[serde(skip_serializing_if = "Option::is_none")]
     value: Option<String>,
-    /// When it was last changed.
+    /// The version of the key's last modification.
     #[serde(skip_serializing_if = "Option::is_none")]
     version: Option<String>,
 }
 
-impl Found {
-    fn of(error: &RequestError) -> Option<Box<Found>> {
-        let RequestError::ConditionFailed { step, current } = error else { return None };
+impl FailedCondition {
+    fn from_error(error: &RequestError) -> Option<Box<FailedCondition>> {
+        let RequestError::ConditionFailed { operation_index, current } = error else { return None };
         let value = current.as_ref().and_then(|current| current.value.clone());
-        Some(Box::new(Found {
-            step: *step,
+        Some(Box::new(FailedCondition {
+            operation_index: *operation_index,
             found: current.is_some(),
             value: value.and_then(|value| codec::text_or_bytes(value).ok()),
             version: current.as_ref().map(|current| current.modified.to_string()),
         }))
     }
 
+    /// Returns the `ETag` header value for the key's current version, if it has one.
     fn etag(&self) -> Option<HeaderValue> {
         HeaderValue::try_from(format!("\"{}\"", self.version.as_ref()?)).ok()
     }
@@ -94,11 +100,11 @@ impl Found {
 impl From<RequestError> for HttpError {
     fn from(error: RequestError) -> Self {
         HttpError {
-            status: error::statuses(&error).1,
+            status: error::status_codes(&error).1,
             code: error.code(),
             message: error.to_string(),
             outcome: Some(error.outcome().name()),
-            found: Found::of(&error),
+            condition: FailedCondition::from_error(&error),
             leader: None,
             retry_after: error.retry_after(),
         }
@@ -107,65 +113,72 @@ impl From<RequestError> for HttpError {
 
 impl IntoResponse for HttpError {
     fn into_response(self) -> Response {
-        let tag = self.found.as_ref().and_then(|found| found.etag());
+        let tag = self.condition.as_ref().and_then(|condition| condition.etag());
         let tag = tag.map(|tag| (header::ETAG, tag));
-        let waits = self.retry_after.into_iter().flat_map(retry_headers);
-        let asks = (self.status == StatusCode::UNAUTHORIZED)
+        let retry_after = self.retry_after.into_iter().flat_map(retry_headers);
+        let challenge = (self.status == StatusCode::UNAUTHORIZED)
             .then(|| (header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer")));
-        let headers: HeaderMap = tag.into_iter().chain(waits).chain(asks).collect();
-        with_leader((self.status, headers, Json(&self)).into_response(), self.leader)
+        let headers: HeaderMap = tag.into_iter().chain(retry_after).chain(challenge).collect();
+        with_leader_header((self.status, headers, Json(&self)).into_response(), self.leader)
     }
 }
 
-/// How long to wait before asking again: in whole seconds, as HTTP has it (RFC 9110, section
-/// 10.2.3), and to the millisecond.
-fn retry_headers(wait: Duration) -> [(HeaderName, HeaderValue); 2] {
-    let ms = error::milliseconds(wait);
-    let exactly = HeaderName::from_static(codec::RETRY_AFTER_TRAILER);
-    [(header::RETRY_AFTER, HeaderValue::from(ms.div_ceil(1000))), (exactly, HeaderValue::from(ms))]
+/// Returns two headers that report how long the client should wait before retrying: the standard
+/// `Retry-After` in whole seconds (RFC 9110, section 10.2.3), and a Coterie header in milliseconds.
+fn retry_headers(delay: Duration) -> [(HeaderName, HeaderValue); 2] {
+    let ms = error::retry_delay_ms(delay);
+    let ms_header = HeaderName::from_static(codec::RETRY_AFTER_TRAILER);
+    [
+        (header::RETRY_AFTER, HeaderValue::from(ms.div_ceil(1000))),
+        (ms_header, HeaderValue::from(ms)),
+    ]
 }
 
-/// A response that names the node that leads what was asked, if it is known.
-pub(crate) fn with_leader(mut response: Response, leader: Option<SocketAddr>) -> Response {
+/// Adds the leader's address to a response, if it is known.
+pub(crate) fn with_leader_header(mut response: Response, leader: Option<SocketAddr>) -> Response {
     let value = leader.and_then(|address| HeaderValue::try_from(address.to_string()).ok());
     if let Some(value) = value {
-        response.headers_mut().insert(codec::LEADER, value);
+        response.headers_mut().insert(codec::LEADER_HEADER, value);
     }
     response
 }
 
-pub(crate) fn method_not_allowed(method: &Method, allow: &'static str) -> Response {
-    let message = format!("{method} is not allowed here; use {allow}");
+pub(crate) fn method_not_allowed_response(method: &Method, allow: &'static str) -> Response {
+    let message = format!("method {method} is not allowed for this path; use {allow}");
     let code = "method_not_allowed";
     let error = HttpError::new(StatusCode::METHOD_NOT_ALLOWED, code, message);
     ([(header::ALLOW, allow)], error).into_response()
 }
 
-/// An answer about a key in JSON, without its receipt.
+/// The JSON body of a response to a request for a key. [`KeyResponse::with_receipt`] adds the
+/// metadata about how the request was served.
 #[derive(Default, Serialize)]
-pub(crate) struct Body<'a> {
+pub(crate) struct KeyResponse<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) error: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) code: Option<&'static str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) key: Option<&'a str>,
-    /// The value where it is text; of a counter its number in digits.
+    /// The value if it is UTF-8, or the decimal value of a counter.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) value: Option<String>,
-    /// All values of a key with several siblings.
+    /// All values of a key that has multiple siblings.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) values: Option<Vec<ValueBody>>,
     /// Whether the key had a value before the write.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) existed: Option<bool>,
-    /// That value, or in a batch one that was read, as `value` or `value_hex`: only where the
-    /// `value` above is not set.
+    /// A value that may need hex encoding: the key's value before a get-and-set, or a non-UTF-8
+    /// value that a read in a batch returned.
+    ///
+    /// This field is serialized under the name `value` or `value_hex`. To avoid a duplicate JSON
+    /// key, it must be empty if the struct's `value` field is set.
     #[serde(flatten)]
-    pub(crate) former: ValueBody,
+    pub(crate) text_or_hex_value: ValueBody,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) elements: Option<Vec<String>>,
-    /// How many elements a set has after a change.
+    /// Number of elements in a set after an update.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) size: Option<i64>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -174,48 +187,51 @@ pub(crate) struct Body<'a> {
     pub(crate) results: Option<Vec<Value>>,
 }
 
-impl<'a> Body<'a> {
-    /// Of a key, which it names.
-    pub(crate) fn of(key: &'a str) -> Body<'a> {
-        Body { key: Some(key), ..Body::default() }
+impl<'a> KeyResponse<'a> {
+    /// Creates a body that contains only the key.
+    pub(crate) fn new(key: &'a str) -> KeyResponse<'a> {
+        KeyResponse { key: Some(key), ..KeyResponse::default() }
     }
 
-    /// Of a key that has no value.
-    pub(crate) fn absent(key: &'a str) -> Body<'a> {
-        let error = Some(error::no_value_text(key));
+    /// Creates the not-found body for a key.
+    pub(crate) fn not_found(key: &'a str) -> KeyResponse<'a> {
+        let error = Some(error::not_found_message(key));
         let code = Some(codec::NOT_FOUND);
-        Body { error, code, ..Body::of(key) }
+        KeyResponse { error, code, ..KeyResponse::new(key) }
     }
 
-    /// The status of an answer with this body.
+    /// Returns the HTTP status that goes with this body.
     pub(crate) fn status(&self) -> StatusCode {
         match self {
-            Body { code: Some(_), .. } => StatusCode::NOT_FOUND,
-            // Several values are no answer of one (RFC 9110, section 15.4.1).
-            Body { values: Some(_), .. } => StatusCode::MULTIPLE_CHOICES,
+            KeyResponse { code: Some(_), .. } => StatusCode::NOT_FOUND,
+            // A key with multiple siblings is returned with 300 Multiple Choices (RFC 9110, section
+            // 15.4.1).
+            KeyResponse { values: Some(_), .. } => StatusCode::MULTIPLE_CHOICES,
             _ => StatusCode::OK,
         }
     }
 
-    /// With the receipt, as the whole of an answer.
-    pub(crate) fn with(self, receipt: &'a Receipt) -> Json<impl Serialize + 'a> {
+    /// Merges the fields of this body and of `receipt` into one JSON object. The receipt describes
+    /// how the request was served (such as the version and the replicas).
+    pub(crate) fn with_receipt(self, receipt: &'a Receipt) -> Json<impl Serialize + 'a> {
         #[derive(Serialize)]
-        struct Whole<'a> {
+        struct BodyWithReceipt<'a> {
             #[serde(flatten)]
-            body: Body<'a>,
+            body: KeyResponse<'a>,
             #[serde(flatten)]
             receipt: &'a Receipt,
         }
-        Json(Whole { body: self, receipt })
+        Json(BodyWithReceipt { body: self, receipt })
     }
 }
 
-/// An answer about a key, in JSON and with what is known of its value in headers.
-pub(crate) fn answer(body: Body<'_>, receipt: &Receipt) -> Response {
-    (body.status(), value_headers(receipt), body.with(receipt)).into_response()
+/// Builds the response to a request for a key. The JSON body contains `body` and `receipt`, and the
+/// headers carry the value's version, causal context and expiry.
+pub(crate) fn json_response(body: KeyResponse<'_>, receipt: &Receipt) -> Response {
+    (body.status(), value_metadata_headers(receipt), body.with_receipt(receipt)).into_response()
 }
 
-/// A value in JSON: text as `value`, other bytes in hexadecimal.
+/// A value in JSON: `value` if it is UTF-8, and `value_hex` otherwise.
 #[derive(Debug, Default, PartialEq, Eq, Serialize)]
 pub(crate) struct ValueBody {
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -233,33 +249,35 @@ impl From<Bytes> for ValueBody {
     }
 }
 
-pub(crate) fn transacted(done: &Reply) -> Response {
-    let results = Some(done.steps.iter().map(result_json).collect());
-    Body { results, ..Body::default() }.with(&done.receipt).into_response()
+pub(crate) fn transaction_response(reply: &Reply) -> Response {
+    let results = Some(reply.results.iter().map(operation_result_to_json).collect());
+    KeyResponse { results, ..KeyResponse::default() }.with_receipt(&reply.receipt).into_response()
 }
 
-/// The result of a step, with what it has to tell.
-fn result_json(step: &StepResult) -> Value {
-    let mut body = json!({ "existed": step.existed, "value_bytes": step.value_bytes });
-    let former = step.former.clone().map(|value| match codec::text_or_bytes(value) {
+/// Converts the result of a transaction operation to JSON, omitting fields that do not apply.
+fn operation_result_to_json(result: &TxnOpResult) -> Value {
+    let mut body = json!({ "existed": result.existed, "value_bytes": result.value_bytes });
+    let previous = result.previous.clone().map(|value| match codec::text_or_bytes(value) {
         Ok(text) => ("value", text.into()),
         Err(bytes) => ("value_hex", hex(&bytes).into()),
     });
-    let told: [Option<(&str, Value)>; 5] = [
-        former,
-        step.is_set.then(|| ("is_set", true.into())),
-        (step.count != 0).then(|| ("count", step.count.into())),
-        (step.elements != 0).then(|| ("elements", step.elements.into())),
-        step.expires_at.map(|end| ("expires_at_ms", end.0.into())),
+    let optional_fields: [Option<(&str, Value)>; 5] = [
+        previous,
+        result.is_set.then(|| ("is_set", true.into())),
+        (result.count != 0).then(|| ("count", result.count.into())),
+        (result.elements != 0).then(|| ("elements", result.elements.into())),
+        result.expires_at.map(|expiry| ("expires_at_ms", expiry.0.into())),
     ];
-    told.into_iter().flatten().for_each(|(name, value)| body[name] = value);
+    optional_fields.into_iter().flatten().for_each(|(name, value)| body[name] = value);
     body
 }
 
-/// An answer without a JSON body: its receipt stands in a header.
+/// Returns the headers for a response that has no JSON body. They carry the value's version, causal
+/// context and expiry. The `coterie-receipt` header carries the whole [`Receipt`] as JSON.
 pub(crate) fn receipt_headers(receipt: &Receipt) -> HeaderMap {
-    let mut headers = value_headers(receipt);
-    // A receipt is made of digits, hexadecimal ids and fixed names, so it is ASCII.
+    let mut headers = value_metadata_headers(receipt);
+    // The JSON of a `Receipt` contains only numbers, hex IDs and fixed names, so it is always a
+    // valid header value.
     let json = serde_json::to_string(receipt).unwrap_or_default();
     if let Ok(value) = HeaderValue::try_from(json) {
         headers.insert(RECEIPT_HEADER, value);
@@ -267,27 +285,30 @@ pub(crate) fn receipt_headers(receipt: &Receipt) -> HeaderMap {
     headers
 }
 
-/// Headers about the value that was written or read: its version, its context and its end.
-fn value_headers(receipt: &Receipt) -> HeaderMap {
-    let tag = receipt.version.and_then(|version| HeaderValue::try_from(etag(version)).ok());
-    let end = receipt.expires_at.map(|end| HeaderValue::from(end.0));
+/// Returns the headers that carry a value's version (as the `ETag`), causal context and expiry.
+fn value_metadata_headers(receipt: &Receipt) -> HeaderMap {
+    let tag = receipt.version.and_then(|version| HeaderValue::try_from(format_etag(version)).ok());
+    let expiry = receipt.expires_at.map(|expiry| HeaderValue::from(expiry.0));
     let tag = tag.map(|tag| (header::ETAG, tag));
-    let end = end.map(|end| (EXPIRES_AT_HEADER, end));
-    tag.into_iter().chain(end).chain(context_header(receipt)).collect()
+    let expiry = expiry.map(|expiry| (EXPIRES_AT_HEADER, expiry));
+    tag.into_iter().chain(expiry).chain(causal_context_header(receipt)).collect()
 }
 
-fn context_header(receipt: &Receipt) -> Option<(HeaderName, HeaderValue)> {
-    let value = HeaderValue::try_from(receipt.seen()?).ok()?;
-    Some((HeaderName::from_static(CONTEXT), value))
+fn causal_context_header(receipt: &Receipt) -> Option<(HeaderName, HeaderValue)> {
+    let value = HeaderValue::try_from(receipt.causal_token()?).ok()?;
+    Some((HeaderName::from_static(CONTEXT_HEADER), value))
 }
 
-pub(crate) fn etag(version: Version) -> String {
+pub(crate) fn format_etag(version: Version) -> String {
     format!("\"{version}\"")
 }
 
-/// The reply to a read of a key that has no value; its receipt tells who was asked.
-pub(crate) fn not_found(key: &str, receipt: &Receipt) -> Response {
-    // What a deletion or an expired value leaves behind is a version as well.
-    let headers: HeaderMap = context_header(receipt).into_iter().collect();
-    (StatusCode::NOT_FOUND, headers, Body::absent(key).with(receipt)).into_response()
+/// Builds the 404 response for a key without a value. The body includes `receipt`, which lists the
+/// replicas that were read.
+pub(crate) fn not_found_response(key: &str, receipt: &Receipt) -> Response {
+    // A deleted or expired key still has a causal context. Return it in a header, so that the
+    // client can pass it in later requests for the key.
+    let headers: HeaderMap = causal_context_header(receipt).into_iter().collect();
+    (StatusCode::NOT_FOUND, headers, KeyResponse::not_found(key).with_receipt(receipt))
+        .into_response()
 }

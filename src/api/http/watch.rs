@@ -1,5 +1,6 @@
-//! `GET /v1/{keyspace}?watch=true` and `GET /v1/{keyspace}/{key}?watch=true`: what changes, one
-//! JSON object on each line, for as long as the client reads.
+//! Watches over HTTP: `GET /v1/{keyspace}?watch=true` and `GET /v1/{keyspace}/{key}?watch=true`.
+//!
+//! Changes are streamed as newline-delimited JSON until the client disconnects.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -14,65 +15,74 @@ use serde::Serialize;
 
 use crate::api::http::reply::{HttpError, ValueBody};
 use crate::api::http::uri;
-use crate::api::kv::events;
-use crate::api::{error, rights};
+use crate::api::kv::flatten_changes;
+use crate::api::{auth, error};
 use crate::net::budget::ByteBudget;
 use crate::node::service::Node;
-use crate::node::service::watch::{LostPosition, News, Watch, WatchMessage};
+use crate::node::service::watch::{LostWatchPosition, Watch, WatchMessage, WatchUpdate};
 use crate::protocol::kv::{RequestError, RequestOptions};
 use crate::types::Key;
 
-/// One JSON object on each line.
-const LINES: &str = "application/x-ndjson";
+/// Media type of newline-delimited JSON.
+const NDJSON: &str = "application/x-ndjson";
 
-/// A watch that goes on, and the budget of unread answers.
-type Watching = Option<(Watch, Arc<ByteBudget>)>;
+/// The state of a watch response stream: the active watch and the memory budget for unsent
+/// responses, or `None` once the stream has ended.
+type WatchStreamState = Option<(Watch, Arc<ByteBudget>)>;
 
-/// Watches one key, or without one the keys that begin with what the query says.
-pub(crate) async fn watch(
+/// Watches `key` or, if it is `None`, all keys with the prefix given in the query.
+pub(crate) async fn handle_watch_request(
     node: &Node,
     parts: &Parts,
     keyspace: String,
     key: Option<Key>,
 ) -> Result<Response, HttpError> {
-    let asked = uri::watch(&parts.uri, key)?;
+    let request = uri::parse_watch_query(&parts.uri, key)?;
     let keyspace = Some(Arc::from(keyspace));
-    let caller = rights::caller(&parts.extensions);
+    let caller = auth::caller_from_extensions(&parts.extensions);
     let options = RequestOptions { keyspace, caller, ..Default::default() };
     if parts.method == Method::HEAD {
-        let problem = "goes with GET: a HEAD has no lines".to_owned();
+        let problem =
+            "a watch request requires GET, because a HEAD response has no body".to_owned();
         return Err(RequestError::Invalid { field: "watch", problem }.into());
     }
-    let watch = node.watch(asked, options).await?;
-    let headers = [(header::CONTENT_TYPE, LINES), (header::CACHE_CONTROL, "no-store")];
-    let created = line(&Line::Created { token: watch.token() });
-    let following = stream::unfold(Some((watch, Arc::clone(&node.clients.pending))), next_line);
-    let lines = stream::once(async { created }).chain(following);
+    let watch = node.watch(request, options).await?;
+    let headers = [(header::CONTENT_TYPE, NDJSON), (header::CACHE_CONTROL, "no-store")];
+    let created = encode_json_line(&WatchLine::Created { token: watch.resume_token() });
+    let updates = stream::unfold(Some((watch, Arc::clone(&node.clients.pending))), next_watch_line);
+    let lines = stream::once(async { created }).chain(updates);
     Ok((headers, Body::from_stream(lines.map(Ok::<_, Infallible>))).into_response())
 }
 
-/// The next line of a watch. Where unread answers leave no room for it, the watch ends instead,
-/// with the token from which its client can go on.
-async fn next_line(watching: Watching) -> Option<(Bytes, Watching)> {
-    let (mut watch, budget) = watching?;
-    let token = watch.token();
-    let next = line(&Line::of(watch.next().await?));
-    if budget.admits(next.len()) {
+/// Waits for the next message of a watch and returns it as a line of JSON, together with the
+/// stream's new state.
+///
+/// If the line does not fit in the memory budget for unsent responses, the watch ends with an error
+/// and a token from which the client can resume.
+async fn next_watch_line(state: WatchStreamState) -> Option<(Bytes, WatchStreamState)> {
+    let (mut watch, budget) = state?;
+    // Take the resume token before fetching the next message. If that message is dropped for
+    // exceeding the budget, a client that resumes from this token still receives it.
+    let token = watch.resume_token();
+    let next = encode_json_line(&WatchLine::from_message(watch.next().await?));
+    if budget.admit_message(next.len()) {
         return Some((next, Some((watch, budget))));
     }
-    let news = News::Ended(error::unsent(true, budget.bytes_max));
-    Some((line(&Line::of(WatchMessage { news, token })), None))
+    let kind = WatchUpdate::Ended(error::response_dropped_error(true, budget.max_bytes));
+    Some((encode_json_line(&WatchLine::from_message(WatchMessage { update: kind, token })), None))
 }
 
-fn line(line: &Line) -> Bytes {
-    let mut text = serde_json::to_vec(line).expect("invariant: a line has only text for map keys");
+fn encode_json_line(value: &WatchLine) -> Bytes {
+    let mut text =
+        serde_json::to_vec(value).expect("invariant: a watch line always serializes to JSON");
     text.push(b'\n');
     text.into()
 }
 
+/// One line of the newline-delimited JSON response to a watch.
 #[derive(Serialize)]
 #[serde(tag = "type", rename_all = "lowercase")]
-enum Line {
+enum WatchLine {
     Created { token: String },
     Changes { events: Vec<EventBody>, token: String },
     Progress { token: String },
@@ -80,6 +90,7 @@ enum Line {
     Ended { error: String, code: &'static str, token: String },
 }
 
+/// One change to a key, as reported in a [`WatchLine`].
 #[derive(Serialize)]
 struct EventBody {
     event: &'static str,
@@ -89,30 +100,31 @@ struct EventBody {
     version: String,
 }
 
-impl Line {
-    fn of(message: WatchMessage) -> Line {
-        let WatchMessage { news, token } = message;
-        match news {
-            News::Changes(changes) => {
-                let events = events(changes).map(|(key, value, version)| {
+impl WatchLine {
+    fn from_message(message: WatchMessage) -> WatchLine {
+        let WatchMessage { update: kind, token } = message;
+        match kind {
+            WatchUpdate::Changes(changes) => {
+                let events = flatten_changes(changes).map(|(key, value, version)| {
                     let event = if value.is_some() { "put" } else { "delete" };
                     EventBody { event, key, value: value.map(ValueBody::from), version }
                 });
-                Line::Changes { events: events.collect(), token }
+                WatchLine::Changes { events: events.collect(), token }
             }
-            News::Progress => Line::Progress { token },
-            News::Lost(LostPosition { partition, position, oldest }) => {
+            WatchUpdate::Progress => WatchLine::Progress { token },
+            WatchUpdate::Lost(LostWatchPosition { partition, position, oldest }) => {
                 let partition = partition.0;
                 let position = position.0;
                 let oldest = oldest.0;
                 let error = format!(
-                    "what changed in partition {partition} between {position} and {oldest} is not \
-                     kept any more; list the keys, and watch anew without a token"
+                    "the watch cannot continue: changes in partition {partition} between \
+                     positions {position} and {oldest} are no longer retained; list the keys and \
+                     start a new watch without a resume token"
                 );
-                Line::Lost { partition, position, oldest, token, error }
+                WatchLine::Lost { partition, position, oldest, token, error }
             }
-            News::Ended(error) => {
-                Line::Ended { error: error.to_string(), code: error.code(), token }
+            WatchUpdate::Ended(error) => {
+                WatchLine::Ended { error: error.to_string(), code: error.code(), token }
             }
         }
     }

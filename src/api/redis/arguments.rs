@@ -1,122 +1,152 @@
-//! Commands as clients send them: arrays of byte strings.
+//! Incremental parser for RESP commands, which are arrays of bulk strings.
 //!
-//! A command may come in any number of pieces, and its sender decides which. Each argument is taken
-//! out as soon as it is whole, so nothing is read twice, and nothing is allocated for what was only
-//! announced. Arrays in arrays are refused, which a client has no use for.
+//! The client may split a command into any number of chunks. Each argument is consumed as soon as
+//! it is complete, so no input is parsed twice, and no memory is allocated based on a declared
+//! length alone. Nested arrays are rejected, because commands never need them.
 
 use bytes::{Buf, Bytes, BytesMut};
 
-/// The name of a command, and what follows it.
-pub(crate) type Arguments = Vec<Bytes>;
+/// A command name followed by its arguments.
+pub(crate) type CommandArguments = Vec<Bytes>;
 
-/// Bytes of a line with a length at most.
-const LINE_BYTES_MAX: usize = 32;
+/// Maximum size of a length line such as `$5\r\n`.
+const MAX_LINE_BYTES: usize = 32;
 
-/// Memory that an argument takes besides its bytes: a short one needs as much again for its place.
-const ARGUMENT_BYTES: usize = 2 * size_of::<Bytes>();
+/// Memory that each argument uses in addition to its bytes. It is estimated at twice the size of a
+/// `Bytes` handle: once for the handle and once for the allocator's overhead.
+const ARGUMENT_OVERHEAD_BYTES: usize = 2 * size_of::<Bytes>();
 
-/// The memory that arguments take.
-pub(crate) fn memory(arguments: &[Bytes]) -> usize {
-    arguments.iter().map(|argument| argument.len() + ARGUMENT_BYTES).sum()
+/// Returns the memory that `arguments` use.
+pub(crate) fn memory_usage(arguments: &[Bytes]) -> usize {
+    arguments.iter().map(|argument| argument.len() + ARGUMENT_OVERHEAD_BYTES).sum()
 }
 
-/// Why the bytes of a client are no command. Nothing that follows them can be understood.
+/// An error in the RESP input from a client. After such an error, the rest of the connection's
+/// input cannot be parsed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Malformed {
+pub(crate) enum ProtocolError {
     #[error("Protocol error: expected '{expected}', got '{}'", got.escape_ascii())]
-    Mark { expected: char, got: u8 },
-    #[error("Protocol error: invalid length")]
-    Length,
+    UnexpectedMarker { expected: char, got: u8 },
     #[error(
-        "Protocol error: a command has at most {max} bytes, with {ARGUMENT_BYTES} for each argument"
+        "Protocol error: invalid length; expected an integer within range and CRLF after '*' or \
+         '$'"
+    )]
+    InvalidLength,
+    #[error(
+        "Protocol error: command exceeds {max} bytes, counting {ARGUMENT_OVERHEAD_BYTES} bytes of \
+         overhead per argument"
     )]
     TooLarge { max: usize },
 }
 
-/// The part of a command that has come.
+/// Parser state: the part of a command that has been received so far.
 #[derive(Debug, Default)]
-pub(crate) struct Incoming {
-    arguments: Arguments,
-    /// Arguments that have not come yet.
-    missing: usize,
-    /// Memory that those take which have come.
+pub(crate) struct CommandParser {
+    arguments: CommandArguments,
+    /// Number of arguments still to be received.
+    remaining: usize,
+    /// Memory used by `arguments`.
     bytes: usize,
 }
 
-impl Incoming {
-    /// Whether a command has begun and is not whole.
-    pub(crate) fn is_begun(&self) -> bool {
-        self.missing > 0
+impl CommandParser {
+    /// Returns whether a command has been partially received.
+    pub(crate) fn has_partial_command(&self) -> bool {
+        self.remaining > 0
     }
 
-    /// The memory that it takes until it is whole.
-    pub(crate) fn bytes(&self) -> usize {
+    /// Returns the memory used by the partial command.
+    pub(crate) fn partial_command_bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Takes the next command out of what was sent, or as much of it as there is.
+    /// Consumes input from `buffer` and returns the next command, or `None` if more input is
+    /// needed.
     ///
     /// # Errors
-    /// [`Malformed`], and again each time that it is asked then.
-    pub(crate) fn take(
+    /// Returns [`ProtocolError`] for invalid input. The invalid input stays in `buffer`, so later
+    /// calls return the same error.
+    pub(crate) fn parse(
         &mut self,
-        sent: &mut BytesMut,
-        bytes_max: usize,
-    ) -> Result<Option<Arguments>, Malformed> {
-        let too_large = Malformed::TooLarge { max: bytes_max };
-        while self.missing == 0 {
-            // `redis-cli --pipe` sends some before its last command.
-            while sent.starts_with(b"\r\n") {
-                sent.advance(2);
+        buffer: &mut BytesMut,
+        max_bytes: usize,
+    ) -> Result<Option<CommandArguments>, ProtocolError> {
+        let too_large = ProtocolError::TooLarge { max: max_bytes };
+        // Parse the array header, unless a command is already in progress.
+        while self.remaining == 0 {
+            // `redis-cli --pipe` sends an empty line before its last command.
+            while buffer.starts_with(b"\r\n") {
+                buffer.advance(2);
             }
-            if **sent == *b"\r" {
+            if **buffer == *b"\r" {
                 return Ok(None);
             }
-            let Some((count, line_bytes)) = length(sent, b'*')? else { return Ok(None) };
-            // A command without a name is none.
+            let Some((count, line_bytes)) = parse_length_line(buffer, b'*')? else {
+                return Ok(None);
+            };
+            // Empty and null arrays are skipped.
             let count = usize::try_from(count).unwrap_or(0);
-            if count > bytes_max / ARGUMENT_BYTES {
+            if count > max_bytes / ARGUMENT_OVERHEAD_BYTES {
                 return Err(too_large);
             }
-            sent.advance(line_bytes);
-            self.missing = count;
+            buffer.advance(line_bytes);
+            self.remaining = count;
         }
-        while self.missing > 0 {
-            let Some((bytes, begin)) = length(sent, b'$')? else { return Ok(None) };
-            let bytes = usize::try_from(bytes).map_err(|_| Malformed::Length)?;
-            let all_bytes = self.bytes.saturating_add(bytes).saturating_add(ARGUMENT_BYTES);
-            if all_bytes > bytes_max {
+        // Parse the arguments, each of which is a bulk string. An argument's declared size is
+        // checked against the limit before waiting for its data.
+        while self.remaining > 0 {
+            let Some((bytes, start)) = parse_length_line(buffer, b'$')? else { return Ok(None) };
+            let bytes = usize::try_from(bytes).map_err(|_| ProtocolError::InvalidLength)?;
+            let total_bytes =
+                self.bytes.saturating_add(bytes).saturating_add(ARGUMENT_OVERHEAD_BYTES);
+            if total_bytes > max_bytes {
                 return Err(too_large);
             }
-            let end = begin + bytes;
-            match sent.get(end..end + 2) {
+            let end = start + bytes;
+            match buffer.get(end..end + 2) {
                 None => return Ok(None),
                 Some(b"\r\n") => {}
-                Some(_) => return Err(Malformed::Length),
+                Some(_) => return Err(ProtocolError::InvalidLength),
             }
-            // A copy: else a small value would keep all that came with it in memory.
-            self.arguments.push(Bytes::copy_from_slice(&sent[begin..end]));
-            sent.advance(end + 2);
-            (self.missing, self.bytes) = (self.missing - 1, all_bytes);
+            // Copy the argument, because a slice of the read buffer would keep the whole buffer
+            // allocated.
+            self.arguments.push(Bytes::copy_from_slice(&buffer[start..end]));
+            buffer.advance(end + 2);
+            self.remaining -= 1;
+            self.bytes = total_bytes;
         }
         self.bytes = 0;
         Ok(Some(std::mem::take(&mut self.arguments)))
     }
 }
 
-/// The number in a line that begins with this mark, and the line's bytes. `None` until it is whole.
-fn length(sent: &[u8], mark: u8) -> Result<Option<(i64, usize)>, Malformed> {
-    match sent.first() {
+/// Parses a RESP length line, such as `$5\r\n`, that must start with the type byte `marker`.
+/// Returns the declared length and the size of the line in bytes, or `None` if the line is
+/// incomplete.
+fn parse_length_line(buffer: &[u8], marker: u8) -> Result<Option<(i64, usize)>, ProtocolError> {
+    match buffer.first() {
         None => return Ok(None),
-        Some(first) if *first == mark => {}
-        Some(got) => return Err(Malformed::Mark { expected: char::from(mark), got: *got }),
+        Some(first) if *first == marker => {}
+        Some(got) => {
+            return Err(ProtocolError::UnexpectedMarker {
+                expected: char::from(marker),
+                got: *got,
+            });
+        }
     }
-    let line = &sent[1..sent.len().min(LINE_BYTES_MAX)];
+    let line = &buffer[1..buffer.len().min(MAX_LINE_BYTES)];
     let Some(digits) = line.iter().position(|byte| *byte == b'\n') else {
-        return if sent.len() < LINE_BYTES_MAX { Ok(None) } else { Err(Malformed::Length) };
+        return if buffer.len() < MAX_LINE_BYTES {
+            Ok(None)
+        } else {
+            Err(ProtocolError::InvalidLength)
+        };
     };
-    let number = line[..digits].strip_suffix(b"\r").and_then(|it| std::str::from_utf8(it).ok());
-    let number = number.and_then(|digits| digits.parse().ok()).ok_or(Malformed::Length)?;
+    let number = line[..digits]
+        .strip_suffix(b"\r")
+        .and_then(|digits_bytes| std::str::from_utf8(digits_bytes).ok());
+    let number =
+        number.and_then(|digits| digits.parse().ok()).ok_or(ProtocolError::InvalidLength)?;
     Ok(Some((number, digits + 2)))
 }
 
@@ -126,11 +156,11 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::types::tampering::tampered;
+    use crate::types::tampering::any_tampered_copy;
 
-    const BYTES_MAX: usize = 10_000;
+    const MAX_BYTES: usize = 10_000;
 
-    fn written(commands: &[Vec<Vec<u8>>]) -> Vec<u8> {
+    fn encode_commands(commands: &[Vec<Vec<u8>>]) -> Vec<u8> {
         let mut out = Vec::new();
         for command in commands {
             out.extend(format!("*{}\r\n", command.len()).into_bytes());
@@ -143,37 +173,43 @@ mod tests {
         out
     }
 
-    /// Reads what comes in these pieces; the commands before the first error, and that error.
-    fn read<'a>(pieces: impl Iterator<Item = &'a [u8]>) -> (Vec<Arguments>, Option<Malformed>) {
-        let mut incoming = Incoming::default();
-        let mut sent = BytesMut::new();
+    /// Passes `chunks` to a new parser in order. Returns the commands that were parsed before the
+    /// first error, and the error, if any.
+    fn parse_chunks<'a>(
+        chunks: impl Iterator<Item = &'a [u8]>,
+    ) -> (Vec<CommandArguments>, Option<ProtocolError>) {
+        let mut parser = CommandParser::default();
+        let mut buffer = BytesMut::new();
         let mut commands = Vec::new();
-        for piece in pieces {
-            sent.extend_from_slice(piece);
+        for chunk in chunks {
+            buffer.extend_from_slice(chunk);
             loop {
-                match incoming.take(&mut sent, BYTES_MAX) {
+                match parser.parse(&mut buffer, MAX_BYTES) {
                     Ok(Some(command)) => commands.push(command),
                     Ok(None) => break,
                     Err(error) => return (commands, Some(error)),
                 }
             }
-            assert!(incoming.bytes() <= BYTES_MAX && incoming.arguments.capacity() <= BYTES_MAX);
+            assert!(
+                parser.partial_command_bytes() <= MAX_BYTES
+                    && parser.arguments.capacity() <= MAX_BYTES
+            );
         }
         (commands, None)
     }
 
     #[test]
-    fn what_is_no_command_is_refused_with_a_reason() {
-        let mark = |expected, got| Some(Malformed::Mark { expected, got });
-        let length = Some(Malformed::Length);
-        let too_large = Malformed::TooLarge { max: BYTES_MAX };
-        let cases: [(&str, Option<Malformed>); 16] = [
+    fn malformed_input_is_rejected() {
+        let marker = |expected, got| Some(ProtocolError::UnexpectedMarker { expected, got });
+        let length = Some(ProtocolError::InvalidLength);
+        let too_large = ProtocolError::TooLarge { max: MAX_BYTES };
+        let cases: [(&str, Option<ProtocolError>); 16] = [
             ("*1\r\n$4\r\nPING\r\n", None),
             ("*0\r\n*-1\r\n", None),
             ("\r\n\r\n*1\r\n$4\r\nPING\r\n\r\n", None),
-            ("PING\r\n", mark('*', b'P')),
-            ("*1\r\n:4\r\n", mark('$', b':')),
-            ("*1\r\n*1\r\n*1\r\n", mark('$', b'*')),
+            ("PING\r\n", marker('*', b'P')),
+            ("*1\r\n:4\r\n", marker('$', b':')),
+            ("*1\r\n*1\r\n*1\r\n", marker('$', b'*')),
             ("*x\r\n", length),
             ("*1\n", length),
             ("*\r\n", length),
@@ -185,36 +221,39 @@ mod tests {
             ("*1\r\n$9223372036854775807\r\n", Some(too_large)),
             ("*2\r\n$9900\r\n", None),
         ];
-        for (sent, expected) in cases {
-            assert_eq!(read(std::iter::once(sent.as_bytes())).1, expected, "{sent:?}");
+        for (buffer, expected) in cases {
+            assert_eq!(parse_chunks(std::iter::once(buffer.as_bytes())).1, expected, "{buffer:?}");
         }
     }
 
     #[test]
-    fn empty_lines_between_commands_are_passed_over() {
-        let sent = b"\r\n*1\r\n$4\r\nPING\r\n\r\n*-1\r\n*1\r\n$4\r\nPING\r\n";
-        assert_eq!(read(sent.chunks(1)), (vec![vec![Bytes::from_static(b"PING")]; 2], None));
+    fn empty_lines_between_commands_are_skipped() {
+        let buffer = b"\r\n*1\r\n$4\r\nPING\r\n\r\n*-1\r\n*1\r\n$4\r\nPING\r\n";
+        assert_eq!(
+            parse_chunks(buffer.chunks(1)),
+            (vec![vec![Bytes::from_static(b"PING")]; 2], None)
+        );
     }
 
     proptest! {
         #[test]
-        fn commands_survive_their_way_in_whatever_pieces(
+        fn commands_round_trip_in_any_chunk_size(
             commands in vec(vec(vec(any::<u8>(), 0..20), 1..5), 0..6),
-            piece_bytes in 1..40_usize,
+            chunk_bytes in 1..40_usize,
         ) {
-            let (read, error) = read(written(&commands).chunks(piece_bytes));
+            let (parsed, error) = parse_chunks(encode_commands(&commands).chunks(chunk_bytes));
             prop_assert_eq!(error, None);
-            prop_assert_eq!(read, commands);
+            prop_assert_eq!(parsed, commands);
         }
 
         #[test]
-        fn no_bytes_panic_or_take_more_than_is_allowed(
-            sent in tampered(written(&[vec![b"SET".to_vec(), b"k".to_vec(), vec![b'v'; 30]]])),
-            piece_bytes in 1..40_usize,
+        fn corrupt_input_never_panics_or_exceeds_limit(
+            buffer in any_tampered_copy(encode_commands(&[vec![b"SET".to_vec(), b"k".to_vec(), vec![b'v'; 30]]])),
+            chunk_bytes in 1..40_usize,
         ) {
-            let whole = read(std::iter::once(&*sent));
-            let pieces = read(sent.chunks(piece_bytes));
-            prop_assert_eq!(whole, pieces);
+            let unsplit = parse_chunks(std::iter::once(&*buffer));
+            let chunks = parse_chunks(buffer.chunks(chunk_bytes));
+            prop_assert_eq!(unsplit, chunks);
         }
     }
 }

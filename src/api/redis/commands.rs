@@ -1,431 +1,498 @@
-//! Commands on keys, and the forms in which all commands take keys, numbers and times.
+//! Translates the Redis commands that access keys into execution plans ([`CommandPlan`]), and
+//! parses their key, number and time arguments.
 
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-use crate::api::redis::plan::{Job, Plan, Prepared, Steps};
-use crate::api::redis::reply::{OK, Value};
-use crate::protocol::group::command::{Action, Expect, SetUpdate};
-use crate::protocol::group::reply::StepResult;
-use crate::protocol::group::value::elements;
+use crate::api::redis::plan::{CommandPlan, KeyOperations, PlanOrReply, PlannedCommand};
+use crate::api::redis::reply::{OK, RespValue};
+use crate::protocol::group::command::{Action, Precondition, SetUpdate};
+use crate::protocol::group::reply::TxnOpResult;
+use crate::protocol::group::value::decode_set_elements;
 use crate::types::{Expiry, Key};
 
-/// The flags of `EXPIRE` and its kin.
-const FLAGS: [&str; 4] = ["NX", "XX", "GT", "LT"];
+/// The condition flags of the `EXPIRE` family of commands.
+const EXPIRE_FLAGS: [&str; 4] = ["NX", "XX", "GT", "LT"];
 
-/// An argument in capitals, for words that may be written either way.
-pub(crate) fn upper(argument: &[u8]) -> String {
+/// Converts an argument to upper case, for case-insensitive keywords.
+pub(crate) fn to_upper(argument: &[u8]) -> String {
     String::from_utf8_lossy(argument).to_ascii_uppercase()
 }
 
-pub(crate) fn key(argument: &Bytes) -> Result<Key, Value> {
-    text(argument).map(Key)
+pub(crate) fn parse_key(argument: &Bytes) -> Result<Key, RespValue> {
+    require_utf8(argument).map(Key)
 }
 
-/// Refuses bytes that are no text: the other interfaces could not show them.
-fn text(argument: &Bytes) -> Result<Bytes, Value> {
-    let problem = "ERR keys and the elements of sets must be UTF-8 text";
-    std::str::from_utf8(argument).map_err(|_| Value::error(problem))?;
+/// Checks that a key or set member is valid UTF-8. Redis allows arbitrary bytes, but the gRPC and
+/// HTTP APIs could not represent them.
+fn require_utf8(argument: &Bytes) -> Result<Bytes, RespValue> {
+    let problem = "ERR keys and set members must be valid UTF-8";
+    std::str::from_utf8(argument).map_err(|_| RespValue::error(problem))?;
     Ok(argument.clone())
 }
 
-/// An integer, without zeros or a plus before it.
-pub(crate) fn integer(argument: &Bytes) -> Result<i64, Value> {
-    let number = std::str::from_utf8(argument).ok().and_then(|it| it.parse::<i64>().ok());
+/// Parses an integer in canonical form, without leading zeros or a plus sign.
+pub(crate) fn parse_integer(argument: &Bytes) -> Result<i64, RespValue> {
+    let number = std::str::from_utf8(argument).ok().and_then(|value| value.parse::<i64>().ok());
     let number = number.filter(|number| number.to_string().as_bytes() == &**argument);
-    number.ok_or_else(Value::no_integer)
+    number.ok_or_else(RespValue::not_an_integer_error)
 }
 
-/// The moment that a time stands for, in Unix milliseconds. Its unit is an option of `SET`, or the
-/// name of a command: with a `P` it is in milliseconds, and with `AT` it is a moment already.
-fn moment(unit: &str, time: i64, now_ms: u64) -> Option<i64> {
+/// Converts a time argument to Unix milliseconds. Returns `None` on overflow.
+///
+/// `unit` is a `SET` option such as `PX`, or a command name such as `EXPIREAT`. If it starts with
+/// `P`, `time` is in milliseconds instead of seconds. If it ends with `AT`, `time` is absolute
+/// instead of relative to `now_ms`.
+fn to_unix_ms(unit: &str, time: i64, now_ms: u64) -> Option<i64> {
     let ms = if unit.starts_with('P') { time } else { time.checked_mul(1000)? };
     if unit.ends_with("AT") { Some(ms) } else { ms.checked_add_unsigned(now_ms) }
 }
 
-fn invalid_time(command: &str) -> Value {
-    Value::error(format!("ERR invalid expire time in '{command}' command"))
+fn invalid_expire_time_error(command: &str) -> RespValue {
+    RespValue::error(format!("ERR invalid expire time in '{command}' command"))
 }
 
-/// The end that an option such as `EX 10` gives to a value.
-fn end(command: &str, (unit, time): (&str, &Bytes), now_ms: u64) -> Result<Action, Value> {
-    let time = integer(time)?;
-    let moment = moment(unit, time, now_ms).filter(|_| time > 0);
-    let moment = moment.ok_or_else(|| invalid_time(command))?;
-    Ok(Action::SetEnd(Some(Expiry(moment.unsigned_abs()))))
+/// Parses an option such as `EX 10` into an action that sets the expiry.
+fn parse_expiry(command: &str, unit: &str, time: &Bytes, now_ms: u64) -> Result<Action, RespValue> {
+    let time = parse_integer(time)?;
+    let expires_at = to_unix_ms(unit, time, now_ms).filter(|_| time > 0);
+    let expires_at = expires_at.ok_or_else(|| invalid_expire_time_error(command))?;
+    Ok(Action::SetExpiry(Some(Expiry(expires_at.unsigned_abs()))))
 }
 
-/// Does one thing with the key that is the first argument.
-fn one(
+/// Returns a plan that applies `action` to the key in the command's first argument. `reply`
+/// converts the action's result into the command's reply.
+fn plan_single_key_action(
     arguments: &[Bytes],
     action: Action,
-    reply: impl Fn(&StepResult) -> Value + Send + Sync + 'static,
-) -> Prepared {
-    Ok(Plan::new(vec![(key(&arguments[1])?, action)], reply).into())
+    reply: impl Fn(&TxnOpResult) -> RespValue + Send + Sync + 'static,
+) -> PlanOrReply {
+    Ok(CommandPlan::new(vec![(parse_key(&arguments[1])?, action)], reply).into())
 }
 
-fn existed(before: &StepResult) -> Value {
-    Value::Number(before.existed.into())
+fn reply_whether_key_existed(result: &TxnOpResult) -> RespValue {
+    RespValue::Integer(result.existed.into())
 }
 
-/// `EXPIRE`, `PEXPIRE`, `EXPIREAT` and `PEXPIREAT`.
-pub(crate) fn expire(arguments: &[Bytes], now_ms: u64) -> Prepared {
-    let command = upper(&arguments[0]);
-    let name = key(&arguments[1])?;
-    let flags: Vec<String> = arguments[3..].iter().map(|flag| upper(flag)).collect();
-    if let Some(other) = flags.iter().find(|flag| !FLAGS.contains(&flag.as_str())) {
-        return Err(Value::error(format!("ERR Unsupported option {other:.64}")));
+/// Plans the commands `EXPIRE`, `PEXPIRE`, `EXPIREAT` and `PEXPIREAT`, which set a key's expiry.
+pub(crate) fn expire(arguments: &[Bytes], now_ms: u64) -> PlanOrReply {
+    let command = to_upper(&arguments[0]);
+    let name = parse_key(&arguments[1])?;
+    let flags: Vec<String> = arguments[3..].iter().map(|flag| to_upper(flag)).collect();
+    if let Some(other) = flags.iter().find(|flag| !EXPIRE_FLAGS.contains(&flag.as_str())) {
+        return Err(RespValue::error(format!("ERR Unsupported option {other:.64}")));
     }
-    let [nx, xx, gt, lt] = FLAGS.map(|known| flags.iter().any(|flag| flag == known));
+    let [nx, xx, gt, lt] = EXPIRE_FLAGS.map(|known| flags.iter().any(|flag| flag == known));
     if (nx && (xx || gt || lt)) || (gt && lt) {
-        return Err(Value::error(
+        return Err(RespValue::error(
             "ERR NX and XX, GT or LT options at the same time are not compatible",
         ));
     }
-    let end = moment(&command, integer(&arguments[2])?, now_ms);
-    let end = end.ok_or_else(|| invalid_time(&command.to_ascii_lowercase()))?;
-    // Its time is over already if it was negative.
-    let end = u64::try_from(end).unwrap_or(0);
-    let action = if end > now_ms { Action::SetEnd(Some(Expiry(end))) } else { Action::Delete };
-    let steps = vec![(name.clone(), action)];
+    let expires_ms = to_unix_ms(&command, parse_integer(&arguments[2])?, now_ms);
+    let expires_ms =
+        expires_ms.ok_or_else(|| invalid_expire_time_error(&command.to_ascii_lowercase()))?;
+    // A negative time is in the past, so the key is deleted.
+    let expires_ms = u64::try_from(expires_ms).unwrap_or(0);
+    let action = if expires_ms > now_ms {
+        Action::SetExpiry(Some(Expiry(expires_ms)))
+    } else {
+        Action::Delete
+    };
+    let operations = vec![(name.clone(), action)];
     if flags.is_empty() {
-        return Ok(Plan::new(steps, existed).into());
+        return Ok(CommandPlan::new(operations, reply_whether_key_existed).into());
     }
-    let then = move |held: &StepResult| {
-        let holds = match held.expires_at {
+    // NX, XX, GT and LT depend on the current expiry, so read the key first. A key without an
+    // expiry counts as having an infinite TTL.
+    let then = move |current: &TxnOpResult| {
+        let condition_holds = match current.expires_at {
             None => !xx && !gt,
-            Some(Expiry(present)) => !nx && (!gt || end > present) && (!lt || end < present),
+            Some(Expiry(current_value)) => {
+                !nx && (!gt || expires_ms > current_value) && (!lt || expires_ms < current_value)
+            }
         };
-        match held.existed && holds {
-            true => Ok(Plan::new(steps.clone(), existed)),
-            false => Err(Value::Number(0)),
+        match current.existed && condition_holds {
+            true => Ok(CommandPlan::new(operations.clone(), reply_whether_key_existed)),
+            false => Err(RespValue::Integer(0)),
         }
     };
-    Ok(Plan::look(name, then).into())
+    Ok(CommandPlan::read_then_continue(name, then).into())
 }
 
-/// `TTL`, `PTTL`, `EXPIRETIME` and `PEXPIRETIME`.
-pub(crate) fn ttl(arguments: &[Bytes], now_ms: u64) -> Prepared {
-    let command = upper(&arguments[0]);
-    let is_moment = command.ends_with("TIME");
+/// Plans the commands `TTL`, `PTTL`, `EXPIRETIME` and `PEXPIRETIME`, which read a key's expiry.
+pub(crate) fn ttl(arguments: &[Bytes], now_ms: u64) -> PlanOrReply {
+    let command = to_upper(&arguments[0]);
+    let is_absolute = command.ends_with("TIME");
     let in_ms = command.starts_with('P');
-    one(arguments, Action::Read, move |held| match held.expires_at {
-        _ if !held.existed => Value::Number(-2),
-        None => Value::Number(-1),
-        Some(Expiry(end)) => {
-            let ms = if is_moment { end } else { end.saturating_sub(now_ms) };
+    plan_single_key_action(arguments, Action::Read, move |current| match current.expires_at {
+        _ if !current.existed => RespValue::Integer(-2),
+        None => RespValue::Integer(-1),
+        Some(Expiry(expires_ms)) => {
+            let ms = if is_absolute { expires_ms } else { expires_ms.saturating_sub(now_ms) };
             let time = if in_ms { ms } else { ms.saturating_add(500) / 1000 };
-            Value::Number(i64::try_from(time).unwrap_or(i64::MAX))
+            RespValue::Integer(i64::try_from(time).unwrap_or(i64::MAX))
         }
     })
 }
 
-pub(crate) fn persist(arguments: &[Bytes], _now_ms: u64) -> Prepared {
-    let name = key(&arguments[1])?;
-    let steps = vec![(name.clone(), Action::SetEnd(None))];
-    // A key without an end stays as it is, for those who watch it.
-    let then = move |held: &StepResult| match held.expires_at {
-        Some(_) => Ok(Plan::new(steps.clone(), |_| Value::Number(1))),
-        None => Err(Value::Number(0)),
+/// Plans the `PERSIST` command, which removes a key's expiry.
+pub(crate) fn persist(arguments: &[Bytes], _now_ms: u64) -> PlanOrReply {
+    let name = parse_key(&arguments[1])?;
+    let operations = vec![(name.clone(), Action::SetExpiry(None))];
+    // If the key has no expiry to remove, skip the write, so that watchers are not notified of a
+    // change.
+    let then = move |current: &TxnOpResult| match current.expires_at {
+        Some(_) => Ok(CommandPlan::new(operations.clone(), |_| RespValue::Integer(1))),
+        None => Err(RespValue::Integer(0)),
     };
-    Ok(Plan::look(name, then).into())
+    Ok(CommandPlan::read_then_continue(name, then).into())
 }
 
-pub(crate) fn type_of(arguments: &[Bytes], _now_ms: u64) -> Prepared {
-    one(arguments, Action::Read, |held| match (held.existed, held.is_set) {
-        (false, _) => Value::Word("none"),
-        (true, false) => Value::Word("string"),
-        (true, true) => Value::Word("set"),
+/// Plans the `TYPE` command, which reports the type of a key's value.
+pub(crate) fn type_of(arguments: &[Bytes], _now_ms: u64) -> PlanOrReply {
+    plan_single_key_action(arguments, Action::Read, |current| {
+        match (current.existed, current.is_set) {
+            (false, _) => RespValue::Simple("none"),
+            (true, false) => RespValue::Simple("string"),
+            (true, true) => RespValue::Simple("set"),
+        }
     })
 }
 
-/// `EXISTS`, `TOUCH`, `DEL` and `UNLINK`: how many keys have a value when their turn comes.
-pub(crate) fn count(arguments: &[Bytes], _now_ms: u64) -> Prepared {
-    let deletes = matches!(&*upper(&arguments[0]), "DEL" | "UNLINK");
+/// Plans the commands `EXISTS`, `TOUCH`, `DEL` and `UNLINK`. The reply is the number of listed keys
+/// that existed at the moment each one was read or deleted.
+pub(crate) fn count_keys(arguments: &[Bytes], _now_ms: u64) -> PlanOrReply {
+    let deletes = matches!(&*to_upper(&arguments[0]), "DEL" | "UNLINK");
     let action = if deletes { Action::Delete } else { Action::Read };
-    let plan = |name: &Bytes| Ok(Plan::new(vec![(key(name)?, action.clone())], existed));
-    let plans = arguments[1..].iter().map(plan).collect::<Result<_, Value>>()?;
-    let join = |replies: Vec<Value>| {
-        let number = |reply: &Value| if let Value::Number(number) = reply { *number } else { 0 };
-        Value::Number(replies.iter().map(number).sum())
+    let plan = |name: &Bytes| {
+        Ok(CommandPlan::new(vec![(parse_key(name)?, action.clone())], reply_whether_key_existed))
     };
-    Ok(Job { plans, join })
+    let plans = arguments[1..].iter().map(plan).collect::<Result<_, RespValue>>()?;
+    let combine = |replies: Vec<RespValue>| {
+        let number =
+            |reply: &RespValue| if let RespValue::Integer(number) = reply { *number } else { 0 };
+        RespValue::Integer(replies.iter().map(number).sum())
+    };
+    Ok(PlannedCommand { plans, combine })
 }
 
-/// The value of a key that is a string.
-fn string(held: &StepResult) -> Value {
-    match &held.former {
-        None => Value::Nothing,
-        Some(_) if held.is_set => Value::wrong_type(),
-        Some(value) => Value::Text(value.clone()),
+/// Returns the key's value from before the operation, as a bulk string. Returns null if the key had
+/// no value, or a `WRONGTYPE` error if the key holds a set.
+fn string_reply(current: &TxnOpResult) -> RespValue {
+    match &current.previous {
+        None => RespValue::Null,
+        Some(_) if current.is_set => RespValue::wrong_type_error(),
+        Some(value) => RespValue::Bulk(value.clone()),
     }
 }
 
-pub(crate) fn get(arguments: &[Bytes], _now_ms: u64) -> Prepared {
-    one(arguments, Action::Read, string)
+/// Plans the `GET` command.
+pub(crate) fn get(arguments: &[Bytes], _now_ms: u64) -> PlanOrReply {
+    plan_single_key_action(arguments, Action::Read, string_reply)
 }
 
-pub(crate) fn set(arguments: &[Bytes], now_ms: u64) -> Prepared {
-    let name = key(&arguments[1])?;
+/// Plans the `SET` command, with all of its options.
+pub(crate) fn set(arguments: &[Bytes], now_ms: u64) -> PlanOrReply {
+    let name = parse_key(&arguments[1])?;
     let value = arguments[2].clone();
     let mut expect = None;
-    let mut life = None;
-    let mut tells = false;
-    let mut keeps_end = false;
+    let mut expiry_option = None;
+    let mut returns_previous = false;
+    let mut keeps_ttl = false;
     let mut options = arguments[3..].iter();
     while let Some(option) = options.next() {
-        let option = upper(option);
-        // One that is repeated counts as the last time.
-        let is_other = life.as_ref().is_some_and(|(unit, _)| *unit != option);
+        let option = to_upper(option);
+        // The same expiry option (such as EX) may be repeated, and its last value is used. Two
+        // different expiry options (such as EX and PX) are a syntax error.
+        let conflicts = expiry_option.as_ref().is_some_and(|(unit, _)| *unit != option);
         match &*option {
-            "NX" if expect != Some(Expect::Present) => expect = Some(Expect::Absent),
-            "XX" if expect != Some(Expect::Absent) => expect = Some(Expect::Present),
-            "GET" => tells = true,
-            "KEEPTTL" if life.is_none() => keeps_end = true,
-            "EX" | "PX" | "EXAT" | "PXAT" if !keeps_end && !is_other => {
-                let time = options.next().ok_or_else(Value::syntax_error)?;
-                life = Some((option, time));
+            "NX" if expect != Some(Precondition::Present) => expect = Some(Precondition::Absent),
+            "XX" if expect != Some(Precondition::Absent) => expect = Some(Precondition::Present),
+            "GET" => returns_previous = true,
+            "KEEPTTL" if expiry_option.is_none() => keeps_ttl = true,
+            "EX" | "PX" | "EXAT" | "PXAT" if !keeps_ttl && !conflicts => {
+                let time = options.next().ok_or_else(RespValue::syntax_error)?;
+                expiry_option = Some((option, time));
             }
-            _ => return Err(Value::syntax_error()),
+            _ => return Err(RespValue::syntax_error()),
         }
     }
-    let new_end = life.map(|(unit, time)| end("set", (&unit, time), now_ms)).transpose()?;
-    let put = if keeps_end { Action::Replace(value) } else { Action::Put(value) };
-    let mut steps: Steps = vec![(name.clone(), put)];
-    steps.extend(new_end.map(|end| (name.clone(), end)));
-    if tells {
-        let then = move |held: &StepResult| {
-            let former = string(held);
-            let holds = expect.as_ref().is_none_or(|it| (*it == Expect::Present) == held.existed);
-            match holds && !matches!(former, Value::Error(_)) {
-                true => Ok(Plan::new(steps.clone(), move |_| former.clone())),
-                false => Err(former),
+    let set_expiry =
+        expiry_option.map(|(unit, time)| parse_expiry("set", &unit, time, now_ms)).transpose()?;
+    let put = if keeps_ttl { Action::Replace(value) } else { Action::Put(value) };
+    let mut operations: KeyOperations = vec![(name.clone(), put)];
+    operations.extend(set_expiry.map(|action| (name.clone(), action)));
+    // With GET, the previous value is returned even if NX or XX prevents the write.
+    if returns_previous {
+        let then = move |current: &TxnOpResult| {
+            let previous = string_reply(current);
+            let condition_holds = expect
+                .as_ref()
+                .is_none_or(|value| (*value == Precondition::Present) == current.existed);
+            match condition_holds && !matches!(previous, RespValue::Error(_)) {
+                true => Ok(CommandPlan::new(operations.clone(), move |_| previous.clone())),
+                false => Err(previous),
             }
         };
-        return Ok(Plan::look(name, then).into());
+        return Ok(CommandPlan::read_then_continue(name, then).into());
     }
     if let Some(expect) = expect {
-        steps.insert(0, (name, Action::Check(expect)));
+        operations.insert(0, (name, Action::Check(expect)));
     }
-    Ok(Plan::new(steps, |_| OK).into())
+    Ok(CommandPlan::new(operations, |_| OK).into())
 }
 
-/// `SETEX` and `PSETEX`.
-pub(crate) fn setex(arguments: &[Bytes], now_ms: u64) -> Prepared {
-    let command = upper(&arguments[0]);
-    let name = key(&arguments[1])?;
+/// Plans the commands `SETEX` and `PSETEX`, which write a value with a TTL.
+pub(crate) fn setex(arguments: &[Bytes], now_ms: u64) -> PlanOrReply {
+    let command = to_upper(&arguments[0]);
+    let name = parse_key(&arguments[1])?;
     let unit = if command.starts_with('P') { "PX" } else { "EX" };
-    let end = end(&command.to_ascii_lowercase(), (unit, &arguments[2]), now_ms)?;
+    let set_expiry = parse_expiry(&command.to_ascii_lowercase(), unit, &arguments[2], now_ms)?;
     let put = (name.clone(), Action::Put(arguments[3].clone()));
-    Ok(Plan::new(vec![put, (name, end)], |_| OK).into())
+    Ok(CommandPlan::new(vec![put, (name, set_expiry)], |_| OK).into())
 }
 
-pub(crate) fn getset(arguments: &[Bytes], _now_ms: u64) -> Prepared {
-    one(arguments, Action::GetAndSet(arguments[2].clone()), string)
+/// Plans the `GETSET` command, which writes a value and returns the previous one.
+pub(crate) fn getset(arguments: &[Bytes], _now_ms: u64) -> PlanOrReply {
+    plan_single_key_action(arguments, Action::GetAndSet(arguments[2].clone()), string_reply)
 }
 
-pub(crate) fn getdel(arguments: &[Bytes], _now_ms: u64) -> Prepared {
-    get_and(arguments, Ok(Action::Delete))
+/// Plans the `GETDEL` command, which deletes a key and returns its value.
+pub(crate) fn getdel(arguments: &[Bytes], _now_ms: u64) -> PlanOrReply {
+    plan_get_then_apply_action(arguments, Ok(Action::Delete))
 }
 
-pub(crate) fn getex(arguments: &[Bytes], now_ms: u64) -> Prepared {
-    let option = arguments.get(2).map(|option| upper(option));
+/// Plans the `GETEX` command, which returns a key's value and optionally changes its expiry.
+pub(crate) fn getex(arguments: &[Bytes], now_ms: u64) -> PlanOrReply {
+    let option = arguments.get(2).map(|option| to_upper(option));
     let action = match (option.as_deref(), &arguments[2..]) {
         (None, _) => return get(arguments, now_ms),
-        (Some("PERSIST"), [_]) => Ok(Action::SetEnd(None)),
+        (Some("PERSIST"), [_]) => Ok(Action::SetExpiry(None)),
         (Some(unit @ ("EX" | "PX" | "EXAT" | "PXAT")), [_, time]) => {
-            end("getex", (unit, time), now_ms)
+            parse_expiry("getex", unit, time, now_ms)
         }
-        _ => return Err(Value::syntax_error()),
+        _ => return Err(RespValue::syntax_error()),
     };
-    get_and(arguments, action)
+    plan_get_then_apply_action(arguments, action)
 }
 
-/// Tells a string, and does something with its key; if that is refused, only where there is one.
-fn get_and(arguments: &[Bytes], action: Result<Action, Value>) -> Prepared {
-    let name = key(&arguments[1])?;
-    let of_key = name.clone();
-    let then = move |held: &StepResult| match string(held) {
-        // As in `persist`.
-        value if held.expires_at.is_none() && action == Ok(Action::SetEnd(None)) => Err(value),
-        value @ Value::Text(_) => {
-            let steps = vec![(of_key.clone(), action.clone()?)];
-            Ok(Plan::new(steps, move |_| value.clone()))
+/// Plans a command that replies with a key's string value and then applies `action` to the key, as
+/// `GETDEL` and `GETEX` do.
+///
+/// `action` is an error if the command's options were invalid. That error is reported only if the
+/// key holds a string.
+fn plan_get_then_apply_action(
+    arguments: &[Bytes],
+    action: Result<Action, RespValue>,
+) -> PlanOrReply {
+    let name = parse_key(&arguments[1])?;
+    let target = name.clone();
+    let then = move |current: &TxnOpResult| match string_reply(current) {
+        // The command is `GETEX PERSIST`, but the key has no expiry to remove. Return the value
+        // without writing, so that watchers are not notified of a change.
+        value if current.expires_at.is_none() && action == Ok(Action::SetExpiry(None)) => {
+            Err(value)
+        }
+        value @ RespValue::Bulk(_) => {
+            let operations = vec![(target.clone(), action.clone()?)];
+            Ok(CommandPlan::new(operations, move |_| value.clone()))
         }
         other => Err(other),
     };
-    Ok(Plan::look(name, then).into())
+    Ok(CommandPlan::read_then_continue(name, then).into())
 }
 
-pub(crate) fn mget(arguments: &[Bytes], _now_ms: u64) -> Prepared {
-    let reply = |held: &StepResult| if held.is_set { Value::Nothing } else { string(held) };
-    let plan = |name: &Bytes| Ok(Plan::new(vec![(key(name)?, Action::Read)], reply));
-    let plans = arguments[1..].iter().map(plan).collect::<Result<_, Value>>()?;
-    Ok(Job { plans, join: Value::List })
+/// Plans the `MGET` command, which reads several keys.
+pub(crate) fn mget(arguments: &[Bytes], _now_ms: u64) -> PlanOrReply {
+    let reply = |current: &TxnOpResult| {
+        if current.is_set { RespValue::Null } else { string_reply(current) }
+    };
+    let plan = |name: &Bytes| Ok(CommandPlan::new(vec![(parse_key(name)?, Action::Read)], reply));
+    let plans = arguments[1..].iter().map(plan).collect::<Result<_, RespValue>>()?;
+    Ok(PlannedCommand { plans, combine: RespValue::Array })
 }
 
-pub(crate) fn mset(arguments: &[Bytes], _now_ms: u64) -> Prepared {
-    let puts = puts("mset", &arguments[1..])?.into_iter();
-    let plans = puts.map(|put| Plan::new(vec![put], |_| OK)).collect();
-    Ok(Job { plans, join: |_| OK })
+/// Plans the `MSET` command, which writes several keys.
+pub(crate) fn mset(arguments: &[Bytes], _now_ms: u64) -> PlanOrReply {
+    let puts = parse_put_pairs("mset", &arguments[1..])?.into_iter();
+    let plans = puts.map(|put| CommandPlan::new(vec![put], |_| OK)).collect();
+    Ok(PlannedCommand { plans, combine: |_| OK })
 }
 
-/// `SETNX` and `MSETNX`: all or, if one of the keys has a value, none.
-pub(crate) fn setnx(arguments: &[Bytes], _now_ms: u64) -> Prepared {
-    let puts = puts("msetnx", &arguments[1..])?;
-    let checks = puts.iter().map(|(name, _)| (name.clone(), Action::Check(Expect::Absent)));
-    let steps = checks.chain(puts.iter().cloned()).collect();
-    let plan = Plan::new(steps, |_| Value::Number(1));
-    Ok(Plan { otherwise: Value::Number(0), ..plan }.into())
+/// Plans the commands `SETNX` and `MSETNX`. They set all given keys, or none of them if any already
+/// exists.
+pub(crate) fn setnx(arguments: &[Bytes], _now_ms: u64) -> PlanOrReply {
+    let puts = parse_put_pairs("msetnx", &arguments[1..])?;
+    let checks = puts.iter().map(|(name, _)| (name.clone(), Action::Check(Precondition::Absent)));
+    let operations = checks.chain(puts.iter().cloned()).collect();
+    let plan = CommandPlan::new(operations, |_| RespValue::Integer(1));
+    Ok(CommandPlan { on_condition_failed: RespValue::Integer(0), ..plan }.into())
 }
 
-fn puts(command: &str, pairs: &[Bytes]) -> Result<Steps, Value> {
+/// Parses alternating key and value arguments into put operations.
+fn parse_put_pairs(command: &str, pairs: &[Bytes]) -> Result<KeyOperations, RespValue> {
     let (pairs, rest) = pairs.as_chunks::<2>();
     if !rest.is_empty() {
-        return Err(Value::wrong_number(command));
+        return Err(RespValue::wrong_arity_error(command));
     }
-    let put = |[name, value]: &[Bytes; 2]| Ok((key(name)?, Action::Put(value.clone())));
+    let put = |[name, value]: &[Bytes; 2]| Ok((parse_key(name)?, Action::Put(value.clone())));
     pairs.iter().map(put).collect()
 }
 
-pub(crate) fn append(arguments: &[Bytes], _now_ms: u64) -> Prepared {
-    let longer = Action::Append(arguments[2].clone());
-    one(arguments, longer, |done| Value::Number(done.value_bytes as i64))
+/// Plans the `APPEND` command, which appends bytes to a key's value.
+pub(crate) fn append(arguments: &[Bytes], _now_ms: u64) -> PlanOrReply {
+    let action = Action::Append(arguments[2].clone());
+    plan_single_key_action(arguments, action, |result| {
+        RespValue::Integer(result.value_bytes as i64)
+    })
 }
 
-pub(crate) fn strlen(arguments: &[Bytes], _now_ms: u64) -> Prepared {
-    one(arguments, Action::Read, |held| match string(held) {
-        Value::Text(value) => Value::Number(value.len() as i64),
-        Value::Nothing => Value::Number(0),
+/// Plans the `STRLEN` command, which returns the length of a key's value.
+pub(crate) fn strlen(arguments: &[Bytes], _now_ms: u64) -> PlanOrReply {
+    plan_single_key_action(arguments, Action::Read, |current| match string_reply(current) {
+        RespValue::Bulk(value) => RespValue::Integer(value.len() as i64),
+        RespValue::Null => RespValue::Integer(0),
         other => other,
     })
 }
 
-/// `GETRANGE` and `SUBSTR`.
-pub(crate) fn getrange(arguments: &[Bytes], _now_ms: u64) -> Prepared {
-    let first = integer(&arguments[2])?;
-    let last = integer(&arguments[3])?;
-    one(arguments, Action::Read, move |held| match string(held) {
-        Value::Text(value) => Value::Text(part(&value, first, last)),
-        Value::Nothing => Value::text(""),
+/// Plans the commands `GETRANGE` and `SUBSTR`, which return part of a string value.
+pub(crate) fn getrange(arguments: &[Bytes], _now_ms: u64) -> PlanOrReply {
+    let first = parse_integer(&arguments[2])?;
+    let last = parse_integer(&arguments[3])?;
+    plan_single_key_action(arguments, Action::Read, move |current| match string_reply(current) {
+        RespValue::Bulk(value) => RespValue::Bulk(substring(&value, first, last)),
+        RespValue::Null => RespValue::bulk(""),
         other => other,
     })
 }
 
-/// The bytes from one place to another, both included; places below 0 are counted from the end.
-fn part(value: &Bytes, first: i64, last: i64) -> Bytes {
+/// Returns the bytes from `first` to `last` inclusive. Negative offsets count from the end.
+fn substring(value: &Bytes, first: i64, last: i64) -> Bytes {
     let length = value.len() as i64;
-    let place = |at: i64| if at < 0 { at.saturating_add(length).max(0) } else { at };
-    let begin = place(first);
-    let end = place(last).min(length - 1) + 1;
-    if (first < 0 && last < 0 && first > last) || begin >= end {
+    let offset = |at: i64| if at < 0 { at.saturating_add(length).max(0) } else { at };
+    let start = offset(first);
+    let end_offset = offset(last).min(length - 1) + 1;
+    if (first < 0 && last < 0 && first > last) || start >= end_offset {
         return Bytes::new();
     }
-    value.slice(begin as usize..end as usize)
+    value.slice(start as usize..end_offset as usize)
 }
 
-/// `INCR`, `DECR`, `INCRBY` and `DECRBY`.
-pub(crate) fn add(arguments: &[Bytes], _now_ms: u64) -> Prepared {
-    let by = arguments.get(2).map_or(Ok(1), integer)?;
-    let is_less = upper(&arguments[0]).starts_with("DECR");
-    let by = if is_less { by.checked_neg() } else { Some(by) };
-    let by = by.ok_or_else(|| Value::error("ERR decrement would overflow"))?;
-    one(arguments, Action::Add(by), |done| Value::Number(done.count))
+/// Plans the commands `INCR`, `DECR`, `INCRBY` and `DECRBY`.
+pub(crate) fn incr(arguments: &[Bytes], _now_ms: u64) -> PlanOrReply {
+    let by = arguments.get(2).map_or(Ok(1), parse_integer)?;
+    let is_decrement = to_upper(&arguments[0]).starts_with("DECR");
+    let by = if is_decrement { by.checked_neg() } else { Some(by) };
+    let by = by.ok_or_else(|| RespValue::error("ERR decrement would overflow"))?;
+    plan_single_key_action(arguments, Action::Add(by), |result| RespValue::Integer(result.count))
 }
 
-pub(crate) fn add_decimal(arguments: &[Bytes], _now_ms: u64) -> Prepared {
-    let no_decimal = || Value::error("ERR value is not a valid float");
-    let name = key(&arguments[1])?;
-    let by = decimal(&arguments[2]).ok_or_else(no_decimal)?;
-    let to = name.clone();
-    let then = move |held: &StepResult| {
-        let present = match string(held) {
-            Value::Text(value) => decimal(&value).ok_or_else(no_decimal)?,
-            Value::Nothing => 0,
+/// Plans the `INCRBYFLOAT` command.
+pub(crate) fn incrbyfloat(arguments: &[Bytes], _now_ms: u64) -> PlanOrReply {
+    let not_a_float = || RespValue::error("ERR value is not a valid float");
+    let name = parse_key(&arguments[1])?;
+    let by = parse_decimal(&arguments[2]).ok_or_else(not_a_float)?;
+    let target = name.clone();
+    let then = move |current: &TxnOpResult| {
+        let current_value = match string_reply(current) {
+            RespValue::Bulk(value) => parse_decimal(&value).ok_or_else(not_a_float)?,
+            RespValue::Null => 0,
             other => return Err(other),
         };
-        let sum = present.checked_add(by);
-        let sum = sum.ok_or_else(|| Value::error("ERR increment would produce Infinity"))?;
-        let text = Bytes::from(decimal_text(sum));
-        let steps = vec![(to.clone(), Action::Replace(text.clone()))];
-        Ok(Plan::new(steps, move |_| Value::Text(text.clone())))
+        let sum = current_value.checked_add(by);
+        let sum = sum.ok_or_else(|| RespValue::error("ERR increment would produce Infinity"))?;
+        let text = Bytes::from(format_decimal(sum));
+        let operations = vec![(target.clone(), Action::Replace(text.clone()))];
+        Ok(CommandPlan::new(operations, move |_| RespValue::Bulk(text.clone())))
     };
-    Ok(Plan::look(name, then).into())
+    Ok(CommandPlan::read_then_continue(name, then).into())
 }
 
-/// Decimals that are kept, as many as Redis keeps.
-const DECIMALS: i32 = 17;
+/// Number of decimal places of `INCRBYFLOAT`, as in Redis.
+const DECIMAL_PLACES: i32 = 17;
 
-/// A number such as `-1.5` or `3.0e2` in units of the last decimal. Binary fractions would make
-/// something else of a tenth.
-fn decimal(text: &[u8]) -> Option<i128> {
+/// Parses a number such as `-1.5` or `3.0e2` as a fixed-point value with `DECIMAL_PLACES` places.
+/// Binary floating point could not represent values such as 0.1 exactly.
+fn parse_decimal(text: &[u8]) -> Option<i128> {
     let text = std::str::from_utf8(text).ok()?;
     let (number, exponent) = text.split_once(['e', 'E']).unwrap_or((text, "0"));
-    let (whole, part) = number.split_once('.').unwrap_or((number, ""));
-    if !part.bytes().all(|digit| digit.is_ascii_digit()) {
+    let (integer_part, fraction) = number.split_once('.').unwrap_or((number, ""));
+    if !fraction.bytes().all(|digit| digit.is_ascii_digit()) {
         return None;
     }
-    let digits = format!("{whole}{part}").parse::<i128>().ok()?;
-    let zeros = exponent.parse::<i32>().ok()?.checked_add(DECIMALS)?;
-    let zeros = zeros.checked_sub(i32::try_from(part.len()).ok()?)?;
-    match 10_i128.checked_pow(zeros.unsigned_abs()) {
-        Some(factor) if zeros >= 0 => digits.checked_mul(factor),
+    let digits = format!("{integer_part}{fraction}").parse::<i128>().ok()?;
+    let scale = exponent.parse::<i32>().ok()?.checked_add(DECIMAL_PLACES)?;
+    let scale = scale.checked_sub(i32::try_from(fraction.len()).ok()?)?;
+    match 10_i128.checked_pow(scale.unsigned_abs()) {
+        Some(factor) if scale >= 0 => digits.checked_mul(factor),
         Some(factor) => Some(digits / factor),
-        // What is so small is nothing.
-        None => (zeros < 0 || digits == 0).then_some(0),
+        // The power of ten does not fit in an `i128`. A very small number rounds to zero, and a
+        // very large one is rejected.
+        None => (scale < 0 || digits == 0).then_some(0),
     }
 }
 
-fn decimal_text(number: i128) -> String {
-    let one = 10_u128.pow(DECIMALS.unsigned_abs());
+/// Formats a fixed-point value with `DECIMAL_PLACES` places as decimal text.
+fn format_decimal(number: i128) -> String {
+    let one = 10_u128.pow(DECIMAL_PLACES.unsigned_abs());
     let sign = if number < 0 { "-" } else { "" };
-    let whole = number.unsigned_abs() / one;
-    let part = number.unsigned_abs() % one;
-    let text = format!("{sign}{whole}.{part:017}");
+    let integer_part = number.unsigned_abs() / one;
+    let fraction = number.unsigned_abs() % one;
+    let text = format!("{sign}{integer_part}.{fraction:017}");
     text.trim_end_matches('0').trim_end_matches('.').to_owned()
 }
 
-/// `SADD` and `SREM`.
-pub(crate) fn update(arguments: &[Bytes], _now_ms: u64) -> Prepared {
-    let elements = arguments[2..].iter().map(text).collect::<Result<BTreeSet<Bytes>, Value>>()?;
-    let update = match upper(&arguments[0]) == "SADD" {
+/// Plans the commands `SADD` and `SREM`, which add elements to a set or remove them.
+pub(crate) fn update_set(arguments: &[Bytes], _now_ms: u64) -> PlanOrReply {
+    let elements =
+        arguments[2..].iter().map(require_utf8).collect::<Result<BTreeSet<Bytes>, RespValue>>()?;
+    let update = match to_upper(&arguments[0]) == "SADD" {
         true => SetUpdate { add: elements, ..SetUpdate::default() },
         false => SetUpdate { remove: elements, ..SetUpdate::default() },
     };
-    one(arguments, Action::UpdateSet(update), |done| Value::Number(done.count))
+    plan_single_key_action(arguments, Action::UpdateSet(update), |result| {
+        RespValue::Integer(result.count)
+    })
 }
 
-/// Tells something of a set, by the array that it is kept as.
-fn read_set(
+/// Returns a plan that reads the set at the command's key. `reply` converts the set, which is
+/// stored as a JSON array, into the command's reply.
+fn plan_read_of_set(
     arguments: &[Bytes],
-    reply: impl Fn(&Bytes) -> Value + Send + Sync + 'static,
-) -> Prepared {
-    one(arguments, Action::Read, move |held| match &held.former {
-        Some(_) if !held.is_set => Value::wrong_type(),
+    reply: impl Fn(&Bytes) -> RespValue + Send + Sync + 'static,
+) -> PlanOrReply {
+    plan_single_key_action(arguments, Action::Read, move |current| match &current.previous {
+        Some(_) if !current.is_set => RespValue::wrong_type_error(),
         array => reply(&array.clone().unwrap_or_default()),
     })
 }
 
-pub(crate) fn members(arguments: &[Bytes], _now_ms: u64) -> Prepared {
-    read_set(arguments, |array| Value::Set(array.clone()))
+/// Plans the `SMEMBERS` command, which returns the elements of a set.
+pub(crate) fn smembers(arguments: &[Bytes], _now_ms: u64) -> PlanOrReply {
+    plan_read_of_set(arguments, |array| RespValue::Set(array.clone()))
 }
 
-pub(crate) fn size(arguments: &[Bytes], _now_ms: u64) -> Prepared {
-    read_set(arguments, |array| Value::Number(elements(array).len() as i64))
+/// Plans the `SCARD` command, which returns the number of elements in a set.
+pub(crate) fn scard(arguments: &[Bytes], _now_ms: u64) -> PlanOrReply {
+    plan_read_of_set(arguments, |array| RespValue::Integer(decode_set_elements(array).len() as i64))
 }
 
-/// `SISMEMBER` and `SMISMEMBER`.
-pub(crate) fn contains(arguments: &[Bytes], _now_ms: u64) -> Prepared {
-    let asked = arguments[2..].to_vec();
-    let is_one = upper(&arguments[0]) == "SISMEMBER";
-    read_set(arguments, move |array| {
-        let elements: Vec<_> = elements(array).collect();
-        let place = |asked: &Bytes| elements.binary_search_by(|it| it.as_bytes().cmp(asked));
-        let mut replies = asked.iter().map(|it| Value::Number(place(it).is_ok().into()));
+/// Plans the commands `SISMEMBER` and `SMISMEMBER`, which test whether a set contains the given
+/// elements.
+pub(crate) fn sismember(arguments: &[Bytes], _now_ms: u64) -> PlanOrReply {
+    let requested = arguments[2..].to_vec();
+    let is_single = to_upper(&arguments[0]) == "SISMEMBER";
+    plan_read_of_set(arguments, move |array| {
+        let elements: Vec<_> = decode_set_elements(array).collect();
+        let search =
+            |requested: &Bytes| elements.binary_search_by(|value| value.as_bytes().cmp(requested));
+        let mut replies =
+            requested.iter().map(|value| RespValue::Integer(search(value).is_ok().into()));
         match replies.next() {
-            Some(reply) if is_one => reply,
-            first => Value::List(first.into_iter().chain(replies).collect()),
+            Some(reply) if is_single => reply,
+            first => RespValue::Array(first.into_iter().chain(replies).collect()),
         }
     })
 }
@@ -437,7 +504,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn decimals_are_added_as_people_write_them() {
+    fn decimal_addition_is_exact() {
         let cases = [
             ("10.50", "0.1", "10.6"),
             ("0.1", "0.2", "0.3"),
@@ -449,16 +516,17 @@ mod tests {
             ("1e-400", "0", "0"),
         ];
         for (one, other, sum) in cases {
-            let [one, other] = [one, other].map(|it| decimal(it.as_bytes()).expect("a number"));
-            assert_eq!(decimal_text(one + other), sum);
+            let [one, other] =
+                [one, other].map(|value| parse_decimal(value.as_bytes()).expect("a number"));
+            assert_eq!(format_decimal(one + other), sum);
         }
         for other in ["", "-", "a", "1.2.3", "1e", "--1", "nan", "1e40", "1e99999999999", " 1"] {
-            assert_eq!(decimal(other.as_bytes()), None, "{other:?}");
+            assert_eq!(parse_decimal(other.as_bytes()), None, "{other:?}");
         }
     }
 
     #[test]
-    fn parts_of_a_string_are_those_of_redis() {
+    fn substring_matches_redis() {
         let value = Bytes::from_static(b"This is a string");
         let cases = [
             (0, 3, "This"),
@@ -472,27 +540,27 @@ mod tests {
             (-100, -90, "T"),
         ];
         for (first, last, expected) in cases {
-            assert_eq!(part(&value, first, last), expected, "{first} to {last}");
+            assert_eq!(substring(&value, first, last), expected, "{first} to {last}");
         }
-        assert_eq!(part(&Bytes::new(), 0, -1), "");
+        assert_eq!(substring(&Bytes::new(), 0, -1), "");
     }
 
     proptest! {
         #[test]
-        fn no_number_panics(
+        fn decimals_round_trip_and_never_panic(
             text: Vec<u8>,
             digits in "[-+]?[0-9]{0,40}[.]?[0-9]{0,40}(e-?[0-9]{1,4})?",
         ) {
-            let _other = decimal(&text);
-            if let Some(number) = decimal(digits.as_bytes()) {
-                prop_assert_eq!(decimal(decimal_text(number).as_bytes()), Some(number));
+            let _other = parse_decimal(&text);
+            if let Some(number) = parse_decimal(digits.as_bytes()) {
+                prop_assert_eq!(parse_decimal(format_decimal(number).as_bytes()), Some(number));
             }
         }
 
         #[test]
-        fn no_part_is_outside(value: Vec<u8>, first: i64, last: i64) {
+        fn substring_stays_in_bounds(value: Vec<u8>, first: i64, last: i64) {
             let value = Bytes::from(value);
-            prop_assert!(part(&value, first, last).len() <= value.len());
+            prop_assert!(substring(&value, first, last).len() <= value.len());
         }
     }
 }

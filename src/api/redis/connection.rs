@@ -1,8 +1,8 @@
-//! Reads commands from a connection, and writes the replies.
+//! The read-execute-write loop of a Redis connection.
 //!
-//! Commands that have come together are carried out together, and their replies go out by one
-//! write. Nothing more is read until then, so that a client which does not read its replies holds
-//! up itself alone.
+//! Commands that arrive together are executed as a batch, and their replies are sent in one write.
+//! Nothing more is read until that write completes, so a client that does not read its replies
+//! blocks only itself.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,153 +10,178 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::api::error::no_room;
-use crate::api::redis::arguments::{Arguments, Incoming};
-use crate::api::redis::reply::Value;
-use crate::api::redis::scan::Cursors;
-use crate::api::redis::session::Session;
-use crate::net::budget::{ByteBudget, ByteShare};
-use crate::net::connections::OpenRequest;
+use crate::api::error::memory_budget_exhausted_error;
+use crate::api::redis::arguments::{CommandArguments, CommandParser};
+use crate::api::redis::reply::RespValue;
+use crate::api::redis::scan::ScanCursors;
+use crate::api::redis::session::RedisSession;
+use crate::net::budget::{ByteBudget, ByteReservation};
+use crate::net::connections::RequestGuard;
 use crate::net::connections::port::RedisClient;
 use crate::node::service::Node;
-use crate::tls::Stream;
+use crate::tls::MaybeTlsStream;
 
-/// Commands of one connection that are carried out together.
-const COMMANDS_AT_ONCE: usize = 128;
+/// Maximum number of pipelined commands that are executed as one batch.
+const MAX_BATCH_COMMANDS: usize = 128;
 
-/// Bytes of a command.
-const COMMAND_BYTES_MAX: usize = 64 << 20;
+/// Maximum size of a command.
+const MAX_COMMAND_BYTES: usize = 64 << 20;
 
-/// Bytes of a command of somebody who has not shown a token.
-const STRANGERS_BYTES_MAX: usize = 16 << 10;
+/// Maximum size of a command from an unauthenticated client.
+const MAX_UNAUTHENTICATED_BYTES: usize = 16 << 10;
 
-/// Bytes that are read at once, at least and at most.
-const READ_BYTES: (usize, usize) = (4 << 10, 256 << 10);
+/// Minimum and maximum size of a socket read.
+const READ_SIZE_RANGE: (usize, usize) = (4 << 10, 256 << 10);
 
-const TLS_ONLY: &str = "ERR this node speaks TLS only: use rediss://, or redis-cli --tls";
+const TLS_REQUIRED_ERROR: &str = "ERR this node requires TLS; use rediss:// or redis-cli --tls";
 
-/// Why there is no command: something to be told, or nothing where the client has gone.
-type Ended = Option<Value>;
+/// The reason for closing a connection: `Some` holds an error to send to the client first, and
+/// `None` means that the client has already disconnected.
+type CloseReason = Option<RespValue>;
 
-/// The bytes that a client sends.
-struct Line {
-    stream: Stream,
-    sent: BytesMut,
-    incoming: Incoming,
+/// A client socket with its read buffer and parser state.
+struct RespConnection {
+    stream: MaybeTlsStream,
+    buffer: BytesMut,
+    parser: CommandParser,
 }
 
-/// Serves a client until it goes, or until it is to go. Strangers have a budget of their own.
-pub(crate) async fn serve(
+/// Serves a Redis client until it disconnects or the server closes the connection.
+///
+/// `public_budget` is a separate memory budget that limits the buffered commands of unauthenticated
+/// clients.
+pub(crate) async fn serve_redis_client(
     node: Arc<Node>,
-    cursors: Arc<Cursors>,
-    strangers: Arc<ByteBudget>,
+    cursors: Arc<ScanCursors>,
+    public_budget: Arc<ByteBudget>,
     client: RedisClient,
 ) {
-    let RedisClient { stream, from, is_refused, finish } = client;
-    let mut session = Session::new(Arc::clone(&node), cursors, Arc::clone(&from));
-    let mut line = Line { stream, sent: BytesMut::new(), incoming: Incoming::default() };
-    let clients = &node.clients.pending;
-    let time_max = node.limits().request_timeout_max;
+    let RedisClient { stream, connection, is_rejected, finish } = client;
+    let mut session = RedisSession::new(Arc::clone(&node), cursors, Arc::clone(&connection));
+    let mut socket =
+        RespConnection { stream, buffer: BytesMut::new(), parser: CommandParser::default() };
+    let client_budget = &node.clients.pending;
+    let max_time = node.limits().max_request_timeout;
     loop {
-        let limits = match session.is_admitted() && !is_refused {
-            true => (clients, COMMAND_BYTES_MAX),
-            false => (&strangers, STRANGERS_BYTES_MAX),
+        let (budget, max_bytes) = match session.may_send_commands() && !is_rejected {
+            true => (client_budget, MAX_COMMAND_BYTES),
+            false => (&public_budget, MAX_UNAUTHENTICATED_BYTES),
         };
-        // What a client sends takes room until it is answered.
-        let mut share = limits.0.share();
-        let held_bytes = session.held_bytes();
+        // The bytes of received commands count against the memory budget until the replies to those
+        // commands are sent.
+        let mut share = budget.new_reservation();
+        let held_bytes = session.transaction_memory_bytes();
         let received = tokio::select! { biased;
-            received = line.receive((&mut share, held_bytes), limits, time_max) => received,
+            received = socket.receive_commands(&mut share, held_bytes, budget, max_bytes, max_time) => received,
             () = finish.notified() => return,
         };
-        let request = OpenRequest::new(&from);
-        let (replies, ends) = match received {
-            Ok(_) if is_refused => (written(&Value::error(TLS_ONLY)), true),
+        let request = RequestGuard::new(&connection);
+        let (replies, should_close) = match received {
+            Ok(_) if is_rejected => (encode_resp2(&RespValue::error(TLS_REQUIRED_ERROR)), true),
             Ok(commands) => {
-                // With several requests under way, the connection's task waits for more replies.
-                let _others = (commands.len() > 1).then(|| OpenRequest::new(&from));
-                (session.carry_out(commands).await, session.has_quit)
+                // Count a batch of pipelined commands as two open requests instead of one. When a
+                // connection has several open requests, its task waits to collect more replies
+                // before it writes to the socket.
+                let _pipelined = (commands.len() > 1).then(|| RequestGuard::new(&connection));
+                (session.execute_commands(commands).await, session.has_quit)
             }
-            Err(Some(problem)) => (written(&problem), true),
+            Err(Some(error)) => (encode_resp2(&error), true),
             Err(None) => return,
         };
-        let replies = request.unread(Bytes::from(replies), clients);
-        if line.send(&replies).await.is_err() || ends {
+        let replies = request.track_response_chunk(Bytes::from(replies), client_budget);
+        if socket.send_replies(&replies).await.is_err() || should_close {
             return;
         }
     }
 }
 
-fn written(value: &Value) -> Vec<u8> {
+fn encode_resp2(value: &RespValue) -> Vec<u8> {
     let mut out = Vec::new();
     value.write(false, &mut out);
     out
 }
 
-/// Counts the bytes that are held for a client, or sends it away.
-fn hold(share: &mut ByteShare, bytes: usize, budget: &ByteBudget) -> Result<(), Ended> {
-    share.clear();
-    if bytes == 0 || share.grow(bytes) {
+/// Sets the client's reservation in the memory budget to `bytes`. Fails with an overload error if
+/// the budget does not have that much available.
+fn resize_memory_reservation(
+    share: &mut ByteReservation,
+    bytes: usize,
+    budget: &ByteBudget,
+) -> Result<(), CloseReason> {
+    share.release_all();
+    if bytes == 0 || share.try_grow(bytes) {
         return Ok(());
     }
-    Err(Some(no_room(budget.bytes_max).into()))
+    Err(Some(memory_budget_exhausted_error(budget.max_bytes).into()))
 }
 
-impl Line {
-    async fn send(&mut self, replies: &[u8]) -> std::io::Result<()> {
+impl RespConnection {
+    async fn send_replies(&mut self, replies: &[u8]) -> std::io::Result<()> {
         self.stream.write_all(replies).await?;
         self.stream.flush().await
     }
 
-    /// The next commands. One that has begun must come whole in time, and within the budget. The
-    /// client may take its time to begin: its port ends connections that are idle for long.
-    async fn receive(
+    /// Reads the next batch of commands.
+    ///
+    /// Once the first byte has arrived, a complete command must arrive within `max_time`, and the
+    /// buffered input must fit in the memory budget `budget`. The wait for the first byte has no
+    /// timeout here, because the listener closes idle connections.
+    async fn receive_commands(
         &mut self,
-        (share, held_bytes): (&mut ByteShare, usize),
-        (budget, bytes_max): (&Arc<ByteBudget>, usize),
-        time_max: Duration,
-    ) -> Result<Vec<Arguments>, Ended> {
-        hold(share, held_bytes, budget)?;
-        if self.sent.is_empty() && !self.incoming.is_begun() {
-            // What was large before is given back.
-            self.sent = BytesMut::new();
-            self.read().await?;
+        share: &mut ByteReservation,
+        held_bytes: usize,
+        budget: &Arc<ByteBudget>,
+        max_bytes: usize,
+        max_time: Duration,
+    ) -> Result<Vec<CommandArguments>, CloseReason> {
+        resize_memory_reservation(share, held_bytes, budget)?;
+        if self.buffer.is_empty() && !self.parser.has_partial_command() {
+            // Release the buffer, which may have grown large.
+            self.buffer = BytesMut::new();
+            self.read_into_buffer().await?;
         }
-        let whole = async {
+        let read_commands = async {
             loop {
-                let begun_bytes = self.sent.len() + self.incoming.bytes();
-                let commands = self.take(bytes_max)?;
+                let partial_bytes = self.buffer.len() + self.parser.partial_command_bytes();
+                let commands = self.parse_commands(max_bytes)?;
                 if !commands.is_empty() {
-                    share.take(begun_bytes);
+                    share.force_grow(partial_bytes);
                     return Ok(commands);
                 }
-                hold(share, held_bytes + begun_bytes, budget)?;
-                self.read().await?;
+                resize_memory_reservation(share, held_bytes + partial_bytes, budget)?;
+                self.read_into_buffer().await?;
             }
         };
-        let late = || Err(Some(Value::error("ERR Protocol error: the command did not come whole")));
-        tokio::time::timeout(time_max, whole).await.unwrap_or_else(|_| late())
+        let timed_out = || {
+            Err(Some(RespValue::error(
+                "ERR Protocol error: timed out waiting for the rest of the command",
+            )))
+        };
+        tokio::time::timeout(max_time, read_commands).await.unwrap_or_else(|_| timed_out())
     }
 
-    /// Takes whole commands out of what has come.
-    fn take(&mut self, bytes_max: usize) -> Result<Vec<Arguments>, Ended> {
+    /// Parses the complete commands in the read buffer.
+    fn parse_commands(&mut self, max_bytes: usize) -> Result<Vec<CommandArguments>, CloseReason> {
         let mut commands = Vec::new();
-        while commands.len() < COMMANDS_AT_ONCE {
-            match self.incoming.take(&mut self.sent, bytes_max) {
+        while commands.len() < MAX_BATCH_COMMANDS {
+            match self.parser.parse(&mut self.buffer, max_bytes) {
                 Ok(Some(command)) => commands.push(command),
                 Ok(None) => break,
-                // Those before it are carried out first.
+                // Execute the commands that precede the invalid input first. The error is not lost,
+                // because the parser returns it again on the next call.
                 Err(_) if !commands.is_empty() => break,
-                Err(error) => return Err(Some(Value::error(format!("ERR {error}")))),
+                Err(error) => return Err(Some(RespValue::error(format!("ERR {error}")))),
             }
         }
         Ok(commands)
     }
 
-    async fn read(&mut self) -> Result<(), Ended> {
-        // The more has come, the more is likely to follow.
-        self.sent.reserve(self.sent.len().clamp(READ_BYTES.0, READ_BYTES.1));
-        match self.stream.read_buf(&mut self.sent).await {
+    /// Reads more bytes from the socket into the buffer. Fails if the client has disconnected.
+    async fn read_into_buffer(&mut self) -> Result<(), CloseReason> {
+        // Reserve about as much space as is already buffered, so that a large command is read in
+        // progressively larger chunks.
+        self.buffer.reserve(self.buffer.len().clamp(READ_SIZE_RANGE.0, READ_SIZE_RANGE.1));
+        match self.stream.read_buf(&mut self.buffer).await {
             Ok(0) | Err(_) => Err(None),
             Ok(_) => Ok(()),
         }

@@ -1,8 +1,8 @@
-//! Has the node carry out commands that came together.
+//! Executes a batch of Redis commands on the node.
 //!
-//! In a strong keyspace, those of one partition become one transaction. So they are one entry of
-//! its log, and commands on one key take effect in their order. In a quorum keyspace, those on one
-//! key follow one another. All else goes side by side.
+//! In a strong keyspace, the commands for one partition become one transaction. They form one Raft
+//! log entry, and commands on the same key take effect in order. In a quorum keyspace, commands on
+//! the same key run sequentially. Everything else runs concurrently.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,330 +13,426 @@ use futures_util::future::join_all;
 use parking_lot::Mutex;
 
 use crate::api::batch;
-use crate::api::error::no_room;
-use crate::api::redis::plan::{Job, Join, Plan, Prepared, Steps, joined};
-use crate::api::redis::rehearsal::Rehearsal;
-use crate::api::redis::reply::Value;
-use crate::config::Multi;
-use crate::net::budget::ByteShare;
+use crate::api::error::memory_budget_exhausted_error;
+use crate::api::redis::dry_run::DryRun;
+use crate::api::redis::plan::{
+    CombineRepliesFn, CommandPlan, KeyOperations, PlanOrReply, PlannedCommand, combine_replies,
+};
+use crate::api::redis::reply::RespValue;
+use crate::config::MultiPolicy;
+use crate::net::budget::ByteReservation;
 use crate::node::service::Node;
 use crate::protocol::access::Caller;
-use crate::protocol::group::command::{Action, Expect};
+use crate::protocol::group::command::{Action, Precondition};
 use crate::protocol::group::machine;
-use crate::protocol::group::reply::StepResult;
-use crate::protocol::group::stored::Stored;
-use crate::protocol::group::value::Made;
+use crate::protocol::group::reply::TxnOpResult;
+use crate::protocol::group::stored::StoredValue;
+use crate::protocol::group::value::ActionOutcome;
+use crate::protocol::kv::error::KeyspaceFeature;
 use crate::protocol::kv::{Operation, Reply, Request, RequestError, RequestOptions};
 use crate::protocol::quorum::Outcome;
 use crate::protocol::ring::Partitioning;
 use crate::protocol::system::keyspace::Mode;
-use crate::types::{Expiry, Key, KeyspaceId, Merge, PartitionId, Revision};
+use crate::types::{Expiry, Key, KeyspaceId, MergeStrategy, PartitionId, Revision};
 
-/// Partitions, or keys of a quorum keyspace, for which a connection has requests under way.
-const GROUPS_AT_ONCE: usize = 128;
+/// Maximum number of partitions (or keys, in a quorum keyspace) that one connection accesses
+/// concurrently.
+const MAX_CONCURRENT_GROUPS: usize = 128;
 
-/// How often a transaction is tried that must look at its keys first, while others change them.
-const ATTEMPTS_MAX: usize = 32;
+/// Maximum attempts of a read-modify-write transaction whose keys are modified concurrently.
+const MAX_ATTEMPTS: usize = 32;
 
-/// The keyspace that a client has chosen, as it is now.
-pub(crate) struct Place<'n> {
+/// Executes one batch of a client's Redis commands. The client's selected keyspace is looked up
+/// once per batch and stored here.
+pub(crate) struct CommandExecutor<'n> {
     pub(crate) node: &'n Node,
     pub(crate) options: RequestOptions,
     pub(crate) keyspace: KeyspaceId,
     mode: Mode,
     partitioning: Partitioning,
     now_ms: u64,
-    /// The room that values take until they are sent.
-    values: &'n Mutex<ByteShare>,
+    /// The reservation that charges returned values to the node's memory budget for client data
+    /// until their replies are sent.
+    value_budget: &'n Mutex<ByteReservation>,
 }
 
-/// A plan, its place among all of them, and the number of its command.
-struct Part {
-    at: usize,
+/// A command plan, together with its position among all plans of the batch and the position of the
+/// command that it belongs to.
+struct IndexedPlan {
+    index: usize,
     command: usize,
-    plan: Plan,
+    plan: CommandPlan,
 }
 
-impl<'n> Place<'n> {
-    /// Finds the keyspace of that name.
+impl<'n> CommandExecutor<'n> {
+    /// Creates an executor that runs `caller`'s commands in the keyspace called `name`.
     ///
     /// # Errors
-    /// Why there is none, or not for this caller.
-    pub(crate) async fn open(
+    /// Fails if the keyspace does not exist or the caller may not use it.
+    pub(crate) async fn for_keyspace(
         node: &'n Node,
-        (name, caller): (&Arc<str>, &Arc<Caller>),
-        values: &'n Mutex<ByteShare>,
-    ) -> Result<Place<'n>, RequestError> {
-        let attached = node.attached()?;
+        name: &Arc<str>,
+        caller: &Arc<Caller>,
+        value_budget: &'n Mutex<ByteReservation>,
+    ) -> Result<CommandExecutor<'n>, RequestError> {
+        let attached = node.require_cluster_components()?;
         let keyspace = Some(Arc::clone(name));
         let caller = Some(Arc::clone(caller));
         let mut options = RequestOptions { keyspace, caller, ..RequestOptions::default() };
-        let (target, _epoch) = node.resolve(attached, &mut options).await?;
-        // Each request has its own time.
+        let (target, _epoch) = node.resolve_keyspace(attached, &mut options).await?;
+        // Clear the timeout, so that each request from this executor to the node gets the full
+        // default timeout.
         options.timeout = None;
-        Ok(Place {
+        Ok(CommandExecutor {
             node,
             options,
-            keyspace: target.keyspace(),
+            keyspace: target.keyspace_id(),
             mode: target.mode(),
             partitioning: attached.topology.load().ring.partitioning(),
-            now_ms: node.local.clock.time_ms(),
-            values,
+            now_ms: node.local.clock.corrected_wall_ms(),
+            value_budget,
         })
     }
 
-    /// Carries commands out, and tells the reply to each. Those of a transaction come with the
-    /// conditions on the keys that were watched for it.
+    /// Executes commands and returns one reply per command.
+    ///
+    /// `watched` is `None` outside of a `MULTI` block. Inside one, it holds a check for each key
+    /// that the client passed to `WATCH`, and may be empty.
     ///
     /// # Errors
-    /// The reply to all of them, where they do not take effect together as they must.
-    pub(crate) async fn carry_out(
+    /// Returns a single reply for the whole `MULTI` block if the block cannot run atomically or a
+    /// watched key has changed.
+    pub(crate) async fn execute_commands(
         &self,
-        jobs: Vec<Prepared>,
+        jobs: Vec<PlanOrReply>,
         watched: Option<&[(Key, Action)]>,
-    ) -> Result<Vec<Value>, Value> {
-        let mut joins = Vec::with_capacity(jobs.len());
+    ) -> Result<Vec<RespValue>, RespValue> {
+        let mut combiners = Vec::with_capacity(jobs.len());
         let mut replies = Vec::new();
-        let mut groups: BTreeMap<(PartitionId, Option<Key>), Vec<Part>> = BTreeMap::new();
+        let mut groups: BTreeMap<(PartitionId, Option<Key>), Vec<IndexedPlan>> = BTreeMap::new();
+        // A `MULTI` block and its watched keys must all be in one partition. Add an empty entry to
+        // `groups` for each watched key. If a watched key is in another partition, the
+        // `groups.len() > 1` check below then rejects the block.
         for condition in watched.unwrap_or_default().chunks(1) {
-            groups.entry(self.group_of(condition)).or_default();
+            groups.entry(self.plan_grouping_key(condition)).or_default();
         }
+        // Sort the plans into `groups`: by partition in a strong keyspace, and by key in a quorum
+        // keyspace.
         for (command, job) in jobs.into_iter().enumerate() {
-            joins.push(job.map(|Job { plans, join }| {
+            combiners.push(job.map(|PlannedCommand { plans, combine }| {
                 let count = plans.len();
                 for plan in plans {
-                    let at = replies.len();
-                    let group = self.group_of(&plan.steps);
-                    replies.push(Value::Nothing);
-                    groups.entry(group).or_default().push(Part { at, command, plan });
+                    let index = replies.len();
+                    let group = self.plan_grouping_key(&plan.operations);
+                    replies.push(RespValue::Null);
+                    groups.entry(group).or_default().push(IndexedPlan { index, command, plan });
                 }
-                (join, count)
+                (combine, count)
             }));
         }
+        // A `MULTI` block is atomic only if it stays within one partition of a strong keyspace.
+        // Reject any other block, unless the node runs with `--redis-multi=each` and the client has
+        // watched no keys. In that case, the block runs without being atomic as a whole.
         let is_split = groups.len() > 1 || self.mode == Mode::Quorum;
-        let may_split = self.node.config.redis.multi == Multi::Each;
+        let may_split = self.node.config.redis.multi == MultiPolicy::Each;
         if is_split && watched.is_some_and(|watched| !may_split || !watched.is_empty()) {
             return Err(match self.mode {
-                Mode::Quorum => self.not_available().into(),
-                Mode::Strong => Value::error("CROSSSLOT its keys must have one {tag}"),
+                Mode::Quorum => self
+                    .feature_not_available_error(KeyspaceFeature::StrongOnly("a transaction"))
+                    .into(),
+                Mode::Strong => {
+                    RespValue::error("CROSSSLOT all keys in a transaction must have the same {tag}")
+                }
             });
         }
+        // Execute the groups of plans, at most `MAX_CONCURRENT_GROUPS` at a time.
         let mut groups = groups.into_values().peekable();
         while groups.peek().is_some() {
-            let now = groups.by_ref().take(GROUPS_AT_ONCE).map(|group| self.group(group, watched));
-            for done in join_all(now).await {
-                done?.into_iter().for_each(|(at, reply)| replies[at] = reply);
+            let batch = groups
+                .by_ref()
+                .take(MAX_CONCURRENT_GROUPS)
+                .map(|group| self.execute_plan_group(group, watched));
+            for done in join_all(batch).await {
+                done?.into_iter().for_each(|(index, reply)| replies[index] = reply);
             }
         }
+        // A multi-key command may have several plans. Combine their replies into one reply per
+        // command.
         let mut replies = replies.into_iter();
-        let reply = |job: Result<(Join, usize), Value>| match job {
-            Ok((join, count)) => joined(join, replies.by_ref().take(count).collect()),
-            Err(said) => said,
+        let reply = |job: Result<(CombineRepliesFn, usize), RespValue>| match job {
+            Ok((combine, count)) => {
+                combine_replies(combine, replies.by_ref().take(count).collect())
+            }
+            Err(error) => error,
         };
-        Ok(joins.into_iter().map(reply).collect())
+        Ok(combiners.into_iter().map(reply).collect())
     }
 
-    /// The partition of steps, and in a quorum keyspace their key.
-    fn group_of(&self, steps: &[(Key, Action)]) -> (PartitionId, Option<Key>) {
-        let key = steps.first().map(|(key, _)| key.clone()).unwrap_or_default();
-        (self.partitioning.of_tagged(&key), Some(key).filter(|_| self.mode == Mode::Quorum))
+    /// Returns the map key that determines which plans are executed together. Its first element is
+    /// the partition of the first key in `operations`. Its second element is that key in a quorum
+    /// keyspace, and `None` in a strong keyspace.
+    fn plan_grouping_key(&self, operations: &[(Key, Action)]) -> (PartitionId, Option<Key>) {
+        let key = operations.first().map(|(key, _)| key.clone()).unwrap_or_default();
+        (
+            self.partitioning.partition_for_tagged_key(&key),
+            Some(key).filter(|_| self.mode == Mode::Quorum),
+        )
     }
 
-    /// Carries out plans of one group; the replies with their places.
-    async fn group(
+    /// Executes plans that access the same partition (or, in a quorum keyspace, the same key).
+    /// Returns each plan's reply, paired with the plan's index in the batch.
+    async fn execute_plan_group(
         &self,
-        parts: Vec<Part>,
+        plans: Vec<IndexedPlan>,
         watched: Option<&[(Key, Action)]>,
-    ) -> Result<Vec<(usize, Value)>, Value> {
-        // What one command tells is of one moment.
-        let has_company = parts.windows(2).any(|pair| pair[0].command == pair[1].command);
-        let only_reads = parts.iter().all(|part| part.plan.only_reads());
-        let replies = if watched.is_none() && !has_company && only_reads {
-            self.look(&parts).await
+    ) -> Result<Vec<(usize, RespValue)>, RespValue> {
+        // A multi-key read such as MGET must see a consistent snapshot, so it needs a transaction.
+        let has_multi_key_command = plans.windows(2).any(|pair| pair[0].command == pair[1].command);
+        let only_reads = plans.iter().all(|entry| entry.plan.is_read_only());
+        let replies = if watched.is_none() && !has_multi_key_command && only_reads {
+            self.execute_read_only_plans(&plans).await
         } else if self.mode == Mode::Strong {
-            self.together(&parts, watched).await?
+            self.execute_strong_keyspace_plans(&plans, watched).await?
         } else {
-            let mut replies = Vec::with_capacity(parts.len());
-            for part in &parts {
-                replies.push(self.by_itself(&part.plan).await);
+            let mut replies = Vec::with_capacity(plans.len());
+            for entry in &plans {
+                replies.push(self.execute_quorum_plan(&entry.plan).await);
             }
             replies
         };
-        Ok(parts.iter().map(|part| part.at).zip(replies).collect())
+        Ok(plans.iter().map(|entry| entry.index).zip(replies).collect())
     }
 
-    /// Carries out plans that only read. Each key is read once: of two reads at the same time, the
-    /// later command's could tell of the earlier state.
-    async fn look(&self, parts: &[Part]) -> Vec<Value> {
-        let mut places: BTreeMap<&Key, Vec<usize>> = BTreeMap::new();
-        for (place, part) in parts.iter().enumerate() {
-            for (key, _) in &part.plan.steps {
-                places.entry(key).or_default().push(place);
+    /// Executes read-only plans and returns their replies.
+    ///
+    /// Each key is read only once, even if several plans need it. If the key were read twice
+    /// concurrently, the later command could return an older value than the earlier one.
+    async fn execute_read_only_plans(&self, plans: &[IndexedPlan]) -> Vec<RespValue> {
+        let mut readers: BTreeMap<&Key, Vec<usize>> = BTreeMap::new();
+        for (index, entry) in plans.iter().enumerate() {
+            for (key, _) in &entry.plan.operations {
+                readers.entry(key).or_default().push(index);
             }
         }
-        let mut replies = vec![Value::Nothing; parts.len()];
-        let looks = places.into_iter().map(|(key, places)| async move {
-            (places, self.get(key.clone()).await.map_err(unread))
+        let mut replies = vec![RespValue::Null; plans.len()];
+        let reads = readers.into_iter().map(|(key, readers)| async move {
+            (readers, self.read_stored_value(key.clone()).await.map_err(reply_for_failed_read))
         });
-        for (places, found) in join_all(looks).await {
+        for (readers, found) in join_all(reads).await {
             let value = found.as_ref().ok().and_then(|found| found.as_ref()?.value.as_ref());
             let bytes = value.map_or(0, Bytes::len);
-            let result =
-                found.map(|found| machine::result(&Action::Read, found.clone(), found.as_ref()));
-            for (again, place) in places.into_iter().enumerate() {
-                // Each reply is another copy once it is written.
-                let room = if again > 0 { self.hold(bytes).map_err(unread) } else { Ok(()) };
-                let reply = |result| parts[place].plan.reply(result);
-                replies[place] = match room {
-                    Ok(()) => result.as_ref().map_or_else(Value::clone, reply),
-                    Err(full) => full,
+            let result = found.map(|found| {
+                machine::build_op_result(&Action::Read, found.clone(), found.as_ref())
+            });
+            for (repeat, index) in readers.into_iter().enumerate() {
+                // The read has reserved memory for one copy of the value. Each further reply for
+                // the same key encodes another copy, so it needs its own reservation.
+                let reserved = if repeat > 0 {
+                    self.reserve_value_bytes(bytes).map_err(reply_for_failed_read)
+                } else {
+                    Ok(())
+                };
+                let reply = |result| plans[index].plan.reply_from_result(result);
+                replies[index] = match reserved {
+                    Ok(()) => result.as_ref().map_or_else(RespValue::clone, reply),
+                    Err(error) => error,
                 };
             }
         }
         replies
     }
 
-    async fn by_itself(&self, plan: &Plan) -> Value {
-        let error = |error| if plan.only_reads() { unread(error) } else { Value::from(error) };
-        self.operate(plan).await.unwrap_or_else(error)
+    /// Executes one plan in a quorum keyspace and converts any error to a reply.
+    async fn execute_quorum_plan(&self, plan: &CommandPlan) -> RespValue {
+        let error = |error| {
+            if plan.is_read_only() { reply_for_failed_read(error) } else { RespValue::from(error) }
+        };
+        self.try_execute_quorum_plan(plan).await.unwrap_or_else(error)
     }
 
-    /// Carries out a plan that is one operation on one key. The keyspace refuses what it cannot do.
-    async fn operate(&self, plan: &Plan) -> Result<Value, RequestError> {
-        let (true, [(key, action), rest @ ..]) = (plan.is_whole, &*plan.steps) else {
-            return Err(self.not_available());
+    /// Executes a plan as a single operation on a quorum keyspace. Fails if the plan needs a
+    /// transaction.
+    async fn try_execute_quorum_plan(&self, plan: &CommandPlan) -> Result<RespValue, RequestError> {
+        let (true, [(key, action), rest @ ..]) = (plan.is_known_in_advance, &*plan.operations)
+        else {
+            return Err(
+                self.feature_not_available_error(KeyspaceFeature::StrongOnly("this command"))
+            );
         };
-        let merge = self.keyspace.merge();
+        let merge = self.keyspace.merge_strategy();
         let operation = match (action, rest) {
             (Action::Read, []) => None,
             (Action::Delete, []) => Some(Operation::Delete),
             (Action::Put(value), []) => Some(Operation::Put { value: value.clone(), ttl: None }),
-            (Action::Put(value), [(_, Action::SetEnd(Some(Expiry(end))))]) => {
-                let ttl = Duration::from_millis(end.saturating_sub(self.now_ms).max(1));
+            (Action::Put(value), [(_, Action::SetExpiry(Some(Expiry(expires_ms))))]) => {
+                let ttl = Duration::from_millis(expires_ms.saturating_sub(self.now_ms).max(1));
                 Some(Operation::Put { value: value.clone(), ttl: Some(ttl) })
             }
-            (Action::Add(by), []) if merge == Merge::Counter => {
+            (Action::Add(by), []) if merge == MergeStrategy::Counter => {
                 Some(Operation::Increment { by: *by })
             }
-            (Action::UpdateSet(update), []) if merge == Merge::Set => {
+            (Action::UpdateSet(update), []) if merge == MergeStrategy::Set => {
                 Some(Operation::UpdateSet(update.clone()))
             }
-            _ => return Err(self.not_available()),
+            (Action::Add(_), []) => {
+                return Err(self.feature_not_available_error(KeyspaceFeature::Increment));
+            }
+            (Action::UpdateSet(_), []) => {
+                return Err(self.feature_not_available_error(KeyspaceFeature::UpdateSet));
+            }
+            _ => {
+                return Err(
+                    self.feature_not_available_error(KeyspaceFeature::StrongOnly("this command"))
+                );
+            }
         };
-        // Only a look tells how many keys or elements come and go.
-        let looks = matches!(action, Action::Read | Action::Delete | Action::UpdateSet(_));
-        let found = if looks { self.get(key.clone()).await? } else { None };
-        let mut result = machine::result(&Action::Read, found.clone(), found.as_ref());
+        // Read commands need the key's value. So do DEL, SADD and SREM, because they reply with the
+        // number of keys or elements that they changed.
+        let needs_read = matches!(action, Action::Read | Action::Delete | Action::UpdateSet(_));
+        let found = if needs_read { self.read_stored_value(key.clone()).await? } else { None };
+        let mut result = machine::build_op_result(&Action::Read, found.clone(), found.as_ref());
         if let Some(operation) = operation {
-            let done = self.call(key.clone(), operation).await?;
+            let reply = self.call_node(key.clone(), operation).await?;
             result.count = match action {
-                Action::UpdateSet(_) => Made::by(action, found.as_ref()).map_or(0, |it| it.count),
-                _ => done.count,
+                Action::UpdateSet(_) => ActionOutcome::for_action(action, found.as_ref())
+                    .map_or(0, |change| change.count),
+                _ => reply.count,
             };
         }
-        Ok(plan.reply(&result))
+        Ok(plan.reply_from_result(&result))
     }
 
-    /// Carries out plans of one partition of a strong keyspace.
-    async fn together(
+    /// Executes the plans for one partition of a strong keyspace, in as few transactions as
+    /// possible.
+    async fn execute_strong_keyspace_plans(
         &self,
-        parts: &[Part],
+        plans: &[IndexedPlan],
         watched: Option<&[(Key, Action)]>,
-    ) -> Result<Vec<Value>, Value> {
+    ) -> Result<Vec<RespValue>, RespValue> {
         let is_transaction = watched.is_some();
         let watched = watched.unwrap_or_default();
-        let mut replies = Vec::with_capacity(parts.len());
-        let mut waiting = vec![parts];
-        while let Some(parts) = waiting.pop() {
-            let error = match self.transact(parts, watched).await {
+        let mut replies = Vec::with_capacity(plans.len());
+        let mut pending = vec![plans];
+        while let Some(plans) = pending.pop() {
+            let error = match self.execute_as_transaction(plans, watched).await {
                 Ok(done) => {
                     replies.extend(done);
                     continue;
                 }
                 Err(error) => error,
             };
-            let commands: Vec<_> = parts.chunk_by(|a, b| a.command == b.command).collect();
-            let half: usize = commands[..commands.len() / 2].iter().map(|it| it.len()).sum();
+            let commands: Vec<_> = plans.chunk_by(|a, b| a.command == b.command).collect();
+            let half: usize = commands[..commands.len() / 2]
+                .iter()
+                .map(|command_plans| command_plans.len())
+                .sum();
             match error {
-                RequestError::ConditionFailed { step, .. } if step < watched.len() => {
-                    return Err(Value::NoList);
+                RequestError::ConditionFailed { operation_index, .. }
+                    if operation_index < watched.len() =>
+                {
+                    return Err(RespValue::NullArray);
                 }
-                // One command is at fault, which must not keep the others from being done; or they
-                // are too many.
+                // The transaction was rejected: either it is too large, or one of its commands is
+                // invalid or denied. One bad command must not fail the others, so split the plans
+                // in half at a command boundary and retry both halves in order.
                 RequestError::Invalid { .. }
                 | RequestError::TooLarge { .. }
                 | RequestError::Denied(_)
                     if !is_transaction && half > 0 =>
                 {
-                    waiting.extend([&parts[half..], &parts[..half]]);
+                    pending.extend([&plans[half..], &plans[..half]]);
                 }
-                error => replies.extend(vec![Value::from(error); parts.len()]),
+                error => replies.extend(vec![RespValue::from(error); plans.len()]),
             }
         }
         Ok(replies)
     }
 
-    /// Does the steps of all plans as one transaction, if none depends on a look.
-    async fn transact(
+    /// Executes the plans as one transaction.
+    ///
+    /// If all operations are known in advance, they are submitted directly. The slower
+    /// [`Self::transact_with_dry_run`] is used in two cases: when a plan must read a key to decide
+    /// what to write, and when the direct transaction contained several commands and was rejected
+    /// because of one of them.
+    async fn execute_as_transaction(
         &self,
-        parts: &[Part],
+        plans: &[IndexedPlan],
         watched: &[(Key, Action)],
-    ) -> Result<Vec<Value>, RequestError> {
-        if parts.iter().all(|part| part.plan.is_whole) {
-            let steps = watched.iter().chain(parts.iter().flat_map(|part| &part.plan.steps));
-            match self.write(steps.cloned().collect()).await {
+    ) -> Result<Vec<RespValue>, RequestError> {
+        if plans.iter().all(|entry| entry.plan.is_known_in_advance) {
+            let operations =
+                watched.iter().chain(plans.iter().flat_map(|entry| &entry.plan.operations));
+            match self.write_atomically(operations.cloned().collect()).await {
                 Ok(results) => {
                     let mut results = results.into_iter().skip(watched.len());
-                    let reply = |Part { plan, .. }: &Part| {
-                        let own: Vec<_> = results.by_ref().take(plan.steps.len()).collect();
-                        plan.reply(&own.into_iter().next().unwrap_or_default())
+                    let reply = |IndexedPlan { plan, .. }: &IndexedPlan| {
+                        let results_of_plan: Vec<_> =
+                            results.by_ref().take(plan.operations.len()).collect();
+                        plan.reply_from_result(
+                            &results_of_plan.into_iter().next().unwrap_or_default(),
+                        )
                     };
-                    return Ok(parts.iter().map(reply).collect());
+                    return Ok(plans.iter().map(reply).collect());
                 }
-                Err(RequestError::ConditionFailed { step, .. }) if step >= watched.len() => {
-                    if let [Part { plan, .. }] = parts {
-                        return Ok(vec![plan.otherwise.clone()]);
+                // A command's own condition (such as NX) failed, so nothing was written. If it was
+                // the only plan, reply now. Otherwise fall through to the dry run, which determines
+                // which of the other commands can be applied.
+                Err(RequestError::ConditionFailed { operation_index, .. })
+                    if operation_index >= watched.len() =>
+                {
+                    if let [IndexedPlan { plan, .. }] = plans {
+                        return Ok(vec![plan.on_condition_failed.clone()]);
                     }
                 }
-                Err(RequestError::WrongValue { .. }) if parts.len() > 1 => {}
+                Err(RequestError::WrongValue { .. }) if plans.len() > 1 => {}
                 Err(error) => return Err(error),
             }
         }
-        Box::pin(self.rehearse(parts, watched)).await
+        Box::pin(self.transact_with_dry_run(plans, watched)).await
     }
 
-    /// Finds out on copies of the keys what is to be done, and does that while they are unchanged.
-    async fn rehearse(
+    /// Executes the plans with optimistic concurrency control.
+    ///
+    /// Reads the keys, runs the plans on local copies to find the writes and the replies, and
+    /// commits the writes on the condition that the keys are unchanged. Retries up to
+    /// `MAX_ATTEMPTS` times on conflict.
+    async fn transact_with_dry_run(
         &self,
-        parts: &[Part],
+        plans: &[IndexedPlan],
         watched: &[(Key, Action)],
-    ) -> Result<Vec<Value>, RequestError> {
-        let keys = parts.iter().flat_map(|part| &part.plan.steps).map(|(key, _)| key.clone());
+    ) -> Result<Vec<RespValue>, RequestError> {
+        let keys =
+            plans.iter().flat_map(|entry| &entry.plan.operations).map(|(key, _)| key.clone());
         let keys: Vec<Key> = keys.collect();
-        batch::admit("steps", keys.len(), self.node.limits())?;
+        batch::check_item_count("operations", keys.len(), self.node.limits())?;
         let keys = BTreeSet::from_iter(keys);
         let mut attempts = 1;
         loop {
-            let found = join_all(keys.iter().map(|key| self.get(key.clone()))).await;
-            let mut steps = watched.to_vec();
-            let mut copies = BTreeMap::new();
+            let found = join_all(keys.iter().map(|key| self.read_stored_value(key.clone()))).await;
+            let mut operations = watched.to_vec();
+            let mut local_values = BTreeMap::new();
             for (key, found) in keys.iter().zip(found) {
                 let found = found?;
-                steps.push((key.clone(), unchanged(found.as_ref())));
-                copies.extend(found.map(|found| (key.clone(), found)));
+                operations.push((key.clone(), action_requiring_unchanged_key(found.as_ref())));
+                local_values.extend(found.map(|found| (key.clone(), found)));
             }
             let now_ms = self.now_ms;
-            let value_bytes_max = self.node.limits().value_bytes_max;
-            let mut rehearsal =
-                Rehearsal { copies, keyspace: self.keyspace, now_ms, value_bytes_max };
-            let replies = parts.iter().map(|part| rehearsal.play(&part.plan, &mut steps)).collect();
-            if steps.len() == 1 {
-                // Nothing is to be done, and one look is of one moment.
+            let max_value_bytes = self.node.limits().max_value_bytes;
+            let mut dry_run =
+                DryRun { local_values, keyspace: self.keyspace, now_ms, max_value_bytes };
+            let replies =
+                plans.iter().map(|entry| dry_run.run_plan(&entry.plan, &mut operations)).collect();
+            if operations.len() == 1 {
+                // The only operation is the check of the single key that was read. Nothing needs to
+                // be written, and one read is atomic by itself, so skip the commit.
                 return Ok(replies);
             }
-            match self.write(steps).await {
-                Err(RequestError::ConditionFailed { step, .. })
-                    if step >= watched.len() && attempts < ATTEMPTS_MAX =>
+            match self.write_atomically(operations).await {
+                // A key changed after it was read for the dry run, so retry. The checks for `WATCH`
+                // come first in `operations`. If one of those failed, the next match arm returns
+                // the error without retrying.
+                Err(RequestError::ConditionFailed { operation_index, .. })
+                    if operation_index >= watched.len() && attempts < MAX_ATTEMPTS =>
                 {
                     attempts += 1;
                 }
@@ -345,78 +441,106 @@ impl<'n> Place<'n> {
         }
     }
 
-    /// The condition that a key stays as it is.
+    /// Implements `WATCH`: reads the current revision of `key` and returns a check operation that
+    /// fails if the key changes afterward.
     ///
     /// # Errors
-    /// In a quorum keyspace, which knows no conditions.
-    pub(crate) async fn watch(&self, key: Key) -> Result<(Key, Action), Value> {
+    /// Fails in a quorum keyspace, which does not support conditions.
+    pub(crate) async fn watch_key(&self, key: Key) -> Result<(Key, Action), RespValue> {
         if self.mode == Mode::Quorum {
-            return Err(self.not_available().into());
+            return Err(self
+                .feature_not_available_error(KeyspaceFeature::StrongOnly("WATCH"))
+                .into());
         }
-        let Reply { value, receipt, .. } = self.call(key.clone(), Operation::Exists).await?;
-        let changed = receipt.version.and_then(Revision::of).unwrap_or_default();
-        let absent = Action::Check(Expect::AbsentSince(changed));
+        let Reply { value, receipt, .. } = self.call_node(key.clone(), Operation::Exists).await?;
+        let revision = receipt.version.and_then(Revision::from_version).unwrap_or_default();
+        let absent = Action::Check(Precondition::AbsentSince(revision));
         let condition = match value {
-            Some(_) => Action::Check(Expect::Revision(changed)),
-            None if self.node.system().is_some_and(|it| it.version() >= absent.since()) => absent,
-            // Members with the earlier program may be left, which notices less.
-            None => Action::Check(Expect::Absent),
+            Some(_) => Action::Check(Precondition::Revision(revision)),
+            None if self
+                .node
+                .system_state()
+                .is_some_and(|state| state.version() >= absent.min_protocol_version()) =>
+            {
+                absent
+            }
+            // The cluster's protocol version does not support `AbsentSince` yet. Use `Absent`, a
+            // weaker check that does not detect a key that was created and then deleted again.
+            None => Action::Check(Precondition::Absent),
         };
         Ok((key, condition))
     }
 
-    async fn write(&self, steps: Steps) -> Result<Vec<StepResult>, RequestError> {
-        batch::admit("steps", steps.len(), self.node.limits())?;
-        let key = steps.first().map(|(key, _)| key.clone()).unwrap_or_default();
-        let operation = match &*steps {
-            // Unlike a transaction, it needs no right to read.
+    /// Submits `operations` as one atomic write.
+    async fn write_atomically(
+        &self,
+        operations: KeyOperations,
+    ) -> Result<Vec<TxnOpResult>, RequestError> {
+        batch::check_item_count("operations", operations.len(), self.node.limits())?;
+        let key = operations.first().map(|(key, _)| key.clone()).unwrap_or_default();
+        let operation = match &*operations {
+            // Send a single put as a plain put, not as a transaction. A transaction would also
+            // require the caller to have the read permission.
             [(_, Action::Put(value))] => Operation::Put { value: value.clone(), ttl: None },
-            _ => Operation::Transact(steps),
+            _ => Operation::Transact(operations),
         };
-        let done = self.call(key, operation).await?.steps;
-        // What was done is told, however much room that takes.
-        let told = done.iter().filter_map(|result| result.former.as_ref());
-        self.values.lock().take(told.map(Bytes::len).sum());
-        Ok(done)
+        let results = self.call_node(key, operation).await?.results;
+        // The write has already been applied, so the values that it returns are sent even if they
+        // exceed the memory budget.
+        let returned = results.iter().filter_map(|result| result.previous.as_ref());
+        self.value_budget.lock().force_grow(returned.map(Bytes::len).sum());
+        Ok(results)
     }
 
-    /// The value of a key with its last change, if it has one.
-    async fn get(&self, key: Key) -> Result<Option<Stored>, RequestError> {
-        let reply = self.call(key, Operation::Get { one: true }).await?;
+    /// Reads a key's value and revision.
+    async fn read_stored_value(&self, key: Key) -> Result<Option<StoredValue>, RequestError> {
+        let reply = self.call_node(key, Operation::Get { one: true }).await?;
         let Some(value) = reply.value else { return Ok(None) };
-        self.hold(value.len())?;
-        let modified = reply.receipt.version.and_then(Revision::of).unwrap_or_default();
+        self.reserve_value_bytes(value.len())?;
+        let modified = reply.receipt.version.and_then(Revision::from_version).unwrap_or_default();
         let value = Some(value);
         let is_set = reply.is_set;
         let expires_at = reply.receipt.expires_at;
-        Ok(Some(Stored { created: modified, modified, value, is_set, expires_at }))
+        Ok(Some(StoredValue { created: modified, modified, value, is_set, expires_at }))
     }
 
-    /// Takes room for a value until it is sent.
-    fn hold(&self, bytes: usize) -> Result<(), RequestError> {
-        let max = self.node.clients.pending.bytes_max;
-        if self.values.lock().grow(bytes) { Ok(()) } else { Err(no_room(max)) }
+    /// Reserves `bytes` in the memory budget for a value, until the reply that contains it is sent.
+    fn reserve_value_bytes(&self, bytes: usize) -> Result<(), RequestError> {
+        let max = self.node.clients.pending.max_bytes;
+        if self.value_budget.lock().try_grow(bytes) {
+            Ok(())
+        } else {
+            Err(memory_budget_exhausted_error(max))
+        }
     }
 
-    async fn call(&self, key: Key, operation: Operation) -> Result<Reply, RequestError> {
+    /// Executes `operation` on `key` with this executor's request options.
+    async fn call_node(&self, key: Key, operation: Operation) -> Result<Reply, RequestError> {
         self.node.call(Request { key, operation, options: self.options.clone() }).await
     }
 
-    fn not_available(&self) -> RequestError {
-        let what = "the command, which needs a keyspace of mode strong,";
-        RequestError::not_available(what, self.options.keyspace_name(), self.mode)
+    fn feature_not_available_error(&self, feature: KeyspaceFeature) -> RequestError {
+        RequestError::feature_not_available(
+            feature,
+            self.options.keyspace_name(),
+            self.keyspace.merge_strategy(),
+        )
     }
 }
 
-/// The reply to a read that failed. It has changed nothing, so it may be sent again.
-fn unread(error: RequestError) -> Value {
+/// Returns the reply for a failed read. A read has no effect, so it can be retried even if its
+/// outcome is unknown.
+fn reply_for_failed_read(error: RequestError) -> RespValue {
     match error.outcome() {
-        Outcome::Unknown => Value::error(format!("TRYAGAIN {error}")),
+        Outcome::Unknown => RespValue::error(format!("TRYAGAIN {error}")),
         _ => error.into(),
     }
 }
 
-/// The condition that a key is still as it was found.
-fn unchanged(found: Option<&Stored>) -> Action {
-    Action::Check(found.map_or(Expect::Absent, |found| Expect::Revision(found.modified)))
+/// Returns a check operation that passes only if a key is still as it was read: at the revision of
+/// `found`, or absent if `found` is `None`.
+fn action_requiring_unchanged_key(found: Option<&StoredValue>) -> Action {
+    Action::Check(
+        found.map_or(Precondition::Absent, |found| Precondition::Revision(found.modified)),
+    )
 }

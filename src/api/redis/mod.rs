@@ -1,17 +1,23 @@
-//! Redis's protocol (RESP2 and RESP3) on the port of clients.
+//! The Redis protocol (RESP2 and RESP3), served on the client port.
 //!
-//! * `connection` reads commands (`arguments`), and writes replies (`reply`).
-//! * `session` looks each up in the `table`. Commands on keys become plans (`commands`), which the
-//!   node carries out (`execution`); the others are done by the session.
-//! * A plan is made of the steps of a strong keyspace's transaction. So one command is one entry of
-//!   a log, and commands in a `MULTI` are, too. `rehearsal` is for what depends on a look.
+//! A command passes through these modules:
+//!
+//! * `connection` reads commands from the socket and writes replies. `arguments` parses the
+//!   commands, and `reply` encodes the replies.
+//! * `session` looks up each command in `table`, and itself handles the commands that do not access
+//!   keys.
+//! * `commands` translates each command that accesses keys into plans. A plan is a list of
+//!   transaction operations and a function that derives the reply from their results.
+//! * `execution` runs the plans on the node. In a strong keyspace, the plans for one partition,
+//!   such as those of a `MULTI` block, become one Raft log entry.
+//! * `dry_run` simulates commands whose writes depend on a key's current value.
 
 mod arguments;
 mod commands;
 pub(crate) mod connection;
+mod dry_run;
 mod execution;
 mod plan;
-mod rehearsal;
 mod reply;
 pub(crate) mod scan;
 mod server_info;

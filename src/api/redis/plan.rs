@@ -1,82 +1,115 @@
-//! Commands on keys as plans: steps for the node, and how the reply follows from their results.
+//! Execution plans for the Redis commands that access keys. A plan lists the operations to run and
+//! defines how the command's reply is derived from their results.
 
 use bytes::Bytes;
 
-use crate::api::redis::reply::Value;
+use crate::api::redis::reply::RespValue;
 use crate::protocol::group::command::Action;
-use crate::protocol::group::reply::StepResult;
+use crate::protocol::group::reply::TxnOpResult;
 use crate::types::Key;
 
-pub(crate) type Steps = Vec<(Key, Action)>;
+/// A list of operations, each a key and the action to apply to it.
+pub(crate) type KeyOperations = Vec<(Key, Action)>;
 
-/// A change of one key, or a look at it; or several of them that are done together or not at all.
-pub(crate) struct Plan {
-    pub(crate) steps: Steps,
-    /// Whether its steps are all that it is about, so that they can be done with others.
-    pub(crate) is_whole: bool,
-    /// Says what follows the steps, by the result of the first.
-    pub(crate) then: Box<Then>,
-    /// The reply where a condition among the steps does not hold.
-    pub(crate) otherwise: Value,
+/// The plan for executing a Redis command on one partition. A plan consists of operations that run
+/// atomically, and a function. The function turns the result of the operations into the reply or a
+/// follow-up plan.
+pub(crate) struct CommandPlan {
+    pub(crate) operations: KeyOperations,
+    /// Whether all of the plan's operations are known in advance. If true, `operations` can be
+    /// submitted in one transaction together with other plans. If false, `operations` is a read,
+    /// and `then` decides what to write from its result.
+    pub(crate) is_known_in_advance: bool,
+    /// Takes the result of the first operation and returns either a follow-up plan or the final
+    /// reply.
+    pub(crate) then: Box<PlanContinuation>,
+    /// The reply if a condition in `operations` fails.
+    pub(crate) on_condition_failed: RespValue,
 }
 
-/// More steps, or the reply. Both hold only while the key is as it was found.
-type Then = dyn Fn(&StepResult) -> Result<Plan, Value> + Send + Sync;
+/// A function that takes the result of a plan's first operation, and returns `Ok` with a follow-up
+/// plan or `Err` with the final reply.
+///
+/// A follow-up plan is based on the value that was read, so it must be committed only if the key
+/// has not changed since the read.
+type PlanContinuation = dyn Fn(&TxnOpResult) -> Result<CommandPlan, RespValue> + Send + Sync;
 
-impl Plan {
+impl CommandPlan {
+    /// Creates a plan whose reply is computed from the result of its first operation.
     pub(crate) fn new(
-        steps: Steps,
-        reply: impl Fn(&StepResult) -> Value + Send + Sync + 'static,
-    ) -> Plan {
-        let then = Box::new(move |result: &StepResult| Err(reply(result)));
-        Plan { steps, is_whole: true, then, otherwise: Value::Nothing }
+        operations: KeyOperations,
+        reply: impl Fn(&TxnOpResult) -> RespValue + Send + Sync + 'static,
+    ) -> CommandPlan {
+        let then = Box::new(move |result: &TxnOpResult| Err(reply(result)));
+        CommandPlan {
+            operations,
+            is_known_in_advance: true,
+            then,
+            on_condition_failed: RespValue::Null,
+        }
     }
 
-    /// Looks at a key before it is known what is to be done.
-    pub(crate) fn look(
+    /// Creates a plan that reads `key` and passes the result to `then`, which returns either a
+    /// follow-up plan or the final reply.
+    pub(crate) fn read_then_continue(
         key: Key,
-        then: impl Fn(&StepResult) -> Result<Plan, Value> + Send + Sync + 'static,
-    ) -> Plan {
-        let steps = vec![(key, Action::Read)];
+        then: impl Fn(&TxnOpResult) -> Result<CommandPlan, RespValue> + Send + Sync + 'static,
+    ) -> CommandPlan {
+        let operations = vec![(key, Action::Read)];
         let then = Box::new(then);
-        Plan { steps, is_whole: false, then, otherwise: Value::Nothing }
+        CommandPlan {
+            operations,
+            is_known_in_advance: false,
+            then,
+            on_condition_failed: RespValue::Null,
+        }
     }
 
-    /// Whether a read of one key is all of it.
-    pub(crate) fn only_reads(&self) -> bool {
-        self.is_whole && matches!(&*self.steps, [(_, Action::Read)])
+    /// Returns whether the plan is a single read.
+    pub(crate) fn is_read_only(&self) -> bool {
+        self.is_known_in_advance && matches!(&*self.operations, [(_, Action::Read)])
     }
 
-    /// The reply once the steps are done, if no more are to follow.
-    pub(crate) fn reply(&self, result: &StepResult) -> Value {
-        (self.then)(result).err().unwrap_or(Value::Nothing)
-    }
-}
-
-/// Reads the arguments of a command, its name first; the time is in Unix milliseconds.
-pub(crate) type Prepare = fn(&[Bytes], u64) -> Prepared;
-
-/// A command for the node, or the reply to one that needs no node.
-pub(crate) type Prepared = Result<Job, Value>;
-
-/// A command: its plans, each in one partition, and what makes one reply of theirs.
-pub(crate) struct Job {
-    pub(crate) plans: Vec<Plan>,
-    pub(crate) join: Join,
-}
-
-pub(crate) type Join = fn(Vec<Value>) -> Value;
-
-impl From<Plan> for Job {
-    fn from(plan: Plan) -> Job {
-        Job { plans: vec![plan], join: |mut replies| replies.pop().unwrap_or(Value::Nothing) }
+    /// Computes the reply from `result`, the result of the plan's first operation. Use it only for
+    /// a plan that has no follow-up plan.
+    pub(crate) fn reply_from_result(&self, result: &TxnOpResult) -> RespValue {
+        (self.then)(result).err().unwrap_or(RespValue::Null)
     }
 }
 
-/// The reply to a command by those of its plans; the first error, if there is one.
-pub(crate) fn joined(join: Join, mut replies: Vec<Value>) -> Value {
-    match replies.iter().position(|reply| matches!(reply, Value::Error(_))) {
-        Some(at) => replies.swap_remove(at),
-        None => join(replies),
+/// A function that parses a Redis command and plans its execution. It takes the command's
+/// arguments, starting with the command name, and the current time in Unix milliseconds.
+pub(crate) type PlanCommandFn = fn(&[Bytes], u64) -> PlanOrReply;
+
+/// The result of parsing a Redis command.
+///
+/// `Ok` holds the plans to execute. `Err` holds a reply to send without executing anything, which
+/// is usually, but not always, an error.
+pub(crate) type PlanOrReply = Result<PlannedCommand, RespValue>;
+
+/// A parsed command: its plans, each confined to one partition, and a function that combines their
+/// replies.
+pub(crate) struct PlannedCommand {
+    pub(crate) plans: Vec<CommandPlan>,
+    pub(crate) combine: CombineRepliesFn,
+}
+
+/// A function that combines the replies of a command's plans into the command's reply.
+pub(crate) type CombineRepliesFn = fn(Vec<RespValue>) -> RespValue;
+
+impl From<CommandPlan> for PlannedCommand {
+    fn from(plan: CommandPlan) -> PlannedCommand {
+        PlannedCommand {
+            plans: vec![plan],
+            combine: |mut replies| replies.pop().unwrap_or(RespValue::Null),
+        }
+    }
+}
+
+/// Combines the replies of a command's plans. Returns the first error if any plan failed.
+pub(crate) fn combine_replies(combine: CombineRepliesFn, mut replies: Vec<RespValue>) -> RespValue {
+    match replies.iter().position(|reply| matches!(reply, RespValue::Error(_))) {
+        Some(index) => replies.swap_remove(index),
+        None => combine(replies),
     }
 }

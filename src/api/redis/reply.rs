@@ -1,44 +1,46 @@
-//! Replies, as both versions of the protocol write them, and errors by the words that clients know.
+//! Encodes replies in RESP2 and RESP3, and maps errors to the prefixes that Redis clients know.
 
 use std::fmt::Display;
 use std::io::Write;
 
 use bytes::Bytes;
 
-use crate::protocol::access::Denial;
-use crate::protocol::group::ValueProblem;
-use crate::protocol::group::value::elements;
+use crate::protocol::access::AccessError;
+use crate::protocol::group::ValueError;
+use crate::protocol::group::value::decode_set_elements;
 use crate::protocol::kv::RequestError;
+use crate::protocol::kv::error::KeyspaceFeature;
 use crate::protocol::quorum::Outcome;
 
-/// A reply, or a part of one.
+/// A RESP value.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Value {
-    /// A word of the server's.
-    Word(&'static str),
-    Text(Bytes),
-    Number(i64),
-    /// No value.
-    Nothing,
-    /// No list. RESP2 tells it from no value.
-    NoList,
-    List(Vec<Value>),
-    /// A set as keyspaces keep it, which takes less room than its elements: an array in JSON, or
-    /// nothing.
+pub(crate) enum RespValue {
+    /// A simple string, such as `OK`.
+    Simple(&'static str),
+    Bulk(Bytes),
+    Integer(i64),
+    /// The null bulk string.
+    Null,
+    /// The null array, which only RESP2 distinguishes from the null bulk string.
+    NullArray,
+    Array(Vec<RespValue>),
+    /// A set in its stored form: a JSON array, or no bytes for an empty set. It is decoded only
+    /// when the reply is written, because the stored form uses less memory than separate elements.
     Set(Bytes),
-    /// Each name is followed by its value.
-    Map(Vec<Value>),
-    /// Its first word is for programs.
+    /// A map, stored as a list of alternating keys and values.
+    Map(Vec<RespValue>),
+    /// An error message. Its first word is the error prefix, such as `ERR`.
     Error(String),
 }
 
-pub(crate) const OK: Value = Value::Word("OK");
+pub(crate) const OK: RespValue = RespValue::Simple("OK");
 
-/// First words of errors, by the codes that these have at the other interfaces. The rest are `ERR`.
-const WORDS: [(&str, &str); 8] = [
+/// Maps Coterie error codes to Redis error prefixes. Errors with any other code use the prefix
+/// `ERR`.
+const ERROR_PREFIXES: [(&str, &str); 8] = [
     ("unauthenticated", "NOAUTH"),
     ("permission_denied", "NOPERM"),
-    // Clients go on at another node.
+    // The prefix `LOADING` makes cluster-aware Redis clients retry on another node.
     ("not_serving", "LOADING"),
     ("quorum_unavailable", "CLUSTERDOWN"),
     ("no_leader", "CLUSTERDOWN"),
@@ -47,64 +49,70 @@ const WORDS: [(&str, &str); 8] = [
     ("disk_full", "OOM"),
 ];
 
-impl Value {
-    pub(crate) fn error(text: impl Into<String>) -> Value {
-        Value::Error(text.into())
+impl RespValue {
+    pub(crate) fn error(text: impl Into<String>) -> RespValue {
+        RespValue::Error(text.into())
     }
 
-    pub(crate) fn text(text: impl Into<Bytes>) -> Value {
-        Value::Text(text.into())
+    /// Creates a RESP bulk string.
+    pub(crate) fn bulk(bytes: impl Into<Bytes>) -> RespValue {
+        RespValue::Bulk(bytes.into())
     }
 
-    pub(crate) fn map<const N: usize>(pairs: [(&'static str, Value); N]) -> Value {
-        Value::Map(pairs.into_iter().flat_map(|(name, it)| [Value::text(name), it]).collect())
+    /// Creates a RESP map from name-value pairs.
+    pub(crate) fn map<const N: usize>(pairs: [(&'static str, RespValue); N]) -> RespValue {
+        RespValue::Map(
+            pairs.into_iter().flat_map(|(name, value)| [RespValue::bulk(name), value]).collect(),
+        )
     }
 
-    pub(crate) fn wrong_type() -> Value {
-        Value::error("WRONGTYPE Operation against a key holding the wrong kind of value")
+    pub(crate) fn wrong_type_error() -> RespValue {
+        RespValue::error("WRONGTYPE Operation against a key holding the wrong kind of value")
     }
 
-    pub(crate) fn no_integer() -> Value {
-        Value::error("ERR value is not an integer or out of range")
+    pub(crate) fn not_an_integer_error() -> RespValue {
+        RespValue::error("ERR value is not an integer or out of range")
     }
 
-    pub(crate) fn syntax_error() -> Value {
-        Value::error("ERR syntax error")
+    pub(crate) fn syntax_error() -> RespValue {
+        RespValue::error("ERR syntax error")
     }
 
-    pub(crate) fn wrong_number(command: &str) -> Value {
-        Value::error(format!("ERR wrong number of arguments for '{command}' command"))
+    pub(crate) fn wrong_arity_error(command: &str) -> RespValue {
+        RespValue::error(format!("ERR wrong number of arguments for '{command}' command"))
     }
 
-    /// Refuses a part of a command that there is not.
-    pub(crate) fn unknown_subcommand(command: &str, name: &str) -> Value {
-        Value::error(format!("ERR unknown subcommand '{name:.64}' of {command}"))
+    /// Returns the error for an unknown subcommand.
+    pub(crate) fn unknown_subcommand_error(command: &str, name: &str) -> RespValue {
+        RespValue::error(format!("ERR unknown subcommand '{name:.64}' of {command}"))
     }
 
-    /// Writes it in RESP3, or in RESP2, which has neither sets nor maps.
+    /// Encodes the value in RESP3, or in RESP2, where sets and maps become arrays.
     pub(crate) fn write(&self, is_resp3: bool, out: &mut Vec<u8>) {
         match self {
-            Value::Word(word) => line('+', word, out),
-            Value::Number(number) => line(':', number, out),
-            // A line break in it would be the end of the reply.
-            Value::Error(text) => line('-', text.replace(char::is_control, " "), out),
-            Value::Text(bytes) => {
-                line('$', bytes.len(), out);
+            RespValue::Simple(word) => write_line('+', word, out),
+            RespValue::Integer(number) => write_line(':', number, out),
+            // Replace control characters in the error text, because a line break would terminate
+            // the reply early.
+            RespValue::Error(text) => write_line('-', text.replace(char::is_control, " "), out),
+            RespValue::Bulk(bytes) => {
+                write_line('$', bytes.len(), out);
                 out.extend_from_slice(bytes);
                 out.extend_from_slice(b"\r\n");
             }
-            Value::Nothing | Value::NoList if is_resp3 => line('_', "", out),
-            Value::Nothing => line('$', -1, out),
-            Value::NoList => line('*', -1, out),
-            Value::Set(array) => {
-                let elements = elements(array);
-                line(if is_resp3 { '~' } else { '*' }, elements.len(), out);
-                elements.for_each(|it| Value::text(it.into_owned()).write(is_resp3, out));
+            RespValue::Null | RespValue::NullArray if is_resp3 => write_line('_', "", out),
+            RespValue::Null => write_line('$', -1, out),
+            RespValue::NullArray => write_line('*', -1, out),
+            RespValue::Set(array) => {
+                let elements = decode_set_elements(array);
+                write_line(if is_resp3 { '~' } else { '*' }, elements.len(), out);
+                elements
+                    .for_each(|element| RespValue::bulk(element.into_owned()).write(is_resp3, out));
             }
-            Value::List(values) | Value::Map(values) => {
+            RespValue::Array(values) | RespValue::Map(values) => {
                 match self {
-                    Value::Map(_) if is_resp3 => line('%', values.len() / 2, out),
-                    _ => line('*', values.len(), out),
+                    RespValue::Map(_) if is_resp3 => write_line('%', values.len() / 2, out),
+                    _ => write_line('*', values.len(), out),
                 }
                 values.iter().for_each(|value| value.write(is_resp3, out));
             }
@@ -112,38 +120,57 @@ impl Value {
     }
 }
 
-fn line(mark: char, text: impl Display, out: &mut Vec<u8>) {
-    let _memory_takes_it = write!(out, "{mark}{text}\r\n");
+/// Appends one RESP line: the type `marker`, `text` and CRLF.
+fn write_line(marker: char, text: impl Display, out: &mut Vec<u8>) {
+    let _infallible = write!(out, "{marker}{text}\r\n");
 }
 
-impl From<RequestError> for Value {
-    fn from(error: RequestError) -> Value {
+impl From<RequestError> for RespValue {
+    fn from(error: RequestError) -> RespValue {
         match error {
             RequestError::WrongValue { problem, .. } => return problem.into(),
-            RequestError::Denied(Denial::NoToken) => {
-                return Value::error("NOAUTH Authentication required: send AUTH with a token");
+            RequestError::Denied(AccessError::MissingCredentials) => {
+                return RespValue::error("NOAUTH Authentication required: send AUTH with a token");
             }
-            RequestError::OutOfRange => return ValueProblem::Overflow.into(),
+            RequestError::OutOfRange => return ValueError::Overflow.into(),
             RequestError::ConditionFailed { .. } => {
-                return Value::error("TRYAGAIN others have changed the keys at each attempt");
+                return RespValue::error(
+                    "TRYAGAIN the command was not applied because other clients kept modifying \
+                     its keys; retry it",
+                );
+            }
+            RequestError::NotAvailable {
+                feature:
+                    KeyspaceFeature::StrongOnly(_)
+                    | KeyspaceFeature::Increment
+                    | KeyspaceFeature::UpdateSet,
+                ..
+            } => {
+                return RespValue::error(format!(
+                    "ERR {error}, then send `SELECT NAME` or start the nodes with \
+                     `--redis-keyspace NAME`"
+                ));
             }
             _ => {}
         }
         if error.outcome() == Outcome::Unknown {
-            // No word by which a client would do it again.
-            return Value::error(format!("ERR {error}; it may have been done, or may be yet"));
+            // The command may have taken effect, so use the generic `ERR` prefix. A prefix such as
+            // `TRYAGAIN` would make the client retry automatically.
+            return RespValue::error(format!(
+                "ERR {error}; the outcome is unknown and the command may still take effect"
+            ));
         }
-        let word = WORDS.iter().find(|(code, _)| *code == error.code());
-        Value::error(format!("{} {error}", word.map_or("ERR", |(_, word)| word)))
+        let prefix = ERROR_PREFIXES.iter().find(|(code, _)| *code == error.code());
+        RespValue::error(format!("{} {error}", prefix.map_or("ERR", |(_, prefix)| prefix)))
     }
 }
 
-impl From<ValueProblem> for Value {
-    fn from(problem: ValueProblem) -> Value {
+impl From<ValueError> for RespValue {
+    fn from(problem: ValueError) -> RespValue {
         match problem {
-            ValueProblem::IsSet | ValueProblem::IsNoSet => Value::wrong_type(),
-            ValueProblem::IsNoNumber => Value::no_integer(),
-            ValueProblem::Overflow => Value::error("ERR increment or decrement would overflow"),
+            ValueError::IsSet | ValueError::NotASet => RespValue::wrong_type_error(),
+            ValueError::NotAnInteger => RespValue::not_an_integer_error(),
+            ValueError::Overflow => RespValue::error("ERR increment or decrement would overflow"),
         }
     }
 }
@@ -153,49 +180,54 @@ mod tests {
     use super::*;
     use crate::protocol::kv::ErrorKind;
 
-    fn written(value: &Value, is_resp3: bool) -> String {
+    fn encode(value: &RespValue, is_resp3: bool) -> String {
         let mut out = Vec::new();
         value.write(is_resp3, &mut out);
         String::from_utf8(out).expect("text")
     }
 
     #[test]
-    fn both_versions_are_written() {
-        let pair = vec![Value::text("a"), Value::Number(-1)];
+    fn values_encode_in_resp2_and_resp3() {
+        let pair = vec![RespValue::bulk("a"), RespValue::Integer(-1)];
         let cases = [
             (OK, "+OK\r\n", "+OK\r\n"),
-            (Value::error("ERR a\r\n+OK"), "-ERR a  +OK\r\n", "-ERR a  +OK\r\n"),
-            (Value::Nothing, "$-1\r\n", "_\r\n"),
-            (Value::NoList, "*-1\r\n", "_\r\n"),
-            (Value::text(""), "$0\r\n\r\n", "$0\r\n\r\n"),
+            (RespValue::error("ERR a\r\n+OK"), "-ERR a  +OK\r\n", "-ERR a  +OK\r\n"),
+            (RespValue::Null, "$-1\r\n", "_\r\n"),
+            (RespValue::NullArray, "*-1\r\n", "_\r\n"),
+            (RespValue::bulk(""), "$0\r\n\r\n", "$0\r\n\r\n"),
             (
-                Value::Set(Bytes::from_static(br#"["a\r"]"#)),
+                RespValue::Set(Bytes::from_static(br#"["a\r"]"#)),
                 "*1\r\n$2\r\na\r\r\n",
                 "~1\r\n$2\r\na\r\r\n",
             ),
             (
-                Value::List(vec![Value::Map(pair)]),
+                RespValue::Array(vec![RespValue::Map(pair)]),
                 "*1\r\n*2\r\n$1\r\na\r\n:-1\r\n",
                 "*1\r\n%1\r\n$1\r\na\r\n:-1\r\n",
             ),
         ];
         for (value, resp2, resp3) in cases {
-            assert_eq!(written(&value, false), resp2, "{value:?}");
-            assert_eq!(written(&value, true), resp3, "{value:?}");
+            assert_eq!(encode(&value, false), resp2, "{value:?}");
+            assert_eq!(encode(&value, true), resp3, "{value:?}");
         }
     }
 
     #[test]
-    fn errors_begin_with_words_that_clients_know() {
-        for (code, _) in WORDS {
+    fn error_replies_start_with_redis_error_codes() {
+        for (code, _) in ERROR_PREFIXES {
             assert!(ErrorKind::ALL.iter().any(|kind| kind.code == code), "{code}");
         }
-        let said = |error: RequestError| written(&Value::from(error), false);
-        assert!(said(RequestError::not_serving("it starts")).starts_with("-LOADING "));
-        assert!(said(RequestError::Denied(Denial::NoToken)).starts_with("-NOAUTH "));
-        assert!(said(RequestError::OutOfRange).starts_with("-ERR increment"));
-        assert!(said(RequestError::invalid("key", "is empty")).starts_with("-ERR key"));
-        let unknown = RequestError::Unfinished { reason: "it broke".to_owned() };
-        assert!(said(unknown).starts_with("-ERR it broke; it may"));
+        let encode_error = |error: RequestError| encode(&RespValue::from(error), false);
+        assert!(encode_error(RequestError::not_serving("starting")).starts_with("-LOADING "));
+        assert!(
+            encode_error(RequestError::Denied(AccessError::MissingCredentials))
+                .starts_with("-NOAUTH ")
+        );
+        assert!(encode_error(RequestError::OutOfRange).starts_with("-ERR increment"));
+        assert!(
+            encode_error(RequestError::invalid_field("key", "is empty")).starts_with("-ERR key")
+        );
+        let unknown = RequestError::Unfinished { reason: "interrupted".to_owned() };
+        assert!(encode_error(unknown).starts_with("-ERR interrupted; the outcome is unknown"));
     }
 }

@@ -1,160 +1,190 @@
-//! `SCAN` and `DBSIZE`, which go through all keys of a keyspace.
+//! `SCAN` and `DBSIZE`, which iterate over all keys of a keyspace.
 //!
-//! The cursors of listings are texts, and those of Redis are numbers. So the node keeps the texts
-//! of the last listings, by numbers that rise from a random one. Only this node knows them, until
-//! it restarts.
+//! Coterie paginates key listings with string cursors, but Redis clients expect integer cursors.
+//! Each node therefore stores its most recent string cursors in memory and gives clients an integer
+//! for each one. The integers count up from a random start. An integer cursor is valid only on the
+//! node that issued it, until that node restarts.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use crate::api::redis::commands::{integer, upper};
-use crate::api::redis::execution::Place;
-use crate::api::redis::reply::Value;
-use crate::node::service::listing::{ListRequest, ListedRow, Listing};
+use crate::api::redis::commands::{parse_integer, to_upper};
+use crate::api::redis::execution::CommandExecutor;
+use crate::api::redis::reply::RespValue;
+use crate::node::service::listing::{KeyPage, ListRequest, ListedRow};
 use crate::protocol::kv::RequestError;
-use crate::protocol::listing::LIST_ROWS_MAX;
-use crate::types::Merge;
+use crate::protocol::listing::MAX_LIST_ROWS;
+use crate::types::MergeStrategy;
 
-/// Cursors that are kept; of more, the oldest go.
-const CURSORS_MAX: usize = 4096;
+/// Maximum number of stored cursors. The oldest are evicted first.
+const MAX_CURSORS: usize = 4096;
 
-/// Bytes of a pattern behind the text with which it begins: the time that a comparison takes grows
-/// with them.
-pub(crate) const PATTERN_BYTES_MAX: usize = 256;
+/// Maximum size of a glob pattern, not counting the literal prefix before its first special
+/// character. The limit bounds the time needed to match one key.
+pub(crate) const MAX_PATTERN_BYTES: usize = 256;
 
-/// The cursors of listings that clients may go on with, each with the one before it.
+/// The cursors of the `SCAN` iterations in progress. Redis clients are given integer cursors. Each
+/// integer cursor maps to two values: Coterie's string cursor for the same position, and the
+/// integer cursor of the previous page.
 #[derive(Debug, Default)]
-pub(crate) struct Cursors(Mutex<BTreeMap<u64, (String, u64)>>);
+pub(crate) struct ScanCursors(Mutex<BTreeMap<u64, (String, u64)>>);
 
-impl Cursors {
-    /// Goes on from a cursor to the next one, if there is one; the number that stands for it. A
-    /// client that has got no answer may ask from the same one again, but from none before it: so
-    /// a long scan takes the room of two.
-    fn next(&self, from: u64, text: Option<String>, random: u64) -> u64 {
-        let mut kept = self.0.lock();
-        let before = kept.get(&from).map_or(0, |(_, before)| *before);
-        kept.remove(&before);
+impl ScanCursors {
+    /// Stores `text`, the string cursor of the next page, and returns the integer cursor that the
+    /// Redis client uses for it. Returns 0 if `text` is `None`, which means that the scan is
+    /// complete.
+    ///
+    /// `from` is the integer cursor that the client just sent. It stays valid so that the client
+    /// can retry after a lost reply, but the cursor before it is removed. A scan of any length thus
+    /// uses two entries.
+    fn store_next_cursor(&self, from: u64, text: Option<String>, random: u64) -> u64 {
+        let mut stored = self.0.lock();
+        let previous = stored.get(&from).map_or(0, |(_, previous)| *previous);
+        stored.remove(&previous);
         let Some(text) = text else { return 0 };
-        // Some languages have no larger integers than 53 bits; 0 begins a listing.
-        let number = kept.last_key_value().map_or(random >> 12, |(newest, _)| *newest) + 1;
-        kept.insert(number, (text, from));
-        if kept.len() > CURSORS_MAX {
-            kept.pop_first();
+        // Keep cursors below 2^53, the largest integer that some client languages represent
+        // exactly. Never issue 0, because a client sends 0 to start a new scan.
+        let number = stored.last_key_value().map_or(random >> 12, |(newest, _)| *newest) + 1;
+        stored.insert(number, (text, from));
+        if stored.len() > MAX_CURSORS {
+            stored.pop_first();
         }
         number
     }
 
-    fn get(&self, number: u64) -> Option<String> {
+    /// Returns the string cursor stored for the integer cursor `number`.
+    fn string_cursor_for(&self, number: u64) -> Option<String> {
         self.0.lock().get(&number).map(|(text, _)| text.clone())
     }
 }
 
-/// `SCAN`, with one page of a listing for each call.
-pub(crate) async fn scan(
-    place: &Place<'_>,
-    cursors: &Cursors,
+/// Executes the Redis `SCAN` command. Each call fetches one page of keys.
+pub(crate) async fn run_scan_command(
+    executor: &CommandExecutor<'_>,
+    cursors: &ScanCursors,
     arguments: &[Bytes],
-) -> Result<Value, Value> {
-    let from = std::str::from_utf8(&arguments[1]).ok().and_then(|it| it.parse::<u64>().ok());
-    let from = from.ok_or_else(|| Value::error("ERR invalid cursor"))?;
-    let cursor = cursors.get(from);
+) -> Result<RespValue, RespValue> {
+    let from =
+        std::str::from_utf8(&arguments[1]).ok().and_then(|digits| digits.parse::<u64>().ok());
+    let from = from.ok_or_else(|| RespValue::error("ERR invalid cursor"))?;
+    let cursor = cursors.string_cursor_for(from);
     if from > 0 && cursor.is_none() {
-        let problem = "ERR invalid cursor: this node does not know it; begin anew with 0";
-        return Err(Value::error(problem));
+        let problem = "ERR invalid cursor: it expired or was issued by another node; restart the scan with \
+             cursor 0";
+        return Err(RespValue::error(problem));
     }
     let mut limit = None;
     let mut pattern = Bytes::from_static(b"*");
     let mut kind = None;
     let (options, rest) = arguments[2..].as_chunks::<2>();
     for [option, value] in options {
-        match &*upper(option) {
+        match &*to_upper(option) {
             "MATCH" => pattern = value.clone(),
-            "TYPE" => kind = Some(upper(value)),
+            "TYPE" => kind = Some(to_upper(value)),
             "COUNT" => {
-                let count = u32::try_from(integer(value)?).ok().filter(|count| *count > 0);
-                let count = count.ok_or_else(Value::syntax_error)?;
-                limit = Some(count.min(LIST_ROWS_MAX));
+                let count = u32::try_from(parse_integer(value)?).ok().filter(|count| *count > 0);
+                let count = count.ok_or_else(RespValue::syntax_error)?;
+                limit = Some(count.min(MAX_LIST_ROWS));
             }
-            _ => return Err(Value::syntax_error()),
+            _ => return Err(RespValue::syntax_error()),
         }
     }
     if !rest.is_empty() {
-        return Err(Value::syntax_error());
+        return Err(RespValue::syntax_error());
     }
-    let prefix = prefix(&pattern);
+    // The storage layer filters by the literal prefix. The rest of the pattern is matched here.
+    let prefix = literal_prefix(&pattern);
     let pattern = pattern.slice(prefix.len()..);
-    if pattern.len() > PATTERN_BYTES_MAX {
-        return Err(Value::error(format!("ERR a pattern has at most {PATTERN_BYTES_MAX} bytes")));
+    if pattern.len() > MAX_PATTERN_BYTES {
+        return Err(RespValue::error(format!(
+            "ERR pattern exceeds {MAX_PATTERN_BYTES} bytes after its literal prefix; use a \
+             shorter MATCH pattern"
+        )));
     }
-    let begin = prefix.len();
+    let start = prefix.len();
     let request = ListRequest { prefix, limit, cursor, keys_only: true };
-    let Listing { mut rows, cursor } = list(place, request).await?;
-    let is_of_sets = place.keyspace.merge() == Merge::Set;
+    let KeyPage { mut rows, cursor } = list_key_page(executor, request).await?;
+    let is_set_keyspace = executor.keyspace.merge_strategy() == MergeStrategy::Set;
     rows.retain(|ListedRow { key, is_set, .. }| {
-        let found = if *is_set || is_of_sets { "SET" } else { "STRING" };
-        let rest = key.0.get(begin..).unwrap_or_default();
-        kind.as_ref().is_none_or(|kind| kind == found) && matches(&pattern, rest)
+        let found = if *is_set || is_set_keyspace { "SET" } else { "STRING" };
+        let rest = key.0.get(start..).unwrap_or_default();
+        kind.as_ref().is_none_or(|kind| kind == found) && glob_match(&pattern, rest)
     });
-    let next = cursors.next(from, cursor, place.node.local.env.random());
-    let keys = rows.into_iter().map(|row| Value::Text(row.key.0)).collect();
-    Ok(Value::List(vec![Value::text(next.to_string()), Value::List(keys)]))
+    let next = cursors.store_next_cursor(from, cursor, executor.node.local.env.random());
+    let keys = rows.into_iter().map(|row| RespValue::Bulk(row.key.0)).collect();
+    Ok(RespValue::Array(vec![RespValue::bulk(next.to_string()), RespValue::Array(keys)]))
 }
 
-/// `DBSIZE`, which counts by listing.
-pub(crate) async fn count(place: &Place<'_>) -> Result<Value, Value> {
-    let all = async {
+/// Executes the Redis `DBSIZE` command, which counts the keys of the selected keyspace by listing
+/// all of them.
+pub(crate) async fn run_dbsize_command(
+    executor: &CommandExecutor<'_>,
+) -> Result<RespValue, RespValue> {
+    let count_all_keys = async {
         let mut count = 0;
         let mut cursor = None;
         loop {
-            let limit = Some(LIST_ROWS_MAX);
+            let limit = Some(MAX_LIST_ROWS);
             let prefix = Bytes::new();
             let request = ListRequest { prefix, limit, cursor, keys_only: true };
-            let page = list(place, request).await?;
+            let page = list_key_page(executor, request).await?;
             count += page.rows.len() as i64;
             cursor = page.cursor;
             if cursor.is_none() {
-                return Ok::<_, Value>(Value::Number(count));
+                return Ok::<_, RespValue>(RespValue::Integer(count));
             }
         }
     };
-    let counted = tokio::time::timeout(place.node.limits().request_timeout_max, all).await;
-    let late = "ERR there are more keys than can be counted within request_timeout_max";
-    counted.unwrap_or_else(|_| Err(Value::error(late)))
+    let counted =
+        tokio::time::timeout(executor.node.limits().max_request_timeout, count_all_keys).await;
+    let timed_out = "ERR timed out while counting keys (--max-request-timeout); use SCAN to count a large \
+         keyspace";
+    counted.unwrap_or_else(|_| Err(RespValue::error(timed_out)))
 }
 
-async fn list(place: &Place<'_>, request: ListRequest) -> Result<Listing, RequestError> {
-    place.node.list(request, place.options.clone()).await
+async fn list_key_page(
+    executor: &CommandExecutor<'_>,
+    request: ListRequest,
+) -> Result<KeyPage, RequestError> {
+    executor.node.list_keys(request, executor.options.clone()).await
 }
 
-/// The bytes with which all begins that fits a pattern.
-fn prefix(pattern: &Bytes) -> Bytes {
+/// Returns the part of a glob pattern before its first special character. Every matching key starts
+/// with these bytes.
+fn literal_prefix(pattern: &Bytes) -> Bytes {
     let special = pattern.iter().position(|byte| b"*?[\\".contains(byte));
     pattern.slice(..special.unwrap_or(pattern.len()))
 }
 
-/// Whether a text fits a pattern of `*`, `?`, `[a-c]`, `[^a]` and `\`.
+/// Returns whether `text` matches a glob pattern with `*`, `?`, `[a-c]`, `[^a]` and `\`.
 ///
-/// Only the last `*` is ever tried anew: what those before it took need not change. So the time is
-/// bounded by the product of both lengths, whatever somebody sends.
-pub(crate) fn matches(pattern: &[u8], text: &[u8]) -> bool {
+/// Only the most recent `*` is backtracked, because earlier ones never need to match more. The
+/// running time is therefore bounded by the product of the two lengths, even for a malicious
+/// pattern.
+pub(crate) fn glob_match(pattern: &[u8], text: &[u8]) -> bool {
     let mut rest = pattern;
-    let mut left = text;
+    let mut input = text;
     let mut last_star: Option<(&[u8], &[u8])> = None;
     loop {
         if let [b'*', after @ ..] = rest {
-            last_star = Some((after, left));
+            last_star = Some((after, input));
             rest = after;
             continue;
         }
-        match (left.split_first(), one(rest, left.first().copied())) {
-            (Some((_, further)), Some(after)) => (rest, left) = (after, further),
+        match (input.split_first(), match_first_pattern_element(rest, input.first().copied())) {
+            (Some((_, remaining)), Some(after)) => {
+                rest = after;
+                input = remaining;
+            }
             (None, _) if rest.is_empty() => return true,
+            // Mismatch: let the last `*` consume one more byte, and retry.
             _ => match last_star {
-                Some((after, [_, further @ ..])) => {
-                    last_star = Some((after, further));
-                    (rest, left) = (after, further);
+                Some((after, [_, remaining @ ..])) => {
+                    last_star = Some((after, remaining));
+                    rest = after;
+                    input = remaining;
                 }
                 _ => return false,
             },
@@ -162,29 +192,30 @@ pub(crate) fn matches(pattern: &[u8], text: &[u8]) -> bool {
     }
 }
 
-/// The pattern behind its first element, if that fits the byte.
-fn one(pattern: &[u8], byte: Option<u8>) -> Option<&[u8]> {
+/// Matches `byte` against the first element of `pattern`. Returns the rest of the pattern on
+/// success.
+fn match_first_pattern_element(pattern: &[u8], byte: Option<u8>) -> Option<&[u8]> {
     let byte = byte?;
     match pattern {
         [b'?', rest @ ..] => Some(rest),
         [b'[', class @ ..] => {
-            let is_not = class.first() == Some(&b'^');
-            let mut class = &class[usize::from(is_not)..];
-            let mut fits = false;
+            let is_negated = class.first() == Some(&b'^');
+            let mut class = &class[usize::from(is_negated)..];
+            let mut in_class = false;
             while let [first, rest @ ..] = class
                 && *first != b']'
             {
                 let (from, to, rest) = match class {
-                    [b'\\', it, rest @ ..] => (it, it, rest),
+                    [b'\\', literal, rest @ ..] => (literal, literal, rest),
                     [from, b'-', to, rest @ ..] => (from, to, rest),
                     _ => (first, first, rest),
                 };
-                fits |= (*from.min(to)..=*from.max(to)).contains(&byte);
+                in_class |= (*from.min(to)..=*from.max(to)).contains(&byte);
                 class = rest;
             }
-            (fits != is_not).then_some(class.get(1..).unwrap_or_default())
+            (in_class != is_negated).then_some(class.get(1..).unwrap_or_default())
         }
-        [b'\\', it, rest @ ..] | [it, rest @ ..] => (*it == byte).then_some(rest),
+        [b'\\', literal, rest @ ..] | [literal, rest @ ..] => (*literal == byte).then_some(rest),
         [] => None,
     }
 }
@@ -196,7 +227,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn patterns_are_those_of_redis() {
+    fn glob_matches_like_redis() {
         let cases = [
             ("", "", true),
             ("", "a", false),
@@ -217,34 +248,42 @@ mod tests {
             ("a", "ab", false),
         ];
         for (pattern, text, expected) in cases {
-            assert_eq!(matches(pattern.as_bytes(), text.as_bytes()), expected, "{pattern} {text}");
+            assert_eq!(
+                glob_match(pattern.as_bytes(), text.as_bytes()),
+                expected,
+                "{pattern} {text}"
+            );
         }
         let pattern = "*a".repeat(500);
         let text = "a".repeat(2000) + "b";
-        assert!(!matches(pattern.as_bytes(), text.as_bytes()), "and it does not take for ever");
+        assert!(
+            !glob_match(pattern.as_bytes(), text.as_bytes()),
+            "must finish without exponential backtracking"
+        );
     }
 
     #[test]
-    fn a_scan_keeps_two_cursors_and_the_oldest_go() {
-        let cursors = Cursors::default();
-        let next = |from, text: &str| cursors.next(from, Some(text.to_owned()), 41 << 12);
+    fn each_scan_keeps_two_cursors_and_oldest_cursors_are_evicted() {
+        let cursors = ScanCursors::default();
+        let next =
+            |from, text: &str| cursors.store_next_cursor(from, Some(text.to_owned()), 41 << 12);
         assert_eq!((next(0, "a"), next(42, "b"), next(43, "c")), (42, 43, 44));
-        let kept = || [42, 43, 44].map(|number| cursors.get(number).is_some());
-        assert_eq!(kept(), [false, true, true]);
-        assert_eq!(cursors.next(44, None, 0), 0, "it was the last page");
-        assert_eq!(kept(), [false, false, true]);
-        for _ in 0..CURSORS_MAX {
+        let stored = || [42, 43, 44].map(|number| cursors.string_cursor_for(number).is_some());
+        assert_eq!(stored(), [false, true, true]);
+        assert_eq!(cursors.store_next_cursor(44, None, 0), 0, "the last page returns cursor 0");
+        assert_eq!(stored(), [false, false, true]);
+        for _ in 0..MAX_CURSORS {
             next(0, "d");
         }
-        assert_eq!(kept(), [false; 3]);
+        assert_eq!(stored(), [false; 3]);
     }
 
     proptest! {
         #[test]
-        fn all_that_fits_begins_with_the_prefix(pattern: Vec<u8>, text: Vec<u8>) {
-            let begin = prefix(&Bytes::from(pattern.clone()));
-            prop_assert!(!matches(&pattern, &text) || text.starts_with(&begin));
-            prop_assert!(matches(&[&begin[..], b"*"].concat(), &[&begin[..], &text].concat()));
+        fn text_matching_glob_starts_with_its_literal_prefix(pattern: Vec<u8>, text: Vec<u8>) {
+            let start = literal_prefix(&Bytes::from(pattern.clone()));
+            prop_assert!(!glob_match(&pattern, &text) || text.starts_with(&start));
+            prop_assert!(glob_match(&[&start[..], b"*"].concat(), &[&start[..], &text].concat()));
         }
     }
 }

@@ -1,28 +1,28 @@
-//! The node and its cluster, as clients of Redis ask about them.
+//! `INFO`, `CONFIG`, `WAIT` and `CLUSTER`: the node and the cluster as Redis clients see them.
 //!
-//! Every node serves every key. Clients that spread over a cluster want to hear which node has
-//! which of 16,384 slots, so these are dealt out evenly to the nodes that serve. A client that goes
-//! by them is never sent elsewhere.
+//! Every node serves every key. Cluster-aware clients expect a map of 16,384 hash slots to nodes,
+//! so the slots are divided evenly among the serving nodes. The map only spreads the load, and
+//! clients are never redirected.
 
 use std::net::SocketAddr;
 
 use bytes::Bytes;
 
-use crate::api::redis::commands::upper;
-use crate::api::redis::plan::Prepared;
-use crate::api::redis::reply::{OK, Value};
-use crate::api::redis::scan::{PATTERN_BYTES_MAX, matches};
+use crate::api::redis::commands::to_upper;
+use crate::api::redis::plan::PlanOrReply;
+use crate::api::redis::reply::{OK, RespValue};
+use crate::api::redis::scan::{MAX_PATTERN_BYTES, glob_match};
 use crate::node::service::Node;
 use crate::types::NodeId;
 
-/// The version of Redis whose commands and replies these are.
-pub(crate) const VERSION: &str = "7.2.0";
+/// The Redis version whose commands and replies are emulated.
+pub(crate) const REDIS_VERSION: &str = "7.2.0";
 
-/// Slots of a cluster.
+/// Number of hash slots in Redis Cluster.
 const SLOTS: usize = 16_384;
 
-/// The settings that clients ask for, as a Redis that loses nothing would have them.
-const SETTINGS: [(&str, &str); 5] = [
+/// Settings that clients commonly query, with the values of a durable Redis server.
+const EMULATED_REDIS_SETTINGS: [(&str, &str); 5] = [
     ("appendonly", "yes"),
     ("databases", "16"),
     ("maxmemory", "0"),
@@ -30,131 +30,156 @@ const SETTINGS: [(&str, &str); 5] = [
     ("save", ""),
 ];
 
-/// `INFO`, with all its sections.
-pub(crate) fn info(node: &Node) -> Value {
-    let (connected, _) = node.clients.count();
-    // Clients that spread over nodes look at `cluster_enabled`. Others would do without databases,
-    // which here are keyspaces, if `redis_mode` said the same.
-    Value::text(format!(
-        "# Server\r\nredis_version:{VERSION}\r\nredis_mode:standalone\r\ncoterie_version:{}\r\n\
+/// Returns the reply to the Redis `INFO` command. The reply always contains all sections, whichever
+/// ones the client requested.
+pub(crate) fn info_reply(node: &Node) -> RespValue {
+    let (connected, _) = node.clients.open_and_idle_counts();
+    // Report `cluster_enabled:1`, which cluster-aware clients check. Still report
+    // `redis_mode:standalone`: in cluster mode, other clients would disable `SELECT`, which Coterie
+    // uses to switch keyspaces.
+    RespValue::bulk(format!(
+        "# Server\r\nredis_version:{REDIS_VERSION}\r\nredis_mode:standalone\r\ncoterie_version:{}\r\n\
          tcp_port:{}\r\n\r\n# Clients\r\nconnected_clients:{connected}\r\nmaxclients:{}\r\n\r\n\
          # Persistence\r\nloading:{}\r\naof_enabled:1\r\n\r\n# Replication\r\nrole:master\r\n\r\n\
          # Cluster\r\ncluster_enabled:1\r\n",
         env!("CARGO_PKG_VERSION"),
         node.config.listen.port(),
         node.clients.max,
-        u8::from(!node.serving().ready),
+        u8::from(!node.readiness().ready),
     ))
 }
 
-/// `CONFIG GET`. Nothing can be set by it.
-pub(crate) fn config(arguments: &[Bytes], _now_ms: u64) -> Prepared {
-    Err(match (&*upper(&arguments[1]), &arguments[2..]) {
-        ("GET", []) => Value::wrong_number("config|get"),
+/// Returns the reply to the Redis `CONFIG` command. `CONFIG GET` reports fixed values, `CONFIG
+/// RESETSTAT` does nothing, and `CONFIG SET` is not supported.
+pub(crate) fn config_reply(arguments: &[Bytes], _now_ms: u64) -> PlanOrReply {
+    Err(match (&*to_upper(&arguments[1]), &arguments[2..]) {
+        ("GET", []) => RespValue::wrong_arity_error("config|get"),
         ("GET", patterns) => {
-            let is_asked = |(name, _): &&(&str, &str)| {
-                let mut patterns = patterns.iter().filter(|it| it.len() <= PATTERN_BYTES_MAX);
-                patterns.any(|it| matches(&it.to_ascii_lowercase(), name.as_bytes()))
+            let is_requested = |(name, _): &&(&str, &str)| {
+                let mut patterns =
+                    patterns.iter().filter(|pattern| pattern.len() <= MAX_PATTERN_BYTES);
+                patterns.any(|pattern| glob_match(&pattern.to_ascii_lowercase(), name.as_bytes()))
             };
-            let asked = SETTINGS.iter().filter(is_asked);
-            Value::Map(asked.flat_map(|(name, value)| [*name, *value].map(Value::text)).collect())
+            let requested = EMULATED_REDIS_SETTINGS.iter().filter(is_requested);
+            RespValue::Map(
+                requested.flat_map(|(name, value)| [*name, *value].map(RespValue::bulk)).collect(),
+            )
         }
         ("RESETSTAT", []) => OK,
-        (other, _) => Value::unknown_subcommand("CONFIG", other),
+        (other, _) => RespValue::unknown_subcommand_error("CONFIG", other),
     })
 }
 
-/// `WAIT`: how many other nodes have each write by the time that it is answered.
-pub(crate) fn wait(node: &Node, keyspace: &str) -> Value {
-    let state = node.system();
+/// Returns the reply to the Redis `WAIT` command, without waiting. The reply is the keyspace's
+/// write quorum minus one. By the time a write is acknowledged, that many additional replicas have
+/// already stored it.
+pub(crate) fn wait_command_reply(node: &Node, keyspace: &str) -> RespValue {
+    let state = node.system_state();
     let keyspace = state.as_ref().and_then(|state| state.keyspace_named(keyspace));
-    let others = keyspace.map_or(0, |it| it.replication.write_quorum.saturating_sub(1));
-    Value::Number(others.into())
+    let others = keyspace.map_or(0, |keyspace| keyspace.replication.write_quorum.saturating_sub(1));
+    RespValue::Integer(others.into())
 }
 
-/// A node that serves, and where; with the first of its slots and the last.
-type Dealt = (NodeId, SocketAddr, [usize; 2]);
+/// The Redis hash slots assigned to one node. The fields are the node's ID, its client address, and
+/// the first and last hash slot of the range.
+type SlotRange = (NodeId, SocketAddr, [usize; 2]);
 
-/// Deals the slots out to these nodes.
-fn deal(nodes: Vec<(NodeId, SocketAddr)>) -> Vec<Dealt> {
+/// Divides the Redis hash slots evenly among `nodes`, giving each node one contiguous range.
+fn assign_slots(nodes: Vec<(NodeId, SocketAddr)>) -> Vec<SlotRange> {
     let count = nodes.len();
-    let begin = |at: usize| at * SLOTS / count;
-    let slots = |at| [begin(at), begin(at + 1) - 1];
-    nodes.into_iter().enumerate().map(|(at, (node, to))| (node, to, slots(at))).collect()
+    let start = |index: usize| index * SLOTS / count;
+    let slots = |index| [start(index), start(index + 1) - 1];
+    nodes
+        .into_iter()
+        .enumerate()
+        .map(|(index, (node, address))| (node, address, slots(index)))
+        .collect()
 }
 
-/// The nodes to which clients may go.
-fn serving(node: &Node) -> Vec<(NodeId, SocketAddr)> {
-    let (Some(state), Ok(attached)) = (node.system(), node.attached()) else { return Vec::new() };
-    let reports = attached.members.reports();
+/// Returns the nodes that are up and not drained.
+fn serving_nodes(node: &Node) -> Vec<(NodeId, SocketAddr)> {
+    let (Some(state), Ok(attached)) = (node.system_state(), node.require_cluster_components())
+    else {
+        return Vec::new();
+    };
+    let reports = attached.members.member_reports();
     let topology = attached.topology.load();
     let serves = |id: &NodeId| {
         reports.get(id).is_some_and(|report| report.up) && !topology.drained.contains(id)
     };
     let members = state.members().iter().filter(|(id, _)| serves(id));
-    members.map(|(id, known)| (*id, known.member.client_address)).collect()
+    members.map(|(id, entry)| (*id, entry.member.client_address)).collect()
 }
 
-/// A node as `CLUSTER SLOTS` has it.
-fn range((node, address, slots): &Dealt) -> Value {
-    let [first, last] = slots.map(|slot| Value::Number(slot as i64));
-    let ip = Value::text(address.ip().to_string());
-    let port = Value::Number(address.port().into());
-    Value::List(vec![first, last, Value::List(vec![ip, port, Value::text(node.to_string())])])
+/// Formats a node and its hash slot range as one entry of the `CLUSTER SLOTS` reply.
+fn cluster_slots_entry(range: &SlotRange) -> RespValue {
+    let (node, address, slots) = range;
+    let [first, last] = slots.map(|slot| RespValue::Integer(slot as i64));
+    let ip = RespValue::bulk(address.ip().to_string());
+    let port = RespValue::Integer(address.port().into());
+    RespValue::Array(vec![
+        first,
+        last,
+        RespValue::Array(vec![ip, port, RespValue::bulk(node.to_string())]),
+    ])
 }
 
-/// A node as `CLUSTER SHARDS` has it.
-fn details((node, address, slots): &Dealt) -> Value {
-    let details = Value::map([
-        ("id", Value::text(node.to_string())),
-        ("port", Value::Number(address.port().into())),
-        ("ip", Value::text(address.ip().to_string())),
-        ("endpoint", Value::text(address.ip().to_string())),
-        ("role", Value::text("master")),
-        ("replication-offset", Value::Number(0)),
-        ("health", Value::text("online")),
+/// Formats a node and its hash slot range as one entry of the `CLUSTER SHARDS` reply.
+fn cluster_shards_entry(range: &SlotRange) -> RespValue {
+    let (node, address, slots) = range;
+    let details = RespValue::map([
+        ("id", RespValue::bulk(node.to_string())),
+        ("port", RespValue::Integer(address.port().into())),
+        ("ip", RespValue::bulk(address.ip().to_string())),
+        ("endpoint", RespValue::bulk(address.ip().to_string())),
+        ("role", RespValue::bulk("master")),
+        ("replication-offset", RespValue::Integer(0)),
+        ("health", RespValue::bulk("online")),
     ]);
-    let slots = slots.map(|slot| Value::Number(slot as i64));
-    Value::map([("slots", Value::List(slots.into())), ("nodes", Value::List(vec![details]))])
+    let slots = slots.map(|slot| RespValue::Integer(slot as i64));
+    RespValue::map([
+        ("slots", RespValue::Array(slots.into())),
+        ("nodes", RespValue::Array(vec![details])),
+    ])
 }
 
-/// `CLUSTER` with its forms.
-pub(crate) fn cluster(node: &Node, arguments: &[Bytes]) -> Value {
-    let own = node.local.identity.node_id();
-    let dealt = deal(serving(node));
-    match (&*upper(&arguments[1]), &arguments[2..]) {
-        ("MYID", []) => Value::text(own.to_string()),
-        ("KEYSLOT", [key]) => Value::Number(slot(key).into()),
-        ("SLOTS", []) => Value::List(dealt.iter().map(range).collect()),
-        ("SHARDS", []) => Value::List(dealt.iter().map(details).collect()),
+/// Returns the reply to the Redis `CLUSTER` command, for any of its subcommands.
+pub(crate) fn cluster_command_reply(node: &Node, arguments: &[Bytes]) -> RespValue {
+    let local_id = node.local.identity.node_id();
+    let ranges = assign_slots(serving_nodes(node));
+    match (&*to_upper(&arguments[1]), &arguments[2..]) {
+        ("MYID", []) => RespValue::bulk(local_id.to_string()),
+        ("KEYSLOT", [key]) => RespValue::Integer(hash_slot_of_key(key).into()),
+        ("SLOTS", []) => RespValue::Array(ranges.iter().map(cluster_slots_entry).collect()),
+        ("SHARDS", []) => RespValue::Array(ranges.iter().map(cluster_shards_entry).collect()),
         ("NODES", []) => {
-            let line = |(node, address, [first, last]): &Dealt| {
+            let line = |(node, address, [first, last]): &SlotRange| {
                 let port = address.port();
-                let myself = if *node == own { "myself," } else { "" };
+                let myself = if *node == local_id { "myself," } else { "" };
                 format!("{node} {address}@{port} {myself}master - 0 0 0 connected {first}-{last}\n")
             };
-            Value::text(dealt.iter().map(line).collect::<String>())
+            RespValue::bulk(ranges.iter().map(line).collect::<String>())
         }
-        ("INFO", []) => Value::text(format!(
+        ("INFO", []) => RespValue::bulk(format!(
             "cluster_enabled:1\r\ncluster_state:{}\r\ncluster_slots_assigned:{SLOTS}\r\n\
              cluster_slots_ok:{SLOTS}\r\ncluster_known_nodes:{count}\r\ncluster_size:{count}\r\n",
-            if dealt.is_empty() { "fail" } else { "ok" },
-            count = dealt.len(),
+            if ranges.is_empty() { "fail" } else { "ok" },
+            count = ranges.len(),
         )),
-        (other, _) => Value::unknown_subcommand("CLUSTER", other),
+        (other, _) => RespValue::unknown_subcommand_error("CLUSTER", other),
     }
 }
 
-/// The slot of a key: by its tag, if it has one (Redis Cluster specification, "Key distribution
-/// model" and "Hash tags").
-fn slot(key: &[u8]) -> u16 {
-    let place = |text: &[u8], mark| text.iter().position(|byte| *byte == mark);
-    let tag = place(key, b'{').map(|begin| &key[begin + 1..]);
-    let tag = tag.and_then(|rest| place(rest, b'}').map(|end| &rest[..end]));
+/// Returns the hash slot of a key: the CRC16 of its hash tag or, without one, of the whole key
+/// (Redis Cluster specification, "Key distribution model" and "Hash tags").
+fn hash_slot_of_key(key: &[u8]) -> u16 {
+    let find = |text: &[u8], delimiter| text.iter().position(|byte| *byte == delimiter);
+    let tag = find(key, b'{').map(|start| &key[start + 1..]);
+    let tag = tag.and_then(|rest| find(rest, b'}').map(|end| &rest[..end]));
     let hashed = tag.filter(|tag| !tag.is_empty()).unwrap_or(key);
-    let shift = |sum: u16, _| (sum << 1) ^ if sum & 0x8000 == 0 { 0 } else { 0x1021 };
-    let sum = hashed.iter().fold(0, |sum, byte| (0..8).fold(sum ^ (u16::from(*byte) << 8), shift));
-    sum % SLOTS as u16
+    let shift = |crc: u16, _| (crc << 1) ^ if crc & 0x8000 == 0 { 0 } else { 0x1021 };
+    let crc = hashed.iter().fold(0, |crc, byte| (0..8).fold(crc ^ (u16::from(*byte) << 8), shift));
+    crc % SLOTS as u16
 }
 
 #[cfg(test)]
@@ -164,7 +189,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn slots_are_those_of_redis() {
+    fn key_hash_slots_match_redis() {
         let cases = [
             ("123456789", 12739),
             ("foo{123456789}bar", 12739),
@@ -173,18 +198,22 @@ mod tests {
             ("foo}123456789", 6965),
         ];
         for (key, expected) in cases {
-            assert_eq!(slot(key.as_bytes()), expected, "{key}");
+            assert_eq!(hash_slot_of_key(key.as_bytes()), expected, "{key}");
         }
-        assert_ne!(slot(b"{}a"), slot(b"{}b"), "an empty tag is none");
+        assert_ne!(
+            hash_slot_of_key(b"{}a"),
+            hash_slot_of_key(b"{}b"),
+            "an empty hash tag is ignored"
+        );
     }
 
     proptest! {
         #[test]
-        fn every_slot_has_one_node(count in 1..200_u64) {
+        fn every_slot_has_exactly_one_node(count in 1..200_u64) {
             let address = SocketAddr::from(([127, 0, 0, 1], 7400));
-            let dealt = deal((0..count).map(|id| (NodeId(id), address)).collect());
+            let ranges = assign_slots((0..count).map(|id| (NodeId(id), address)).collect());
             let mut next = 0;
-            for (.., [first, last]) in dealt {
+            for (.., [first, last]) in ranges {
                 prop_assert_eq!(first, next);
                 prop_assert!(last - first <= SLOTS / count as usize);
                 next = last + 1;

@@ -1,263 +1,328 @@
-//! The session of a connection: who speaks, in which keyspace, and the transaction that it begins.
+//! Per-connection state: the authenticated caller, the selected keyspace and the open transaction.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use crate::api::redis::arguments::{Arguments, memory};
-use crate::api::redis::commands::{key, upper};
-use crate::api::redis::execution::Place;
-use crate::api::redis::plan::{Prepare, Prepared, Steps};
-use crate::api::redis::reply::{OK, Value};
-use crate::api::redis::scan::{self, Cursors};
-use crate::api::redis::server_info::{self, VERSION};
-use crate::api::redis::table::{self, Own, Run};
-use crate::api::{audit, batch, rights};
-use crate::net::budget::ByteShare;
+use crate::api::redis::arguments::{CommandArguments, memory_usage};
+use crate::api::redis::commands::{parse_key, to_upper};
+use crate::api::redis::execution::CommandExecutor;
+use crate::api::redis::plan::{KeyOperations, PlanCommandFn, PlanOrReply};
+use crate::api::redis::reply::{OK, RespValue};
+use crate::api::redis::scan::{self, ScanCursors};
+use crate::api::redis::server_info::{self, REDIS_VERSION};
+use crate::api::redis::table::{self, CommandHandler, SessionCommand};
+use crate::api::{audit, auth, batch};
+use crate::net::budget::ByteReservation;
 use crate::net::connections::ConnectionState;
 use crate::node::service::Node;
-use crate::protocol::access::{Caller, Demand};
+use crate::protocol::access::{Caller, RequiredAccess};
 use crate::protocol::kv::RequestError;
 
-/// Memory that the commands of a transaction may take before `EXEC`.
-const QUEUE_BYTES_MAX: usize = 64 << 20;
+/// Maximum memory of the commands queued between `MULTI` and `EXEC`.
+const MAX_QUEUE_BYTES: usize = 64 << 20;
 
-/// Memory that an argument of theirs takes besides, once they are carried out.
+/// Estimated memory that each argument of a queued command needs, in addition to its own bytes,
+/// when `EXEC` runs the transaction.
 const QUEUED_ARGUMENT_BYTES: usize = 128;
 
-/// Memory of a command that the session carries out. Such commands name things, which are kept,
-/// compared or told of; only `WATCH` may name many.
-const OWN_BYTES_MAX: usize = 4 << 10;
+/// Maximum memory of the arguments of a command that the session executes itself, such as `AUTH` or
+/// `SELECT`. These arguments are short names that may be stored or echoed. `WATCH` is exempt,
+/// because its arguments are keys.
+const MAX_SESSION_COMMAND_BYTES: usize = 4 << 10;
 
-pub(crate) struct Session {
+/// The state of one Redis client: its identity, selected keyspace, protocol version and open
+/// transaction.
+pub(crate) struct RedisSession {
     node: Arc<Node>,
-    cursors: Arc<Cursors>,
-    from: Arc<ConnectionState>,
+    cursors: Arc<ScanCursors>,
+    connection: Arc<ConnectionState>,
     caller: Arc<Caller>,
     keyspace: Arc<str>,
-    /// The name that the client has given to the connection.
+    /// The name set with `CLIENT SETNAME`.
     name: Bytes,
     is_resp3: bool,
-    /// Since `MULTI`.
-    queue: Option<Queue>,
-    /// The conditions that watched keys are unchanged.
-    watched: Steps,
-    /// Why nearly all commands are refused.
+    /// The open transaction, between `MULTI` and `EXEC`.
+    queue: Option<QueuedTransaction>,
+    /// The keys watched with `WATCH`, each with a condition that `EXEC` checks. The condition holds
+    /// only if the key has not changed since it was watched.
+    watched: KeyOperations,
+    /// If set, all commands except `AUTH`, `HELLO`, `QUIT` and `RESET` fail with this error.
     denial: Option<RequestError>,
-    /// The room that values take until they are sent.
-    values: Mutex<ByteShare>,
-    /// Whether the client has taken its leave.
+    /// Reserves memory for the values in replies that have not been sent yet. The reservation
+    /// counts against the node's budget for pending client bytes.
+    value_budget: Mutex<ByteReservation>,
+    /// Whether the client has sent `QUIT`.
     pub(crate) has_quit: bool,
 }
 
+/// The commands queued by `MULTI`.
 #[derive(Default)]
-struct Queue {
-    /// They are read by `EXEC`: lives of values are counted from then on.
-    commands: Vec<(Prepare, Arguments)>,
+struct QueuedTransaction {
+    /// The queued commands, each with the function that parses it. They are parsed only at `EXEC`,
+    /// so that their TTLs start when the transaction runs.
+    commands: Vec<(PlanCommandFn, CommandArguments)>,
     bytes: usize,
-    /// Whether a command was refused, so that none is to be carried out.
-    is_spoilt: bool,
+    /// Whether a command was rejected, which makes `EXEC` fail.
+    is_aborted: bool,
 }
 
-impl Session {
+impl RedisSession {
     pub(crate) fn new(
         node: Arc<Node>,
-        cursors: Arc<Cursors>,
-        from: Arc<ConnectionState>,
-    ) -> Session {
-        let mut session = Session {
-            caller: rights::sender(&node, None, &from),
+        cursors: Arc<ScanCursors>,
+        connection: Arc<ConnectionState>,
+    ) -> RedisSession {
+        let mut session = RedisSession {
+            caller: auth::identify_caller(&node, None, &connection),
             keyspace: Arc::from(node.config.redis.keyspace.as_str()),
             name: Bytes::new(),
             is_resp3: false,
             queue: None,
-            watched: Steps::new(),
+            watched: KeyOperations::new(),
             denial: None,
-            values: Mutex::new(node.clients.pending.share()),
+            value_budget: Mutex::new(node.clients.pending.new_reservation()),
             has_quit: false,
             node,
             cursors,
-            from,
+            connection,
         };
-        session.denial = session.admit().err();
+        session.denial = session.check_may_send_commands().err();
         session
     }
 
-    /// Whether the client may have more than a little memory.
-    pub(crate) fn is_admitted(&self) -> bool {
+    /// Returns whether this client may send commands: its connection is within the connection
+    /// limit, the node is not drained, and the client is authenticated if the node requires it.
+    /// Other clients get only a small memory budget.
+    pub(crate) fn may_send_commands(&self) -> bool {
         self.denial.is_none()
     }
 
-    /// The memory that its transaction takes, and the keys that it watches.
-    pub(crate) fn held_bytes(&self) -> usize {
+    /// Returns the memory used by the queued transaction and the watched keys.
+    pub(crate) fn transaction_memory_bytes(&self) -> usize {
         let watched: usize = self.watched.iter().map(|(key, _)| key.0.len()).sum();
         watched + self.queue.as_ref().map_or(0, |queue| queue.bytes)
     }
 
-    fn admit(&self) -> Result<(), RequestError> {
-        if !self.from.is_admitted() {
+    /// Checks that this client may send commands: its connection is within the connection limit,
+    /// the node is not drained, and the client is authenticated if the node requires it.
+    fn check_may_send_commands(&self) -> Result<(), RequestError> {
+        if !self.connection.is_within_connection_limit() {
             let max = self.node.clients.max;
-            return Err(RequestError::Overloaded { limit: "connections_max", max });
+            return Err(RequestError::Overloaded { limit: "--max-connections", max });
         }
-        self.node.check_drained()?;
-        if self.node.is_guarded() {
-            self.node.permit(Some(&self.caller), Demand::Known)?;
+        self.node.check_not_drained()?;
+        if self.node.requires_auth() {
+            self.node.authorize(Some(&self.caller), RequiredAccess::Authenticated)?;
         }
         Ok(())
     }
 
-    /// Carries out commands that came together; the bytes of the replies.
-    pub(crate) async fn carry_out(&mut self, commands: Vec<Arguments>) -> Vec<u8> {
-        self.denial = self.admit().err();
+    /// Executes a batch of commands and returns the encoded replies.
+    pub(crate) async fn execute_commands(&mut self, commands: Vec<CommandArguments>) -> Vec<u8> {
+        self.denial = self.check_may_send_commands().err();
         let mut out = Vec::new();
         let mut jobs = Vec::new();
         for arguments in commands {
-            match self.admit_command(&arguments) {
-                Ok(Run::Node(prepare)) => jobs.push(prepare(&arguments, self.now_ms())),
-                Ok(Run::Session(own)) => {
-                    self.flush(&mut jobs, &mut out).await;
-                    let reply = self.run(own, &arguments).await.unwrap_or_else(|error| error);
+            match self.validate_or_queue_command(&arguments) {
+                Ok(CommandHandler::Node(prepare)) => jobs.push(prepare(&arguments, self.now_ms())),
+                Ok(CommandHandler::Session(session_command)) => {
+                    // A session command such as `SELECT` or `AUTH` may change the keyspace or the
+                    // user. Run the preceding commands first, so that the change does not affect
+                    // them.
+                    self.execute_pending_commands(&mut jobs, &mut out).await;
+                    let reply = self
+                        .run_session_command(session_command, &arguments)
+                        .await
+                        .unwrap_or_else(|error| error);
                     reply.write(self.is_resp3, &mut out);
                 }
-                Err(refusal) => {
-                    let transaction = (&mut self.queue, &mut self.watched);
-                    jobs.push(Err(refuse(&arguments, refusal, transaction)));
+                Err(rejection) => {
+                    let reply =
+                        reject_command(&arguments, rejection, &mut self.queue, &mut self.watched);
+                    jobs.push(Err(reply));
                 }
             }
             if self.has_quit {
                 break;
             }
         }
-        self.flush(&mut jobs, &mut out).await;
-        self.values.get_mut().clear();
+        self.execute_pending_commands(&mut jobs, &mut out).await;
+        self.value_budget.get_mut().release_all();
         out
     }
 
     fn now_ms(&self) -> u64 {
-        self.node.local.clock.time_ms()
+        self.node.local.clock.corrected_wall_ms()
     }
 
-    /// Says how a command is carried out. In a transaction, those on keys are queued instead.
-    fn admit_command(&mut self, arguments: &[Bytes]) -> Result<Run, Value> {
-        let command = table::find(arguments)?;
-        if let Some(denial) = self.denial.as_ref().filter(|_| !command.is_open()) {
-            audit::tell_denied(&self.node, "redis", &self.caller, denial);
+    /// Validates a command and returns its handler. Between `MULTI` and `EXEC`, commands that read
+    /// or write keys are queued in the transaction instead. The handler returned for such a command
+    /// only replies `QUEUED`.
+    fn validate_or_queue_command(
+        &mut self,
+        arguments: &[Bytes],
+    ) -> Result<CommandHandler, RespValue> {
+        let command = table::find_and_check_arity(arguments)?;
+        if let Some(denial) = self.denial.as_ref().filter(|_| !command.allows_unauthenticated()) {
+            audit::log_denied_request(&self.node, "redis", &self.caller, denial);
             return Err(denial.clone().into());
         }
-        batch::admit("arguments", command.items(arguments), self.node.limits())?;
-        let is_own = matches!(command.run, Run::Session(own) if own != Own::Watch);
-        if is_own && memory(arguments) > OWN_BYTES_MAX {
-            let problem = format!("ERR such a command has at most {OWN_BYTES_MAX} bytes");
-            return Err(Value::error(problem));
+        batch::check_item_count("arguments", command.item_count(arguments), self.node.limits())?;
+        let is_session_command = matches!(command.handler, CommandHandler::Session(session_command) if session_command != SessionCommand::Watch);
+        if is_session_command && memory_usage(arguments) > MAX_SESSION_COMMAND_BYTES {
+            let problem = format!(
+                "ERR command exceeds {MAX_SESSION_COMMAND_BYTES} bytes, the limit for connection \
+                 and server commands; use shorter arguments"
+            );
+            return Err(RespValue::error(problem));
         }
-        let Some(queue) = &mut self.queue else { return Ok(command.run) };
-        let prepare: Prepare = match command.run {
-            Run::Node(prepare) => prepare,
-            // `EXEC` lets go of all keys in any case.
-            Run::Session(Own::Unwatch) => |_, _| Err(OK),
-            Run::Session(
-                Own::Discard | Own::Exec | Own::Multi | Own::Quit | Own::Reset | Own::Watch,
-            ) => return Ok(command.run),
-            Run::Session(_) => {
-                return Err(Value::error("ERR Command not allowed inside a transaction"));
+        let Some(queue) = &mut self.queue else { return Ok(command.handler) };
+        let prepare: PlanCommandFn = match command.handler {
+            CommandHandler::Node(prepare) => prepare,
+            // `UNWATCH` inside a transaction only needs to reply `OK`, because `EXEC` unwatches all
+            // keys anyway.
+            CommandHandler::Session(SessionCommand::Unwatch) => |_, _| Err(OK),
+            CommandHandler::Session(
+                SessionCommand::Discard
+                | SessionCommand::Exec
+                | SessionCommand::Multi
+                | SessionCommand::Quit
+                | SessionCommand::Reset
+                | SessionCommand::Watch,
+            ) => return Ok(command.handler),
+            CommandHandler::Session(_) => {
+                return Err(RespValue::error("ERR Command not allowed inside a transaction"));
             }
         };
-        queue.bytes += memory(arguments) + QUEUED_ARGUMENT_BYTES * arguments.len();
-        if queue.bytes > QUEUE_BYTES_MAX {
-            *queue = Queue::default();
-            let problem = format!("ERR a transaction has at most {QUEUE_BYTES_MAX} bytes");
-            return Err(Value::error(problem));
+        queue.bytes += memory_usage(arguments) + QUEUED_ARGUMENT_BYTES * arguments.len();
+        if queue.bytes > MAX_QUEUE_BYTES {
+            *queue = QueuedTransaction::default();
+            let problem = format!(
+                "ERR transaction exceeds {MAX_QUEUE_BYTES} bytes; split it into smaller \
+                 transactions"
+            );
+            return Err(RespValue::error(problem));
         }
         queue.commands.push((prepare, arguments.to_vec()));
-        Ok(Run::Node(|_, _| Err(Value::Word("QUEUED"))))
+        Ok(CommandHandler::Node(|_, _| Err(RespValue::Simple("QUEUED"))))
     }
 
-    async fn place(&self) -> Result<Place<'_>, Value> {
-        Ok(Place::open(&self.node, (&self.keyspace, &self.caller), &self.values).await?)
+    /// Creates an executor for the session's caller and selected keyspace.
+    async fn executor(&self) -> Result<CommandExecutor<'_>, RespValue> {
+        Ok(CommandExecutor::for_keyspace(
+            &self.node,
+            &self.keyspace,
+            &self.caller,
+            &self.value_budget,
+        )
+        .await?)
     }
 
-    /// Carries out the jobs so far, and writes the replies.
-    async fn flush(&self, jobs: &mut Vec<Prepared>, out: &mut Vec<u8>) {
+    /// Executes the commands collected in `jobs` and appends their encoded replies to `out`.
+    async fn execute_pending_commands(&self, jobs: &mut Vec<PlanOrReply>, out: &mut Vec<u8>) {
         let jobs = std::mem::take(jobs);
-        let asks_node = jobs.iter().any(Result::is_ok);
-        let place = if asks_node { self.place().await } else { Err(Value::Nothing) };
-        let replies = match place {
-            Ok(place) => place.carry_out(jobs, None).await.unwrap_or_else(|error| vec![error]),
+        let needs_node = jobs.iter().any(Result::is_ok);
+        let executor = if needs_node { self.executor().await } else { Err(RespValue::Null) };
+        let replies = match executor {
+            Ok(executor) => {
+                executor.execute_commands(jobs, None).await.unwrap_or_else(|error| vec![error])
+            }
             Err(error) => {
-                let said = |job: Prepared| job.err().unwrap_or_else(|| error.clone());
-                jobs.into_iter().map(said).collect()
+                let reply_for = |job: PlanOrReply| job.err().unwrap_or_else(|| error.clone());
+                jobs.into_iter().map(reply_for).collect()
             }
         };
         replies.iter().for_each(|reply| reply.write(self.is_resp3, out));
     }
 
-    async fn run(&mut self, own: Own, arguments: &[Bytes]) -> Result<Value, Value> {
-        match own {
-            Own::Auth => match arguments {
+    /// Executes a command that the session handles itself, such as `AUTH` or `SELECT`.
+    async fn run_session_command(
+        &mut self,
+        session_command: SessionCommand,
+        arguments: &[Bytes],
+    ) -> Result<RespValue, RespValue> {
+        match session_command {
+            SessionCommand::Auth => match arguments {
                 [_, token] => self.authenticate(None, token)?,
                 [_, user, token] => self.authenticate(Some(user), token)?,
-                _ => return Err(Value::syntax_error()),
+                _ => return Err(RespValue::syntax_error()),
             },
-            Own::Client => return self.client(arguments),
-            Own::Cluster => return Ok(server_info::cluster(&self.node, arguments)),
-            Own::Dbsize => return scan::count(&self.place().await?).await,
-            Own::Discard => {
-                self.queue.take().ok_or_else(|| Value::error("ERR DISCARD without MULTI"))?;
+            SessionCommand::Client => return self.run_client_command(arguments),
+            SessionCommand::Cluster => {
+                return Ok(server_info::cluster_command_reply(&self.node, arguments));
+            }
+            SessionCommand::Dbsize => {
+                return scan::run_dbsize_command(&self.executor().await?).await;
+            }
+            SessionCommand::Discard => {
+                self.queue.take().ok_or_else(|| RespValue::error("ERR DISCARD without MULTI"))?;
                 self.watched.clear();
             }
-            Own::Exec => return self.exec().await,
-            Own::Hello => return self.hello(arguments),
-            Own::Info => return Ok(server_info::info(&self.node)),
-            Own::Multi if self.queue.is_some() => {
-                return Err(Value::error("ERR MULTI calls can not be nested"));
+            SessionCommand::Exec => return self.run_exec_command().await,
+            SessionCommand::Hello => return self.run_hello_command(arguments),
+            SessionCommand::Info => return Ok(server_info::info_reply(&self.node)),
+            SessionCommand::Multi if self.queue.is_some() => {
+                return Err(RespValue::error("ERR MULTI calls can not be nested"));
             }
-            Own::Multi => self.queue = Some(Queue::default()),
-            Own::Quit => self.has_quit = true,
-            Own::Reset => {
+            SessionCommand::Multi => self.queue = Some(QueuedTransaction::default()),
+            SessionCommand::Quit => self.has_quit = true,
+            SessionCommand::Reset => {
                 let node = Arc::clone(&self.node);
                 let cursors = Arc::clone(&self.cursors);
-                *self = Session::new(node, cursors, Arc::clone(&self.from));
-                return Ok(Value::Word("RESET"));
+                *self = RedisSession::new(node, cursors, Arc::clone(&self.connection));
+                return Ok(RespValue::Simple("RESET"));
             }
-            Own::Scan => return scan::scan(&self.place().await?, &self.cursors, arguments).await,
-            Own::Select => self.select(&arguments[1]).await?,
-            Own::Unwatch => self.watched.clear(),
-            Own::Wait => return Ok(server_info::wait(&self.node, &self.keyspace)),
-            Own::Watch => self.watch(&arguments[1..]).await?,
+            SessionCommand::Scan => {
+                return scan::run_scan_command(&self.executor().await?, &self.cursors, arguments)
+                    .await;
+            }
+            SessionCommand::Select => self.run_select_command(&arguments[1]).await?,
+            SessionCommand::Unwatch => self.watched.clear(),
+            SessionCommand::Wait => {
+                return Ok(server_info::wait_command_reply(&self.node, &self.keyspace));
+            }
+            SessionCommand::Watch => self.run_watch_command(&arguments[1..]).await?,
         }
         Ok(OK)
     }
 
-    /// Has the client be who the token says. Without rights to check, everybody may do everything.
-    fn authenticate(&mut self, user: Option<&Bytes>, token: &Bytes) -> Result<(), Value> {
-        let caller = rights::sender(&self.node, Some(token), &self.from);
-        let found = self.node.permit(Some(&caller), Demand::Known);
+    /// Authenticates the connection with `token`. Any token is accepted while authentication is
+    /// disabled.
+    fn authenticate(&mut self, user: Option<&Bytes>, token: &Bytes) -> Result<(), RespValue> {
+        let caller = auth::identify_caller(&self.node, Some(token), &self.connection);
+        let found = self.node.authorize(Some(&caller), RequiredAccess::Authenticated);
         if let Err(error) = &found {
-            audit::tell_denied(&self.node, "redis", &caller, error);
+            audit::log_denied_request(&self.node, "redis", &caller, error);
         }
-        let is_meant = |found: &str| user.is_none_or(|it| **it == *b"default" || *it == found);
+        // A user name, if given, must be "default" or the owner of the token.
+        let matches_user =
+            |found: &str| user.is_none_or(|name| **name == *b"default" || *name == found);
         match found {
             Err(error) if !matches!(error, RequestError::Denied(_)) => Err(error.into()),
-            Ok(found) if found.as_deref().is_none_or(is_meant) => {
+            Ok(found) if found.as_deref().is_none_or(matches_user) => {
                 self.caller = caller;
-                self.denial = self.admit().err();
+                self.denial = self.check_may_send_commands().err();
                 Ok(())
             }
-            _ => Err(Value::error("WRONGPASS invalid username-password pair or user is disabled.")),
+            _ => Err(RespValue::error(
+                "WRONGPASS invalid username-password pair or user is disabled.",
+            )),
         }
     }
 
-    fn hello(&mut self, arguments: &[Bytes]) -> Result<Value, Value> {
+    /// Executes the Redis `HELLO` command, which negotiates the protocol version.
+    fn run_hello_command(&mut self, arguments: &[Bytes]) -> Result<RespValue, RespValue> {
         let is_resp3 = match arguments.get(1).map(|version| &**version) {
             None => self.is_resp3,
             Some(b"2") => false,
             Some(b"3") => true,
-            Some(_) => return Err(Value::error("NOPROTO unsupported protocol version")),
+            Some(_) => return Err(RespValue::error("NOPROTO unsupported protocol version")),
         };
         let mut options = arguments.get(2..).unwrap_or_default();
         while let Some((option, rest)) = options.split_first() {
-            options = match (&*upper(option), rest) {
+            options = match (&*to_upper(option), rest) {
                 ("AUTH", [user, token, rest @ ..]) => {
                     self.authenticate(Some(user), token)?;
                     rest
@@ -266,120 +331,131 @@ impl Session {
                     self.name = name.clone();
                     rest
                 }
-                _ => return Err(Value::error("ERR Syntax error in HELLO option")),
+                _ => return Err(RespValue::error("ERR Syntax error in HELLO option")),
             };
         }
         if let Some(denial) = &self.denial {
             return Err(denial.clone().into());
         }
         self.is_resp3 = is_resp3;
-        Ok(Value::map([
-            ("server", Value::text("redis")),
-            ("version", Value::text(VERSION)),
-            ("proto", Value::Number(if is_resp3 { 3 } else { 2 })),
-            ("id", Value::Number(self.from.number as i64)),
-            ("mode", Value::text("standalone")),
-            ("role", Value::text("master")),
-            ("modules", Value::List(Vec::new())),
+        Ok(RespValue::map([
+            ("server", RespValue::bulk("redis")),
+            ("version", RespValue::bulk(REDIS_VERSION)),
+            ("proto", RespValue::Integer(if is_resp3 { 3 } else { 2 })),
+            ("id", RespValue::Integer(self.connection.number as i64)),
+            ("mode", RespValue::bulk("standalone")),
+            ("role", RespValue::bulk("master")),
+            ("modules", RespValue::Array(Vec::new())),
         ]))
     }
 
-    fn client(&mut self, arguments: &[Bytes]) -> Result<Value, Value> {
-        Ok(match (&*upper(&arguments[1]), &arguments[2..]) {
-            ("ID", []) => Value::Number(self.from.number as i64),
-            ("GETNAME", []) if self.name.is_empty() => Value::Nothing,
-            ("GETNAME", []) => Value::Text(self.name.clone()),
+    /// Executes the Redis `CLIENT` command, for any of its subcommands.
+    fn run_client_command(&mut self, arguments: &[Bytes]) -> Result<RespValue, RespValue> {
+        Ok(match (&*to_upper(&arguments[1]), &arguments[2..]) {
+            ("ID", []) => RespValue::Integer(self.connection.number as i64),
+            ("GETNAME", []) if self.name.is_empty() => RespValue::Null,
+            ("GETNAME", []) => RespValue::Bulk(self.name.clone()),
             ("SETNAME", [name]) => {
                 if !name.iter().all(u8::is_ascii_graphic) {
                     let problem = "ERR Client names cannot contain spaces, newlines or special \
                                    characters.";
-                    return Err(Value::error(problem));
+                    return Err(RespValue::error(problem));
                 }
                 self.name = name.clone();
                 OK
             }
             ("SETINFO", [_, _]) | ("NO-EVICT" | "NO-TOUCH", [_]) => OK,
             ("INFO" | "LIST", _) => {
-                let number = self.from.number;
-                let (address, _) = self.from.peer();
+                let number = self.connection.number;
+                let (address, _) = self.connection.remote_identity();
                 let address = address.map(|address| address.to_string()).unwrap_or_default();
                 let name = self.name.escape_ascii();
                 let keyspace = &self.keyspace;
                 let resp = if self.is_resp3 { 3 } else { 2 };
                 let line =
                     format!("id={number} addr={address} name={name} db={keyspace} resp={resp}\n");
-                Value::text(line)
+                RespValue::bulk(line)
             }
-            (other, _) => return Err(Value::unknown_subcommand("CLIENT", other)),
+            (other, _) => return Err(RespValue::unknown_subcommand_error("CLIENT", other)),
         })
     }
 
-    /// Goes to the keyspace of that name, or back to the first one.
-    async fn select(&mut self, name: &Bytes) -> Result<(), Value> {
+    /// Executes the Redis `SELECT` command, which switches the session to the keyspace `name`. The
+    /// name `0` selects the keyspace that is configured as the default for Redis clients.
+    async fn run_select_command(&mut self, name: &Bytes) -> Result<(), RespValue> {
         if !self.watched.is_empty() {
-            return Err(Value::error("ERR SELECT after WATCH: send UNWATCH before"));
+            return Err(RespValue::error(
+                "ERR SELECT is not allowed while keys are watched; send UNWATCH first",
+            ));
         }
         let name: Arc<str> = match &**name {
             b"0" => self.node.config.redis.keyspace.as_str().into(),
             name => String::from_utf8_lossy(name).into(),
         };
-        Place::open(&self.node, (&name, &self.caller), &self.values).await?;
+        CommandExecutor::for_keyspace(&self.node, &name, &self.caller, &self.value_budget).await?;
         self.keyspace = name;
         Ok(())
     }
 
-    async fn watch(&mut self, names: &[Bytes]) -> Result<(), Value> {
+    async fn run_watch_command(&mut self, names: &[Bytes]) -> Result<(), RespValue> {
         if self.queue.is_some() {
-            return Err(Value::error("ERR WATCH inside MULTI is not allowed"));
+            return Err(RespValue::error("ERR WATCH inside MULTI is not allowed"));
         }
-        batch::admit("keys", self.watched.len() + names.len(), self.node.limits())?;
-        let place = self.place().await?;
-        let mut watched = Steps::new();
+        batch::check_item_count("keys", self.watched.len() + names.len(), self.node.limits())?;
+        let executor = self.executor().await?;
+        let mut watched = KeyOperations::new();
         for name in names {
-            let key = key(name)?;
-            // A first condition may leave a tombstone, which a second one would take for a change.
-            if self.watched.iter().chain(&watched).all(|(known, _)| *known != key) {
-                watched.push(place.watch(key).await?);
+            let key = parse_key(name)?;
+            // Skip keys that are already watched, so that each key has only one condition. When
+            // `EXEC` checks a key's condition, it may write a tombstone for that key. A second
+            // condition on the same key would mistake that tombstone for a change and abort the
+            // transaction.
+            if self.watched.iter().chain(&watched).all(|(watched_key, _)| *watched_key != key) {
+                watched.push(executor.watch_key(key).await?);
             }
         }
-        drop(place);
+        drop(executor);
         self.watched.extend(watched);
         Ok(())
     }
 
-    async fn exec(&mut self) -> Result<Value, Value> {
-        let queue = self.queue.take().ok_or_else(|| Value::error("ERR EXEC without MULTI"))?;
+    /// Executes the Redis `EXEC` command, which runs the commands queued since `MULTI`.
+    async fn run_exec_command(&mut self) -> Result<RespValue, RespValue> {
+        let queue = self.queue.take().ok_or_else(|| RespValue::error("ERR EXEC without MULTI"))?;
         let watched = std::mem::take(&mut self.watched);
-        if queue.is_spoilt {
+        if queue.is_aborted {
             let problem = "EXECABORT Transaction discarded because of previous errors.";
-            return Err(Value::error(problem));
+            return Err(RespValue::error(problem));
         }
-        let place = self.place().await?;
+        let executor = self.executor().await?;
         let now_ms = self.now_ms();
         let commands = queue.commands.into_iter();
         let jobs = commands.map(|(prepare, arguments)| prepare(&arguments, now_ms)).collect();
-        place.carry_out(jobs, Some(&watched)).await.map(Value::List)
+        executor.execute_commands(jobs, Some(&watched)).await.map(RespValue::Array)
     }
 }
 
-/// The reply to a command that is refused before it is queued. The transaction that it was sent in
-/// cannot be carried out any more, and ends if the command is `EXEC`.
-fn refuse(
+/// Handles a command that failed validation, and returns its error reply.
+///
+/// If a transaction is open, it is marked as aborted, so that a later `EXEC` fails. If the rejected
+/// command is `EXEC` itself, the transaction is discarded immediately.
+fn reject_command(
     arguments: &[Bytes],
-    refusal: Value,
-    (queue, watched): (&mut Option<Queue>, &mut Steps),
-) -> Value {
+    rejection: RespValue,
+    queue: &mut Option<QueuedTransaction>,
+    watched: &mut KeyOperations,
+) -> RespValue {
     let is_exec = arguments.first().is_some_and(|name| name.eq_ignore_ascii_case(b"exec"));
-    match refusal {
-        Value::Error(reason) if is_exec => {
+    match rejection {
+        RespValue::Error(reason) if is_exec => {
             *queue = None;
             watched.clear();
             let reason = reason.strip_prefix("ERR ").unwrap_or(&reason);
-            Value::error(format!("EXECABORT Transaction discarded because of: {reason}"))
+            RespValue::error(format!("EXECABORT Transaction discarded because of: {reason}"))
         }
-        refusal => {
-            queue.iter_mut().for_each(|queue| queue.is_spoilt = true);
-            refusal
+        rejection => {
+            queue.iter_mut().for_each(|queue| queue.is_aborted = true);
+            rejection
         }
     }
 }
@@ -391,7 +467,7 @@ mod tests {
     use crate::types::Key;
 
     #[test]
-    fn a_refused_command_spoils_its_transaction_and_a_refused_exec_ends_it() {
+    fn rejected_command_aborts_transaction_and_rejected_exec_ends_it() {
         let cases = [
             ("DISCARD a", "ERR wrong number of arguments for 'discard' command", Some(true)),
             ("MULTI a", "ERR wrong number of arguments for 'multi' command", Some(true)),
@@ -403,16 +479,16 @@ mod tests {
                 None,
             ),
         ];
-        for (text, reply, is_spoilt) in cases {
-            let words = text.split(' ').map(|it| Bytes::copy_from_slice(it.as_bytes()));
-            let arguments: Arguments = words.collect();
-            let refusal = table::find(&arguments).err().unwrap();
-            let mut queue = Some(Queue::default());
+        for (text, reply, is_aborted) in cases {
+            let words = text.split(' ').map(|word| Bytes::copy_from_slice(word.as_bytes()));
+            let arguments: CommandArguments = words.collect();
+            let rejection = table::find_and_check_arity(&arguments).err().unwrap();
+            let mut queue = Some(QueuedTransaction::default());
             let mut watched = vec![(Key::from("k"), Action::Read)];
-            let told = refuse(&arguments, refusal, (&mut queue, &mut watched));
-            assert_eq!(told, Value::error(reply));
-            assert_eq!(queue.map(|queue| queue.is_spoilt), is_spoilt, "{text}");
-            assert_eq!(watched.is_empty(), is_spoilt.is_none(), "{text}");
+            let actual = reject_command(&arguments, rejection, &mut queue, &mut watched);
+            assert_eq!(actual, RespValue::error(reply));
+            assert_eq!(queue.map(|queue| queue.is_aborted), is_aborted, "{text}");
+            assert_eq!(watched.is_empty(), is_aborted.is_none(), "{text}");
         }
     }
 }

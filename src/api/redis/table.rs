@@ -1,55 +1,58 @@
-//! All commands, and what clients ask about them.
+//! The table of supported commands, and the `COMMAND` command that describes them.
 
 use bytes::Bytes;
 
-use self::Run::{Node, Session};
-use crate::api::redis::commands::{self, upper};
-use crate::api::redis::plan::{Prepare, Prepared};
-use crate::api::redis::reply::Value;
+use self::CommandHandler::{Node, Session};
+use crate::api::redis::commands::{self, to_upper};
+use crate::api::redis::plan::{PlanCommandFn, PlanOrReply};
+use crate::api::redis::reply::RespValue;
 use crate::api::redis::server_info;
 
-/// A command, described as `COMMAND` does it.
-pub(crate) struct Command {
+/// A command, with the metadata that `COMMAND` reports.
+pub(crate) struct CommandSpec {
     name: &'static str,
-    /// How many arguments it has with its name; below 0, so many at least.
+    /// Number of arguments including the name. A negative value `-n` means at least `n`.
     arity: i64,
     flags: &'static str,
-    /// The places of its first key and of the last, and the distance between two. A place below 0
-    /// is counted from the end.
+    /// Positions of the first and last key, and the step between keys. Negative positions count
+    /// from the end.
     keys: [i64; 3],
-    pub(crate) run: Run,
+    pub(crate) handler: CommandHandler,
 }
 
-/// How a command is carried out.
+/// How a command is executed.
 #[derive(Clone, Copy)]
-pub(crate) enum Run {
-    /// By the node, if it is needed, as this function says, which is told the time.
-    Node(Prepare),
-    /// By the connection's session, after all commands before it.
-    Session(Own),
+pub(crate) enum CommandHandler {
+    /// The node executes the command. The contained function parses the arguments, and returns
+    /// either a job for the node to execute or an immediate reply.
+    Node(PlanCommandFn),
+    /// The connection's session executes the command itself, after all preceding commands have
+    /// finished.
+    Session(SessionCommand),
 }
 
-/// The commands of a session.
+/// The commands that the connection's `RedisSession` executes directly, such as those that change
+/// the state of the connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[rustfmt::skip]
-pub(crate) enum Own {
+pub(crate) enum SessionCommand {
     Auth, Client, Cluster, Dbsize, Discard, Exec, Hello, Info, Multi, Quit, Reset, Scan, Select,
     Unwatch, Wait, Watch,
 }
 
 macro_rules! commands {
     ($($($name:literal)+ => $arity:literal $flags:ident $keys:ident $run:expr;)*) => {
-        static COMMANDS: &[Command] = &[$($(
-            Command { name: $name, arity: $arity, flags: $flags, keys: $keys, run: $run },
+        static COMMANDS: &[CommandSpec] = &[$($(
+            CommandSpec { name: $name, arity: $arity, flags: $flags, keys: $keys, handler: $run },
         )+)*];
     };
 }
 
 const READS: &str = "readonly fast";
 const WRITES: &str = "write denyoom fast";
-const FREES: &str = "write fast";
+const DELETES: &str = "write fast";
 const OTHER: &str = "fast";
-const OPEN: &str = "fast no_auth";
+const NO_AUTH: &str = "fast no_auth";
 
 const NO_KEY: [i64; 3] = [0, 0, 0];
 const ONE: [i64; 3] = [1, 1, 1];
@@ -59,133 +62,147 @@ const PAIRS: [i64; 3] = [1, -1, 2];
 commands! {
     "get" => 2 READS ONE Node(commands::get);
     "set" => -3 WRITES ONE Node(commands::set);
-    "incr" "decr" => 2 WRITES ONE Node(commands::add);
-    "incrby" "decrby" => 3 WRITES ONE Node(commands::add);
-    "incrbyfloat" => 3 WRITES ONE Node(commands::add_decimal);
+    "incr" "decr" => 2 WRITES ONE Node(commands::incr);
+    "incrby" "decrby" => 3 WRITES ONE Node(commands::incr);
+    "incrbyfloat" => 3 WRITES ONE Node(commands::incrbyfloat);
     "mget" => -2 READS ALL Node(commands::mget);
     "mset" => -3 WRITES PAIRS Node(commands::mset);
     "msetnx" => -3 WRITES PAIRS Node(commands::setnx);
     "setnx" => 3 WRITES ONE Node(commands::setnx);
     "setex" "psetex" => 4 WRITES ONE Node(commands::setex);
     "getset" => 3 WRITES ONE Node(commands::getset);
-    "getdel" => 2 FREES ONE Node(commands::getdel);
-    "getex" => -2 FREES ONE Node(commands::getex);
+    "getdel" => 2 DELETES ONE Node(commands::getdel);
+    "getex" => -2 DELETES ONE Node(commands::getex);
     "append" => 3 WRITES ONE Node(commands::append);
     "strlen" => 2 READS ONE Node(commands::strlen);
     "getrange" "substr" => 4 READS ONE Node(commands::getrange);
 
-    "del" "unlink" => -2 FREES ALL Node(commands::count);
-    "exists" "touch" => -2 READS ALL Node(commands::count);
-    "expire" "pexpire" "expireat" "pexpireat" => -3 FREES ONE Node(commands::expire);
+    "del" "unlink" => -2 DELETES ALL Node(commands::count_keys);
+    "exists" "touch" => -2 READS ALL Node(commands::count_keys);
+    "expire" "pexpire" "expireat" "pexpireat" => -3 DELETES ONE Node(commands::expire);
     "ttl" "pttl" "expiretime" "pexpiretime" => 2 READS ONE Node(commands::ttl);
-    "persist" => 2 FREES ONE Node(commands::persist);
+    "persist" => 2 DELETES ONE Node(commands::persist);
     "type" => 2 READS ONE Node(commands::type_of);
 
-    "sadd" => -3 WRITES ONE Node(commands::update);
-    "srem" => -3 FREES ONE Node(commands::update);
-    "smembers" => 2 READS ONE Node(commands::members);
-    "sismember" => 3 READS ONE Node(commands::contains);
-    "smismember" => -3 READS ONE Node(commands::contains);
-    "scard" => 2 READS ONE Node(commands::size);
+    "sadd" => -3 WRITES ONE Node(commands::update_set);
+    "srem" => -3 DELETES ONE Node(commands::update_set);
+    "smembers" => 2 READS ONE Node(commands::smembers);
+    "sismember" => 3 READS ONE Node(commands::sismember);
+    "smismember" => -3 READS ONE Node(commands::sismember);
+    "scard" => 2 READS ONE Node(commands::scard);
 
-    "multi" => 1 OTHER NO_KEY Session(Own::Multi);
-    "exec" => 1 OTHER NO_KEY Session(Own::Exec);
-    "discard" => 1 OTHER NO_KEY Session(Own::Discard);
-    "watch" => -2 OTHER ALL Session(Own::Watch);
-    "unwatch" => 1 OTHER NO_KEY Session(Own::Unwatch);
+    "multi" => 1 OTHER NO_KEY Session(SessionCommand::Multi);
+    "exec" => 1 OTHER NO_KEY Session(SessionCommand::Exec);
+    "discard" => 1 OTHER NO_KEY Session(SessionCommand::Discard);
+    "watch" => -2 OTHER ALL Session(SessionCommand::Watch);
+    "unwatch" => 1 OTHER NO_KEY Session(SessionCommand::Unwatch);
 
-    "ping" => -1 OTHER NO_KEY Node(ping);
-    "echo" => 2 OTHER NO_KEY Node(ping);
-    "hello" => -1 OPEN NO_KEY Session(Own::Hello);
-    "auth" => -2 OPEN NO_KEY Session(Own::Auth);
-    "select" => 2 OTHER NO_KEY Session(Own::Select);
-    "client" => -2 OTHER NO_KEY Session(Own::Client);
-    "quit" => -1 OPEN NO_KEY Session(Own::Quit);
-    "reset" => 1 OPEN NO_KEY Session(Own::Reset);
+    "ping" => -1 OTHER NO_KEY Node(ping_or_echo_reply);
+    "echo" => 2 OTHER NO_KEY Node(ping_or_echo_reply);
+    "hello" => -1 NO_AUTH NO_KEY Session(SessionCommand::Hello);
+    "auth" => -2 NO_AUTH NO_KEY Session(SessionCommand::Auth);
+    "select" => 2 OTHER NO_KEY Session(SessionCommand::Select);
+    "client" => -2 OTHER NO_KEY Session(SessionCommand::Client);
+    "quit" => -1 NO_AUTH NO_KEY Session(SessionCommand::Quit);
+    "reset" => 1 NO_AUTH NO_KEY Session(SessionCommand::Reset);
 
-    "scan" => -2 READS NO_KEY Session(Own::Scan);
-    "dbsize" => 1 READS NO_KEY Session(Own::Dbsize);
-    "wait" => 3 OTHER NO_KEY Session(Own::Wait);
-    "command" => -1 OTHER NO_KEY Node(describe);
-    "config" => -2 OTHER NO_KEY Node(server_info::config);
-    "info" => -1 OTHER NO_KEY Session(Own::Info);
-    "cluster" => -2 OTHER NO_KEY Session(Own::Cluster);
+    "scan" => -2 READS NO_KEY Session(SessionCommand::Scan);
+    "dbsize" => 1 READS NO_KEY Session(SessionCommand::Dbsize);
+    "wait" => 3 OTHER NO_KEY Session(SessionCommand::Wait);
+    "command" => -1 OTHER NO_KEY Node(command_introspection_reply);
+    "config" => -2 OTHER NO_KEY Node(server_info::config_reply);
+    "info" => -1 OTHER NO_KEY Session(SessionCommand::Info);
+    "cluster" => -2 OTHER NO_KEY Session(SessionCommand::Cluster);
 }
 
-/// `PING` and `ECHO`.
-fn ping(arguments: &[Bytes], _now_ms: u64) -> Prepared {
+/// Returns the reply to the Redis `PING` and `ECHO` commands.
+fn ping_or_echo_reply(arguments: &[Bytes], _now_ms: u64) -> PlanOrReply {
     Err(match arguments {
-        [_] => Value::Word("PONG"),
-        [_, text] => Value::Text(text.clone()),
-        _ => Value::wrong_number("ping"),
+        [_] => RespValue::Simple("PONG"),
+        [_, text] => RespValue::Bulk(text.clone()),
+        _ => RespValue::wrong_arity_error("ping"),
     })
 }
 
-fn named(name: &[u8]) -> Option<&'static Command> {
+/// Looks up a command by name, ignoring case.
+fn find_by_name(name: &[u8]) -> Option<&'static CommandSpec> {
     COMMANDS.iter().find(|command| command.name.as_bytes().eq_ignore_ascii_case(name))
 }
 
-/// The command that is meant.
+/// Looks up the command named by the first argument.
 ///
 /// # Errors
-/// When there is none, or it has another number of arguments.
-pub(crate) fn find(arguments: &[Bytes]) -> Result<&'static Command, Value> {
+/// Returns an error reply if the command is unknown or has the wrong number of arguments.
+pub(crate) fn find_and_check_arity(arguments: &[Bytes]) -> Result<&'static CommandSpec, RespValue> {
     let name = arguments.first().map_or(&[][..], |name| &name[..name.len().min(64)]);
-    let unknown = || Value::error(format!("ERR unknown command '{}'", name.escape_ascii()));
-    let command = named(name).ok_or_else(unknown)?;
+    let unknown = || RespValue::error(format!("ERR unknown command '{}'", name.escape_ascii()));
+    let command = find_by_name(name).ok_or_else(unknown)?;
     let count = arguments.len() as i64;
-    let fits = count == command.arity || (command.arity < 0 && count >= -command.arity);
-    if fits { Ok(command) } else { Err(Value::wrong_number(command.name)) }
+    let arity_matches = count == command.arity || (command.arity < 0 && count >= -command.arity);
+    if arity_matches { Ok(command) } else { Err(RespValue::wrong_arity_error(command.name)) }
 }
 
-impl Command {
-    /// Whether those may send it who have not shown who they are.
-    pub(crate) fn is_open(&self) -> bool {
-        self.flags == OPEN
+impl CommandSpec {
+    /// Returns whether the command is allowed before authentication.
+    pub(crate) fn allows_unauthenticated(&self) -> bool {
+        self.flags == NO_AUTH
     }
 
-    /// How many arguments stand for one item of a batch.
-    fn item_arguments(&self) -> usize {
+    /// Returns the number of arguments that make up one item of a multi-key command. For example,
+    /// this is 2 for `MSET`, whose items are key-value pairs.
+    fn arguments_per_item(&self) -> usize {
         usize::try_from(self.keys[2]).unwrap_or(1).max(1)
     }
 
-    /// The items that these arguments bring: the keys, or what is to be done with the only one.
-    pub(crate) fn items(&self, arguments: &[Bytes]) -> usize {
-        (arguments.len() - 1 - usize::from(self.keys == ONE)) / self.item_arguments()
+    /// Returns the number of items in a command, for comparison with the node's maximum batch size.
+    /// The items are the keys of a multi-key command, or the arguments after the key of a
+    /// single-key command.
+    pub(crate) fn item_count(&self, arguments: &[Bytes]) -> usize {
+        (arguments.len() - 1 - usize::from(self.keys == ONE)) / self.arguments_per_item()
     }
 
-    fn keys_in(&self, arguments: &[Bytes]) -> Vec<Value> {
+    /// Returns the arguments that are keys, as `COMMAND GETKEYS` reports them.
+    fn key_arguments(&self, arguments: &[Bytes]) -> Vec<RespValue> {
         let [first, last, _] = self.keys;
         let last = if last < 0 { arguments.len() as i64 + last } else { last };
-        let places = (first..=last).step_by(self.item_arguments()).filter(|_| first > 0);
-        let key = |at: i64| arguments.get(usize::try_from(at).ok()?).cloned();
-        places.filter_map(key).map(Value::Text).collect()
+        let positions = (first..=last).step_by(self.arguments_per_item()).filter(|_| first > 0);
+        let key = |index: i64| arguments.get(usize::try_from(index).ok()?).cloned();
+        positions.filter_map(key).map(RespValue::Bulk).collect()
     }
 
-    fn details(&self) -> Value {
-        let flags = self.flags.split_whitespace().map(Value::Word).collect();
-        let keys = self.keys.map(Value::Number);
-        let details = [Value::text(self.name), Value::Number(self.arity), Value::List(flags)];
-        Value::List(details.into_iter().chain(keys).collect())
+    /// Returns this command's entry in the reply to `COMMAND INFO`.
+    fn command_info_entry(&self) -> RespValue {
+        let flags = self.flags.split_whitespace().map(RespValue::Simple).collect();
+        let keys = self.keys.map(RespValue::Integer);
+        let details =
+            [RespValue::bulk(self.name), RespValue::Integer(self.arity), RespValue::Array(flags)];
+        RespValue::Array(details.into_iter().chain(keys).collect())
     }
 }
 
-/// `COMMAND` with its forms, but for `DOCS`: without that, redis-cli shows the help that it brings.
-fn describe(arguments: &[Bytes], _now_ms: u64) -> Prepared {
-    let form = arguments.get(1).map(|form| upper(form)).unwrap_or_default();
-    Err(match (&*form, arguments.get(2..).unwrap_or_default()) {
-        ("" | "INFO", []) => Value::List(COMMANDS.iter().map(Command::details).collect()),
-        ("INFO", names) => {
-            let details = |name: &Bytes| named(name).map_or(Value::NoList, Command::details);
-            Value::List(names.iter().map(details).collect())
+/// Returns the reply to the Redis `COMMAND` command and its subcommands. `COMMAND DOCS` is not
+/// implemented, so redis-cli falls back to its built-in help.
+fn command_introspection_reply(arguments: &[Bytes], _now_ms: u64) -> PlanOrReply {
+    let subcommand = arguments.get(1).map(|subcommand| to_upper(subcommand)).unwrap_or_default();
+    Err(match (&*subcommand, arguments.get(2..).unwrap_or_default()) {
+        ("" | "INFO", []) => {
+            RespValue::Array(COMMANDS.iter().map(CommandSpec::command_info_entry).collect())
         }
-        ("COUNT", _) => Value::Number(COMMANDS.len() as i64),
-        ("LIST", _) => Value::List(COMMANDS.iter().map(|it| Value::text(it.name)).collect()),
-        ("GETKEYS", command) => match find(command)?.keys_in(command) {
-            keys if keys.is_empty() => Value::error("ERR The command has no key arguments"),
-            keys => Value::List(keys),
+        ("INFO", names) => {
+            let details = |name: &Bytes| {
+                find_by_name(name).map_or(RespValue::NullArray, CommandSpec::command_info_entry)
+            };
+            RespValue::Array(names.iter().map(details).collect())
+        }
+        ("COUNT", _) => RespValue::Integer(COMMANDS.len() as i64),
+        ("LIST", _) => {
+            RespValue::Array(COMMANDS.iter().map(|command| RespValue::bulk(command.name)).collect())
+        }
+        ("GETKEYS", command) => match find_and_check_arity(command)?.key_arguments(command) {
+            keys if keys.is_empty() => RespValue::error("ERR The command has no key arguments"),
+            keys => RespValue::Array(keys),
         },
-        _ => Value::unknown_subcommand("COMMAND", &form),
+        _ => RespValue::unknown_subcommand_error("COMMAND", &subcommand),
     })
 }
 
@@ -196,12 +213,12 @@ mod tests {
 
     use super::*;
 
-    fn arguments(text: &str) -> Vec<Bytes> {
-        text.split(' ').map(|it| Bytes::copy_from_slice(it.as_bytes())).collect()
+    fn split_into_arguments(text: &str) -> Vec<Bytes> {
+        text.split(' ').map(|word| Bytes::copy_from_slice(word.as_bytes())).collect()
     }
 
     #[test]
-    fn commands_are_known_by_their_names_and_numbers() {
+    fn command_lookup_checks_name_and_arity() {
         let cases = [
             ("GeT a", true),
             ("get", false),
@@ -212,24 +229,29 @@ mod tests {
             ("hgetall a", false),
         ];
         for (text, is_known) in cases {
-            assert_eq!(find(&arguments(text)).is_ok(), is_known, "{text}");
+            assert_eq!(
+                find_and_check_arity(&split_into_arguments(text)).is_ok(),
+                is_known,
+                "{text}"
+            );
         }
-        let unknown = find(&[Bytes::from(vec![b'\n'; 1000])]).err();
-        assert!(matches!(unknown, Some(Value::Error(text)) if text.len() < 200));
+        let unknown = find_and_check_arity(&[Bytes::from(vec![b'\n'; 1000])]).err();
+        assert!(matches!(unknown, Some(RespValue::Error(text)) if text.len() < 200));
     }
 
     #[test]
-    fn items_are_keys_or_what_comes_with_the_only_one() {
+    fn item_count_is_number_of_keys_or_set_elements() {
         let cases = [("del a b c", 3), ("mset a 1 b 2", 2), ("sadd k 1 2 3", 3), ("get k", 0)];
         for (text, items) in cases {
-            let arguments = arguments(text);
-            let counted = find(&arguments).map(|command| command.items(&arguments)).ok();
+            let arguments = split_into_arguments(text);
+            let counted =
+                find_and_check_arity(&arguments).map(|command| command.item_count(&arguments)).ok();
             assert_eq!(counted, Some(items), "{text}");
         }
     }
 
     #[test]
-    fn keys_are_found_where_they_stand() {
+    fn command_getkeys_finds_keys_by_argument_position() {
         let cases = [
             ("GETKEYS get a", "a"),
             ("GETKEYS mset a 1 b 2", "a b"),
@@ -237,32 +259,34 @@ mod tests {
             ("GETKEYS set a b", "a"),
         ];
         for (text, expected) in cases {
-            let keys = arguments(expected).into_iter().map(Value::Text).collect();
-            let found = describe(&arguments(&format!("COMMAND {text}")), 0);
-            assert_eq!(found.err(), Some(Value::List(keys)), "{text}");
+            let keys = split_into_arguments(expected).into_iter().map(RespValue::Bulk).collect();
+            let found =
+                command_introspection_reply(&split_into_arguments(&format!("COMMAND {text}")), 0);
+            assert_eq!(found.err(), Some(RespValue::Array(keys)), "{text}");
         }
-        let none = describe(&arguments("COMMAND GETKEYS ping"), 0);
-        assert!(matches!(none, Err(Value::Error(_))));
+        let none = command_introspection_reply(&split_into_arguments("COMMAND GETKEYS ping"), 0);
+        assert!(matches!(none, Err(RespValue::Error(_))));
     }
 
     proptest! {
-        /// Functions read arguments by their places, and rely on the arity here.
+        /// Command handlers index into their arguments without bounds checks of their own. This
+        /// test verifies that no handler panics on arguments that pass the arity check.
         #[test]
-        fn no_arguments_panic(
-            at in 0..COMMANDS.len(),
+        fn handlers_never_panic(
+            index in 0..COMMANDS.len(),
             rest in vec(prop_oneof![
                 prop::sample::select(vec!["-1", "5", "NX", "EX", "GET", "0.5", "PERSIST"])
-                    .prop_map(|it| Bytes::from_static(it.as_bytes())),
+                    .prop_map(|word| Bytes::from_static(word.as_bytes())),
                 vec(any::<u8>(), 0..5).prop_map(Bytes::from),
             ], 0..7),
         ) {
-            let name = Bytes::from_static(COMMANDS[at].name.as_bytes());
+            let name = Bytes::from_static(COMMANDS[index].name.as_bytes());
             let arguments: Vec<Bytes> = std::iter::once(name).chain(rest).collect();
-            if let (Ok(command), Run::Node(prepare)) = (find(&arguments), COMMANDS[at].run) {
+            if let (Ok(command), CommandHandler::Node(prepare)) = (find_and_check_arity(&arguments), COMMANDS[index].handler) {
                 let _job = prepare(&arguments, 1_700_000_000_000);
-                let _keys = command.keys_in(&arguments);
+                let _keys = command.key_arguments(&arguments);
             }
-            let _described = describe(&arguments, 0);
+            let _described = command_introspection_reply(&arguments, 0);
         }
     }
 }

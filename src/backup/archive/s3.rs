@@ -1,7 +1,7 @@
-//! A bucket that speaks S3, reached by HTTP.
+//! A backup destination in an S3-compatible bucket.
 //!
-//! Requests are signed in their address. Others could use such an address for a while, so no error
-//! shows one.
+//! Requests use presigned URLs. Anyone could use such a URL until it expires, so errors never
+//! include one.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -16,240 +16,271 @@ use rusty_s3::{Bucket, Credentials, S3Action as _, UrlStyle};
 use ureq::tls::TlsConfig;
 use ureq::{Agent, Body};
 
-use crate::backup::archive::{Archive, check_name, failed, is_name, missing};
-use crate::tls::public::trust;
+use crate::backup::archive::{
+    ObjectStore, is_valid_object_name, not_found_error, operation_error, validate_object_name,
+};
+use crate::tls::public::external_tls_config;
 
-/// How long a signature is good. Amazon lets clocks differ by as much.
-const SIGNATURE_LIFE: Duration = Duration::from_secs(15 * 60);
+/// How long a presigned URL is valid. This equals the clock skew that Amazon S3 tolerates.
+const SIGNATURE_TTL: Duration = Duration::from_secs(15 * 60);
 
-const CONNECT_TIME_MAX: Duration = Duration::from_secs(10);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a connection may stand still. SeaweedFS was seen to take 20 s for its first object.
-const SILENCE_MAX: Duration = Duration::from_secs(60);
+/// How long a connection may be idle during a request. The timeout is generous because SeaweedFS,
+/// an S3-compatible server, has been observed to take 20 s to store its first object.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long one request may take, with its answer.
-const REQUEST_TIME_MAX: Duration = Duration::from_secs(10 * 60);
+/// Timeout for a whole request, including the response.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 
-/// The pauses before a request is tried again double from the first to the last: 13 s in all.
-const PAUSE_MIN: Duration = Duration::from_millis(200);
-const PAUSE_MAX: Duration = Duration::from_millis(6400);
+/// Delay before the first retry of a failed S3 request. The delay doubles with each retry up to
+/// `MAX_BACKOFF`, which adds up to about 13 s.
+const MIN_BACKOFF: Duration = Duration::from_millis(200);
+const MAX_BACKOFF: Duration = Duration::from_millis(6400);
 
-/// Buckets with a lock take no object without a checksum.
-const CHECKSUM: &str = "x-amz-checksum-crc32c";
+/// The HTTP header that carries the checksum of an upload. Buckets with S3 Object Lock reject
+/// uploads without a checksum.
+const CHECKSUM_HEADER: &str = "x-amz-checksum-crc32c";
 
-pub(super) struct S3 {
+/// An object store backed by an S3 bucket.
+pub(super) struct S3Store {
     agent: Agent,
     bucket: Bucket,
     credentials: Credentials,
-    /// As in `s3://BUCKET/PREFIX`.
-    place: String,
-    /// Stands before each name: `PREFIX/`, or nothing.
+    /// The destination as `s3://BUCKET/PREFIX`, for error messages.
+    destination: String,
+    /// Prepended to every object name: `PREFIX/`, or empty.
     prefix: String,
 }
 
-impl S3 {
-    /// The place `BUCKET/PREFIX`, with the settings that variables have or name.
+impl S3Store {
+    /// Opens `BUCKET/PREFIX`. `env_var` looks up the environment variables that configure the
+    /// client.
     pub(super) fn open(
         path: &str,
-        variable: impl Fn(&str) -> Option<String>,
-    ) -> Result<S3, String> {
+        env_var: impl Fn(&str) -> Option<String>,
+    ) -> Result<S3Store, String> {
         let path = path.trim_end_matches('/');
         let (name, prefix) = path.split_once('/').unwrap_or((path, ""));
-        // Clients of HTTP take `..` out of an address, which would lead to another bucket.
-        let leads_away = path.split('/').any(|part| ["", ".", ".."].contains(&part));
-        if leads_away || !is_name(name) {
-            return Err("names no bucket and prefix: give s3://BUCKET/PREFIX".to_owned());
+        // Reject empty, `.` and `..` path segments. HTTP clients normalize such segments in a URL,
+        // so a request could reach another bucket.
+        let has_invalid_segment = path.split('/').any(|part| ["", ".", ".."].contains(&part));
+        if has_invalid_segment || !is_valid_object_name(name) {
+            return Err("invalid bucket or prefix; expected s3://BUCKET/PREFIX".to_owned());
         }
-        let Settings { credentials, location, endpoint, ca } = Settings::load(variable)?;
+        let AwsSettings { credentials, region, endpoint, ca } = AwsSettings::load(env_var)?;
         let style = match endpoint {
-            // Amazon's certificates are good for `bucket.s3…`, but not for `a.bucket.s3…`.
+            // On Amazon S3, put the bucket name in the host name, unless it contains a dot.
+            // Amazon's wildcard TLS certificates cover only one label, so a name such as `a.bucket`
+            // must go in the URL path instead.
             None if !name.contains('.') => UrlStyle::VirtualHost,
             _ => UrlStyle::Path,
         };
-        let endpoint = endpoint.unwrap_or_else(|| format!("https://s3.{location}.amazonaws.com"));
+        let endpoint = endpoint.unwrap_or_else(|| format!("https://s3.{region}.amazonaws.com"));
         let url = endpoint.parse().ok();
-        let bucket = url.and_then(|url| Bucket::new(url, style, name.to_owned(), location).ok());
+        let bucket = url.and_then(|url| Bucket::new(url, style, name.to_owned(), region).ok());
         let bucket = bucket.ok_or_else(|| {
-            format!("needs an endpoint such as https://s3.example.com, not {endpoint:?}")
+            format!(
+                "invalid S3 endpoint {endpoint:?}; expected a URL such as https://s3.example.com"
+            )
         })?;
         let is_encrypted = bucket.base_url().scheme() == "https";
-        let tls = if is_encrypted { trust(ca, "AWS_CA_BUNDLE")? } else { TlsConfig::default() };
+        let tls = if is_encrypted {
+            external_tls_config(ca, "AWS_CA_BUNDLE")?
+        } else {
+            TlsConfig::default()
+        };
         let prefix = format!("{prefix}/").trim_start_matches('/').to_owned();
-        let agent = agent(tls, SILENCE_MAX);
-        let place = format!("s3://{path}");
-        Ok(S3 { agent, bucket, credentials, place, prefix })
+        let agent = build_http_agent(tls, IDLE_TIMEOUT);
+        let destination = format!("s3://{path}");
+        Ok(S3Store { agent, bucket, credentials, destination, prefix })
     }
 
-    fn key(&self, name: &str) -> Result<String, String> {
-        check_name(&self.place, name)?;
+    /// Validates an object name and returns its S3 key, which includes the destination's prefix.
+    fn object_key(&self, name: &str) -> Result<String, String> {
+        validate_object_name(&self.destination, name)?;
         Ok(format!("{}{name}", self.prefix))
     }
 
-    /// Sends a request, and again while its server is not reached or has too much to do. Returns
-    /// the body of the answer; `None` where there is no such object.
-    #[allow(clippy::disallowed_methods, reason = "archives are called on threads that may wait")]
-    fn call(
+    /// Sends a request, retrying on network errors, server errors and throttling. Returns the
+    /// response body, or `None` if the object does not exist.
+    #[allow(
+        clippy::disallowed_methods,
+        reason = "blocking is safe because object stores are only called on blocking threads"
+    )]
+    fn send_with_retries(
         &self,
-        tried: &str,
+        operation: &str,
         name: &str,
         send: impl Fn() -> Result<Response<Body>, ureq::Error>,
     ) -> Result<Option<Vec<u8>>, String> {
-        let mut pause = PAUSE_MIN;
+        let mut backoff = MIN_BACKOFF;
         loop {
-            let answer = send().and_then(|mut answer| {
-                let body = answer.body_mut().with_config().read_to_vec()?;
-                Ok((answer.status(), body))
+            let response = send().and_then(|mut response| {
+                let body = response.body_mut().with_config().read_to_vec()?;
+                Ok((response.status(), body))
             });
-            let (may_pass, why) = match answer {
+            let (is_retryable, cause) = match response {
                 Ok((status, body)) if status.is_success() => return Ok(Some(body)),
                 Ok((status, body)) => {
                     let body = String::from_utf8_lossy(&body);
-                    let code = element(&body, "Code");
-                    let message = element(&body, "Message");
+                    let code = xml_element_text(&body, "Code");
+                    let message = xml_element_text(&body, "Message");
                     if code == "NoSuchKey" {
                         return Ok(None);
                     }
                     let is_busy =
                         status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS;
-                    let why = format!("{status}: {code}: {message}");
-                    (is_busy, why.trim_end_matches(": ").to_owned())
+                    let cause = format!("{status}: {code}: {message}");
+                    (is_busy, cause.trim_end_matches(": ").to_owned())
                 }
                 Err(error) => {
-                    (true, format!("{} does not answer: {error}", self.bucket.base_url()))
+                    (true, format!("request to {} failed: {error}", self.bucket.base_url()))
                 }
             };
-            if !may_pass || pause > PAUSE_MAX {
-                return Err(failed(&self.place, tried, name, &why));
+            if !is_retryable || backoff > MAX_BACKOFF {
+                return Err(operation_error(&self.destination, operation, name, &cause));
             }
-            tracing::debug!(place = %self.place, %why, "a request is tried again");
-            thread::sleep(pause);
-            pause *= 2;
+            tracing::debug!(destination = %self.destination, error = %cause, "retrying an S3 request");
+            thread::sleep(backoff);
+            backoff *= 2;
         }
     }
 }
 
-impl Archive for S3 {
+impl ObjectStore for S3Store {
     fn put(&self, name: &str, bytes: &[u8]) -> Result<(), String> {
-        let key = self.key(name)?;
+        let key = self.object_key(name)?;
         let checksum = STANDARD.encode(crc32c::crc32c(bytes).to_be_bytes());
         let mut action = self.bucket.put_object(Some(&self.credentials), &key);
-        action.headers_mut().insert(CHECKSUM, checksum.as_str());
+        action.headers_mut().insert(CHECKSUM_HEADER, checksum.as_str());
         let send = || {
-            let request = self.agent.put(action.sign(SIGNATURE_LIFE).as_str());
-            // A server that refuses says so before the bytes are sent.
+            let request = self.agent.put(action.sign(SIGNATURE_TTL).as_str());
+            // `Expect: 100-continue` lets the server reject the request before the body is
+            // uploaded.
             let request = request.header("expect", "100-continue");
-            request.header(CHECKSUM, checksum.as_str()).send(bytes)
+            request.header(CHECKSUM_HEADER, checksum.as_str()).send(bytes)
         };
-        self.call("store", name, send)?.map(drop).ok_or_else(|| missing(&self.place, name))
+        self.send_with_retries("store", name, send)?
+            .map(drop)
+            .ok_or_else(|| not_found_error(&self.destination, name))
     }
 
     fn get(&self, name: &str) -> Result<Vec<u8>, String> {
-        let key = self.key(name)?;
+        let key = self.object_key(name)?;
         let action = self.bucket.get_object(Some(&self.credentials), &key);
-        let send = || self.agent.get(action.sign(SIGNATURE_LIFE).as_str()).call();
-        self.call("read", name, send)?.ok_or_else(|| missing(&self.place, name))
+        let send = || self.agent.get(action.sign(SIGNATURE_TTL).as_str()).call();
+        self.send_with_retries("read", name, send)?
+            .ok_or_else(|| not_found_error(&self.destination, name))
     }
 
     fn list(&self, prefix: &str) -> Result<Vec<String>, String> {
         let mut action = self.bucket.list_objects_v2(Some(&self.credentials));
-        // From a prefix within a name, SeaweedFS loses names where a page ends.
-        let folder = &prefix[..prefix.rfind('/').map_or(0, |slash| slash + 1)];
-        action.with_prefix(format!("{}{folder}", self.prefix));
+        // List the whole enclosing directory and filter by prefix locally. SeaweedFS, an
+        // S3-compatible server, omits names at page boundaries if the requested prefix ends in the
+        // middle of a path segment.
+        let directory = &prefix[..prefix.rfind('/').map_or(0, |slash| slash + 1)];
+        action.with_prefix(format!("{}{directory}", self.prefix));
         let mut names = Vec::new();
         loop {
-            let send = || self.agent.get(action.sign(SIGNATURE_LIFE).as_str()).call();
-            let page = self.call("list", prefix, send)?.unwrap_or_default();
+            let send = || self.agent.get(action.sign(SIGNATURE_TTL).as_str()).call();
+            let page = self.send_with_retries("list", prefix, send)?.unwrap_or_default();
             let page = ListObjectsV2::parse_response(&String::from_utf8_lossy(&page));
-            let page = page.map_err(|error| failed(&self.place, "list", prefix, &error))?;
-            let keys = page.contents.iter().filter_map(|it| it.key.strip_prefix(&self.prefix));
-            let found = keys.filter(|name| name.starts_with(prefix) && is_name(name));
+            let page =
+                page.map_err(|error| operation_error(&self.destination, "list", prefix, &error))?;
+            let keys =
+                page.contents.iter().filter_map(|object| object.key.strip_prefix(&self.prefix));
+            let found = keys.filter(|name| name.starts_with(prefix) && is_valid_object_name(name));
             names.extend(found.map(str::to_owned));
             let Some(token) = page.next_continuation_token else { break };
             action.with_continuation_token(token);
         }
-        // Some servers list folder by folder, and so `a/b` before `a-b`.
+        // Some servers list directory by directory, which puts `a/b` before `a-b`.
         names.sort_unstable();
         Ok(names)
     }
 
     fn delete(&self, name: &str) -> Result<(), String> {
-        let key = self.key(name)?;
+        let key = self.object_key(name)?;
         let action = self.bucket.delete_object(Some(&self.credentials), &key);
-        let send = || self.agent.delete(action.sign(SIGNATURE_LIFE).as_str()).call();
-        self.call("delete", name, send).map(drop)
+        let send = || self.agent.delete(action.sign(SIGNATURE_TTL).as_str()).call();
+        self.send_with_retries("delete", name, send).map(drop)
     }
 }
 
-fn agent(tls: TlsConfig, silence_max: Duration) -> Agent {
+fn build_http_agent(tls: TlsConfig, idle_timeout: Duration) -> Agent {
     let config = Agent::config_builder()
         .http_status_as_error(false)
-        // An address is signed for one server.
+        // Do not follow redirects, because a presigned URL is valid for only one host.
         .max_redirects(0)
-        .timeout_connect(Some(CONNECT_TIME_MAX))
-        .timeout_per_read(Some(silence_max))
-        .timeout_per_write(Some(silence_max))
-        .timeout_global(Some(REQUEST_TIME_MAX))
+        .timeout_connect(Some(CONNECT_TIMEOUT))
+        .timeout_per_read(Some(idle_timeout))
+        .timeout_per_write(Some(idle_timeout))
+        .timeout_global(Some(REQUEST_TIMEOUT))
         .tls_config(tls);
     config.build().into()
 }
 
-/// The text of an element of XML; nothing where there is none.
-fn element<'a>(xml: &'a str, name: &str) -> &'a str {
+/// Returns the text of an XML element, or an empty string if it is missing.
+fn xml_element_text<'a>(xml: &'a str, name: &str) -> &'a str {
     let inside = xml.split_once(format!("<{name}>").as_str()).map_or("", |(_, inside)| inside);
     inside.split("</").next().unwrap_or_default()
 }
 
-/// The usual settings of programs that use S3: variables, and the files with profiles.
-struct Settings {
+/// The standard AWS client settings, from environment variables and profile files.
+struct AwsSettings {
     credentials: Credentials,
-    /// A "region", as Amazon says.
-    location: String,
-    /// The address of the server; `None` for Amazon's.
+    /// The AWS region.
+    region: String,
+    /// The server URL, or `None` for Amazon S3.
     endpoint: Option<String>,
-    /// The file with the authorities that sign for servers; `None` for that of the system.
+    /// The path of the CA bundle, or `None` to use the operating system's trusted CAs.
     ca: Option<String>,
 }
 
-impl Settings {
-    /// Reads the settings. A variable wins over the profile.
-    fn load(variable: impl Fn(&str) -> Option<String>) -> Result<Settings, String> {
-        let set = |name: &str| variable(name).filter(|value| !value.trim().is_empty());
-        let name = set("AWS_PROFILE").unwrap_or_else(|| "default".to_owned());
-        let profile = profile(&name, &set);
+impl AwsSettings {
+    /// Loads the settings. Environment variables take precedence over the profile.
+    fn load(env_var: impl Fn(&str) -> Option<String>) -> Result<AwsSettings, String> {
+        let lookup = |name: &str| env_var(name).filter(|value| !value.trim().is_empty());
+        let name = lookup("AWS_PROFILE").unwrap_or_else(|| "default".to_owned());
+        let profile = read_profile(&name, &lookup);
         let in_profile = |key: &str| profile.get(key).cloned();
         let first = |names: [&str; 2], key: &str| {
-            names.into_iter().find_map(&set).or_else(|| in_profile(key))
+            names.into_iter().find_map(&lookup).or_else(|| in_profile(key))
         };
-        let found = credentials(|key| set(&key.to_uppercase()));
-        let credentials = found.or_else(|| credentials(in_profile)).ok_or_else(|| {
+        let found = read_credentials(|key| lookup(&key.to_uppercase()));
+        let credentials = found.or_else(|| read_credentials(in_profile)).ok_or_else(|| {
             format!(
-                "needs credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or put them \
-                 into the profile {name:?} of ~/.aws/credentials"
+                "no S3 credentials found; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or \
+                 add them to profile {name:?} in ~/.aws/credentials"
             )
         })?;
-        let location = first(["AWS_REGION", "AWS_DEFAULT_REGION"], "region");
-        Ok(Settings {
+        let region = first(["AWS_REGION", "AWS_DEFAULT_REGION"], "region");
+        Ok(AwsSettings {
             credentials,
-            // The usual one where a server has none.
-            location: location.unwrap_or_else(|| "us-east-1".to_owned()),
+            // Default to `us-east-1`, the conventional region for S3-compatible servers that have
+            // no regions.
+            region: region.unwrap_or_else(|| "us-east-1".to_owned()),
             endpoint: first(["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"], "endpoint_url"),
             ca: first(["AWS_CA_BUNDLE", "SSL_CERT_FILE"], "ca_bundle"),
         })
     }
 }
 
-/// A key and its secret belong together, so both are of one source.
-fn credentials(setting: impl Fn(&str) -> Option<String>) -> Option<Credentials> {
+/// Reads the AWS access key ID, secret and session token through `setting`. All three come from one
+/// source, either the environment or a profile, because a key ID works only with its own secret.
+fn read_credentials(setting: impl Fn(&str) -> Option<String>) -> Option<Credentials> {
     let token = setting("aws_session_token").unwrap_or_default();
     let secret = setting("aws_secret_access_key")?;
     Some(Credentials::new_with_token(setting("aws_access_key_id")?, secret, token))
 }
 
-/// The settings of a profile. Those in the file of credentials win over those in the other one.
-fn profile(name: &str, set: &impl Fn(&str) -> Option<String>) -> BTreeMap<String, String> {
-    let file = |variable: &str, usual: &str| {
-        let named = set(variable).map(PathBuf::from);
-        named.or_else(|| Some(Path::new(&set("HOME")?).join(usual)))
+/// Reads the settings of the AWS profile `name` from the AWS config and credentials files. The
+/// credentials file takes precedence.
+fn read_profile(name: &str, lookup: &impl Fn(&str) -> Option<String>) -> BTreeMap<String, String> {
+    let file = |env_var: &str, default_path: &str| {
+        let explicit_path = lookup(env_var).map(PathBuf::from);
+        explicit_path.or_else(|| Some(Path::new(&lookup("HOME")?).join(default_path)))
     };
     let files = [
         file("AWS_CONFIG_FILE", ".aws/config"),
@@ -258,7 +289,7 @@ fn profile(name: &str, set: &impl Fn(&str) -> Option<String>) -> BTreeMap<String
     let mut settings = BTreeMap::new();
     for text in files.into_iter().flatten().filter_map(|path| fs::read_to_string(path).ok()) {
         let mut is_in_profile = false;
-        // Lines that are indented belong to the setting above them.
+        // Skip comments, and indented lines, which are nested under the preceding setting.
         for line in text.lines().filter(|line| !line.starts_with([' ', '\t', '#', ';'])) {
             if let Some(header) = line.strip_prefix('[') {
                 let header = header.trim_end().trim_end_matches(']');

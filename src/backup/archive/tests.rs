@@ -3,8 +3,8 @@ use std::os::unix::fs::PermissionsExt;
 
 use super::*;
 
-/// Checks that a place, which is empty, keeps objects as all places do.
-pub(super) fn check_place(place: &dyn Archive) {
+/// Checks the behavior that all object stores share. The store must be empty.
+pub(super) fn assert_object_store_contract(store: &dyn ObjectStore) {
     let large = vec![7; 5 << 20];
     let objects: [(&str, &[u8]); 4] = [
         ("b-2/manifest.json", b""),
@@ -12,67 +12,79 @@ pub(super) fn check_place(place: &dyn Archive) {
         ("b/parts/default.1.json", b"[1]"),
         ("b/rows/default.1.0.0", &large),
     ];
-    place.put("b/manifest.json", b"former").expect("stored");
+    store.put("b/manifest.json", b"former").expect("stored");
     for (name, bytes) in objects {
-        place.put(name, bytes).expect("stored");
+        store.put(name, bytes).expect("stored");
     }
     for (name, bytes) in objects {
-        assert!(place.get(name).expect("there") == bytes, "{name} is not what it was");
+        assert!(
+            store.get(name).expect("read the object") == bytes,
+            "{name} has the wrong contents"
+        );
     }
     for prefix in ["", "b", "b/", "b/r", "b/rows/default.1.0.0", "b/rows/x", "c/", "../"] {
         let names = objects.map(|(name, _)| name);
-        let expected: Vec<&str> = names.into_iter().filter(|it| it.starts_with(prefix)).collect();
-        assert_eq!(place.list(prefix).expect("listed"), expected, "{prefix:?}");
+        let expected: Vec<&str> =
+            names.into_iter().filter(|name| name.starts_with(prefix)).collect();
+        assert_eq!(store.list(prefix).expect("listed"), expected, "{prefix:?}");
     }
     for name in ["", "/b", "b/", "b//x", ".", "../b", "b/../x", "b/.new-0", "B", "b x", "b\\x"] {
-        let outcomes = [place.put(name, b""), place.get(name).map(drop), place.delete(name)];
+        let outcomes = [store.put(name, b""), store.get(name).map(drop), store.delete(name)];
         for outcome in outcomes {
-            let refusal = outcome.expect_err("no name").to_string();
-            assert!(refusal.contains(&format!("cannot use the name {name:?}")), "{refusal}");
+            let error = outcome.expect_err("the name is invalid").to_string();
+            assert!(error.contains(&format!("cannot use object name {name:?}")), "{error}");
         }
     }
     for (name, _) in objects {
-        place.delete(name).expect("deleted");
-        place.delete(name).expect("nothing to delete");
-        let missing = place.get(name).expect_err("deleted");
-        assert!(missing.ends_with(&format!(" has no {name}")), "{missing}");
+        store.delete(name).expect("deleted");
+        store.delete(name).expect("deleting a missing object succeeds");
+        let missing = store.get(name).expect_err("the object was deleted");
+        assert!(missing.starts_with(&format!("{name} not found in ")), "{missing}");
     }
-    assert_eq!(place.list("").expect("listed"), Vec::<String>::new());
+    assert_eq!(store.list("").expect("listed"), Vec::<String>::new());
 }
 
 #[test]
-fn a_directory_keeps_objects_for_its_owner_alone() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let path = folder.path().join("backups");
-    let place = open(&format!("file://{}", path.display())).expect("a place");
-    let refusal = place.put("x", b"").expect_err("nothing is mounted").to_string();
-    assert!(refusal.contains("mount its disk"), "{refusal}");
-    fs::create_dir(&path).expect("made");
-    check_place(&*place);
-    assert_eq!(fs::read_dir(&path).expect("a folder").count(), 0, "empty folders stay");
+fn directory_stores_objects_with_owner_only_permissions() {
+    let dir = tempfile::tempdir().expect("create a temporary directory");
+    let path = dir.path().join("backups");
+    let store = open(&format!("file://{}", path.display())).expect("open the store");
+    let error = store.put("x", b"").expect_err("the directory does not exist").to_string();
+    assert!(error.contains("mount its file system"), "{error}");
+    fs::create_dir(&path).expect("create the directory");
+    assert_object_store_contract(&*store);
+    assert_eq!(
+        fs::read_dir(&path).expect("read the directory").count(),
+        0,
+        "empty directories are removed"
+    );
 
-    place.put("b/rows/x", b"whole").expect("stored");
+    store.put("b/rows/x", b"whole").expect("stored");
     for (name, mode) in [("b", 0o700), ("b/rows", 0o700), ("b/rows/x", 0o600)] {
-        let permissions = fs::metadata(path.join(name)).expect("there").permissions();
+        let permissions = fs::metadata(path.join(name)).expect("the path exists").permissions();
         assert_eq!(permissions.mode() & 0o777, mode, "{name}");
     }
-    // Another node is writing, or has died while it did.
+    // Simulate the temporary file of another node that is still writing, or that crashed while
+    // writing.
     fs::write(path.join("b/rows/.new-0"), "ha").expect("written");
-    place.put("b/rows/x", b"other").expect("stored");
-    assert_eq!(place.get("b/rows/x").expect("there"), b"other");
-    assert_eq!(place.list("b/").expect("listed"), ["b/rows/x"]);
-    assert_eq!(fs::read(path.join("b/rows/.new-0")).expect("there"), b"ha");
+    store.put("b/rows/x", b"other").expect("stored");
+    assert_eq!(store.get("b/rows/x").expect("read the object"), b"other");
+    assert_eq!(store.list("b/").expect("listed"), ["b/rows/x"]);
+    assert_eq!(
+        fs::read(path.join("b/rows/.new-0")).expect("the temporary file is untouched"),
+        b"ha"
+    );
 }
 
 #[test]
-fn a_destination_that_names_no_place_is_refused() {
+fn invalid_destination_is_rejected() {
     for destination in ["", "backups", "./backups", "file://backups", "http://host/b", "S3://b"] {
-        let refusal = open(destination).err().expect("refused").to_string();
-        let expected = "is neither an absolute directory nor s3://BUCKET/PREFIX";
-        assert_eq!(refusal, format!("the destination {destination:?} {expected}"));
+        let error = open(destination).err().expect("the destination is invalid").to_string();
+        let expected = "expected an absolute directory path or s3://BUCKET/PREFIX";
+        assert_eq!(error, format!("cannot use destination {destination:?}: {expected}"));
     }
     for destination in ["s3://", "s3:///b", "s3://../b", "s3://b/..", "s3://b//c", "s3://k:s@b"] {
-        let refusal = open(destination).err().expect("refused").to_string();
-        assert!(refusal.contains("names no bucket and prefix"), "{refusal}");
+        let error = open(destination).err().expect("the destination is invalid").to_string();
+        assert!(error.contains("invalid bucket or prefix"), "{error}");
     }
 }

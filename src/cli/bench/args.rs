@@ -1,4 +1,5 @@
-//! `coterie bench`: flags to a plan, the run with its progress bar, and the report.
+//! `coterie bench`: converts the flags to a [`BenchPlan`], runs it with a progress bar, and prints
+//! the report.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -7,121 +8,141 @@ use std::time::Duration;
 use indicatif::ProgressBar;
 
 use crate::cli;
-use crate::cli::bench::grpc::{CallOptions, Cluster};
-use crate::cli::bench::report::Report;
+use crate::cli::bench::grpc::{ClusterTarget, RequestOptions};
+use crate::cli::bench::report::BenchReport;
 use crate::cli::bench::run as run_load;
-use crate::cli::bench::{Monitor, Plan, Stop};
-use crate::cli::failure::{Effect, Exit, Failure, Result};
-use crate::cli::output::{self, Output};
+use crate::cli::bench::{BenchMonitor, BenchPlan, StopCondition};
+use crate::cli::failure::{CliExitCode, Failure, RequestKind, Result};
+use crate::cli::output::{self, OutputFormat};
 use crate::cli::signal::StopSignals;
-use crate::cli::{positive_duration, runtime};
+use crate::cli::{build_multi_thread_runtime, positive_duration};
 use crate::config::units::{parse_duration, parse_size};
-use crate::node::context::env::{Env, Machine};
+use crate::node::context::env::{Env, SystemEnv};
 use crate::protocol::system::keyspace::Mode;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
-/// Callers of a closed loop unless said otherwise.
-const CALLERS_CLOSED: usize = 64;
-/// Operations under way in an open loop unless said otherwise.
-const CALLERS_OPEN: usize = 512;
+/// Default concurrency of a closed-loop benchmark.
+const DEFAULT_CLOSED_LOOP_CONCURRENCY: usize = 64;
+/// Default limit on in-flight operations in an open-loop benchmark (`--rate`).
+const DEFAULT_OPEN_LOOP_CONCURRENCY: usize = 512;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct BenchArgs {
-    /// Operations to send.
-    #[arg(long, value_enum, default_value_t = Operation::Mixed)]
-    op: Operation,
-    /// Share of reads with --op mixed.
-    #[arg(long, value_name = "0..1", default_value_t = 0.5, value_parser = ratio)]
+    /// The kind of operation to send.
+    #[arg(long, value_enum, default_value_t = OperationArg::Mixed)]
+    op: OperationArg,
+    /// Fraction of operations that are reads, with --op mixed.
+    #[arg(long, value_name = "0..1", default_value_t = 0.5, value_parser = parse_ratio)]
     read_ratio: f64,
-    /// Number of different keys.
+    /// Number of distinct keys.
     #[arg(long, value_name = "COUNT", default_value_t = 100_000)]
     #[arg(value_parser = clap::value_parser!(u64).range(1..))]
     keys: u64,
-    /// How keys are chosen.
-    #[arg(long, value_enum, default_value_t = Distribution::Uniform)]
-    distribution: Distribution,
-    /// The skew of --distribution zipfian.
-    #[arg(long, value_name = "0..1", default_value_t = 0.99, value_parser = skew)]
+    /// The key distribution.
+    #[arg(long, value_enum, default_value_t = KeyDistribution::Uniform)]
+    distribution: KeyDistribution,
+    /// Skew of the Zipfian distribution.
+    #[arg(long, value_name = "0..1", default_value_t = 0.99, value_parser = parse_skew)]
     theta: f64,
-    /// Bytes of a value, such as 100 or 4KiB.
+    /// Size of each value, such as 100 or 4KiB.
     #[arg(long, value_name = "SIZE", default_value = "100", value_parser = parse_size)]
     value_size: u64,
-    /// Operations under way at most [default: 64, or 512 with --rate].
+    /// Maximum number of operations in flight [default: 64, or 512 with --rate].
     #[arg(short, long, value_name = "COUNT")]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=65536))]
     concurrency: Option<u32>,
-    /// Start this many operations per second (open loop); latency counts from when each was due.
-    #[arg(long, value_name = "PER_SECOND", value_parser = rate)]
+    /// Start this many operations per second (open loop). Latency is measured from each operation's
+    /// scheduled start.
+    #[arg(long, value_name = "PER_SECOND", value_parser = parse_rate)]
     rate: Option<f64>,
-    /// How long to measure.
+    /// Measure for this long.
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = positive_duration)]
     duration: Duration,
-    /// Measure this many operations instead of a duration.
+    /// Measure this many operations instead of a fixed duration.
     #[arg(long, value_name = "COUNT", conflicts_with = "duration")]
     operations: Option<u64>,
-    /// Time of the same load before measuring.
+    /// Run the workload for this long before measuring.
     #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = parse_duration)]
     warmup: Duration,
-    /// Write every key first [default: true unless --op put].
+    /// Write every key before the benchmark [default: true, except with --op put].
     #[arg(long, value_name = "true|false", num_args = 0..=1, require_equals = true)]
     #[arg(default_missing_value = "true")]
     preload: Option<bool>,
     #[command(flatten)]
-    calls: CallOptions,
-    /// Threads of the load generator [default: one per core].
+    request_options: RequestOptions,
+    /// Number of load generator threads [default: one per core].
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=1024))]
     threads: Option<u16>,
-    /// Chooses the keys; a seed always chooses the same ones.
+    /// Seed for key selection. The same seed produces the same keys.
     #[arg(long, value_name = "NUMBER", default_value_t = 1)]
     seed: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-enum Operation {
+enum OperationArg {
     Put,
     Get,
     Mixed,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-enum Distribution {
+enum KeyDistribution {
     Uniform,
     Zipfian,
 }
 
-fn ratio(text: &str) -> Result<f64, String> {
-    number_where(text, |ratio| (0.0..=1.0).contains(&ratio), "give a number from 0 to 1")
+fn parse_ratio(text: &str) -> Result<f64, String> {
+    parse_validated_number(
+        text,
+        |ratio| (0.0..=1.0).contains(&ratio),
+        "expected a number from 0 to 1",
+    )
 }
 
-fn skew(text: &str) -> Result<f64, String> {
-    number_where(text, |theta| theta > 0.0 && theta < 1.0, "give a number above 0 and below 1")
+fn parse_skew(text: &str) -> Result<f64, String> {
+    parse_validated_number(
+        text,
+        |theta| theta > 0.0 && theta < 1.0,
+        "expected a number strictly between 0 and 1",
+    )
 }
 
-fn rate(text: &str) -> Result<f64, String> {
-    let right = "give operations per second, above 0 and at most 10000000";
-    number_where(text, |rate| rate > 0.0 && rate <= 1e7, right)
+fn parse_rate(text: &str) -> Result<f64, String> {
+    let message = "expected operations per second, greater than 0 and at most 10000000";
+    parse_validated_number(text, |rate| rate > 0.0 && rate <= 1e7, message)
 }
 
-fn number_where(text: &str, fits: fn(f64) -> bool, right: &str) -> Result<f64, String> {
-    text.parse().ok().filter(|number| fits(*number)).ok_or_else(|| right.to_owned())
+/// Parses a number that satisfies `is_valid`, or returns `message` as the error.
+fn parse_validated_number(
+    text: &str,
+    is_valid: fn(f64) -> bool,
+    message: &str,
+) -> Result<f64, String> {
+    text.parse().ok().filter(|number| is_valid(*number)).ok_or_else(|| message.to_owned())
 }
 
 impl BenchArgs {
-    fn plan(&self) -> Plan {
-        let callers = if self.rate.is_some() { CALLERS_OPEN } else { CALLERS_CLOSED };
-        Plan {
+    fn to_plan(&self) -> BenchPlan {
+        let concurrency = if self.rate.is_some() {
+            DEFAULT_OPEN_LOOP_CONCURRENCY
+        } else {
+            DEFAULT_CLOSED_LOOP_CONCURRENCY
+        };
+        BenchPlan {
             read_ratio: match self.op {
-                Operation::Put => 0.0,
-                Operation::Get => 1.0,
-                Operation::Mixed => self.read_ratio,
+                OperationArg::Put => 0.0,
+                OperationArg::Get => 1.0,
+                OperationArg::Mixed => self.read_ratio,
             },
             keys: self.keys,
-            skew: (self.distribution == Distribution::Zipfian).then_some(self.theta),
+            skew: (self.distribution == KeyDistribution::Zipfian).then_some(self.theta),
             rate: self.rate,
-            callers: self.concurrency.map_or(callers, |count| count as usize),
-            stop: self.operations.map_or(Stop::After(self.duration), Stop::Operations),
+            concurrency: self.concurrency.map_or(concurrency, |count| count as usize),
+            stop: self
+                .operations
+                .map_or(StopCondition::After(self.duration), StopCondition::Operations),
             warmup: self.warmup,
-            preload: self.preload.unwrap_or(self.op != Operation::Put),
+            preload: self.preload.unwrap_or(self.op != OperationArg::Put),
             seed: self.seed,
         }
     }
@@ -131,49 +152,63 @@ pub(crate) fn run(
     args: BenchArgs,
     nodes: &[String],
     timeout: Option<Duration>,
-    out: Output,
+    out: OutputFormat,
 ) -> Result<()> {
-    let runtime = runtime(args.threads.map(usize::from))?;
+    let runtime = build_multi_thread_runtime(args.threads.map(usize::from))?;
     let value_bytes = usize::try_from(args.value_size).unwrap_or(usize::MAX);
-    let plan = args.plan();
-    let calls = CallOptions { value_bytes, timeout, ..args.calls };
+    let plan = args.to_plan();
+    let request_options = RequestOptions { value_bytes, timeout, ..args.request_options };
     let report = runtime.block_on(async {
-        match calls.keyspace.is_empty() {
-            true => load_apart(&plan, nodes, calls).await,
-            false => load(&plan, nodes, calls).await,
+        match request_options.keyspace.is_empty() {
+            true => run_in_temporary_keyspace(&plan, nodes, request_options).await,
+            false => run_in_keyspace(&plan, nodes, request_options).await,
         }
     })?;
-    out.print(|| serde_json::json!(report), || report.text())?;
-    if report.operations == 0 && report.failed() > 0 {
-        return Err(Failure::failed("no operation succeeded"));
+    out.print_result(|| serde_json::json!(report), || report.to_text())?;
+    if report.operations == 0 && report.failed_count() > 0 {
+        return Err(Failure::from_message(
+            "the benchmark failed: no operation succeeded; see the errors in the report",
+        ));
     }
     Ok(())
 }
 
-/// Loads a keyspace that is made for this, and drops it: nobody asked for these rows.
-async fn load_apart(plan: &Plan, nodes: &[String], calls: CallOptions) -> Result<Report> {
-    let admin = cli::connection::Cluster::new(nodes, None)?.client()?.admin();
-    let name = format!("bench-{:016x}", Machine::new().random());
-    let made = admin.create_keyspace(&name, Mode::Quorum).await;
-    made.map_err(|error| {
-        let Failure { exit, .. } = &Failure::of_client(error.clone(), Effect::Operates);
-        let advice = "--keyspace names one that is there";
-        Failure::new(*exit, format!("cannot make a keyspace for the load: {error}; {advice}"))
+/// Runs the benchmark in a temporary keyspace, and drops the keyspace afterward.
+async fn run_in_temporary_keyspace(
+    plan: &BenchPlan,
+    nodes: &[String],
+    request_options: RequestOptions,
+) -> Result<BenchReport> {
+    let admin = cli::connection::ClusterEndpoints::new(nodes, None)?.client()?.admin();
+    let name = format!("bench-{:016x}", SystemEnv::new().random());
+    let created = admin.create_keyspace(&name, Mode::Quorum).await;
+    created.map_err(|error| {
+        let Failure { exit, .. } = &Failure::from_client_error(error.clone(), RequestKind::Admin);
+        let hint = "use --keyspace to select an existing keyspace";
+        Failure::new(*exit, format!("cannot create a temporary keyspace: {error}; {hint}"))
     })?;
-    let report = load(plan, nodes, CallOptions { keyspace: name.clone(), ..calls }).await;
+    let report =
+        run_in_keyspace(plan, nodes, RequestOptions { keyspace: name.clone(), ..request_options })
+            .await;
     if let Err(error) = admin.drop_keyspace(&name).await {
-        let left = format!("note: keyspace {name} is left");
-        output::note(format_args!("{left}, since it could not be dropped: {error}"));
+        let prefix = format!("note: cannot drop temporary keyspace {name}");
+        output::print_diagnostic(format_args!("{prefix}: {error}"));
     }
     report
 }
 
-async fn load(plan: &Plan, nodes: &[String], calls: CallOptions) -> Result<Report> {
+/// Runs the benchmark and updates the progress bar. A stop signal ends it early, with a partial
+/// report.
+async fn run_in_keyspace(
+    plan: &BenchPlan,
+    nodes: &[String],
+    request_options: RequestOptions,
+) -> Result<BenchReport> {
     let mut signals = StopSignals::new()?;
-    let cluster = Cluster::connect(nodes, calls).await;
-    let cluster = cluster.map_err(|message| Failure::new(Exit::Unavailable, message))?;
-    let monitor = Arc::new(Monitor::default());
-    let progress = output::progress("{prefix:>9} {elapsed} {msg}");
+    let cluster = ClusterTarget::connect(nodes, request_options).await;
+    let cluster = cluster.map_err(|message| Failure::new(CliExitCode::Unavailable, message))?;
+    let monitor = Arc::new(BenchMonitor::default());
+    let progress = output::new_progress_bar("{prefix:>9} {elapsed} {msg}");
     let mut ticks = tokio::time::interval(PROGRESS_INTERVAL);
     let running = run_load(plan, &cluster, &monitor);
     tokio::pin!(running);
@@ -184,22 +219,22 @@ async fn load(plan: &Plan, nodes: &[String], calls: CallOptions) -> Result<Repor
                 return Ok(report);
             }
             _ = signals.recv() => monitor.stop(),
-            _ = ticks.tick() => show(&progress, &monitor),
+            _ = ticks.tick() => update_progress(&progress, &monitor),
         }
     }
 }
 
-/// Shows how a stage of the load goes.
-fn show(progress: &ProgressBar, monitor: &Monitor) {
+/// Updates the progress bar with the current stage and its counters.
+fn update_progress(progress: &ProgressBar, monitor: &BenchMonitor) {
     let stage = *monitor.stage.lock();
     if progress.prefix() != stage {
         progress.reset_elapsed();
         progress.set_prefix(stage);
     }
-    let ended = monitor.ended.load(Ordering::Relaxed);
+    let completed = monitor.completed.load(Ordering::Relaxed);
     let failed = monitor.failed.load(Ordering::Relaxed);
-    let rate = ended as f64 / progress.elapsed().as_secs_f64().max(f64::EPSILON);
-    progress.set_message(format!("{ended} operations, {rate:.0}/s, {failed} errors"));
+    let rate = completed as f64 / progress.elapsed().as_secs_f64().max(f64::EPSILON);
+    progress.set_message(format!("{completed} operations, {rate:.0}/s, {failed} errors"));
 }
 
 #[cfg(test)]
@@ -209,36 +244,37 @@ mod tests {
     use super::*;
 
     #[derive(Parser)]
-    struct Line {
+    struct BenchArgsParser {
         #[command(flatten)]
         args: BenchArgs,
     }
 
-    fn plan(line: &str) -> Plan {
+    fn plan_from_command_line(line: &str) -> BenchPlan {
         let words = std::iter::once("bench").chain(line.split_whitespace());
-        Line::try_parse_from(words).expect("parses").args.plan()
+        BenchArgsParser::try_parse_from(words).expect("parses").args.to_plan()
     }
 
     #[test]
-    fn flags_make_the_plan() {
-        let put = plan("--op put");
-        assert_eq!((put.read_ratio, put.preload, put.callers), (0.0, false, 64));
-        assert_eq!((put.rate, put.stop), (None, Stop::After(Duration::from_secs(10))));
-        let get = plan("--op get --operations 5 --distribution zipfian --theta 0.5");
+    fn flags_are_converted_to_plan() {
+        let put = plan_from_command_line("--op put");
+        assert_eq!((put.read_ratio, put.preload, put.concurrency), (0.0, false, 64));
+        assert_eq!((put.rate, put.stop), (None, StopCondition::After(Duration::from_secs(10))));
+        let get =
+            plan_from_command_line("--op get --operations 5 --distribution zipfian --theta 0.5");
         assert_eq!((get.read_ratio, get.preload), (1.0, true));
-        assert_eq!(get.stop, Stop::Operations(5));
+        assert_eq!(get.stop, StopCondition::Operations(5));
         assert_eq!(get.skew, Some(0.5));
-        let open = plan("--rate 1000 --read-ratio 0.9 --preload=false");
-        assert_eq!((open.rate, open.callers), (Some(1000.0), 512));
+        let open = plan_from_command_line("--rate 1000 --read-ratio 0.9 --preload=false");
+        assert_eq!((open.rate, open.concurrency), (Some(1000.0), 512));
         assert_eq!((open.read_ratio, open.preload), (0.9, false));
     }
 
     #[test]
-    fn impossible_figures_are_refused() {
+    fn out_of_range_values_are_rejected() {
         for line in ["--read-ratio 2", "--theta 1", "--rate 0", "--keys 0", "--duration 0s", "-c 0"]
         {
             let words = std::iter::once("bench").chain(line.split(' '));
-            assert!(Line::try_parse_from(words).is_err(), "{line} was accepted");
+            assert!(BenchArgsParser::try_parse_from(words).is_err(), "{line} was accepted");
         }
     }
 }

@@ -1,5 +1,7 @@
-//! Runs a plan: preload, warm-up and measurement, each a set of callers that share a schedule. Keys
-//! are uniform, or Zipfian as in YCSB.
+//! Runs a benchmark plan in three stages: preload, warm-up and measurement.
+//!
+//! Each stage spawns a set of workers that claim operations from a shared [`OperationSchedule`].
+//! Keys follow a uniform distribution, or a Zipfian one as in YCSB.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,186 +12,236 @@ use rand::{RngExt, SeedableRng};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use crate::cli::bench::report::{Report, Tally};
-use crate::cli::bench::{Action, Caller, Monitor, Plan, Step, Stop, Target};
-use crate::node::context::env::{Env, Machine};
+use crate::cli::bench::report::{BenchReport, WorkerStats};
+use crate::cli::bench::{
+    BenchClient, BenchMonitor, BenchOp, BenchPlan, BenchTarget, OpKind, StopCondition,
+};
+use crate::node::context::env::{Env, SystemEnv};
 use crate::types::Moment;
 
-/// How late an operation of an open loop may start; what is later still is dropped and counted.
-const LATENESS_MAX: Duration = Duration::from_secs(1);
-/// The granularity of tokio's timers. An operation is awaited that much short of its time and may
-/// start early by at most this: then its latency counts from its actual start.
+/// Maximum time by which an open-loop operation may miss its scheduled start. An operation that is
+/// delayed longer is not sent, and is counted as dropped.
+const MAX_LATENESS: Duration = Duration::from_secs(1);
+/// The resolution of Tokio's timers.
+///
+/// A worker wakes this long before an operation's scheduled time, so the operation can start
+/// slightly early. In that case its latency is measured from the actual start.
 const TIMER_TICK: Duration = Duration::from_millis(1);
 
-/// Puts the plan's load on a target and reports what was measured.
-pub async fn run<T: Target>(plan: &Plan, target: &T, monitor: &Arc<Monitor>) -> Report {
-    let run = Run { plan, target, monitor, clock: Arc::new(Machine::new()) };
+/// Runs `plan` against `target` and returns the results of the measurement stage.
+pub async fn run<T: BenchTarget>(
+    plan: &BenchPlan,
+    target: &T,
+    monitor: &Arc<BenchMonitor>,
+) -> BenchReport {
+    let run = BenchmarkRun { plan, target, monitor, clock: Arc::new(SystemEnv::new()) };
     if plan.preload {
-        let every_key = Stop::Operations(plan.keys);
-        run.stage("preload", None, every_key, Work::EveryKey).await;
+        let every_key = StopCondition::Operations(plan.keys);
+        run.run_stage("preload", None, every_key, Workload::Preload).await;
     }
     if !plan.warmup.is_zero() {
-        run.stage("warm-up", plan.rate, Stop::After(plan.warmup), Work::Mixed).await;
+        run.run_stage("warm-up", plan.rate, StopCondition::After(plan.warmup), Workload::Mixed)
+            .await;
     }
-    run.stage("measuring", plan.rate, plan.stop, Work::Mixed).await
+    run.run_stage("measuring", plan.rate, plan.stop, Workload::Mixed).await
 }
 
-struct Run<'a, T> {
-    plan: &'a Plan,
+/// The state that the stages of one benchmark run share.
+struct BenchmarkRun<'a, T> {
+    plan: &'a BenchPlan,
     target: &'a T,
-    monitor: &'a Arc<Monitor>,
-    clock: Arc<Machine>,
+    monitor: &'a Arc<BenchMonitor>,
+    clock: Arc<SystemEnv>,
 }
 
+/// The operations that a stage sends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Work {
-    EveryKey,
+enum Workload {
+    /// Writes each key once, in order.
+    Preload,
+    /// Reads and writes random keys according to the plan.
     Mixed,
 }
 
-impl<T: Target> Run<'_, T> {
-    async fn stage(&self, name: &'static str, rate: Option<f64>, stop: Stop, work: Work) -> Report {
+impl<T: BenchTarget> BenchmarkRun<'_, T> {
+    /// Runs one stage to completion and merges the statistics of its workers.
+    async fn run_stage(
+        &self,
+        name: &'static str,
+        rate: Option<f64>,
+        stop: StopCondition,
+        workload: Workload,
+    ) -> BenchReport {
         *self.monitor.stage.lock() = name;
-        self.monitor.ended.store(0, Ordering::Relaxed);
-        let schedule = Arc::new(Schedule::new(Arc::clone(&self.clock), rate, stop));
-        let chooser = Chooser::new(self.plan.keys, self.plan.skew);
-        let mut callers = JoinSet::new();
-        for index in 0..self.plan.callers {
-            let worker = Worker {
+        self.monitor.completed.store(0, Ordering::Relaxed);
+        let schedule = Arc::new(OperationSchedule::new(Arc::clone(&self.clock), rate, stop));
+        let chooser = KeyChooser::new(self.plan.keys, self.plan.skew);
+        let mut workers = JoinSet::new();
+        for index in 0..self.plan.concurrency {
+            let worker = BenchWorker {
                 schedule: Arc::clone(&schedule),
                 monitor: Arc::clone(self.monitor),
-                work,
-                steps: Steps::new(chooser, self.plan.read_ratio, self.plan.seed, index),
+                workload,
+                operations: OperationGenerator::new(
+                    chooser,
+                    self.plan.read_ratio,
+                    self.plan.seed,
+                    index,
+                ),
             };
-            callers.spawn(worker.run(self.target.caller(index)));
+            workers.spawn(worker.run(self.target.new_client(index)));
         }
-        let mut total = Tally::default();
-        while let Some(tally) = callers.join_next().await {
-            total.merge(tally.expect("invariant: a caller neither panics nor is aborted"));
+        let mut total = WorkerStats::default();
+        while let Some(stats) = workers.join_next().await {
+            total.merge(stats.expect("invariant: workers do not panic and are not aborted"));
         }
-        let until = schedule.until.filter(|_| !*self.monitor.stop.borrow());
-        total.report(schedule.start, until)
+        // If the user stopped the stage early, ignore its planned deadline, so that throughput is
+        // computed over the time that the stage actually ran.
+        let deadline = schedule.deadline.filter(|_| !*self.monitor.stop.borrow());
+        total.into_report(schedule.start, deadline)
     }
 }
 
-/// When operations start, shared by all callers of a stage.
-struct Schedule {
-    clock: Arc<Machine>,
+/// Assigns start times to operations. Shared by all workers of a stage.
+struct OperationSchedule {
+    clock: Arc<SystemEnv>,
     start: Moment,
-    until: Option<Moment>,
+    deadline: Option<Moment>,
     operations: Option<u64>,
-    /// Microseconds between two operations of an open loop.
+    /// Interval between operations in an open loop, in microseconds. `None` in a closed loop.
     interval_us: Option<f64>,
-    tickets: AtomicU64,
+    /// The sequence number of the next operation.
+    next_sequence: AtomicU64,
 }
 
-/// One operation's place in the schedule.
-struct Slot {
-    ticket: u64,
-    due: Option<Moment>,
+/// An operation's sequence number and, in an open loop, its scheduled start time.
+struct ScheduledOperation {
+    sequence: u64,
+    scheduled_at: Option<Moment>,
 }
 
-impl Schedule {
-    fn new(clock: Arc<Machine>, rate: Option<f64>, stop: Stop) -> Self {
+impl OperationSchedule {
+    fn new(clock: Arc<SystemEnv>, rate: Option<f64>, stop: StopCondition) -> Self {
         let start = clock.now();
-        let (until, operations) = match stop {
-            Stop::After(duration) => (Some(start + duration), None),
-            Stop::Operations(operations) => (None, Some(operations)),
+        let (deadline, operations) = match stop {
+            StopCondition::After(duration) => (Some(start + duration), None),
+            StopCondition::Operations(operations) => (None, Some(operations)),
         };
         let interval_us = rate.map(|per_second| 1e6 / per_second);
-        Schedule { clock, start, until, operations, interval_us, tickets: AtomicU64::new(0) }
+        OperationSchedule {
+            clock,
+            start,
+            deadline,
+            operations,
+            interval_us,
+            next_sequence: AtomicU64::new(0),
+        }
     }
 
-    /// The next operation's place; `None` when the schedule has ended.
-    fn next(&self) -> Option<Slot> {
-        let ticket = self.tickets.fetch_add(1, Ordering::Relaxed);
-        if self.operations.is_some_and(|operations| ticket >= operations) {
+    /// Claims the next operation. Returns `None` when the stage is over.
+    fn claim_next_operation(&self) -> Option<ScheduledOperation> {
+        let sequence = self.next_sequence.fetch_add(1, Ordering::Relaxed);
+        if self.operations.is_some_and(|operations| sequence >= operations) {
             return None;
         }
-        let after = |us: f64| Duration::from_micros((us * ticket as f64) as u64);
-        let due = self.interval_us.map(|us| self.start + after(us));
-        let begin = due.unwrap_or_else(|| self.clock.now());
-        let over = self.until.is_some_and(|until| begin >= until);
-        (!over).then_some(Slot { ticket, due })
+        let after = |us: f64| Duration::from_micros((us * sequence as f64) as u64);
+        let scheduled_at = self.interval_us.map(|us| self.start + after(us));
+        let starts_at = scheduled_at.unwrap_or_else(|| self.clock.now());
+        let is_over = self.deadline.is_some_and(|deadline| starts_at >= deadline);
+        (!is_over).then_some(ScheduledOperation { sequence, scheduled_at })
     }
 }
 
-struct Worker {
-    schedule: Arc<Schedule>,
-    monitor: Arc<Monitor>,
-    work: Work,
-    steps: Steps,
+/// A task that claims operations from the schedule, sends them one at a time, and records their
+/// latency.
+struct BenchWorker {
+    schedule: Arc<OperationSchedule>,
+    monitor: Arc<BenchMonitor>,
+    workload: Workload,
+    operations: OperationGenerator,
 }
 
-impl Worker {
-    async fn run(mut self, mut caller: impl Caller) -> Tally {
-        let mut tally = Tally::default();
+impl BenchWorker {
+    async fn run(mut self, mut caller: impl BenchClient) -> WorkerStats {
+        let mut stats = WorkerStats::default();
         let mut stop = self.monitor.stop.subscribe();
         while !*stop.borrow_and_update() {
-            let Some(slot) = self.schedule.next() else { break };
-            let Some(begin) = self.begin(&slot, &mut stop).await else {
-                tally.report.dropped += u64::from(!*stop.borrow());
+            let Some(scheduled) = self.schedule.claim_next_operation() else { break };
+            let Some(start) = self.wait_for_start(&scheduled, &mut stop).await else {
+                // An operation that was skipped because of a stop request does not count as
+                // dropped.
+                stats.report.dropped += u64::from(!*stop.borrow());
                 continue;
             };
-            let step = self.step(&slot);
-            let answer = caller.call(step).await;
-            self.monitor.ended.fetch_add(1, Ordering::Relaxed);
-            self.monitor.failed.fetch_add(u64::from(answer.is_err()), Ordering::Relaxed);
+            let operation = self.next_operation(&scheduled);
+            let result = caller.execute(operation).await;
+            self.monitor.completed.fetch_add(1, Ordering::Relaxed);
+            self.monitor.failed.fetch_add(u64::from(result.is_err()), Ordering::Relaxed);
             let end = self.schedule.clock.now();
-            tally.record(step.action, (begin, end), self.schedule.until, answer);
+            stats.record(operation.kind, start, end, self.schedule.deadline, result);
         }
-        tally
+        stats
     }
 
-    fn step(&mut self, slot: &Slot) -> Step {
-        match self.work {
-            Work::EveryKey => Step { action: Action::Put, key: slot.ticket },
-            Work::Mixed => self.steps.next(),
+    fn next_operation(&mut self, scheduled: &ScheduledOperation) -> BenchOp {
+        match self.workload {
+            Workload::Preload => BenchOp { kind: OpKind::Put, key: scheduled.sequence },
+            Workload::Mixed => self.operations.next_operation(),
         }
     }
 
-    /// Awaits an operation's time and tells from when its latency counts; `None` when it is too
-    /// late to start, or when the load is stopped.
-    async fn begin(&self, slot: &Slot, stop: &mut watch::Receiver<bool>) -> Option<Moment> {
+    /// Waits until the operation's scheduled start time, and returns the instant from which to
+    /// measure its latency.
+    ///
+    /// Returns `None` if the operation is too late to start or the benchmark was stopped.
+    async fn wait_for_start(
+        &self,
+        scheduled: &ScheduledOperation,
+        stop: &mut watch::Receiver<bool>,
+    ) -> Option<Moment> {
         let clock = &self.schedule.clock;
-        let Some(due) = slot.due else { return Some(clock.now()) };
-        if clock.now() < due - TIMER_TICK {
+        let Some(scheduled_at) = scheduled.scheduled_at else { return Some(clock.now()) };
+        if clock.now() < scheduled_at - TIMER_TICK {
             tokio::select! { biased;
                 _ = stop.changed() => return None,
-                () = clock.sleep_until(due - TIMER_TICK) => {}
+                () = clock.sleep_until(scheduled_at - TIMER_TICK) => {}
             }
         }
         let now = clock.now();
-        (now.since(due) <= LATENESS_MAX).then(|| now.min(due))
+        // Measure a late operation from its scheduled time to avoid coordinated omission.
+        (now.since(scheduled_at) <= MAX_LATENESS).then(|| now.min(scheduled_at))
     }
 }
 
-/// Chooses keys of `0..keys`; shared by all callers, since Zipf's constants take a while.
+/// Chooses keys from `0..keys`.
+///
+/// Created once and copied to all workers, because the Zipfian constants take O(keys) to compute.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Chooser {
+pub(crate) struct KeyChooser {
     keys: u64,
-    zipfian: Option<Zipfian>,
+    zipfian: Option<ZipfianGenerator>,
 }
 
-impl Chooser {
-    /// Chooses from at least one key.
+impl KeyChooser {
+    /// Creates a chooser of key numbers below `keys`. The distribution is Zipfian if `skew` is set,
+    /// and uniform otherwise. A key count of zero is treated as one.
     pub(crate) fn new(keys: u64, skew: Option<f64>) -> Self {
         let keys = keys.max(1);
-        Chooser { keys, zipfian: skew.map(|theta| Zipfian::new(keys, theta)) }
+        KeyChooser { keys, zipfian: skew.map(|theta| ZipfianGenerator::new(keys, theta)) }
     }
 
-    fn choose(&self, random: &mut StdRng) -> u64 {
+    fn choose_key(&self, rng: &mut StdRng) -> u64 {
         match &self.zipfian {
-            None => random.random_range(0..self.keys),
-            Some(zipfian) => scramble(zipfian.rank(random), self.keys),
+            None => rng.random_range(0..self.keys),
+            Some(zipfian) => rank_to_key(zipfian.sample_rank(rng), self.keys),
         }
     }
 }
 
-/// Ranks by Zipf's law, after Gray et al., "Quickly generating billion-record synthetic
-/// databases" (SIGMOD 1994), as YCSB does.
+/// Generates Zipf-distributed ranks with the algorithm that YCSB uses: Gray et al., "Quickly
+/// generating billion-record synthetic databases" (SIGMOD 1994).
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Zipfian {
+pub(crate) struct ZipfianGenerator {
     keys: u64,
     theta: f64,
     zeta: f64,
@@ -197,18 +249,18 @@ pub(crate) struct Zipfian {
     eta: f64,
 }
 
-impl Zipfian {
+impl ZipfianGenerator {
     fn new(keys: u64, theta: f64) -> Self {
         let harmonic = |n: u64| (1..=n).map(|rank| (rank as f64).powf(-theta)).sum::<f64>();
         let zeta = harmonic(keys);
         let alpha = 1.0 / (1.0 - theta);
         let eta = (1.0 - (2.0 / keys as f64).powf(1.0 - theta)) / (1.0 - harmonic(2) / zeta);
-        Zipfian { keys, theta, zeta, alpha, eta }
+        ZipfianGenerator { keys, theta, zeta, alpha, eta }
     }
 
-    /// The next rank; 0 is the most frequent.
-    fn rank(&self, random: &mut StdRng) -> u64 {
-        let fraction = random.random::<f64>();
+    /// Draws the popularity rank of the next key to use. Rank 0 is drawn most often.
+    fn sample_rank(&self, rng: &mut StdRng) -> u64 {
+        let fraction = rng.random::<f64>();
         let scaled = fraction * self.zeta;
         if scaled < 1.0 {
             return 0;
@@ -221,32 +273,34 @@ impl Zipfian {
     }
 }
 
-/// Spreads ranks over the key space, so that frequent keys are no neighbours (FNV-1a, as YCSB).
-fn scramble(rank: u64, keys: u64) -> u64 {
+/// Hashes a rank to a key so that hot keys are not adjacent. Uses FNV-1a, like YCSB.
+fn rank_to_key(rank: u64, keys: u64) -> u64 {
     const OFFSET: u64 = 0xcbf2_9ce4_8422_2325;
     const PRIME: u64 = 0x0000_0100_0000_01b3;
     let mix = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(PRIME);
     rank.to_le_bytes().iter().fold(OFFSET, mix) % keys
 }
 
+/// A deterministic stream of random operations for one worker.
 #[derive(Debug)]
-pub(crate) struct Steps {
-    chooser: Chooser,
+pub(crate) struct OperationGenerator {
+    chooser: KeyChooser,
     read_ratio: f64,
-    random: StdRng,
+    rng: StdRng,
 }
 
-impl Steps {
-    /// The operations of one caller; another number makes other ones.
-    pub(crate) fn new(chooser: Chooser, read_ratio: f64, seed: u64, caller: usize) -> Self {
-        let random = StdRng::seed_from_u64(seed ^ (caller as u64).rotate_left(32));
-        Steps { chooser, read_ratio, random }
+impl OperationGenerator {
+    /// Creates the operation generator for the worker with index `caller`. Each index yields a
+    /// different sequence of operations.
+    pub(crate) fn new(chooser: KeyChooser, read_ratio: f64, seed: u64, caller: usize) -> Self {
+        let rng = StdRng::seed_from_u64(seed ^ (caller as u64).rotate_left(32));
+        OperationGenerator { chooser, read_ratio, rng }
     }
 
-    pub(crate) fn next(&mut self) -> Step {
-        let reads = self.random.random::<f64>() < self.read_ratio;
-        let action = if reads { Action::Get } else { Action::Put };
-        Step { action, key: self.chooser.choose(&mut self.random) }
+    pub(crate) fn next_operation(&mut self) -> BenchOp {
+        let is_read = self.rng.random::<f64>() < self.read_ratio;
+        let kind = if is_read { OpKind::Get } else { OpKind::Put };
+        BenchOp { kind, key: self.chooser.choose_key(&mut self.rng) }
     }
 }
 
@@ -255,41 +309,41 @@ mod tests {
     use std::sync::Mutex;
 
     use super::*;
-    use crate::cli::bench::{Done, Failed};
+    use crate::cli::bench::{OpError, OpSuccess};
 
-    /// Counts what it is asked, and takes a while for it.
+    /// A target that records each operation and responds after a fixed delay.
     #[derive(Clone, Default)]
-    struct Fake {
-        steps: Arc<Mutex<Vec<Step>>>,
-        pause: Duration,
+    struct FakeTarget {
+        operations: Arc<Mutex<Vec<BenchOp>>>,
+        delay: Duration,
         fails: bool,
     }
 
-    impl Target for Fake {
-        type Caller = Fake;
-        fn caller(&self, _index: usize) -> Fake {
+    impl BenchTarget for FakeTarget {
+        type Client = FakeTarget;
+        fn new_client(&self, _index: usize) -> FakeTarget {
             self.clone()
         }
     }
 
-    impl Caller for Fake {
-        async fn call(&mut self, step: Step) -> Result<Done, Failed> {
-            self.steps.lock().expect("no poison").push(step);
-            tokio::time::sleep(self.pause).await;
+    impl BenchClient for FakeTarget {
+        async fn execute(&mut self, operation: BenchOp) -> Result<OpSuccess, OpError> {
+            self.operations.lock().expect("no poison").push(operation);
+            tokio::time::sleep(self.delay).await;
             match self.fails {
-                true => Err(Failed { kind: "BROKEN".into(), message: "x".into() }),
-                false => Ok(Done { value_bytes: 1, ..Done::default() }),
+                true => Err(OpError { kind: "BROKEN".into(), message: "x".into() }),
+                false => Ok(OpSuccess { value_bytes: 1, ..OpSuccess::default() }),
             }
         }
     }
 
-    fn plan(rate: Option<f64>, stop: Stop) -> Plan {
-        Plan {
+    fn sample_plan(rate: Option<f64>, stop: StopCondition) -> BenchPlan {
+        BenchPlan {
             read_ratio: 0.5,
             keys: 10,
             skew: None,
             rate,
-            callers: 4,
+            concurrency: 4,
             stop,
             warmup: Duration::ZERO,
             preload: false,
@@ -297,114 +351,127 @@ mod tests {
         }
     }
 
-    async fn run_on(plan: &Plan, target: &Fake) -> Report {
-        run(plan, target, &Arc::new(Monitor::default())).await
+    async fn run_plan(plan: &BenchPlan, target: &FakeTarget) -> BenchReport {
+        run(plan, target, &Arc::new(BenchMonitor::default())).await
     }
 
     #[tokio::test]
-    async fn a_number_of_operations_is_done_exactly() {
-        let fake = Fake::default();
-        let report = run_on(&plan(None, Stop::Operations(100)), &fake).await;
+    async fn benchmark_runs_exactly_the_requested_number_of_operations() {
+        let fake = FakeTarget::default();
+        let report = run_plan(&sample_plan(None, StopCondition::Operations(100)), &fake).await;
         assert_eq!(report.operations, 100);
-        assert_eq!(fake.steps.lock().expect("no poison").len(), 100);
+        assert_eq!(fake.operations.lock().expect("no poison").len(), 100);
         assert_eq!(report.bytes_read + report.bytes_written, 100);
     }
 
     #[tokio::test]
     async fn preload_writes_every_key_once_and_is_not_measured() {
-        let fake = Fake::default();
-        let only_reads = Plan { read_ratio: 1.0, preload: true, ..plan(None, Stop::Operations(5)) };
-        let report = run_on(&only_reads, &fake).await;
+        let fake = FakeTarget::default();
+        let only_reads = BenchPlan {
+            read_ratio: 1.0,
+            preload: true,
+            ..sample_plan(None, StopCondition::Operations(5))
+        };
+        let report = run_plan(&only_reads, &fake).await;
         assert_eq!((report.operations, report.bytes_written), (5, 0));
-        let steps = fake.steps.lock().expect("no poison");
+        let operations = fake.operations.lock().expect("no poison");
         let mut put: Vec<u64> =
-            steps.iter().filter(|s| s.action == Action::Put).map(|s| s.key).collect();
+            operations.iter().filter(|s| s.kind == OpKind::Put).map(|s| s.key).collect();
         put.sort_unstable();
         assert_eq!(put, (0..10).collect::<Vec<u64>>());
     }
 
     #[tokio::test]
-    async fn a_slow_target_in_an_open_loop_shows_the_wait_in_its_latency() {
-        // 4 callers of 50 ms each can do 80 per second; 200 per second are due for half a second.
-        // A closed loop would report 50 ms throughout.
-        let fake = Fake { pause: Duration::from_millis(50), ..Fake::default() };
-        let report =
-            run_on(&plan(Some(200.0), Stop::After(Duration::from_millis(500))), &fake).await;
+    async fn open_loop_latency_includes_queueing_delay() {
+        // Four workers at 50 ms per operation sustain 80 operations per second, but the plan
+        // schedules 200 per second for half a second. Operations therefore queue up, and the
+        // reported latency must include that wait. A closed-loop benchmark would report a constant
+        // 50 ms.
+        let fake = FakeTarget { delay: Duration::from_millis(50), ..FakeTarget::default() };
+        let report = run_plan(
+            &sample_plan(Some(200.0), StopCondition::After(Duration::from_millis(500))),
+            &fake,
+        )
+        .await;
         let puts = report.put.expect("puts").latency;
         assert!(puts.max_us > 400_000, "{puts:?}");
         assert_eq!(report.operations + report.dropped, 100);
     }
 
     #[tokio::test]
-    async fn what_is_too_late_is_dropped_and_counted() {
-        let fake = Fake { pause: Duration::from_millis(300), ..Fake::default() };
-        let report =
-            run_on(&plan(Some(200.0), Stop::After(Duration::from_millis(1000))), &fake).await;
+    async fn late_operations_are_counted_as_dropped() {
+        let fake = FakeTarget { delay: Duration::from_millis(300), ..FakeTarget::default() };
+        let report = run_plan(
+            &sample_plan(Some(200.0), StopCondition::After(Duration::from_millis(1000))),
+            &fake,
+        )
+        .await;
         assert!(report.dropped > 100, "{} were dropped", report.dropped);
         assert_eq!(report.operations + report.dropped, 200);
     }
 
     #[tokio::test]
-    async fn an_open_loop_keeps_its_rate() {
-        let stop = Stop::After(Duration::from_millis(400));
-        let report = run_on(&plan(Some(500.0), stop), &Fake::default()).await;
+    async fn open_loop_benchmark_sustains_requested_rate() {
+        let stop = StopCondition::After(Duration::from_millis(400));
+        let report = run_plan(&sample_plan(Some(500.0), stop), &FakeTarget::default()).await;
         assert_eq!(report.operations + report.dropped, 200);
     }
 
     #[tokio::test]
-    async fn failures_are_counted_and_a_stop_ends_it() {
-        let fake = Fake { pause: Duration::from_millis(5), fails: true, ..Fake::default() };
-        let monitor = Arc::new(Monitor::default());
-        let long = plan(None, Stop::After(Duration::from_secs(600)));
+    async fn failures_are_counted_until_benchmark_is_stopped() {
+        let fake =
+            FakeTarget { delay: Duration::from_millis(5), fails: true, ..FakeTarget::default() };
+        let monitor = Arc::new(BenchMonitor::default());
+        let long = sample_plan(None, StopCondition::After(Duration::from_secs(600)));
         let load = run(&long, &fake, &monitor);
         let stop = async {
-            while fake.steps.lock().expect("no poison").len() < 20 {
+            while fake.operations.lock().expect("no poison").len() < 20 {
                 tokio::task::yield_now().await;
             }
             monitor.stop();
         };
         let (report, ()) = tokio::join!(load, stop);
-        assert!(report.failed() >= 16 && report.operations == 0, "{report:?}");
+        assert!(report.failed_count() >= 16 && report.operations == 0, "{report:?}");
         assert!(report.seconds < 60.0);
     }
 
-    const DRAWS: u64 = 200_000;
+    const SAMPLES: u64 = 200_000;
 
-    fn share(mut event: impl FnMut() -> bool) -> f64 {
-        (0..DRAWS).filter(|_| event()).count() as f64 / DRAWS as f64
+    fn measure_frequency(mut event: impl FnMut() -> bool) -> f64 {
+        (0..SAMPLES).filter(|_| event()).count() as f64 / SAMPLES as f64
     }
 
     #[test]
     fn uniform_keys_are_equally_frequent() {
-        let chooser = Chooser::new(10, None);
+        let chooser = KeyChooser::new(10, None);
         let mut counts = [0u64; 10];
-        let mut random = StdRng::seed_from_u64(1);
-        (0..DRAWS).for_each(|_| counts[chooser.choose(&mut random) as usize] += 1);
+        let mut rng = StdRng::seed_from_u64(1);
+        (0..SAMPLES).for_each(|_| counts[chooser.choose_key(&mut rng) as usize] += 1);
         for count in counts {
-            let expected = DRAWS as f64 / 10.0;
+            let expected = SAMPLES as f64 / 10.0;
             assert!((count as f64 - expected).abs() < expected * 0.05, "{counts:?}");
         }
     }
 
     #[test]
-    fn zipfian_ranks_follow_the_law() {
+    fn zipfian_ranks_have_expected_frequency() {
         for (keys, theta) in [(1000, 0.99), (1000, 0.5), (100_000, 0.99)] {
-            let zipfian = Zipfian::new(keys, theta);
+            let zipfian = ZipfianGenerator::new(keys, theta);
             for rank in [0u64, 1] {
-                let mut random = StdRng::seed_from_u64(7);
-                let found = share(|| zipfian.rank(&mut random) == rank);
+                let mut rng = StdRng::seed_from_u64(7);
+                let actual = measure_frequency(|| zipfian.sample_rank(&mut rng) == rank);
                 let expected = ((rank + 1) as f64).powf(-theta) / zipfian.zeta;
-                let error = (found - expected).abs() / expected;
-                assert!(error < 0.1, "{keys} {theta} {rank}: {found} for {expected}");
+                let error = (actual - expected).abs() / expected;
+                assert!(error < 0.1, "{keys} {theta} {rank}: got {actual}, expected {expected}");
             }
         }
     }
 
     #[test]
-    fn zipfian_ranks_fall_off_and_stay_in_range() {
-        let zipfian = Zipfian::new(1000, 0.99);
-        let mut random = StdRng::seed_from_u64(3);
-        let ranks: Vec<u64> = (0..DRAWS).map(|_| zipfian.rank(&mut random)).collect();
+    fn higher_zipfian_ranks_are_rarer_and_stay_in_range() {
+        let zipfian = ZipfianGenerator::new(1000, 0.99);
+        let mut rng = StdRng::seed_from_u64(3);
+        let ranks: Vec<u64> = (0..SAMPLES).map(|_| zipfian.sample_rank(&mut rng)).collect();
         assert!(ranks.iter().all(|rank| *rank < 1000));
         let within = |from, to| ranks.iter().filter(|rank| (from..to).contains(*rank)).count();
         assert!(within(0, 10) > within(10, 100) && within(10, 100) > within(900, 1000));
@@ -412,26 +479,26 @@ mod tests {
     }
 
     #[test]
-    fn a_single_key_is_always_chosen() {
+    fn key_chooser_with_one_key_always_returns_it() {
         for skew in [None, Some(0.99)] {
-            let chooser = Chooser::new(1, skew);
-            let mut random = StdRng::seed_from_u64(9);
-            assert!((0..1000).all(|_| chooser.choose(&mut random) == 0), "{skew:?}");
+            let chooser = KeyChooser::new(1, skew);
+            let mut rng = StdRng::seed_from_u64(9);
+            assert!((0..1000).all(|_| chooser.choose_key(&mut rng) == 0), "{skew:?}");
         }
     }
 
     #[test]
     fn frequent_keys_are_spread_over_the_key_space() {
-        let top: Vec<u64> = (0..4).map(|rank| scramble(rank, 1_000_000)).collect();
+        let top: Vec<u64> = (0..4).map(|rank| rank_to_key(rank, 1_000_000)).collect();
         assert!(top.windows(2).all(|pair| pair[0].abs_diff(pair[1]) > 1000), "{top:?}");
     }
 
     #[test]
-    fn callers_differ_and_repeat_themselves_by_seed() {
-        let chooser = Chooser::new(1000, None);
-        let keys = |seed, caller| -> Vec<Step> {
-            let mut steps = Steps::new(chooser, 0.5, seed, caller);
-            (0..20).map(|_| steps.next()).collect()
+    fn operations_are_determined_by_seed_and_worker() {
+        let chooser = KeyChooser::new(1000, None);
+        let keys = |seed, caller| -> Vec<BenchOp> {
+            let mut operations = OperationGenerator::new(chooser, 0.5, seed, caller);
+            (0..20).map(|_| operations.next_operation()).collect()
         };
         assert_eq!(keys(1, 0), keys(1, 0));
         assert_ne!(keys(1, 0), keys(1, 1));
@@ -439,12 +506,12 @@ mod tests {
     }
 
     #[test]
-    fn the_read_ratio_holds() {
-        let chooser = Chooser::new(10, None);
+    fn read_ratio_is_respected() {
+        let chooser = KeyChooser::new(10, None);
         for ratio in [0.0, 0.3, 1.0] {
-            let mut steps = Steps::new(chooser, ratio, 5, 0);
-            let found = share(|| steps.next().action == Action::Get);
-            assert!((found - ratio).abs() < 0.01, "{found} for {ratio}");
+            let mut operations = OperationGenerator::new(chooser, ratio, 5, 0);
+            let actual = measure_frequency(|| operations.next_operation().kind == OpKind::Get);
+            assert!((actual - ratio).abs() < 0.01, "got {actual}, expected {ratio}");
         }
     }
 }

@@ -1,8 +1,9 @@
-//! A cluster as a target: the generated client over few connections.
+//! A [`BenchTarget`] that sends requests to a cluster with the generated gRPC client.
 //!
-//! Caller i uses node i modulo the nodes. When the connection to it breaks, the caller moves on to
-//! the next node and stays there, as a client with a list of nodes would; the operation that met
-//! the break counts as failed unless a retry elsewhere is asked for.
+//! Each benchmark worker has its own client, and client `i` starts on node `i % nodes`. If a
+//! client's connection fails, it switches to the next node and stays there, like an application
+//! with a list of endpoints. The interrupted operation counts as failed unless `--retry-elsewhere`
+//! is set.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,100 +15,107 @@ use rand::{Rng, RngExt, SeedableRng};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use crate::cli::bench::{Action, Caller, Done, Failed, Step, Target};
-use crate::cli::connection::{connector, endpoint, request};
-use crate::client::level_number;
-use crate::client::{Heard, Witness, root_cause};
+use crate::cli::bench::{BenchClient, BenchOp, BenchTarget, OpError, OpKind, OpSuccess};
+use crate::cli::connection::{authenticated_request, configured_connector, grpc_endpoint};
+use crate::client::level_to_proto;
+use crate::client::{AttemptError, ErrorSource, root_cause_message};
 use crate::proto::v1;
 use crate::proto::v1::kv_client::KvClient;
 use crate::protocol::quorum::level::Level;
 
-/// Flow-control windows, so that values of the default limit go without a pause.
+/// HTTP/2 flow-control windows, large enough to send a value of the default maximum size without
+/// stalling.
 const STREAM_WINDOW_BYTES: u32 = 2 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
-/// Random bytes from which values are cut at different places.
-const VALUE_VARIETY_BYTES: usize = 4096;
+/// Number of extra bytes in the shared buffer of random data. Each written value is a slice of that
+/// buffer. The slice starts at a random offset below this number, so that values differ.
+const MAX_VALUE_OFFSET: usize = 4096;
 
-/// Options that all operations of a load have, as `coterie bench` takes them.
+/// Options that apply to every request of a benchmark.
 #[derive(Clone, Debug, clap::Args)]
-pub struct CallOptions {
-    /// Bytes of a value.
+pub struct RequestOptions {
+    /// Size of each value in bytes.
     #[arg(skip)]
     pub value_bytes: usize,
-    /// How long an operation may take; the node's own limit when absent.
+    /// Timeout of each request. `None` uses the node's default.
     #[arg(skip)]
     pub timeout: Option<Duration>,
-    /// Replicas that must answer: one, quorum or all.
+    /// Consistency level: one, quorum or all.
     #[arg(long)]
     pub level: Option<Level>,
-    /// Replicas that must answer a read, by number.
+    /// Read quorum (R).
     #[arg(short, long, value_name = "COUNT", default_value_t = 0, hide_default_value = true)]
     pub r: u32,
-    /// Replicas that must acknowledge a write, by number.
+    /// Write quorum (W).
     #[arg(short, long, value_name = "COUNT", default_value_t = 0, hide_default_value = true)]
     pub w: u32,
-    /// The keyspace's name; empty for the default one.
+    /// The keyspace name. Empty selects the default keyspace.
     #[arg(short, long, value_name = "NAME", default_value = "", hide_default_value = true)]
-    #[arg(help = "The keyspace, which may be a strong one, and keeps what is written [default: \
-                  one of its own, which is dropped at the end]")]
+    #[arg(help = "Use this quorum or strong keyspace, and keep the written data [default: a \
+                  temporary keyspace]")]
     pub keyspace: String,
-    /// Connections to each node.
+    /// Number of connections to each node.
     #[arg(long, value_name = "COUNT", default_value_t = 1)]
     #[arg(value_parser = clap::value_parser!(u16).range(1..=1024).map(usize::from))]
     pub connections: usize,
-    /// Try once on another node what was not attempted or lost its connection.
+    /// Retry once on another node if a request was not attempted or its connection failed.
     #[arg(long)]
     pub retry_elsewhere: bool,
 }
 
-/// A cluster to put load on.
+/// Connections to the cluster under test.
 #[derive(Clone)]
-pub struct Cluster {
-    /// By node, then by connection.
+pub struct ClusterTarget {
+    /// The gRPC clients. `clients[n][c]` uses connection `c` to node `n`.
     clients: Arc<[Vec<KvClient<Channel>>]>,
-    options: Arc<CallOptions>,
+    options: Arc<RequestOptions>,
     values: Bytes,
 }
 
-impl Cluster {
-    /// Connects to the nodes (`host:port`). One that cannot be reached is connected to later; its
-    /// callers begin with errors.
+impl ClusterTarget {
+    /// Connects to `nodes`, given as `host:port`.
+    ///
+    /// A node that is unreachable now is connected on first use instead, so workers assigned to
+    /// that node may see an error on their first operation.
     ///
     /// # Errors
-    /// When no node can be reached, or one is no `host:port`: in one line.
-    pub async fn connect(nodes: &[String], options: CallOptions) -> Result<Self, String> {
+    ///
+    /// Returns a one-line message if no node is reachable or an address is not `host:port`.
+    pub async fn connect(nodes: &[String], options: RequestOptions) -> Result<Self, String> {
         let mut clients = Vec::new();
-        let mut unreached = Vec::new();
+        let mut unreachable_nodes = Vec::new();
         for node in nodes {
-            let (channels, error) = channels(node, options.connections.max(1)).await?;
+            let (channels, error) = connect_to_node(node, options.connections.max(1)).await?;
             clients.push(channels);
-            unreached.extend(error.map(|error| format!("{node} ({error})")));
+            unreachable_nodes.extend(error.map(|error| format!("{node} ({error})")));
         }
-        if unreached.len() == nodes.len() {
-            return Err(format!("cannot reach {}", unreached.join(", ")));
+        if unreachable_nodes.len() == nodes.len() {
+            return Err(format!("cannot reach {}", unreachable_nodes.join(", ")));
         }
-        let values = random_bytes(options.value_bytes + VALUE_VARIETY_BYTES);
-        Ok(Cluster { clients: clients.into(), options: Arc::new(options), values })
+        let values = random_bytes(options.value_bytes + MAX_VALUE_OFFSET);
+        Ok(ClusterTarget { clients: clients.into(), options: Arc::new(options), values })
     }
 }
 
-/// Clients of one node, and why it could not be reached now, if so.
-async fn channels(
+/// Creates `count` gRPC clients for one node, each with its own connection. If the node is
+/// unreachable, the clients connect on first use, and the connection error is returned along with
+/// them.
+async fn connect_to_node(
     node: &str,
     count: usize,
 ) -> Result<(Vec<KvClient<Channel>>, Option<String>), String> {
-    let endpoint = endpoint(node).map_err(|failure| failure.to_string())?;
+    let endpoint = grpc_endpoint(node).map_err(|failure| failure.to_string())?;
     let endpoint = endpoint
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
     let mut clients = Vec::new();
     let mut error = None;
     for _ in 0..count {
-        let channel = match endpoint.connect_with_connector(connector()).await {
+        let channel = match endpoint.connect_with_connector(configured_connector()).await {
             Ok(channel) => channel,
             Err(cause) => {
-                error = Some(root_cause(&cause));
-                endpoint.connect_with_connector_lazy(connector())
+                error = Some(root_cause_message(&cause));
+                endpoint.connect_with_connector_lazy(configured_connector())
             }
         };
         clients.push(KvClient::new(channel).max_decoding_message_size(usize::MAX));
@@ -115,7 +123,7 @@ async fn channels(
     Ok((clients, error))
 }
 
-/// Bytes that are neither compressible nor text.
+/// Returns incompressible bytes that are not valid UTF-8.
 fn random_bytes(count: usize) -> Bytes {
     const SEED: u64 = 0x00c0_7e71_e000_0001;
     let mut bytes = vec![0; count];
@@ -123,125 +131,128 @@ fn random_bytes(count: usize) -> Bytes {
     bytes.into()
 }
 
-impl Target for Cluster {
-    type Caller = ClusterCaller;
+impl BenchTarget for ClusterTarget {
+    type Client = ClusterBenchClient;
 
-    fn caller(&self, index: usize) -> ClusterCaller {
-        let random = StdRng::seed_from_u64(index as u64);
+    fn new_client(&self, index: usize) -> ClusterBenchClient {
+        let rng = StdRng::seed_from_u64(index as u64);
         let cluster = self.clone();
         let client = self.clients[0][0].clone();
-        let mut caller = ClusterCaller { cluster, client, index, node: 0, random };
-        caller.use_node(index % self.clients.len());
+        let mut caller = ClusterBenchClient { cluster, client, index, node: 0, rng };
+        caller.switch_to_node(index % self.clients.len());
         caller
     }
 }
 
-/// One user of a cluster.
-pub struct ClusterCaller {
-    cluster: Cluster,
+/// A simulated client that sends one request at a time to a [`ClusterTarget`].
+pub struct ClusterBenchClient {
+    cluster: ClusterTarget,
     client: KvClient<Channel>,
     index: usize,
     node: usize,
-    random: StdRng,
+    rng: StdRng,
 }
 
-impl Caller for ClusterCaller {
-    async fn call(&mut self, step: Step) -> Result<Done, Failed> {
-        let status = match self.attempt(step).await {
+impl BenchClient for ClusterBenchClient {
+    async fn execute(&mut self, operation: BenchOp) -> Result<OpSuccess, OpError> {
+        let status = match self.try_operation(operation).await {
             Ok(done) => return Ok(done),
             Err(status) => status,
         };
-        let heard = Heard::of(&status);
-        let own = self.node;
-        let lost = heard.witness != Witness::Node;
-        let retry = self.cluster.options.retry_elsewhere && (lost || heard.is_safe_elsewhere());
-        if lost || retry {
-            self.use_node((own + 1) % self.cluster.clients.len());
+        let error = AttemptError::from_status(&status);
+        let original_node = self.node;
+        // If the error did not come from the node, the connection failed.
+        let connection_lost = error.source != ErrorSource::Node;
+        let retry = self.cluster.options.retry_elsewhere
+            && (connection_lost || error.is_retryable_elsewhere());
+        if connection_lost || retry {
+            self.switch_to_node((original_node + 1) % self.cluster.clients.len());
         }
         if !retry {
-            return Err(failed(&heard));
+            return Err(classify_failure(&error));
         }
-        let answer = self.attempt(step).await;
-        if !lost {
-            // The node lives and may serve the next operation; only this one went elsewhere.
-            self.use_node(own);
+        let result = self.try_operation(operation).await;
+        if !connection_lost {
+            // The original node is still reachable, so switch back to it for the next operation.
+            self.switch_to_node(original_node);
         }
-        match answer {
-            Ok(done) => Ok(Done { retried: true, ..done }),
-            Err(status) => Err(failed(&Heard::of(&status))),
+        match result {
+            Ok(done) => Ok(OpSuccess { retried: true, ..done }),
+            Err(status) => Err(classify_failure(&AttemptError::from_status(&status))),
         }
     }
 }
 
-impl ClusterCaller {
-    fn use_node(&mut self, node: usize) {
+impl ClusterBenchClient {
+    fn switch_to_node(&mut self, node: usize) {
         let clients = &self.cluster.clients[node];
-        // Callers of the same node take its connections in turn.
-        let turn = self.index / self.cluster.clients.len();
-        self.client = clients[turn % clients.len()].clone();
+        // Assign each node's workers to that node's connections in round-robin order.
+        let connection = self.index / self.cluster.clients.len();
+        self.client = clients[connection % clients.len()].clone();
         self.node = node;
     }
 
-    async fn attempt(&mut self, step: Step) -> Result<Done, Status> {
-        match step.action {
-            Action::Put => self.put(step.key).await,
-            Action::Get => self.get(step.key).await,
+    async fn try_operation(&mut self, operation: BenchOp) -> Result<OpSuccess, Status> {
+        match operation.kind {
+            OpKind::Put => self.put(operation.key).await,
+            OpKind::Get => self.get(operation.key).await,
         }
     }
 
-    async fn put(&mut self, key: u64) -> Result<Done, Status> {
+    async fn put(&mut self, key: u64) -> Result<OpSuccess, Status> {
         let options = &self.cluster.options;
-        let from = self.random.random_range(0..VALUE_VARIETY_BYTES);
-        let value = self.cluster.values.slice(from..from + options.value_bytes);
+        let offset = self.rng.random_range(0..MAX_VALUE_OFFSET);
+        let value = self.cluster.values.slice(offset..offset + options.value_bytes);
         let message = v1::PutRequest {
-            key: key_text(key),
+            key: format_key(key),
             data: Some(v1::put_request::Data::ValueBytes(value)),
-            level: level_number(options.level),
+            level: level_to_proto(options.level),
             w: options.w,
             keyspace: options.keyspace.clone(),
             ..v1::PutRequest::default()
         };
         let value_bytes = options.value_bytes as u64;
-        self.client.put(request(message, options.timeout)).await?;
-        Ok(Done { value_bytes, ..Done::default() })
+        self.client.put(authenticated_request(message, options.timeout)).await?;
+        Ok(OpSuccess { value_bytes, ..OpSuccess::default() })
     }
 
-    async fn get(&mut self, key: u64) -> Result<Done, Status> {
+    async fn get(&mut self, key: u64) -> Result<OpSuccess, Status> {
         let options = &self.cluster.options;
         let message = v1::GetRequest {
-            key: key_text(key),
-            level: level_number(options.level),
+            key: format_key(key),
+            level: level_to_proto(options.level),
             r: options.r,
             keyspace: options.keyspace.clone(),
             ..v1::GetRequest::default()
         };
-        match self.client.get(request(message, options.timeout)).await {
-            Ok(answer) => {
-                let value = answer.into_inner().data.map(Bytes::from);
+        match self.client.get(authenticated_request(message, options.timeout)).await {
+            Ok(result) => {
+                let value = result.into_inner().data.map(Bytes::from);
                 let value_bytes = value.map_or(0, |value| value.len() as u64);
-                Ok(Done { value_bytes, ..Done::default() })
+                Ok(OpSuccess { value_bytes, ..OpSuccess::default() })
             }
             Err(status) if status.code() == Code::NotFound => {
-                Ok(Done { missing: true, ..Done::default() })
+                Ok(OpSuccess { missing: true, ..OpSuccess::default() })
             }
             Err(status) => Err(status),
         }
     }
 }
 
-/// The key of a number: 16 bytes.
-fn key_text(key: u64) -> String {
+/// Formats a key number as a 16-byte key.
+fn format_key(key: u64) -> String {
     format!("key-{key:012}")
 }
 
-/// The kind of a failure: the gRPC code, and the outcome that the node told.
-fn failed(heard: &Heard) -> Failed {
-    let known = match (heard.outcome, heard.witness) {
+/// Classifies a failure by its gRPC code and by the request outcome that the node reported, such as
+/// `not-attempted` or `unknown`.
+fn classify_failure(error: &AttemptError) -> OpError {
+    let outcome_name = match (error.outcome, error.source) {
         (Some(outcome), _) => outcome.name(),
-        (None, Witness::Node) => "no outcome told",
-        (None, Witness::Loss | Witness::NoConnection) => "no answer",
+        (None, ErrorSource::Node) => "outcome not reported",
+        (None, ErrorSource::NoResponse | ErrorSource::NoConnection) => "no response",
     };
-    Failed { kind: format!("{:?}, {known}", heard.code), message: heard.message.clone() }
+    OpError { kind: format!("{:?}, {outcome_name}", error.code), message: error.message.clone() }
 }
 
 #[cfg(test)]

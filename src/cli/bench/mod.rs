@@ -1,12 +1,12 @@
-//! A load generator: callers in a closed loop, or operations at a fixed rate in an open one.
+//! A load generator with closed-loop (fixed concurrency) and open-loop (fixed rate) modes.
 //!
-//! In an open loop an operation's latency counts from the moment at which it was due, not from
-//! when a caller was free to send it: so a stall shows in the figures of everything that it held
-//! up, and is not hidden by the load generator waiting politely (coordinated omission; Tene, "How
-//! NOT to Measure Latency", 2015). What could not be sent for too long is counted as dropped.
+//! In an open loop, latency is measured from an operation's scheduled start, not from the time a
+//! worker became free to send it. A server stall therefore shows up in the latency of every
+//! operation that it delayed. This avoids coordinated omission (Tene, "How NOT to Measure Latency",
+//! 2015). Operations that cannot be sent in time are counted as dropped.
 //!
-//! The engine knows nothing of what it loads: a [`Target`] does the operations. `benches/ceiling`
-//! drives it with others than a cluster.
+//! The generator is independent of the system under test, which implements [`BenchTarget`].
+//! `benches/ceiling` uses it with targets other than a cluster.
 
 pub(crate) mod args;
 mod driver;
@@ -22,106 +22,111 @@ use tokio::sync::watch;
 
 pub use self::driver::run;
 
-/// A load to make.
+/// The parameters of a benchmark run.
 #[derive(Clone, Debug)]
-pub struct Plan {
-    /// Share of reads: 0 only writes, 1 only reads.
+pub struct BenchPlan {
+    /// Fraction of operations that are reads, from 0 (write-only) to 1 (read-only).
     pub read_ratio: f64,
     /// Number of keys.
     pub keys: u64,
-    /// Without it, all keys are chosen alike. With it, above 0 and below 1, a few are chosen often
-    /// and most seldom, spread over the key space: the theta of YCSB's Zipfian, which uses 0.99.
+    /// The theta of a Zipfian key distribution, strictly between 0 and 1 (YCSB uses 0.99). `None`
+    /// selects a uniform distribution.
     pub skew: Option<f64>,
-    /// Operations that start in a second, whether or not others have ended. Without it, a caller
-    /// starts its next operation when the last one has ended.
+    /// Operations to start per second, regardless of completions (open loop). With `None`, each
+    /// worker starts an operation when its previous one completes (closed loop).
     pub rate: Option<f64>,
-    /// Operations under way at most: the callers of a closed loop.
-    pub callers: usize,
-    /// When it ends.
-    pub stop: Stop,
-    /// Load of the same kind before that is not measured.
+    /// Number of workers, which is the maximum number of operations in flight.
+    pub concurrency: usize,
+    /// When the measurement ends.
+    pub stop: StopCondition,
+    /// How long to run the workload before measuring.
     pub warmup: Duration,
-    /// Whether every key is written first.
+    /// Whether to write every key before the warm-up.
     pub preload: bool,
-    /// Chooses the keys: two loads of one seed have the same.
+    /// Seed for key selection. Runs with the same seed use the same keys.
     pub seed: u64,
 }
 
-/// When a load ends.
+/// The condition that ends a benchmark stage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Stop {
-    /// After this time.
+pub enum StopCondition {
+    /// Stops after the stage has run for this long.
     After(Duration),
-    /// After this many operations.
+    /// Stops after this many operations.
     Operations(u64),
 }
 
 /// A kind of operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Action {
+pub enum OpKind {
     /// Writes a key.
     Put,
     /// Reads a key.
     Get,
 }
 
-/// One operation.
+/// A single benchmark operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Step {
+pub struct BenchOp {
     /// The kind of operation.
-    pub action: Action,
-    /// The key's number, below the plan's number of keys.
+    pub kind: OpKind,
+    /// The key number, less than [`BenchPlan::keys`].
     pub key: u64,
 }
 
-/// The result of an operation that succeeded.
+/// The result of a successful operation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Done {
-    /// Bytes of the value written or read.
+pub struct OpSuccess {
+    /// Size of the value that was written or read, in bytes.
     pub value_bytes: u64,
-    /// A read that found nothing.
+    /// Whether the operation was a read of a missing key.
     pub missing: bool,
-    /// It took a second attempt on another node.
+    /// Whether the operation failed on the first node and then succeeded when retried on another
+    /// node.
     pub retried: bool,
 }
 
-/// Why an operation did not succeed: a kind of few values, by which failures are counted.
+/// The error of a failed operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Failed {
-    /// The kind, such as `UNAVAILABLE, not-attempted`.
+pub struct OpError {
+    /// A low-cardinality category by which errors are counted, such as `Unavailable,
+    /// not-attempted`.
     pub kind: String,
-    /// The message of this failure.
+    /// The error message.
     pub message: String,
 }
 
-/// Something to put load on.
-pub trait Target: Send + Sync {
-    /// One of its users.
-    type Caller: Caller;
+/// The system under test.
+pub trait BenchTarget: Send + Sync {
+    /// The client type of this target.
+    type Client: BenchClient;
 
-    /// A user, by number.
-    fn caller(&self, index: usize) -> Self::Caller;
+    /// Creates the client for the worker with the given index.
+    fn new_client(&self, index: usize) -> Self::Client;
 }
 
-/// One user of a target: does one operation at a time.
-pub trait Caller: Send + 'static {
-    /// Does an operation.
-    fn call(&mut self, step: Step) -> impl Future<Output = Result<Done, Failed>> + Send;
+/// A client of a [`BenchTarget`] that executes one operation at a time.
+pub trait BenchClient: Send + 'static {
+    /// Executes an operation.
+    fn execute(
+        &mut self,
+        operation: BenchOp,
+    ) -> impl Future<Output = Result<OpSuccess, OpError>> + Send;
 }
 
-/// Shows a running load, and ends it early.
+/// Exposes the progress of a running benchmark and allows stopping it early.
 #[derive(Default)]
-pub struct Monitor {
-    /// The part of the load that runs, such as its warm-up.
+pub struct BenchMonitor {
+    /// The name of the current stage, such as "warm-up".
     stage: Mutex<&'static str>,
     stop: watch::Sender<bool>,
-    /// Operations of the stage that have ended.
-    ended: AtomicU64,
+    /// Operations completed in the current stage, including failures.
+    completed: AtomicU64,
     failed: AtomicU64,
 }
 
-impl Monitor {
-    /// Ends the load soon; the report then covers what was done.
+impl BenchMonitor {
+    /// Requests a stop. The report covers the operations completed until then.
     pub fn stop(&self) {
         self.stop.send_replace(true);
     }

@@ -1,4 +1,4 @@
-//! Where the nodes of a local cluster listen and keep their data.
+//! The addresses and directories of the nodes in a local development cluster.
 
 use std::fs;
 use std::io;
@@ -7,105 +7,128 @@ use std::path::{Path, PathBuf};
 
 use crate::cli::failure::{Failure, Result};
 
-/// Ports between two nodes, so that addresses are easy to remember.
+/// Port offset between consecutive nodes, chosen to keep addresses easy to remember.
 const PORT_STEP: u16 = 10;
 
+/// The name, addresses and paths of one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Place {
+pub(super) struct NodeLayout {
     pub(super) name: String,
     pub(super) client: SocketAddr,
     pub(super) peer: SocketAddr,
-    /// Its directory; its data and `log` lie in it.
+    /// The node's directory, which contains its data directory and its log file.
     pub(super) directory: PathBuf,
     pub(super) log: PathBuf,
 }
 
-impl Place {
-    /// The node's data directory.
-    pub(super) fn data(&self) -> PathBuf {
+impl NodeLayout {
+    /// Returns the node's data directory.
+    pub(super) fn data_dir(&self) -> PathBuf {
         self.directory.join("data")
     }
 }
 
-/// A local cluster's nodes; the first founds it.
+/// The nodes of a local cluster. The first one is the bootstrap node.
 #[derive(Clone, Debug)]
-pub(super) struct Layout {
+pub(super) struct DevLayout {
     pub(super) directory: PathBuf,
-    /// There is at least one.
-    pub(super) places: Vec<Place>,
+    /// The nodes in start order. There is always at least one.
+    pub(super) nodes: Vec<NodeLayout>,
 }
 
-impl Layout {
+impl DevLayout {
     pub(super) fn new(directory: PathBuf, nodes: u16, base_port: u16) -> Result<Self> {
-        let places: Option<Vec<Place>> =
-            (0..nodes).map(|index| place(&directory, index, base_port)).collect();
-        let places = places.ok_or_else(|| {
-            Failure::usage(format!("{nodes} nodes from port {base_port} on go beyond port 65535"))
+        let layouts: Option<Vec<NodeLayout>> =
+            (0..nodes).map(|index| node_layout(&directory, index, base_port)).collect();
+        let layouts = layouts.ok_or_else(|| {
+            Failure::invalid_usage(format!(
+                "{nodes} nodes starting at port {base_port} would exceed port 65535; choose a \
+                 lower --base-port"
+            ))
         })?;
-        Ok(Layout { directory, places })
+        Ok(DevLayout { directory, nodes: layouts })
     }
 
-    /// The peer address that a node joins by; none for the founder.
-    pub(super) fn seed_of(&self, place: &Place) -> Option<SocketAddr> {
-        let founder = &self.places[0];
-        (founder != place).then_some(founder.peer)
+    /// Returns the seed address through which `node` joins, or `None` for the bootstrap node.
+    pub(super) fn seed_address_for(&self, node: &NodeLayout) -> Option<SocketAddr> {
+        let bootstrap_node = &self.nodes[0];
+        (bootstrap_node != node).then_some(bootstrap_node.peer)
     }
 
-    /// How a node comes to a secure cluster that makes its own certificates: by a token that the
-    /// founder writes.
-    pub(super) fn entry_of(&self, place: &Place) -> Vec<String> {
+    /// Returns the flags with which `node` joins a secure cluster that uses the built-in CA.
+    ///
+    /// The bootstrap node writes a join token to a file, and the other nodes read it.
+    pub(super) fn join_flags(&self, node: &NodeLayout) -> Vec<String> {
         let token = self.directory.join("join-token").display().to_string();
-        match self.seed_of(place) {
+        match self.seed_address_for(node) {
             None => vec!["--secure".to_owned(), format!("--join-token-out={token}")],
             Some(_) => vec![format!("--join-token-file={token}")],
         }
     }
 
-    pub(super) fn check_ports(&self) -> Result<()> {
-        for place in &self.places {
-            for address in [place.client, place.peer] {
-                TcpListener::bind(address).map_err(|error| busy(address, "TCP", &error))?;
+    /// Checks that the client and peer ports of all nodes are free.
+    pub(super) fn check_ports_are_free(&self) -> Result<()> {
+        for node in &self.nodes {
+            for address in [node.client, node.peer] {
+                TcpListener::bind(address)
+                    .map_err(|error| port_bind_failure(address, "TCP", &error))?;
             }
-            UdpSocket::bind(place.peer).map_err(|error| busy(place.peer, "UDP", &error))?;
+            UdpSocket::bind(node.peer)
+                .map_err(|error| port_bind_failure(node.peer, "UDP", &error))?;
         }
         Ok(())
     }
 
-    /// Deletes the nodes that an earlier run left, and nothing else.
-    pub(super) fn clear(&self) -> Result<()> {
-        self.found()?.iter().try_for_each(|directory| delete(directory))
+    /// Deletes the node directories of a previous run, and leaves other files alone.
+    pub(super) fn delete_node_dirs(&self) -> Result<()> {
+        self.existing_node_dirs()?.iter().try_for_each(|directory| remove_dir_if_exists(directory))
     }
 
-    /// Makes the directories, and refuses what cannot go on as a cluster.
+    /// Creates the node directories. If a previous run left directories behind, first checks that
+    /// they can be reused with the requested number of nodes.
     ///
     /// # Errors
-    /// When they cannot be made, or an earlier run had more nodes or lost its founder.
-    pub(super) fn prepare(&self) -> Result<()> {
-        let found = self.found()?;
-        let known = |directory: &PathBuf| self.places.iter().any(|p| p.directory == *directory);
-        let advice = "start it as it was, or add --fresh to begin anew";
-        if let Some(more) = found.iter().find(|directory| !known(directory)) {
-            let message = format!("{} is of an earlier, larger cluster; {advice}", more.display());
-            return Err(Failure::usage(message));
+    ///
+    /// Fails if a directory cannot be created, if the previous run had more nodes, or if the
+    /// bootstrap node's directory is missing.
+    pub(super) fn create_node_dirs(&self) -> Result<()> {
+        let existing = self.existing_node_dirs()?;
+        let is_expected =
+            |directory: &PathBuf| self.nodes.iter().any(|p| p.directory == *directory);
+        let hint = "use the same --nodes as before, or add --fresh to start over";
+        if let Some(extra) = existing.iter().find(|directory| !is_expected(directory)) {
+            let message =
+                format!("{} belongs to a previous, larger cluster; {hint}", extra.display());
+            return Err(Failure::invalid_usage(message));
         }
-        if !found.is_empty() && !found.contains(&self.places[0].directory) {
-            let directory = self.directory.display();
-            let message = format!("{directory} has nodes but not the one that founded them");
-            return Err(Failure::usage(format!("{message}; {advice}")));
+        // Reject a missing bootstrap node directory if other nodes still have their data. The
+        // bootstrap node would otherwise start empty and create a second, unrelated cluster.
+        if !existing.is_empty() && !existing.contains(&self.nodes[0].directory) {
+            let directory = self.nodes[0].directory.display();
+            return Err(Failure::invalid_usage(format!(
+                "the directory of the bootstrap node is missing ({directory}), but other nodes \
+                 still have data; restore it, or add --fresh to start over"
+            )));
         }
-        for place in &self.places {
-            let made = fs::create_dir_all(&place.directory);
-            let directory = &place.directory;
-            made.map_err(Failure::cannot(format_args!("make {}", directory.display())))?;
+        for node in &self.nodes {
+            let created = fs::create_dir_all(&node.directory);
+            let directory = &node.directory;
+            created.map_err(Failure::with_action_context(format_args!(
+                "create {}",
+                directory.display()
+            )))?;
         }
         Ok(())
     }
 
-    /// Directories of nodes that an earlier run left.
-    fn found(&self) -> Result<Vec<PathBuf>> {
+    /// Returns the node directories left by a previous run.
+    fn existing_node_dirs(&self) -> Result<Vec<PathBuf>> {
         let entries = match fs::read_dir(&self.directory) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-            read => read.map_err(Failure::cannot(format!("read {}", self.directory.display())))?,
+            read => read.map_err(Failure::with_action_context(format!(
+                "read {}",
+                self.directory.display()
+            )))?,
         };
         let is_node = |path: &PathBuf| {
             let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
@@ -115,27 +138,30 @@ impl Layout {
     }
 }
 
-fn place(directory: &Path, index: u16, base_port: u16) -> Option<Place> {
+/// Returns the name, addresses and paths of the node at `index`, or `None` if its ports would
+/// exceed 65535.
+fn node_layout(directory: &Path, index: u16, base_port: u16) -> Option<NodeLayout> {
     let port = base_port.checked_add(index.checked_mul(PORT_STEP)?)?;
     let name = format!("node-{}", index + 1);
     let directory = directory.join(&name);
-    let at = |port: u16| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
-    let client = at(port);
-    let peer = at(port.checked_add(1)?);
+    let localhost = |port: u16| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
+    let client = localhost(port);
+    let peer = localhost(port.checked_add(1)?);
     let log = directory.join("log");
-    Some(Place { name, client, peer, directory, log })
+    Some(NodeLayout { name, client, peer, directory, log })
 }
 
-fn busy(address: SocketAddr, protocol: &str, error: &io::Error) -> Failure {
-    let advice = "stop what listens there, or give another --base-port";
-    Failure::failed(format!("cannot use {address} ({protocol}): {error}; {advice}"))
+fn port_bind_failure(address: SocketAddr, protocol: &str, error: &io::Error) -> Failure {
+    let hint = "stop the process that uses it, or choose a different --base-port";
+    Failure::from_message(format!("cannot bind {address} ({protocol}): {error}; {hint}"))
 }
 
-/// Deletes a directory with all that is in it, if it is there.
-pub(super) fn delete(directory: &Path) -> Result<()> {
+/// Deletes a directory recursively. Succeeds if it does not exist.
+pub(super) fn remove_dir_if_exists(directory: &Path) -> Result<()> {
     match fs::remove_dir_all(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        deleted => deleted.map_err(Failure::cannot(format_args!("delete {}", directory.display()))),
+        deleted => deleted
+            .map_err(Failure::with_action_context(format_args!("delete {}", directory.display()))),
     }
 }
 
@@ -143,56 +169,61 @@ pub(super) fn delete(directory: &Path) -> Result<()> {
 mod tests {
     use super::*;
 
-    fn layout(directory: &Path, nodes: u16) -> Layout {
-        Layout::new(directory.to_owned(), nodes, 7400).expect("fits")
+    fn sample_layout(directory: &Path, nodes: u16) -> DevLayout {
+        DevLayout::new(directory.to_owned(), nodes, 7400).expect("fits")
     }
 
     #[test]
-    fn addresses_are_regular_and_only_the_founder_has_no_seed() {
-        let layout = layout(Path::new("d"), 3);
-        let clients: Vec<u16> = layout.places.iter().map(|place| place.client.port()).collect();
-        let peers: Vec<u16> = layout.places.iter().map(|place| place.peer.port()).collect();
+    fn ports_and_seeds_are_assigned_in_order() {
+        let layout = sample_layout(Path::new("d"), 3);
+        let clients: Vec<u16> = layout.nodes.iter().map(|node| node.client.port()).collect();
+        let peers: Vec<u16> = layout.nodes.iter().map(|node| node.peer.port()).collect();
         assert_eq!((clients, peers), (vec![7400, 7410, 7420], vec![7401, 7411, 7421]));
-        let seeds: Vec<Option<u16>> =
-            layout.places.iter().map(|place| layout.seed_of(place).map(|a| a.port())).collect();
+        let seeds: Vec<Option<u16>> = layout
+            .nodes
+            .iter()
+            .map(|node| layout.seed_address_for(node).map(|a| a.port()))
+            .collect();
         assert_eq!(seeds, [None, Some(7401), Some(7401)]);
     }
 
     #[test]
-    fn ports_beyond_the_last_are_refused() {
-        assert!(Layout::new(PathBuf::from("d"), 2, 65_530).is_err());
-        assert!(Layout::new(PathBuf::from("d"), 2, 65_520).is_ok());
+    fn layout_with_ports_above_65535_is_rejected() {
+        assert!(DevLayout::new(PathBuf::from("d"), 2, 65_530).is_err());
+        assert!(DevLayout::new(PathBuf::from("d"), 2, 65_520).is_ok());
     }
 
     #[test]
-    fn a_busy_port_is_named() {
+    fn error_names_the_port_that_is_in_use() {
         let taken = TcpListener::bind("127.0.0.1:0").expect("a port");
         let port = taken.local_addr().expect("bound").port();
-        let layout = Layout::new(PathBuf::from("d"), 1, port).expect("fits");
-        let error = layout.check_ports().err().map(|failure| failure.to_string());
+        let layout = DevLayout::new(PathBuf::from("d"), 1, port).expect("fits");
+        let error = layout.check_ports_are_free().err().map(|failure| failure.to_string());
         assert!(error.is_some_and(|text| text.contains(&format!("127.0.0.1:{port} (TCP)"))));
     }
 
     #[test]
-    fn an_earlier_cluster_goes_on_grows_or_is_cleared_but_never_shrinks() {
+    fn existing_cluster_can_grow_but_not_shrink() {
         let directory = tempfile::tempdir().expect("a directory");
-        layout(directory.path(), 2).prepare().expect("new");
-        layout(directory.path(), 2).prepare().expect("the same again");
-        layout(directory.path(), 3).prepare().expect("one more");
-        let error = layout(directory.path(), 2).prepare().err().map(|f| f.to_string());
+        sample_layout(directory.path(), 2).create_node_dirs().expect("new");
+        sample_layout(directory.path(), 2).create_node_dirs().expect("the same again");
+        sample_layout(directory.path(), 3).create_node_dirs().expect("one more");
+        let error =
+            sample_layout(directory.path(), 2).create_node_dirs().err().map(|f| f.to_string());
         assert!(error.is_some_and(|text| text.contains("node-3") && text.contains("--fresh")));
         fs::write(directory.path().join("notes"), "kept").expect("written");
-        layout(directory.path(), 2).clear().expect("cleared");
-        layout(directory.path(), 2).prepare().expect("begins anew");
+        sample_layout(directory.path(), 2).delete_node_dirs().expect("cleared");
+        sample_layout(directory.path(), 2).create_node_dirs().expect("starts over");
         assert!(directory.path().join("notes").exists());
     }
 
     #[test]
-    fn nodes_without_their_founder_do_not_found_a_second_cluster() {
+    fn existing_cluster_without_first_node_directory_is_rejected() {
         let directory = tempfile::tempdir().expect("a directory");
-        layout(directory.path(), 3).prepare().expect("new");
+        sample_layout(directory.path(), 3).create_node_dirs().expect("new");
         fs::remove_dir_all(directory.path().join("node-1")).expect("removed");
-        let error = layout(directory.path(), 3).prepare().err().map(|f| f.to_string());
-        assert!(error.is_some_and(|text| text.contains("not the one that founded")));
+        let error =
+            sample_layout(directory.path(), 3).create_node_dirs().err().map(|f| f.to_string());
+        assert!(error.is_some_and(|text| text.contains("bootstrap node is missing")));
     }
 }

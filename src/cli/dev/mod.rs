@@ -1,8 +1,8 @@
-//! `coterie dev`: a cluster of real processes on this machine, for trying things out.
+//! `coterie dev`: runs a local cluster for development, with one process per node.
 //!
-//! Every node is this same executable, started as `coterie serve`, so what is tried here is what
-//! runs elsewhere. The nodes end with this command: by SIGTERM when it is asked to stop, and by
-//! the kernel's doing (Linux) should it be killed.
+//! Each node is this executable running `coterie serve`, so it behaves as it would in production.
+//! The nodes exit with this command: it sends them SIGTERM on shutdown, and on Linux the kernel
+//! signals them if this process is killed.
 
 mod layout;
 mod process;
@@ -14,260 +14,312 @@ use futures_util::future::join_all;
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
-use crate::cli::connection::{SecurityArgs, secure, typed};
-use crate::cli::credentials::Login;
-use crate::cli::dev::layout::{Layout, Place, delete};
-use crate::cli::dev::process::{NodeProcess, VARIABLES_REMOVED, arguments};
+use crate::cli::build_current_thread_runtime;
+use crate::cli::connection::{SecurityArgs, format_file_flags, init_security};
+use crate::cli::credentials::SavedLogin;
+use crate::cli::dev::layout::{DevLayout, NodeLayout, remove_dir_if_exists};
+use crate::cli::dev::process::{NodeProcess, PER_NODE_ENV_VARS, serve_command_arguments};
 use crate::cli::failure::{Failure, Result};
-use crate::cli::output::{self, Output, columns, each};
-use crate::cli::runtime_of_this_thread;
+use crate::cli::output::{self, OutputFormat, columns, json_array};
 use crate::cli::serve::ServeArgs;
 use crate::cli::signal::StopSignals;
-use crate::config::load::Loaded;
-use crate::config::memory::share_of_memory;
-use crate::config::units::show_size;
-use crate::config::{TlsOptions, share_of_cores};
-use crate::tls::key_folder::KeyFolder;
+use crate::config::load::LoadedConfig;
+use crate::config::memory::memory_per_node;
+use crate::config::units::format_size;
+use crate::config::{TlsOptions, threads_per_node};
+use crate::tls::key_dir::KeyDir;
 
-/// How long the nodes may take to see each other.
-const READY_TIME_MAX: Duration = Duration::from_secs(60);
-/// How often nodes and their logs are looked at.
-const LOOK_INTERVAL: Duration = Duration::from_millis(100);
+/// How long to wait at startup for every node to be ready and to report all other nodes as up.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
+/// How often to check whether the node processes are ready or have exited, and to read their new
+/// log lines.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct DevArgs {
-    /// Number of nodes.
+    /// Number of nodes to start.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=32))]
     nodes: u16,
-    /// Where data and logs lie; a cluster found there goes on.
+    /// Store data and logs in this directory. An existing cluster there is resumed.
     #[arg(long, value_name = "DIR", default_value = "coterie-dev")]
     data_dir: PathBuf,
-    /// The first node's client port; its peer port is one above, the next node's ten above.
+    /// Client port of the first node. Each further node's client port is 10 higher, and a node's
+    /// peer port is its client port plus 1.
     #[arg(long, value_name = "PORT", default_value_t = 7400)]
     #[arg(value_parser = clap::value_parser!(u16).range(1024..=65000))]
     base_port: u16,
-    /// Delete what an earlier run left in the directory.
+    /// Delete the data of a previous run before starting.
     #[arg(long)]
     fresh: bool,
-    /// Use a temporary directory and delete it at the end.
+    /// Use a temporary directory and delete it on exit.
     #[arg(long, conflicts_with_all = ["data_dir", "fresh"])]
     ephemeral: bool,
-    /// Found a secure cluster: with TLS and users. One that is found there goes on as it is.
+    /// Bootstrap a secure cluster, with TLS and authentication. An existing cluster keeps its mode.
     #[arg(long)]
     secure: bool,
-    /// Show the nodes' logs.
+    /// Print the logs of all nodes.
     #[arg(short, long)]
     verbose: bool,
-    /// Further arguments of every `coterie serve`, after `--`.
+    /// Extra arguments for each `coterie serve`, after `--`.
     #[arg(last = true, value_name = "SERVE_ARGS")]
     serve_args: Vec<String>,
 }
 
-pub(crate) fn run(args: DevArgs, out: Output) -> Result<()> {
-    // One thread, which lives as long as the process: the kernel ends children with the thread
-    // that started them.
-    let runtime = runtime_of_this_thread()?;
+pub(crate) fn run(args: DevArgs, out: OutputFormat) -> Result<()> {
+    // Spawn the nodes from the main thread. On Linux, a node receives its parent-death signal as
+    // soon as the spawning thread exits. That thread must therefore live as long as this process.
+    let runtime = build_current_thread_runtime()?;
     let directory = match args.ephemeral {
         true => std::env::temp_dir().join(format!("coterie-dev-{}", std::process::id())),
         false => args.data_dir.clone(),
     };
-    let layout = Layout::new(directory, args.nodes, args.base_port)?;
-    let founder = arguments(&layout.places[0], None, &args.serve_args);
-    let loaded = ServeArgs::of(&founder, &VARIABLES_REMOVED).load()?;
-    let ended = runtime.block_on(run_cluster(&args, &loaded, &layout, out));
+    let layout = DevLayout::new(directory, args.nodes, args.base_port)?;
+    // Load the first node's configuration here, so that invalid arguments fail before any node
+    // starts.
+    let bootstrap_args = serve_command_arguments(&layout.nodes[0], None, &args.serve_args);
+    let loaded = ServeArgs::parse_from(&bootstrap_args, &PER_NODE_ENV_VARS).load_config()?;
+    let result = runtime.block_on(run_cluster(&args, &loaded, &layout, out));
     if args.ephemeral {
-        delete(&layout.directory)?;
+        remove_dir_if_exists(&layout.directory)?;
     }
-    ended
+    result
 }
 
-async fn run_cluster(args: &DevArgs, loaded: &Loaded, layout: &Layout, out: Output) -> Result<()> {
+async fn run_cluster(
+    args: &DevArgs,
+    loaded: &LoadedConfig,
+    layout: &DevLayout,
+    out: OutputFormat,
+) -> Result<()> {
     let mut signals = StopSignals::new()?;
-    layout.check_ports()?;
+    layout.check_ports_are_free()?;
     if args.fresh {
-        layout.clear()?;
+        layout.delete_node_dirs()?;
     }
-    layout.prepare()?;
-    let owner = owner(args, layout, &loaded.config.tls)?;
-    let mut cluster = LocalCluster { nodes: Vec::new(), args, owner, out };
-    let serve_args = with_shares(&args.serve_args, args.nodes, loaded);
-    let ended = tokio::select! { biased;
+    layout.create_node_dirs()?;
+    let credentials = admin_credentials(args, layout, &loaded.config.tls)?;
+    let mut cluster = LocalCluster { nodes: Vec::new(), args, credentials, out };
+    let serve_args = prepend_resource_limit_flags(&args.serve_args, args.nodes, loaded);
+    let result = tokio::select! { biased;
         _ = signals.recv() => {
-            tell(out, "\nstopping (again Ctrl-C: at once)");
+            print_progress(out, "\nstopping (press Ctrl-C again to force)");
             Ok(())
         }
-        ended = cluster.live(layout, &serve_args) => ended,
+        result = cluster.supervise(layout, &serve_args) => result,
     };
+    // Stop the nodes gracefully. If a second stop signal arrives, stop waiting: the node processes
+    // are then killed when `cluster` is dropped.
     tokio::select! { biased;
         _ = signals.recv() => {}
         _ = join_all(cluster.nodes.iter_mut().map(NodeProcess::stop)) => {}
     }
-    ended
+    result
 }
 
-/// The files of a node, whose owner may do everything; `None` where nodes speak in clear.
-fn owner(args: &DevArgs, layout: &Layout, tls: &TlsOptions) -> Result<Option<SecurityArgs>> {
+/// Returns node credentials that grant full access, or `None` if the cluster uses plaintext.
+fn admin_credentials(
+    args: &DevArgs,
+    layout: &DevLayout,
+    tls: &TlsOptions,
+) -> Result<Option<SecurityArgs>> {
     if tls.cert.is_some() {
-        return Ok(Some(SecurityArgs::of_files(tls)));
+        return Ok(Some(SecurityArgs::from_tls_options(tls)));
     }
-    let founder = layout.places[0].data();
-    let is_secure = match founder.exists() {
-        true => KeyFolder::of(&founder).options().is_some(),
+    let bootstrap_dir = layout.nodes[0].data_dir();
+    // An existing cluster stays secure or insecure, as it was bootstrapped. `--secure` applies only
+    // to a new cluster.
+    let is_secure = match bootstrap_dir.exists() {
+        true => KeyDir::new(&bootstrap_dir).tls_options().is_some(),
         false => args.secure,
     };
     if args.secure && !is_secure {
         let directory = layout.directory.display();
-        let message = format!("{directory} has a cluster that is not secure; add --fresh");
-        return Err(Failure::usage(message));
+        let message =
+            format!("{directory} contains an insecure cluster; add --fresh to replace it");
+        return Err(Failure::invalid_usage(message));
     }
-    Ok(is_secure.then(|| SecurityArgs::of_node(&founder)))
+    Ok(is_secure.then(|| SecurityArgs::for_data_dir(&bootstrap_dir)))
 }
 
-/// Arguments of every node: its shares of the cores and of the memory, unless they are set already.
-fn with_shares(serve_args: &[String], nodes: u16, loaded: &Loaded) -> Vec<String> {
-    let threads = ("worker-threads", share_of_cores(usize::from(nodes)).to_string());
-    let memory = ("memory", show_size(share_of_memory(u64::from(nodes))));
-    let is_given = |name: &str| loaded.given.iter().any(|given| given.setting.name == name);
-    let shares = [threads, memory].into_iter().filter(|(name, _)| !is_given(name));
+/// Prepends flags that give each node an equal share of the cores and memory, unless those settings
+/// are already configured.
+fn prepend_resource_limit_flags(
+    serve_args: &[String],
+    nodes: u16,
+    loaded: &LoadedConfig,
+) -> Vec<String> {
+    let threads = ("worker-threads", threads_per_node(usize::from(nodes)).to_string());
+    let memory = ("memory", format_size(memory_per_node(u64::from(nodes))));
+    let is_configured = |name: &str| loaded.values.iter().any(|given| given.setting.name == name);
+    let shares = [threads, memory].into_iter().filter(|(name, _)| !is_configured(name));
     let shares = shares.map(|(name, share)| format!("--{name}={share}"));
     shares.chain(serve_args.iter().cloned()).collect()
 }
 
-/// Tells how things go: programs that read JSON from stdout are not told there.
-fn tell(out: Output, text: &str) {
+/// Prints a progress message. With JSON output it goes to stderr, to keep stdout parseable.
+fn print_progress(out: OutputFormat, text: &str) {
     match out {
-        Output::Table => output::tell(std::io::stdout(), format!("{text}\n").as_bytes()),
-        Output::Json => output::note(text.trim_start()),
+        OutputFormat::Table => {
+            output::write_best_effort(std::io::stdout(), format!("{text}\n").as_bytes())
+        }
+        OutputFormat::Json => output::print_diagnostic(text.trim_start()),
     }
 }
 
-/// The running nodes. Those still there when it is dropped are killed.
+/// The running node processes of a development cluster. Dropping this value kills those that are
+/// still running.
 struct LocalCluster<'a> {
     nodes: Vec<NodeProcess>,
     args: &'a DevArgs,
-    /// As in [`owner`].
-    owner: Option<SecurityArgs>,
-    out: Output,
+    /// Credentials with full access to the cluster, or `None` if the cluster uses plaintext.
+    credentials: Option<SecurityArgs>,
+    out: OutputFormat,
 }
 
 impl LocalCluster<'_> {
-    /// Starts everything and tells of every node that dies; resolves when none is left.
-    async fn live(&mut self, layout: &Layout, serve_args: &[String]) -> Result<()> {
-        self.start(layout, serve_args).await?;
+    /// Starts the nodes and reports each one that exits. Returns an error when none is left.
+    async fn supervise(&mut self, layout: &DevLayout, serve_args: &[String]) -> Result<()> {
+        self.start_nodes(layout, serve_args).await?;
         while !self.nodes.is_empty() {
-            sleep(LOOK_INTERVAL).await;
-            self.forward_logs();
+            sleep(POLL_INTERVAL).await;
+            self.print_node_logs_if_verbose();
             for index in (0..self.nodes.len()).rev() {
-                let Some(failure) = self.nodes[index].death() else { continue };
+                let Some(failure) = self.nodes[index].failure_if_exited() else { continue };
                 let command = self.nodes.remove(index).command;
-                tell(self.out, &format!("\n{failure}"));
-                tell(self.out, &format!("the others go on; restart it with\n  {command}"));
+                print_progress(self.out, &format!("\n{failure}"));
+                print_progress(
+                    self.out,
+                    &format!(
+                        "any other nodes keep running; restart the exited node with:\n  {command}"
+                    ),
+                );
             }
         }
-        Err(Failure::failed("all nodes have died"))
+        Err(Failure::from_message(
+            "all nodes have exited, so the development cluster has stopped; see the node logs \
+             for the cause",
+        ))
     }
 
-    async fn start(&mut self, layout: &Layout, serve_args: &[String]) -> Result<()> {
-        // Nodes that are given certificates need no token to join.
-        let by_token = self.owner.as_ref().is_some_and(|owner| owner.as_node.is_some());
+    async fn start_nodes(&mut self, layout: &DevLayout, serve_args: &[String]) -> Result<()> {
+        // A join token is needed only with the built-in CA, in which case `as_node` is set. Nodes
+        // with operator-provided certificates, or without TLS, join through a seed address.
+        let uses_join_token =
+            self.credentials.as_ref().is_some_and(|credentials| credentials.as_node.is_some());
         let secure_flag = self.args.secure.then(|| "--secure".to_owned());
-        for place in &layout.places {
-            let (seed, entry) = match by_token {
-                true => (None, layout.entry_of(place)),
-                false => (layout.seed_of(place), Vec::from_iter(secure_flag.clone())),
+        for node_layout in &layout.nodes {
+            let (seed, join_flags) = match uses_join_token {
+                true => (None, layout.join_flags(node_layout)),
+                false => {
+                    (layout.seed_address_for(node_layout), Vec::from_iter(secure_flag.clone()))
+                }
             };
-            self.nodes.push(NodeProcess::start(place, seed, &[&entry, serve_args].concat())?);
+            self.nodes.push(NodeProcess::start(
+                node_layout,
+                seed,
+                &[&join_flags, serve_args].concat(),
+            )?);
         }
-        tell(self.out, &format!("starting {} nodes ...", self.nodes.len()));
-        if let Some(owner) = self.owner.clone() {
-            while owner.completed().cert.is_none() && self.nodes[0].death().is_none() {
-                sleep(LOOK_INTERVAL).await;
+        print_progress(self.out, &format!("starting {} nodes ...", self.nodes.len()));
+        if let Some(credentials) = self.credentials.clone() {
+            // Wait for the bootstrap node to create its certificate, because the readiness check
+            // authenticates with that certificate.
+            while credentials.with_node_cert_files().cert.is_none()
+                && self.nodes[0].failure_if_exited().is_none()
+            {
+                sleep(POLL_INTERVAL).await;
             }
-            secure(&owner, Login::default())?;
+            init_security(&credentials, SavedLogin::default())?;
         }
-        let ready = timeout(READY_TIME_MAX, self.all_ready()).await;
+        let ready = timeout(STARTUP_TIMEOUT, self.wait_until_ready()).await;
         ready.unwrap_or_else(|_| {
-            let logs = self.nodes.iter().map(|node| node.place.log.display().to_string());
-            let wait = READY_TIME_MAX.as_secs();
+            let logs = self.nodes.iter().map(|node| node.layout.log.display().to_string());
+            let wait = STARTUP_TIMEOUT.as_secs();
             let logs = logs.collect::<Vec<_>>().join(", ");
-            let message = "the nodes do not see each other after";
-            Err(Failure::failed(format!("{message} {wait} s; see their logs: {logs}")))
+            let message = "the cluster did not form within";
+            Err(Failure::from_message(format!("{message} {wait} s; see the node logs: {logs}")))
         })?;
-        let banner = match self.out {
-            Output::Table => self.text(layout),
-            Output::Json => format!("{:#}", json(&self.nodes, layout)),
+        let startup_banner = match self.out {
+            OutputFormat::Table => self.startup_banner(layout),
+            OutputFormat::Json => format!("{:#}", describe_cluster_as_json(&self.nodes, layout)),
         };
-        output::tell(std::io::stdout(), (banner + "\n").as_bytes());
+        output::write_best_effort(std::io::stdout(), (startup_banner + "\n").as_bytes());
         Ok(())
     }
 
-    /// Resolves once every node serves and sees all others, or one has died.
-    async fn all_ready(&mut self) -> Result<()> {
+    /// Waits until every node is ready and reports all other nodes as up. Fails if a node exits.
+    async fn wait_until_ready(&mut self) -> Result<()> {
         let count = self.nodes.len();
         for index in 0..count {
-            while !self.nodes[index].sees(count).await {
-                self.forward_logs();
-                if let Some(failure) = self.nodes.iter_mut().find_map(NodeProcess::death) {
+            while !self.nodes[index].is_ready(count).await {
+                self.print_node_logs_if_verbose();
+                if let Some(failure) =
+                    self.nodes.iter_mut().find_map(NodeProcess::failure_if_exited)
+                {
                     return Err(failure);
                 }
-                sleep(LOOK_INTERVAL).await;
+                sleep(POLL_INTERVAL).await;
             }
         }
         Ok(())
     }
 
-    fn forward_logs(&mut self) {
+    fn print_node_logs_if_verbose(&mut self) {
         for node in self.nodes.iter_mut().filter(|_| self.args.verbose) {
-            for line in node.new_log_lines() {
-                tell(self.out, &format!("{} | {line}", node.place.name));
+            for line in node.read_new_log_lines() {
+                print_progress(self.out, &format!("{} | {line}", node.layout.name));
             }
         }
     }
 
-    /// The table of nodes and the commands to try.
-    fn text(&self, layout: &Layout) -> String {
+    /// Formats the startup banner: a table of nodes and some example commands.
+    fn startup_banner(&self, layout: &DevLayout) -> String {
         let pid = |node: &NodeProcess| node.pid().map_or("-".to_owned(), |pid| pid.to_string());
-        let nodes = columns!(&self.nodes, it => "NODE" (it.place.name),
-            "CLIENTS" (it.place.client), "PEERS" (it.place.peer), "PID" (pid(it)),
-            "LOG" (it.place.log.display()));
-        let program = program(std::env::args().next());
-        let commands = match &self.owner {
-            Some(owner) => commands_of_owner(layout, &program, owner, self.args.secure),
-            None => commands(layout, &program),
+        let nodes = columns!(&self.nodes, node => "NODE" (node.layout.name),
+            "CLIENT ADDRESS" (node.layout.client), "PEER ADDRESS" (node.layout.peer), "PID" (pid(node)),
+            "LOG" (node.layout.log.display()));
+        let binary = binary_name(std::env::args().next());
+        let commands = match &self.credentials {
+            Some(credentials) => {
+                tls_example_commands(layout, &binary, credentials, self.args.secure)
+            }
+            None => example_commands(layout, &binary),
         };
-        format!("\n{nodes}\n\n{commands}\n\n{}", ending(layout, self.args.ephemeral))
+        format!("\n{nodes}\n\n{commands}\n\n{}", shutdown_hint(layout, self.args.ephemeral))
     }
 }
 
-fn ending(layout: &Layout, ephemeral: bool) -> String {
+fn shutdown_hint(layout: &DevLayout, ephemeral: bool) -> String {
     let directory = layout.directory.display();
     match ephemeral {
-        true => format!("Ctrl-C stops the cluster and deletes its data in {directory}."),
-        false => format!("Ctrl-C stops the cluster; its data stays in {directory}."),
+        true => format!("Press Ctrl-C to stop the cluster and delete its data in {directory}."),
+        false => format!("Press Ctrl-C to stop the cluster. Its data is kept in {directory}."),
     }
 }
 
-fn json(nodes: &[NodeProcess], layout: &Layout) -> Value {
+fn describe_cluster_as_json(nodes: &[NodeProcess], layout: &DevLayout) -> Value {
     let node = |node: &NodeProcess| {
-        let Place { name, client, peer, log, .. } = &node.place;
+        let NodeLayout { name, client, peer, log, .. } = &node.layout;
         json!({ "name": name, "client_address": client, "peer_address": peer, "pid": node.pid(),
             "log": log.display().to_string() })
     };
-    json!({ "directory": layout.directory.display().to_string(), "nodes": each(nodes, node) })
+    json!({ "directory": layout.directory.display().to_string(), "nodes": json_array(nodes, node) })
 }
 
-/// The program as it was called: where it is not installed, its name alone finds nothing.
-fn program(called: Option<String>) -> String {
-    called.filter(|called| called.contains('/')).unwrap_or_else(|| String::from("coterie"))
+/// Returns the command name to print in the example commands: `argv0` if it is a path, and
+/// `coterie` otherwise. A binary that was invoked by its path may not be in `PATH`.
+fn binary_name(argv0: Option<String>) -> String {
+    argv0.filter(|argv0| argv0.contains('/')).unwrap_or_else(|| String::from("coterie"))
 }
 
-/// Commands for an open cluster that speaks in clear.
-fn commands(layout: &Layout, program: &str) -> String {
-    let clients: Vec<String> = layout.places.iter().map(|place| place.client.to_string()).collect();
+/// Returns example commands for an insecure, plaintext cluster.
+fn example_commands(layout: &DevLayout, binary: &str) -> String {
+    let clients: Vec<String> =
+        layout.nodes.iter().map(|node_layout| node_layout.client.to_string()).collect();
     let first = &clients[0];
     let last = &clients[clients.len() - 1];
     format!(
-        "Try, in another terminal:
+        "Try these commands in another terminal:
 
   grpcurl -plaintext -d '{{\"key\":\"mykey\",\"value\":\"myvalue\"}}' {first} coterie.v1.Kv/Put
   grpcurl -plaintext -d '{{\"key\":\"mykey\"}}' {last} coterie.v1.Kv/Get
@@ -275,35 +327,40 @@ fn commands(layout: &Layout, program: &str) -> String {
   curl -X PUT http://{first}/kv/greeting -d '{{\"value\":\"hello\"}}'
   curl http://{last}/kv/greeting
 
-  {program} --node {first} status
-  {program} --node {first} inspect mykey
-  {program} --node {all} bench --duration 5s
+  {binary} --node {first} status
+  {binary} --node {first} inspect mykey
+  {binary} --node {all} bench --duration 5s
 
 In a browser: http://{first}/ui",
         all = clients.join(",")
     )
 }
 
-/// Commands for a cluster that speaks TLS, as the owner of a node's files gives them.
-fn commands_of_owner(layout: &Layout, program: &str, owner: &SecurityArgs, secure: bool) -> String {
-    let [first, last] = [0, layout.places.len() - 1].map(|index| layout.places[index].client);
-    let SecurityArgs { ca, cert, cert_key, .. } = owner.completed();
-    let curl = typed(&[("--cacert", &ca), ("--cert", &cert), ("--key", &cert_key)]);
-    let as_owner = format!("{program} {}", owner.typed());
+/// Returns example commands for a TLS cluster, authenticated with a node's certificate.
+fn tls_example_commands(
+    layout: &DevLayout,
+    binary: &str,
+    credentials: &SecurityArgs,
+    secure: bool,
+) -> String {
+    let [first, last] = [0, layout.nodes.len() - 1].map(|index| layout.nodes[index].client);
+    let SecurityArgs { ca, cert, cert_key, .. } = credentials.with_node_cert_files();
+    let curl = format_file_flags(&[("--cacert", &ca), ("--cert", &cert), ("--key", &cert_key)]);
+    let base_command = format!("{binary} {}", credentials.to_flags());
     let mut commands = format!(
-        "Try, in another terminal, as the owner of the nodes:
+        "Try these commands in another terminal. They authenticate with a node's certificate:
 
-  {as_owner} --node {first} put greeting hello
-  {as_owner} --node {last} get greeting
+  {base_command} --node {first} put greeting hello
+  {base_command} --node {last} get greeting
   curl {curl} https://{last}/kv/greeting"
     );
-    if secure || owner.as_node.is_some() {
+    if secure || credentials.as_node.is_some() {
         commands += &format!(
             "
 
-This prints how to log in, with a code for the user admin:
+To log in as the admin user, run this command and then the one that it prints:
 
-  {as_owner} --node {first} token create admin --login"
+  {base_command} --node {first} token create admin --login"
         );
     }
     commands
@@ -314,46 +371,55 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nodes_share_the_cores_and_the_memory_unless_theirs_are_said() {
-        let of = |given: &[&str]| {
-            let given: Vec<String> = given.iter().map(|it| it.to_string()).collect();
+    fn cores_and_memory_are_divided_among_nodes_unless_configured() {
+        let resolve = |given: &[&str]| {
+            let given: Vec<String> = given.iter().map(|arg| arg.to_string()).collect();
             let line = [&["serve".to_owned()], &given[..]].concat();
-            with_shares(&given, u16::MAX, &ServeArgs::of(&line, &[]).load().expect("loads"))
+            prepend_resource_limit_flags(
+                &given,
+                u16::MAX,
+                &ServeArgs::parse_from(&line, &[]).load_config().expect("loads"),
+            )
         };
-        assert_eq!(of(&["--vnodes=8"]), ["--worker-threads=1", "--memory=256MiB", "--vnodes=8"]);
+        assert_eq!(
+            resolve(&["--vnodes=8"]),
+            ["--worker-threads=1", "--memory=256MiB", "--vnodes=8"]
+        );
         let both = ["--worker-threads=7", "--memory=1GiB"];
-        assert_eq!(of(&both), both);
-        assert_eq!(share_of_cores(usize::MAX), 1);
+        assert_eq!(resolve(&both), both);
+        assert_eq!(threads_per_node(usize::MAX), 1);
     }
 
     #[test]
-    fn commands_name_real_addresses() {
-        let layout = Layout::new("d".into(), 3, 7400).expect("fits");
-        let text = commands(&layout, "target/debug/coterie");
+    fn example_commands_use_the_node_addresses() {
+        let layout = DevLayout::new("d".into(), 3, 7400).expect("fits");
+        let text = example_commands(&layout, "target/debug/coterie");
         assert!(text.contains("-d '{\"key\":\"mykey\",\"value\":\"myvalue\"}' 127.0.0.1:7400"));
         assert!(text.contains("http://127.0.0.1:7420/kv/greeting"));
         assert!(text.contains("--node 127.0.0.1:7400,127.0.0.1:7410,127.0.0.1:7420 bench"));
         assert!(text.contains("  target/debug/coterie --node 127.0.0.1:7400 status"), "{text}");
-        assert!(ending(&layout, false).ends_with("its data stays in d."));
-        assert!(ending(&layout, true).ends_with("deletes its data in d."));
+        assert!(shutdown_hint(&layout, false).ends_with("data is kept in d."));
+        assert!(shutdown_hint(&layout, true).ends_with("delete its data in d."));
     }
 
     #[test]
-    fn commands_for_nodes_with_given_certificates_name_the_files() {
-        let layout = Layout::new("d".into(), 2, 7400).expect("fits");
+    fn tls_examples_include_certificate_files() {
+        let layout = DevLayout::new("d".into(), 2, 7400).expect("fits");
         let [ca, cert, key] = ["/ca.pem", "/n.pem", "/n.key"].map(|file| Some(file.into()));
-        let owner = SecurityArgs::of_files(&TlsOptions { ca, cert, key, ..Default::default() });
-        let text = commands_of_owner(&layout, "coterie", &owner, true);
-        let as_owner = "coterie --ca /ca.pem --cert /n.pem --cert-key /n.key --node 127.0.0.1:7400";
-        assert!(text.contains(&format!("{as_owner} put greeting hello")), "{text}");
-        assert!(text.ends_with(&format!("{as_owner} token create admin --login")), "{text}");
+        let credentials =
+            SecurityArgs::from_tls_options(&TlsOptions { ca, cert, key, ..Default::default() });
+        let text = tls_example_commands(&layout, "coterie", &credentials, true);
+        let base_command =
+            "coterie --ca /ca.pem --cert /n.pem --cert-key /n.key --node 127.0.0.1:7400";
+        assert!(text.contains(&format!("{base_command} put greeting hello")), "{text}");
+        assert!(text.ends_with(&format!("{base_command} token create admin --login")), "{text}");
         let curl = "curl --cacert /ca.pem --cert /n.pem --key /n.key https://127.0.0.1:7410/";
         assert!(text.contains(curl), "{text}");
     }
 
     #[test]
-    fn the_program_is_named_as_it_was_called() {
-        assert_eq!(program(Some("./coterie".to_owned())), "./coterie");
-        assert_eq!(program(Some("coterie".to_owned())), "coterie");
+    fn binary_name_keeps_the_path_it_was_invoked_with() {
+        assert_eq!(binary_name(Some("./coterie".to_owned())), "./coterie");
+        assert_eq!(binary_name(Some("coterie".to_owned())), "coterie");
     }
 }

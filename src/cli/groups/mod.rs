@@ -1,4 +1,7 @@
-//! `coterie raft status` and `coterie leader transfer`: what only all nodes together know.
+//! `coterie raft status` and `coterie leader transfer`.
+//!
+//! No single node has a replica of every Raft group, so these commands query all members and
+//! combine the responses.
 
 pub(crate) mod recovery;
 pub(crate) mod view;
@@ -9,203 +12,256 @@ use futures_util::future::join_all;
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 
-use crate::cli::connection::Cluster;
-use crate::cli::failure::{Exit, Failure, Result};
-use crate::cli::groups::view::{GroupView, Picture, SYSTEM, View, group_name};
-use crate::cli::operator::is_named;
-use crate::cli::output::{self, Output};
+use crate::cli::connection::ClusterEndpoints;
+use crate::cli::failure::{CliExitCode, Failure, Result};
+use crate::cli::groups::view::{GroupView, GroupsSnapshot, ReplicaView, SYSTEM_GROUP, group_name};
+use crate::cli::operator::has_name_or_id;
+use crate::cli::output::{self, OutputFormat};
 use crate::proto::v1;
 
-/// How often a group is looked at while its leader changes.
-const LOOK_INTERVAL: Duration = Duration::from_millis(100);
+/// How often to poll a group while waiting for a leader.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How long a member may take to tell of its groups: one that hangs must not keep an answer from
-/// whoever asks all.
-const MEMBER_TIME: Duration = Duration::from_secs(2);
+/// Timeout for one member's response, so that an unresponsive member does not block the command.
+const MEMBER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long leaders are waited for, the first and others, unless said otherwise.
-const LEADERS_TIMEOUT: Duration = Duration::from_secs(10);
+/// Default timeout when waiting for an election or a leadership transfer.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A leader that was told to hand on, and leads still or again after so many looks, is told once
-/// more: it gave up after an election timeout, or the balance of leaders gave the group back to it.
-const LOOKS_PER_ORDER: u32 = 20;
+/// Number of polls to wait before repeating a leadership transfer request, if the leader accepted
+/// the request but is still the leader.
+///
+/// The request must be repeated for two reasons. The leader may have aborted the transfer after an
+/// election timeout, or leader balancing may have moved the leadership back.
+const POLLS_BEFORE_RESEND: u32 = 20;
 
-/// `coterie raft status`: asks every member of the cluster.
-pub(crate) async fn status(cluster: &Cluster, group: Option<u32>, out: Output) -> Result<()> {
-    let picture = look(cluster, group).await?;
-    if out == Output::Json {
-        return output::json(&view::json(&picture));
+/// Runs `coterie raft status`.
+pub(crate) async fn show_raft_status(
+    cluster: &ClusterEndpoints,
+    group: Option<u32>,
+    out: OutputFormat,
+) -> Result<()> {
+    let snapshot = fetch_raft_groups(cluster, group).await?;
+    if out == OutputFormat::Json {
+        return output::print_json(&view::snapshot_to_json(&snapshot));
     }
-    let Some(number) = group else { return output::line(&view::all(&picture)) };
-    let found = picture.group(number).ok_or_else(|| no_such_group(&picture, number))?;
-    output::line(&view::one(&picture, found))
-}
-
-/// `coterie leader transfer`: asks the leader, whoever that is by now, until the node leads.
-pub(crate) async fn transfer(cluster: &Cluster, group: u32, to: String, out: Output) -> Result<()> {
-    let within = cluster.timeout.unwrap_or(LEADERS_TIMEOUT);
-    let mut orders = Orders::default();
-    let handed_on = timeout(within, orders.hand_on(cluster, group, &to)).await;
-    let name = group_name(group);
-    let late = |_| {
-        let message = format!("{to} does not lead group {name} after {within:?}");
-        Failure::new(Exit::Unknown, orders.refusal.iter().fold(message, |m, r| m + ": " + r))
+    let Some(number) = group else {
+        return output::print_line(&view::format_all_groups(&snapshot));
     };
-    let v1::Member { node_id, name: leader, .. } = handed_on.map_err(late)??;
+    let found =
+        snapshot.find_group(number).ok_or_else(|| group_not_found_failure(&snapshot, number))?;
+    output::print_line(&view::format_group(&snapshot, found))
+}
+
+/// Runs `coterie leader transfer`: sends transfer requests to the current leader until node `to`
+/// leads the group.
+pub(crate) async fn transfer_leadership(
+    cluster: &ClusterEndpoints,
+    group: u32,
+    to: String,
+    out: OutputFormat,
+) -> Result<()> {
+    let time_limit = cluster.timeout.unwrap_or(LEADER_TIMEOUT);
+    let mut transfer = LeaderTransfer::default();
+    let result = timeout(time_limit, transfer.run(cluster, group, &to)).await;
+    let name = group_name(group);
+    let timed_out = |_| {
+        let message =
+            format!("{to} did not become the leader of group {name} within {time_limit:?}");
+        Failure::new(
+            CliExitCode::Unknown,
+            transfer.rejection.iter().fold(message, |m, r| m + ": " + r),
+        )
+    };
+    let v1::Member { node_id, name: leader, .. } = result.map_err(timed_out)??;
     let json = || json!({ "group": name, "leader": node_id });
-    out.print(json, || format!("{leader} leads group {name}"))
+    out.print_result(json, || format!("{leader} is the leader of group {name}"))
 }
 
+/// Tracks the requests of one leadership transfer, to decide when to resend.
 #[derive(Default)]
-struct Orders {
-    /// The last that was taken: by which node, and for how many looks it is waited for still.
-    taken: Option<(String, u32)>,
-    /// Why the last one was put off.
-    refusal: Option<String>,
+struct LeaderTransfer {
+    /// The node ID of the leader that accepted the last transfer request, and the number of polls
+    /// left before the request is sent to it again.
+    accepted: Option<(String, u32)>,
+    /// The error message, if the last transfer request was rejected.
+    rejection: Option<String>,
 }
 
-impl Orders {
-    /// Resolves once the node leads.
-    async fn hand_on(&mut self, cluster: &Cluster, group: u32, to: &str) -> Result<v1::Member> {
+impl LeaderTransfer {
+    /// Polls the group and sends transfer requests until `to` is the leader. Returns that member.
+    async fn run(
+        &mut self,
+        cluster: &ClusterEndpoints,
+        group: u32,
+        to: &str,
+    ) -> Result<v1::Member> {
         loop {
-            let picture = look(cluster, Some(group)).await?;
-            let found = picture.group(group).ok_or_else(|| no_such_group(&picture, group))?;
-            match found.leader().map(|view: &View| &view.asked) {
-                Some(leader) if is_named(leader, to) => return Ok(leader.clone()),
-                Some(leader) if self.is_due(leader) => {
-                    let order = v1::TransferLeaderRequest { group, node: to.to_owned() };
-                    let refusal = cluster.at(&leader.client_address).ask(order).await.err();
-                    self.note(leader, refusal.as_ref());
-                    if let Some(failure) = refusal
-                        && failure.exit != Exit::Unavailable
-                        && leads(cluster, group, leader).await
+            let snapshot = fetch_raft_groups(cluster, Some(group)).await?;
+            let found = snapshot
+                .find_group(group)
+                .ok_or_else(|| group_not_found_failure(&snapshot, group))?;
+            match found.leader_report().map(|view: &ReplicaView| &view.reporter) {
+                Some(leader) if has_name_or_id(leader, to) => return Ok(leader.clone()),
+                Some(leader) if self.should_send_transfer_request(leader) => {
+                    let request = v1::TransferLeaderRequest { group, node: to.to_owned() };
+                    let rejection =
+                        cluster.with_only_node(&leader.client_address).call(request).await.err();
+                    self.record_transfer_response(leader, rejection.as_ref());
+                    // Give up only if the rejection is not transient and the node that rejected the
+                    // transfer is still the leader. Otherwise, try again on the next poll.
+                    if let Some(failure) = rejection
+                        && failure.exit != CliExitCode::Unavailable
+                        && is_still_leader(cluster, group, leader).await
                     {
                         return Err(failure);
                     }
                 }
-                // It hands on, or is about to be elected.
+                // The group has no leader, or its leader is still working on an accepted transfer
+                // request. Keep polling.
                 _ => {}
             }
-            sleep(LOOK_INTERVAL).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Whether the leader that a look found is to be told.
-    fn is_due(&mut self, leader: &v1::Member) -> bool {
-        let Some((_, looks)) = self.taken.as_mut().filter(|(by, _)| *by == leader.node_id) else {
+    /// Returns whether to send a transfer request to `leader` now. Called once per poll.
+    ///
+    /// If `leader` accepted the previous request, the next one is delayed by
+    /// [`POLLS_BEFORE_RESEND`] polls.
+    fn should_send_transfer_request(&mut self, leader: &v1::Member) -> bool {
+        let Some((_, polls_left)) =
+            self.accepted.as_mut().filter(|(node_id, _)| *node_id == leader.node_id)
+        else {
             return true;
         };
-        *looks = looks.saturating_sub(1);
-        *looks == 0
+        *polls_left = polls_left.saturating_sub(1);
+        *polls_left == 0
     }
 
-    fn note(&mut self, leader: &v1::Member, refusal: Option<&Failure>) {
-        self.taken = refusal.is_none().then(|| (leader.node_id.clone(), LOOKS_PER_ORDER));
-        self.refusal = refusal.map(|failure| failure.message.clone());
+    /// Records whether `leader` accepted or rejected the transfer request that was just sent to it.
+    fn record_transfer_response(&mut self, leader: &v1::Member, rejection: Option<&Failure>) {
+        self.accepted = rejection.is_none().then(|| (leader.node_id.clone(), POLLS_BEFORE_RESEND));
+        self.rejection = rejection.map(|failure| failure.message.clone());
     }
 }
 
-/// Whether a node leads a group still. One that refuses an order may have led a moment ago.
-async fn leads(cluster: &Cluster, group: u32, leader: &v1::Member) -> bool {
-    let now = look(cluster, Some(group)).await;
-    now.is_ok_and(|now| {
-        let view = now.group(group).and_then(GroupView::leader);
-        view.is_some_and(|view| view.asked.node_id == leader.node_id)
+/// Returns whether `leader` still leads the group. A node may reject a transfer because it has just
+/// lost leadership.
+async fn is_still_leader(cluster: &ClusterEndpoints, group: u32, leader: &v1::Member) -> bool {
+    let snapshot = fetch_raft_groups(cluster, Some(group)).await;
+    snapshot.is_ok_and(|snapshot| {
+        let view = snapshot.find_group(group).and_then(GroupView::leader_report);
+        view.is_some_and(|view| view.reporter.node_id == leader.node_id)
     })
 }
 
-pub(crate) async fn await_leaders(cluster: &Cluster) -> Result<(), String> {
-    let timeout = cluster.timeout.unwrap_or(LEADERS_TIMEOUT);
+/// Waits until the Raft group of every partition has a leader. On timeout, returns a message that
+/// says how many partitions have no leader, or why the check failed.
+pub(crate) async fn wait_for_leaders(cluster: &ClusterEndpoints) -> Result<(), String> {
+    let timeout = cluster.timeout.unwrap_or(LEADER_TIMEOUT);
     let mut waited = Duration::ZERO;
     loop {
-        let reason = match leaderless(cluster).await {
+        let reason = match count_leaderless_partitions(cluster).await {
             Ok((0, _)) => return Ok(()),
-            Ok((missing, all)) => format!("{missing} of {all} partitions have no leader yet"),
+            Ok((missing, total)) => format!("{missing} of {total} partitions have no leader yet"),
             Err(failure) => failure.to_string(),
         };
         if waited >= timeout {
             return Err(reason);
         }
-        sleep(LOOK_INTERVAL).await;
-        waited += LOOK_INTERVAL;
+        sleep(POLL_INTERVAL).await;
+        waited += POLL_INTERVAL;
     }
 }
 
-/// How many partitions have no leader, of how many.
-async fn leaderless(cluster: &Cluster) -> Result<(usize, usize)> {
-    let status = cluster.status().await?;
-    let all = status.ring.map_or(0, |ring| ring.partitions as usize);
-    let picture = look(cluster, None).await?;
-    let led = |group: &&GroupView| group.number != SYSTEM && group.leader().is_some();
-    let led = picture.groups.iter().filter(led).count();
-    Ok((all.saturating_sub(led), all))
+/// Returns the number of partitions without a leader and the total number of partitions.
+async fn count_leaderless_partitions(cluster: &ClusterEndpoints) -> Result<(usize, usize)> {
+    let status = cluster.fetch_status().await?;
+    let total = status.ring.map_or(0, |ring| ring.partitions as usize);
+    let snapshot = fetch_raft_groups(cluster, None).await?;
+    let has_leader =
+        |group: &&GroupView| group.number != SYSTEM_GROUP && group.leader_report().is_some();
+    let with_leader = snapshot.groups.iter().filter(has_leader).count();
+    Ok((total.saturating_sub(with_leader), total))
 }
 
-/// Asks one node who the members are, and all members for their groups.
-async fn look(cluster: &Cluster, group: Option<u32>) -> Result<Picture> {
-    let status = cluster.status().await?;
-    let names = status.members.iter().map(|it| (it.node_id.clone(), it.name.clone())).collect();
-    let said = join_all(status.members.iter().map(async |member| {
+/// Fetches the member list from one node, then concurrently requests the state of the Raft groups
+/// from every member that is not down. If `group` is set, only that group is requested.
+async fn fetch_raft_groups(
+    cluster: &ClusterEndpoints,
+    group: Option<u32>,
+) -> Result<GroupsSnapshot> {
+    let status = cluster.fetch_status().await?;
+    let names =
+        status.members.iter().map(|member| (member.node_id.clone(), member.name.clone())).collect();
+    let responses = join_all(status.members.iter().map(async |member| {
         if member.state == "down" {
             return Err("down".to_owned());
         }
-        let node = cluster.at(&member.client_address);
-        match timeout(MEMBER_TIME, node.ask(v1::GroupsRequest { group })).await {
-            Ok(answer) => answer.map(|it| it.groups).map_err(|failure| failure.message),
-            Err(_late) => Err(format!("no answer within {MEMBER_TIME:?}")),
+        let node = cluster.with_only_node(&member.client_address);
+        match timeout(MEMBER_TIMEOUT, node.call(v1::GroupsRequest { group })).await {
+            Ok(result) => result.map(|response| response.groups).map_err(|failure| failure.message),
+            Err(_elapsed) => Err(format!("no response within {MEMBER_TIMEOUT:?}")),
         }
     }));
-    let mut answers = Vec::new();
-    let mut unreached = Vec::new();
-    for (member, said) in status.members.iter().zip(said.await) {
-        match said {
-            Ok(groups) => answers.push((member.clone(), groups)),
-            Err(reason) => unreached.push((member.name.clone(), reason)),
+    let mut reports = Vec::new();
+    let mut unreachable = Vec::new();
+    for (member, response) in status.members.iter().zip(responses.await) {
+        match response {
+            Ok(groups) => reports.push((member.clone(), groups)),
+            Err(reason) => unreachable.push((member.name.clone(), reason)),
         }
     }
-    Ok(Picture::new(names, answers, unreached))
+    Ok(GroupsSnapshot::new(names, reports, unreachable))
 }
 
-fn no_such_group(picture: &Picture, group: u32) -> Failure {
-    let mut message =
-        format!("no node that was asked has a replica of group {}", group_name(group));
-    if picture.unreached.is_empty() {
-        message.push_str("; groups of partitions exist while there is a strong keyspace");
+fn group_not_found_failure(snapshot: &GroupsSnapshot, group: u32) -> Failure {
+    let mut message = format!("no reachable node has a replica of group {}", group_name(group));
+    if snapshot.unreachable.is_empty() {
+        message.push_str("; partition groups exist only while there is a strong keyspace");
     }
-    for (node, reason) in &picture.unreached {
-        message.push_str(&format!("; {node} was not heard ({reason})"));
+    for (node, reason) in &snapshot.unreachable {
+        message.push_str(&format!("; {node} is unreachable ({reason})"));
     }
-    Failure::failed(message)
+    Failure::from_message(message)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn asked(name: &str) -> v1::Member {
+    fn sample_member(name: &str) -> v1::Member {
         v1::Member { node_id: name.to_owned(), ..v1::Member::default() }
     }
 
     #[test]
-    fn a_leader_is_told_again_when_it_still_leads_after_a_while_and_another_one_at_once() {
-        let mut orders = Orders::default();
-        assert!(orders.is_due(&asked("n1")));
-        orders.note(&asked("n1"), None);
-        assert!(orders.is_due(&asked("n2")));
-        let due = (0..LOOKS_PER_ORDER).map(|_| orders.is_due(&asked("n1")));
-        assert_eq!(due.filter(|due| *due).count(), 1);
-        assert!(orders.is_due(&asked("n1")));
-        orders.note(&asked("n1"), None);
-        assert!(!orders.is_due(&asked("n1")));
+    fn transfer_request_is_resent_after_delay_or_leader_change() {
+        let mut transfer = LeaderTransfer::default();
+        assert!(transfer.should_send_transfer_request(&sample_member("n1")));
+        transfer.record_transfer_response(&sample_member("n1"), None);
+        assert!(transfer.should_send_transfer_request(&sample_member("n2")));
+        let sends = (0..POLLS_BEFORE_RESEND)
+            .map(|_| transfer.should_send_transfer_request(&sample_member("n1")));
+        assert_eq!(sends.filter(|sends| *sends).count(), 1);
+        assert!(transfer.should_send_transfer_request(&sample_member("n1")));
+        transfer.record_transfer_response(&sample_member("n1"), None);
+        assert!(!transfer.should_send_transfer_request(&sample_member("n1")));
     }
 
     #[test]
-    fn a_leader_that_put_it_off_is_told_again_at_once() {
-        let mut orders = Orders::default();
-        orders.note(&asked("n1"), Some(&Failure::failed("handing on")));
-        assert!(orders.is_due(&asked("n1")));
-        assert_eq!(orders.refusal.as_deref(), Some("handing on"));
-        orders.note(&asked("n1"), None);
-        assert!(!orders.is_due(&asked("n1")) && orders.refusal.is_none());
+    fn rejected_transfer_request_is_resent_immediately() {
+        let mut transfer = LeaderTransfer::default();
+        transfer.record_transfer_response(
+            &sample_member("n1"),
+            Some(&Failure::from_message("transfer in progress")),
+        );
+        assert!(transfer.should_send_transfer_request(&sample_member("n1")));
+        assert_eq!(transfer.rejection.as_deref(), Some("transfer in progress"));
+        transfer.record_transfer_response(&sample_member("n1"), None);
+        assert!(
+            !transfer.should_send_transfer_request(&sample_member("n1"))
+                && transfer.rejection.is_none()
+        );
     }
 }

@@ -1,201 +1,250 @@
-//! `coterie raft recover`: groups that have lost their majority for good go on with what one node
-//! has.
+//! `coterie raft recover`: forced recovery of Raft groups that have permanently lost their
+//! majority.
 //!
-//! The node is the one whose log ends last, by term and then by index: it has all that any node
-//! which is left knows to be decided. So every node that is up must be heard before anything is
-//! planned. Where no replica is left that its group knows, rows from before a move may still lie on
-//! nodes: they count for nothing, and the group begins empty.
+//! Each group restarts from one surviving replica: the one with the most up-to-date log, compared
+//! by term and then by index. That replica has every entry that any survivor knows to be committed.
+//! Every live node must therefore respond before a plan is made.
+//!
+//! If no current member of a group survives, nodes may still hold stale rows from before the
+//! partition moved. Those rows are ignored, and the group restarts empty.
 
 use std::time::Duration;
 
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 
-use crate::cli::connection::Cluster;
-use crate::cli::failure::{Exit, Failure, Result};
-use crate::cli::groups::view::{GroupView, Picture, SYSTEM, View, group_name};
-use crate::cli::groups::{LOOK_INTERVAL, look};
-use crate::cli::keyspace::confirm;
-use crate::cli::output::{self, Output};
+use crate::cli::connection::ClusterEndpoints;
+use crate::cli::failure::{CliExitCode, Failure, Result};
+use crate::cli::groups::view::{GroupView, GroupsSnapshot, ReplicaView, SYSTEM_GROUP, group_name};
+use crate::cli::groups::{POLL_INTERVAL, fetch_raft_groups};
+use crate::cli::keyspace::confirm_irreversible_action;
+use crate::cli::output::{self, OutputFormat};
 use crate::proto::v1;
 
-/// How long groups may take to go on.
+/// Default timeout for all recovered groups to elect a leader.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Groups that are named one by one; of more the page tells the number.
-const NAMED_MAX: usize = 8;
+/// Maximum number of groups to list by name on one line of the plan.
+const MAX_LISTED_GROUPS: usize = 8;
 
-/// Groups that have lost the same nodes, and go on with what another has.
+/// One step of a forced recovery: a set of Raft groups that lost the same nodes and restart from
+/// their replicas on the same surviving node.
 #[derive(Clone, Debug, PartialEq)]
-struct Rescue {
+struct RecoveryStep {
     groups: Vec<u32>,
     survivor: v1::Member,
-    /// Names of members with replicas that were not heard.
+    /// Names of the unreachable members that were voters in these groups.
     lost: Vec<String>,
-    /// Whether nothing is left of the groups, so that they begin empty.
+    /// Whether no data survives, so that the groups restart empty.
     is_empty: bool,
 }
 
-/// Says what would be lost, asks, and has the groups go on: first the system group, which decides
-/// for the others.
-pub(crate) async fn recover(cluster: &Cluster, yes: bool, out: Output) -> Result<()> {
-    // Users who may not ask for groups hear so. To the look, a node that refuses does not answer.
-    cluster.ask(v1::GroupsRequest { group: Some(SYSTEM) }).await?;
-    let picture = look(cluster, None).await?;
-    let status = cluster.status().await?;
-    check_heard(&status, &picture)?;
-    let plan = plan(&picture);
-    let missing = missing(&status, &picture);
+/// Prints the recovery plan, prompts for confirmation, and recovers the groups.
+///
+/// The system group is recovered first, because recovering a partition group depends on it.
+pub(crate) async fn run_forced_recovery(
+    cluster: &ClusterEndpoints,
+    yes: bool,
+    out: OutputFormat,
+) -> Result<()> {
+    // Send one request directly, so that a permission error is reported as such.
+    // `fetch_raft_groups` would instead list each node that denies the request as unreachable.
+    cluster.call(v1::GroupsRequest { group: Some(SYSTEM_GROUP) }).await?;
+    let snapshot = fetch_raft_groups(cluster, None).await?;
+    let status = cluster.fetch_status().await?;
+    check_live_nodes_responded(&status, &snapshot)?;
+    let plan = build_recovery_plan(&snapshot);
+    let missing = count_missing_partitions(&status, &snapshot);
     if missing > 0 {
-        output::note(format_args!(
-            "{missing} partitions have no replica on any node that is up: remove the nodes that \
-             are lost (coterie cluster remove NODE --force), and run this again; they begin empty"
+        output::print_diagnostic(format_args!(
+            "{missing} partitions have no replica on any live node; remove the lost nodes \
+             (`coterie cluster remove NODE --force`) and run this command again to recreate the \
+             partitions empty"
         ));
     }
     if plan.is_empty() {
-        let none = "no group has lost its majority for good, as far as nodes that are up can tell";
-        return out.print(|| json!({ "recovered": [] }), || none.to_owned());
+        let message = "nothing to recover: no live node reports a group without a majority";
+        return out.print_result(|| json!({ "recovered": [] }), || message.to_owned());
     }
-    output::note(page(&plan).trim_end());
+    output::print_diagnostic(format_plan(&plan).trim_end());
     if !yes {
-        confirm("Type recover to go on: ", "recover", "nothing was recovered")?;
+        confirm_irreversible_action(
+            "Type \"recover\" to continue: ",
+            "recover",
+            "nothing was recovered",
+        )?;
     }
-    let within = cluster.timeout.unwrap_or(RECOVERY_TIMEOUT);
-    let late = |_| {
-        let advice = "see `coterie raft status`, and run this again for groups without a leader";
-        Failure::new(Exit::Unknown, format!("not all groups go on after {within:?}: {advice}"))
+    let time_limit = cluster.timeout.unwrap_or(RECOVERY_TIMEOUT);
+    let timed_out = |_| {
+        let hint = "check `coterie raft status`, and retry if groups still have no leader";
+        Failure::new(
+            CliExitCode::Unknown,
+            format!("recovery did not complete within {time_limit:?}; {hint}"),
+        )
     };
-    timeout(within, carry_out(cluster, &plan)).await.map_err(late)??;
-    let groups = || plan.iter().flat_map(|it| &it.groups).map(|it| group_name(*it));
+    timeout(time_limit, execute_recovery_plan(cluster, &plan)).await.map_err(timed_out)??;
+    let groups = || plan.iter().flat_map(|item| &item.groups).map(|item| group_name(*item));
     let json = || json!({ "recovered": groups().collect::<Vec<String>>() });
-    out.print(json, || format!("groups that go on: {}{}", groups().count(), advice(&plan)))
+    out.print_result(json, || {
+        format!("groups recovered: {}{}", groups().count(), follow_up_instructions(&plan))
+    })
 }
 
-async fn carry_out(cluster: &Cluster, plan: &[Rescue]) -> Result<()> {
-    for Rescue { groups, survivor, .. } in plan {
+/// Sends the recovery request of each step in `plan` to that step's surviving node.
+async fn execute_recovery_plan(cluster: &ClusterEndpoints, plan: &[RecoveryStep]) -> Result<()> {
+    for RecoveryStep { groups, survivor, .. } in plan {
         let message = v1::RecoverGroupsRequest { groups: groups.clone() };
-        cluster.at(&survivor.client_address).ask(message).await?;
-        if groups.contains(&SYSTEM) {
-            await_led(cluster, groups).await?;
+        cluster.with_only_node(&survivor.client_address).call(message).await?;
+        // Wait for the system group to elect a leader, because the partition groups in the
+        // remaining steps cannot be recovered without it.
+        if groups.contains(&SYSTEM_GROUP) {
+            wait_for_group_leaders(cluster, groups).await?;
         }
     }
-    let all: Vec<u32> = plan.iter().flat_map(|it| it.groups.clone()).collect();
-    await_led(cluster, &all).await
+    let all: Vec<u32> = plan.iter().flat_map(|step| step.groups.clone()).collect();
+    wait_for_group_leaders(cluster, &all).await
 }
 
-/// Resolves once all these groups have leaders.
-async fn await_led(cluster: &Cluster, groups: &[u32]) -> Result<()> {
+/// Waits until all of `groups` have a leader.
+async fn wait_for_group_leaders(cluster: &ClusterEndpoints, groups: &[u32]) -> Result<()> {
     loop {
-        let picture = look(cluster, None).await?;
-        let is_led = |group: &u32| picture.group(*group).is_some_and(|it| it.leader().is_some());
-        if groups.iter().all(is_led) {
+        let snapshot = fetch_raft_groups(cluster, None).await?;
+        let has_leader = |group: &u32| {
+            snapshot.find_group(*group).is_some_and(|view| view.leader_report().is_some())
+        };
+        if groups.iter().all(has_leader) {
             return Ok(());
         }
-        sleep(LOOK_INTERVAL).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Refuses to plan while a node that is up may have more than those that have answered.
-fn check_heard(status: &v1::StatusResponse, picture: &Picture) -> Result<()> {
-    let is_up = |name: &str| status.members.iter().any(|it| it.name == name && it.state == "up");
-    let unheard = picture.unreached.iter().find(|(name, _)| is_up(name));
-    let Some((name, reason)) = unheard else { return Ok(()) };
-    let advice = "it may have what others lack; try again, or stop it if it is lost, too";
-    let message = format!("{name} is up and does not answer ({reason}): {advice}");
-    Err(Failure::new(Exit::Unavailable, message))
+/// Fails if a node that is up did not report its Raft groups. That node may have the most
+/// up-to-date Raft logs, so recovering without it could lose writes needlessly.
+fn check_live_nodes_responded(
+    status: &v1::StatusResponse,
+    snapshot: &GroupsSnapshot,
+) -> Result<()> {
+    let is_up = |name: &str| {
+        status.members.iter().any(|member| member.name == name && member.state == "up")
+    };
+    let unreachable = snapshot.unreachable.iter().find(|(name, _)| is_up(name));
+    let Some((name, reason)) = unreachable else { return Ok(()) };
+    let hint = "it may have the newest data, so retry, or stop that node if it is also lost";
+    let message =
+        format!("nothing was recovered: {name} is up but did not respond ({reason}); {hint}");
+    Err(Failure::new(CliExitCode::Unavailable, message))
 }
 
-/// How many partitions have a group of which nobody has told.
-fn missing(status: &v1::StatusResponse, picture: &Picture) -> usize {
-    let told = picture.groups.iter().filter(|group| group.number != SYSTEM).count();
+/// Returns the number of partitions for which no responding node has a replica of the Raft group.
+fn count_missing_partitions(status: &v1::StatusResponse, snapshot: &GroupsSnapshot) -> usize {
+    let reported = snapshot.groups.iter().filter(|group| group.number != SYSTEM_GROUP).count();
     let all = status.ring.as_ref().map_or(0, |ring| ring.partitions as usize);
-    // Where nobody has told of any, there are none.
-    if told > 0 { all.saturating_sub(told) } else { 0 }
+    // Partitions have Raft groups only while a strong keyspace exists. If no node reported any
+    // partition group, assume that there is no strong keyspace and that nothing is missing.
+    if reported > 0 { all.saturating_sub(reported) } else { 0 }
 }
 
-fn plan(picture: &Picture) -> Vec<Rescue> {
-    let mut plan: Vec<Rescue> = Vec::new();
-    // The system group has the highest number, and decides for the others.
-    for group in picture.groups.iter().rev() {
-        let Some(rescue) = rescue(picture, group) else { continue };
-        let is_alike = |it: &&mut Rescue| {
-            let groups = it.groups.clone();
-            !groups.contains(&SYSTEM) && **it == Rescue { groups, ..rescue.clone() }
+/// Builds the recovery plan, combining groups that recover in the same way into one step.
+fn build_recovery_plan(snapshot: &GroupsSnapshot) -> Vec<RecoveryStep> {
+    let mut plan: Vec<RecoveryStep> = Vec::new();
+    // Iterate in reverse so that the system group, which has the highest group number, is recovered
+    // first. The system group is never combined with other groups in one step.
+    for group in snapshot.groups.iter().rev() {
+        let Some(step) = plan_group_recovery(snapshot, group) else { continue };
+        let can_merge = |existing_step: &&mut RecoveryStep| {
+            let groups = existing_step.groups.clone();
+            !groups.contains(&SYSTEM_GROUP)
+                && **existing_step == RecoveryStep { groups, ..step.clone() }
         };
-        match plan.iter_mut().find(is_alike) {
-            Some(alike) => alike.groups.insert(0, group.number),
-            None => plan.push(rescue),
+        match plan.iter_mut().find(can_merge) {
+            Some(existing) => existing.groups.insert(0, group.number),
+            None => plan.push(step),
         }
     }
     plan
 }
 
-/// How a group is to go on, if it has lost its majority.
-fn rescue(picture: &Picture, group: &GroupView) -> Option<Rescue> {
-    let whole = group.views.iter().filter(|view| !view.group.installing);
-    let last = |view: &&View| {
+/// Returns the recovery step for `group`. Returns `None` if the group still has a majority and
+/// needs no recovery, or if it has no replica to recover from.
+fn plan_group_recovery(snapshot: &GroupsSnapshot, group: &GroupView) -> Option<RecoveryStep> {
+    // Skip replicas that are installing a snapshot. Their state is incomplete, so the group cannot
+    // be recovered from them.
+    let complete = group.views.iter().filter(|view| !view.group.installing);
+    // Choose the replica to recover from. Prefer a current member of the group, and then the
+    // replica with the most up-to-date log (Raft §5.4.1).
+    let rank = |view: &&ReplicaView| {
         let group = &view.group;
-        (is_named(group), group.last_term, group.last_index)
+        (is_group_member(group), group.last_term, group.last_index)
     };
-    let View { asked, group: best } = whole.max_by_key(last)?;
-    if group.leader().is_some() || best.has_majority {
+    let ReplicaView { reporter, group: best } = complete.max_by_key(rank)?;
+    if group.leader_report().is_some() || best.has_majority {
         return None;
     }
-    let voters = best.replicas.iter().filter(|it| it.voter);
-    let is_lost = |name: &&str| picture.unreached.iter().any(|(unheard, _)| unheard == name);
-    let lost = voters.map(|it| picture.name(&it.node_id)).filter(is_lost);
+    let voters = best.replicas.iter().filter(|replica| replica.voter);
+    let is_lost =
+        |name: &&str| snapshot.unreachable.iter().any(|(unreachable, _)| unreachable == name);
+    let lost = voters.map(|replica| snapshot.name(&replica.node_id)).filter(is_lost);
     let mut lost: Vec<String> = lost.map(str::to_owned).collect();
     lost.sort_unstable();
     let groups = vec![group.number];
-    let survivor = asked.clone();
-    let is_empty = best.last_index == 0 || !is_named(best);
-    Some(Rescue { groups, survivor, lost, is_empty })
+    let survivor = reporter.clone();
+    let is_empty = best.last_index == 0 || !is_group_member(best);
+    Some(RecoveryStep { groups, survivor, lost, is_empty })
 }
 
-/// Whether a replica belongs to its group, as far as it knows. Another one has at most what an
-/// earlier replica left on its node.
-fn is_named(group: &v1::Group) -> bool {
-    group.group == SYSTEM || group.replicas.iter().any(|it| it.replica == group.replica)
+/// Returns whether a replica is a member of its Raft group. `group` is the replica's status report,
+/// and the check uses the member list in that report. Always `true` for the system group.
+///
+/// If the replica is not a member, its data is stale: an earlier replica on the same node left the
+/// data behind.
+fn is_group_member(group: &v1::Group) -> bool {
+    group.group == SYSTEM_GROUP
+        || group.replicas.iter().any(|replica| replica.replica == group.replica)
 }
 
-/// The plan in words.
-fn page(plan: &[Rescue]) -> String {
-    let mut page = String::new();
-    for Rescue { groups, survivor, lost, is_empty } in plan {
-        let named: Vec<String> = groups.iter().take(NAMED_MAX).map(|it| group_name(*it)).collect();
+/// Formats the plan, followed by a warning about data loss.
+fn format_plan(plan: &[RecoveryStep]) -> String {
+    let mut text = String::new();
+    for RecoveryStep { groups, survivor, lost, is_empty } in plan {
+        let named: Vec<String> =
+            groups.iter().take(MAX_LISTED_GROUPS).map(|group| group_name(*group)).collect();
         let more = groups.len() - named.len();
         let more = if more > 0 { format!(" and {more} more") } else { String::new() };
-        let begins = match is_empty {
-            true => format!("nothing is left; begins empty on {}", survivor.name),
-            // The lost nodes were removed before.
+        let outcome = match is_empty {
+            true => format!("no data survives; restarts empty on {}", survivor.name),
+            // `lost` is empty if the lost nodes have already been removed from the cluster, so
+            // there are no names to print.
             false if lost.is_empty() => {
-                format!("lost its majority; goes on with what {} has", survivor.name)
+                format!("lost its majority; recovers from {}", survivor.name)
             }
-            false => format!("lost {}; goes on with what {} has", lost.join(", "), survivor.name),
+            false => format!("lost {}; recovers from {}", lost.join(", "), survivor.name),
         };
-        page += &format!("group {}{more}: {begins}\n", named.join(", "));
+        text += &format!("group {}{more}: {outcome}\n", named.join(", "));
     }
-    page.push_str(
-        "\nChanges that only lost nodes had are gone for good, also those that were acknowledged: \
-         writes to strong\nkeyspaces, and, for the system group, of members, keyspaces and users.\n\
-         Make sure that the lost nodes are off. If one comes back, it takes over what the others \
-         have, and what only it\nhad is never merged. If you can still start enough of them, do \
-         that instead: then nothing is lost.\n",
+    text.push_str(
+        "\nWARNING: changes that only the lost nodes stored are lost permanently, even if they\n\
+         were acknowledged. This affects writes to strong keyspaces and, for the system group,\n\
+         changes to members, keyspaces and users.\n\
+         Make sure that the lost nodes are stopped. If one returns, it adopts the recovered\n\
+         state and its own changes are never merged. If you can restart enough of the lost\n\
+         nodes, do that instead: no data is lost that way.\n",
     );
-    page
+    text
 }
 
-/// The next step, which is for the operator to take; empty if there is none.
-fn advice(plan: &[Rescue]) -> String {
-    let mut lost: Vec<&str> = plan.iter().flat_map(|it| &it.lost).map(String::as_str).collect();
+/// Returns a message that instructs the operator to remove the lost nodes from the cluster, or an
+/// empty string if the plan names no lost nodes.
+fn follow_up_instructions(plan: &[RecoveryStep]) -> String {
+    let mut lost: Vec<&str> = plan.iter().flat_map(|step| &step.lost).map(String::as_str).collect();
     lost.sort_unstable();
     lost.dedup();
     if lost.is_empty() {
         return String::new();
     }
     format!(
-        "\nnodes that are gone for good ({}) still have to be removed, so that others take their \
-         places: coterie cluster remove NODE --force",
+        "\nremove the lost nodes ({}) so that their replicas are reassigned: coterie cluster \
+         remove NODE --force",
         lost.join(", ")
     )
 }
@@ -204,8 +253,13 @@ fn advice(plan: &[Rescue]) -> String {
 mod tests {
     use super::*;
 
-    /// A view of a group whose replicas 1, 2 and 3 lie on n1, n2 and n3, by one of them.
-    fn view(node: u64, group: u32, last: (u64, u64)) -> (v1::Member, Vec<v1::Group>) {
+    /// Returns one node's report of a group whose replicas 1, 2 and 3 are on n1, n2 and n3.
+    fn sample_node_report(
+        node: u64,
+        group: u32,
+        last_term: u64,
+        last_index: u64,
+    ) -> (v1::Member, Vec<v1::Group>) {
         let name = format!("n{node}");
         let member = v1::Member { name: name.clone(), node_id: name, ..v1::Member::default() };
         let replica = |replica: u64| v1::GroupReplica {
@@ -218,65 +272,82 @@ mod tests {
             group,
             replica: node,
             role: "follower".to_owned(),
-            last_term: last.0,
-            last_index: last.1,
+            last_term,
+            last_index,
             replicas: (1..=3).map(replica).collect(),
             ..v1::Group::default()
         };
         (member, vec![group])
     }
 
-    /// These answers, with the word that the others of n1, n2 and n3 were not heard.
-    fn heard(answers: Vec<(v1::Member, Vec<v1::Group>)>) -> Picture {
-        let mut unreached: Vec<(String, String)> =
+    /// Builds the cluster-wide view of the Raft groups from `reports`. Any of the nodes n1, n2 and
+    /// n3 that has no report is listed as unreachable.
+    fn snapshot_from_reports(reports: Vec<(v1::Member, Vec<v1::Group>)>) -> GroupsSnapshot {
+        let mut unreachable: Vec<(String, String)> =
             (1..=3).map(|node| (format!("n{node}"), "down".to_owned())).collect();
-        unreached.retain(|(name, _)| answers.iter().all(|(member, _)| member.name != *name));
-        Picture::new([].into(), answers, unreached)
+        unreachable.retain(|(name, _)| reports.iter().all(|(member, _)| member.name != *name));
+        GroupsSnapshot::new([].into(), reports, unreachable)
     }
 
-    /// The survivors of the groups that are to be recovered, and what they have lost.
-    fn planned(answers: Vec<(v1::Member, Vec<v1::Group>)>) -> Vec<(Vec<u32>, String, String)> {
-        let plan = plan(&heard(answers));
-        plan.into_iter().map(|it| (it.groups, it.survivor.name, it.lost.join(" "))).collect()
+    /// Builds a recovery plan from `reports`. For each step, returns the group numbers, the name of
+    /// the surviving node, and the names of the lost nodes.
+    fn summarize_recovery_plan(
+        reports: Vec<(v1::Member, Vec<v1::Group>)>,
+    ) -> Vec<(Vec<u32>, String, String)> {
+        let plan = build_recovery_plan(&snapshot_from_reports(reports));
+        plan.into_iter()
+            .map(|step| (step.groups, step.survivor.name, step.lost.join(" ")))
+            .collect()
     }
 
     #[test]
-    fn the_log_that_ends_last_goes_on_and_the_system_group_comes_first() {
-        let told = |groups: &[u32], node: &str, lost: &str| {
+    fn plan_keeps_most_up_to_date_log_and_recovers_system_group_first() {
+        let step = |groups: &[u32], node: &str, lost: &str| {
             (groups.to_vec(), node.to_owned(), lost.to_owned())
         };
-        let alone = [4, 7, SYSTEM].map(|group| view(3, group, (5, 9))).to_vec();
-        let expected = [told(&[SYSTEM], "n3", "n1 n2"), told(&[4, 7], "n3", "n1 n2")];
-        assert_eq!(planned(alone), expected);
-        // A later term counts more than more entries.
+        let single_survivor =
+            [4, 7, SYSTEM_GROUP].map(|group| sample_node_report(3, group, 5, 9)).to_vec();
+        let expected = [step(&[SYSTEM_GROUP], "n3", "n1 n2"), step(&[4, 7], "n3", "n1 n2")];
+        assert_eq!(summarize_recovery_plan(single_survivor), expected);
+        // A higher term takes precedence over a longer log.
         let cases = [((6, 2), (5, 9), "n2"), ((5, 8), (5, 9), "n3"), ((5, 9), (4, 99), "n2")];
         for (second, third, survivor) in cases {
-            let both = vec![view(2, 4, second), view(3, 4, third)];
-            assert_eq!(planned(both), [told(&[4], survivor, "n1")], "{second:?} {third:?}");
+            let both = vec![
+                sample_node_report(2, 4, second.0, second.1),
+                sample_node_report(3, 4, third.0, third.1),
+            ];
+            assert_eq!(
+                summarize_recovery_plan(both),
+                [step(&[4], survivor, "n1")],
+                "{second:?} {third:?}"
+            );
         }
     }
 
     #[test]
-    fn what_a_group_left_behind_when_it_moved_away_counts_for_nothing() {
+    fn stale_replica_of_moved_group_is_ignored() {
         let leftover = |node: u64| {
-            let (member, mut groups) = view(node, 4, (6, 99));
+            let (member, mut groups) = sample_node_report(node, 4, 6, 99);
             groups[0].replica = 10 + node;
             (member, groups)
         };
-        let plan = plan(&heard((1..=3).map(leftover).collect()));
-        let page = page(&plan);
-        assert!(page.starts_with("group 4: nothing is left; begins empty on n3\n"), "{page}");
-        assert_eq!(advice(&plan), "", "nodes that are up are not lost");
+        let plan = build_recovery_plan(&snapshot_from_reports((1..=3).map(leftover).collect()));
+        let text = format_plan(&plan);
+        assert!(text.starts_with("group 4: no data survives; restarts empty on n3\n"), "{text}");
+        assert_eq!(follow_up_instructions(&plan), "", "live nodes must not be reported as lost");
         let expected = [(vec![4], "n2".to_owned(), "n1".to_owned())];
-        assert_eq!(planned(vec![view(2, 4, (5, 9)), leftover(3)]), expected);
+        assert_eq!(
+            summarize_recovery_plan(vec![sample_node_report(2, 4, 5, 9), leftover(3)]),
+            expected
+        );
     }
 
     #[test]
-    fn a_group_that_may_decide_by_itself_is_left_alone() {
+    fn group_that_can_make_progress_is_not_recovered() {
         let changed = |change: fn(&mut v1::Group)| {
-            let (member, mut groups) = view(3, 4, (5, 9));
+            let (member, mut groups) = sample_node_report(3, 4, 5, 9);
             groups.iter_mut().for_each(change);
-            planned(vec![(member, groups)])
+            summarize_recovery_plan(vec![(member, groups)])
         };
         assert_eq!(changed(|_| {}).len(), 1);
         assert!(changed(|group| group.has_majority = true).is_empty());
@@ -285,17 +356,20 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_is_up_must_be_heard() {
-        let unreached = vec![("n2".to_owned(), "it hangs".to_owned())];
-        let picture = Picture { unreached, ..Picture::default() };
+    fn unresponsive_live_node_blocks_recovery() {
+        let unreachable = vec![("n2".to_owned(), "it hangs".to_owned())];
+        let snapshot = GroupsSnapshot { unreachable, ..GroupsSnapshot::default() };
         let check = |state: &str| {
             let name = "n2".to_owned();
             let state = state.to_owned();
             let members = vec![v1::Member { name, state, ..v1::Member::default() }];
-            check_heard(&v1::StatusResponse { members, ..Default::default() }, &picture)
+            check_live_nodes_responded(
+                &v1::StatusResponse { members, ..Default::default() },
+                &snapshot,
+            )
         };
         assert!(check("down").is_ok() && check("unseen").is_ok());
-        let refused = check("up").expect_err("it may have more").to_string();
-        assert!(refused.contains("n2 is up and does not answer (it hangs)"), "{refused}");
+        let error = check("up").expect_err("n2 may have newer data").to_string();
+        assert!(error.contains("n2 is up but did not respond (it hangs)"), "{error}");
     }
 }

@@ -1,156 +1,163 @@
-//! The views that several nodes have of the same Raft groups, put together, and shown to people and
-//! to programs. Pure.
+//! Combines the Raft group state reported by each node, and formats it as tables or JSON. Performs
+//! no I/O.
 
 use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 
-use crate::cli::output::{columns, each, fields};
+use crate::cli::output::{self, columns, fields, json_array};
 use crate::proto::v1;
 
-/// The number by which the system group goes in messages.
-pub(crate) const SYSTEM: u32 = 65_535;
+/// The group number that identifies the system group in the API.
+pub(crate) const SYSTEM_GROUP: u32 = 65_535;
 
+/// The state of a group as reported by one node.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct View {
-    pub(crate) asked: v1::Member,
+pub(crate) struct ReplicaView {
+    pub(crate) reporter: v1::Member,
     pub(crate) group: v1::Group,
 }
 
-/// One group, as all say that were asked.
+/// The state of one Raft group, as reported by each responding node that has a replica of it.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct GroupView {
     pub(crate) number: u32,
-    /// By the node's name.
-    pub(crate) views: Vec<View>,
+    /// One report per responding node, sorted by node name.
+    pub(crate) views: Vec<ReplicaView>,
 }
 
-/// The groups of a cluster, as its members tell of them.
+/// The state of all Raft groups, as reported by the cluster's members.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Picture {
-    /// Names of all members, by id.
+pub(crate) struct GroupsSnapshot {
+    /// Member names by node ID.
     pub(crate) names: BTreeMap<String, String>,
-    /// By number.
+    /// The reported Raft groups, sorted by group number.
     pub(crate) groups: Vec<GroupView>,
-    /// Members that did not answer, each with the reason.
-    pub(crate) unreached: Vec<(String, String)>,
+    /// The name of each member that did not respond, with the reason.
+    pub(crate) unreachable: Vec<(String, String)>,
 }
 
-impl Picture {
+impl GroupsSnapshot {
     pub(crate) fn new(
         names: BTreeMap<String, String>,
-        mut answers: Vec<(v1::Member, Vec<v1::Group>)>,
-        unreached: Vec<(String, String)>,
-    ) -> Picture {
-        answers.sort_by(|(one, _), (other, _)| one.name.cmp(&other.name));
-        let mut groups: BTreeMap<u32, Vec<View>> = BTreeMap::new();
-        for (asked, said) in answers {
-            for group in said {
-                let view = View { asked: asked.clone(), group };
+        mut reports: Vec<(v1::Member, Vec<v1::Group>)>,
+        unreachable: Vec<(String, String)>,
+    ) -> GroupsSnapshot {
+        reports.sort_by(|(one, _), (other, _)| one.name.cmp(&other.name));
+        let mut groups: BTreeMap<u32, Vec<ReplicaView>> = BTreeMap::new();
+        for (reporter, reported) in reports {
+            for group in reported {
+                let view = ReplicaView { reporter: reporter.clone(), group };
                 groups.entry(view.group.group).or_default().push(view);
             }
         }
         let groups = groups.into_iter().map(|(number, views)| GroupView { number, views });
-        Picture { names, groups: groups.collect(), unreached }
+        GroupsSnapshot { names, groups: groups.collect(), unreachable }
     }
 
-    /// A node's name, or its id while no name is known.
+    /// Returns a node's name, or its ID if the name is unknown.
     pub(crate) fn name<'a>(&'a self, node_id: &'a str) -> &'a str {
         self.names.get(node_id).map_or(node_id, String::as_str)
     }
 
-    pub(crate) fn group(&self, number: u32) -> Option<&GroupView> {
+    pub(crate) fn find_group(&self, number: u32) -> Option<&GroupView> {
         self.groups.iter().find(|group| group.number == number)
     }
 }
 
 impl GroupView {
-    /// The view of the node that leads: of two that think so, the one with the higher term does.
-    pub(crate) fn leader(&self) -> Option<&View> {
+    /// Returns the report that the group's leader sent. A node that claims to be the leader is
+    /// ignored if another node reports a higher term.
+    pub(crate) fn leader_report(&self) -> Option<&ReplicaView> {
         let latest = self.views.iter().map(|view| view.group.term).max()?;
-        let leads = |view: &&View| view.group.role == "leader" && view.group.term == latest;
-        self.views.iter().find(leads)
+        let is_leader =
+            |view: &&ReplicaView| view.group.role == "leader" && view.group.term == latest;
+        self.views.iter().find(is_leader)
     }
 
-    /// The view that knows most: the leader's, or else that of the highest term and commit index.
-    fn best(&self) -> &View {
-        let most = || self.views.iter().max_by_key(|view| (view.group.term, view.group.commit));
-        self.leader().or_else(most).expect("invariant: a group is known by a view of it")
+    /// Returns the most up-to-date report: the leader's, or the one with the highest term and
+    /// commit index.
+    fn most_recent(&self) -> &ReplicaView {
+        let highest = || self.views.iter().max_by_key(|view| (view.group.term, view.group.commit));
+        self.leader_report()
+            .or_else(highest)
+            .expect("invariant: every group has at least one report")
     }
 
-    /// The id of the node that leads, by its own word or by what the others have heard.
+    /// Returns the leader's node ID, as reported by the leader itself or by a follower.
     pub(crate) fn leader_id(&self) -> Option<&str> {
-        Some(self.best().group.leader.as_str()).filter(|leader| !leader.is_empty())
+        Some(self.most_recent().group.leader.as_str()).filter(|leader| !leader.is_empty())
     }
 
-    /// The view of a replica's own node.
-    fn of(&self, replica: &v1::GroupReplica) -> Option<&v1::Group> {
-        let own = self.views.iter().find(|view| view.asked.node_id == replica.node_id)?;
-        Some(&own.group).filter(|own| own.replica == replica.replica)
+    /// Returns the state of `replica` as reported by the node that hosts it.
+    fn replica_state(&self, replica: &v1::GroupReplica) -> Option<&v1::Group> {
+        let state = self.views.iter().find(|view| view.reporter.node_id == replica.node_id)?;
+        Some(&state.group).filter(|state| state.replica == replica.replica)
     }
 }
 
-/// A group as people name it.
+/// Formats a group number as `system` or a partition number.
 pub(crate) fn group_name(number: u32) -> String {
-    if number == SYSTEM { String::from("system") } else { number.to_string() }
+    if number == SYSTEM_GROUP { String::from("system") } else { number.to_string() }
 }
 
-/// A group as people name it, for flags: `system`, or a partition's number.
+/// Parses a group argument: `system` or a partition number.
 pub(crate) fn parse_group(text: &str) -> Result<u32, String> {
     if text == "system" {
-        return Ok(SYSTEM);
+        return Ok(SYSTEM_GROUP);
     }
-    let number = text.parse().ok().filter(|number| *number < SYSTEM);
-    number.ok_or_else(|| String::from("give a partition's number, or system"))
+    let number = text.parse().ok().filter(|number| *number < SYSTEM_GROUP);
+    number.ok_or_else(|| String::from("expected a partition number or \"system\""))
 }
 
-/// Entries that a replica may lack without a word: less than a moment's writes.
-const BEHIND_UNREMARKED: u64 = 64;
+/// The largest replication lag, in Raft log entries, that `coterie raft status` does not point out.
+/// Some lag is normal under load.
+const MAX_NORMAL_LAG: u64 = 64;
 
-/// The page of `coterie raft status`.
-pub(crate) fn all(picture: &Picture) -> String {
-    let groups = columns!(&picture.groups, it => ">GROUP" (group_name(it.number)),
-        "LEADER" (leader(picture, it).unwrap_or("-")), ">TERM" (it.best().group.term),
-        ">COMMIT" (it.best().group.commit), ">APPLIED" (it.best().group.applied),
-        "REPLICAS" (replicas(picture, &it.best().group)), "NOTES" (notes(picture, it)));
-    format!("{groups}\n\n{}\n{}", summary(picture), unreached(picture))
+/// Formats the output of `coterie raft status`.
+pub(crate) fn format_all_groups(snapshot: &GroupsSnapshot) -> String {
+    let groups = columns!(&snapshot.groups, group => ">GROUP" (group_name(group.number)),
+        "LEADER" (leader(snapshot, group).unwrap_or("-")), ">TERM" (group.most_recent().group.term),
+        ">COMMIT" (group.most_recent().group.commit), ">APPLIED" (group.most_recent().group.applied),
+        "REPLICAS" (replicas(snapshot, &group.most_recent().group)), "NOTES" (notes(snapshot, group)));
+    format!("{groups}\n\n{}\n{}", leadership_summary(snapshot), format_unreachable_nodes(snapshot))
 }
 
-/// The page of `coterie raft status PARTITION`.
-pub(crate) fn one(picture: &Picture, group: &GroupView) -> String {
-    let v1::Group { term, commit, replicas, .. } = &group.best().group;
-    let leader = leader(picture, group).map(|leader| format!("led by {leader}"));
-    let leader = leader.unwrap_or_else(|| "without a leader".to_owned());
-    let told = |it: &v1::GroupReplica, tell: fn(&v1::Group) -> String| {
-        group.of(it).map_or_else(|| "-".to_owned(), tell)
+/// Formats the output of `coterie raft status PARTITION`.
+pub(crate) fn format_group(snapshot: &GroupsSnapshot, group: &GroupView) -> String {
+    let v1::Group { term, commit, replicas, .. } = &group.most_recent().group;
+    let leader = leader(snapshot, group).map(|leader| format!("leader {leader}"));
+    let leader = leader.unwrap_or_else(|| "no leader".to_owned());
+    let cell = |replica: &v1::GroupReplica, format: fn(&v1::Group) -> String| {
+        group.replica_state(replica).map_or_else(|| "-".to_owned(), format)
     };
-    let notes = |it: &v1::GroupReplica| match group.of(it) {
-        None => "not heard",
-        Some(own) if own.installing => "takes in a snapshot",
+    let notes = |replica: &v1::GroupReplica| match group.replica_state(replica) {
+        None => "unreachable",
+        Some(state) if state.installing => "installing snapshot",
         Some(_) => "",
     };
-    let replicas = columns!(replicas, it => "NODE" (picture.name(&it.node_id)), ">REPLICA" replica,
-        "ROLE" (told(it, |own| own.role.clone())), "VOTES" (if it.voter { "yes" } else { "no" }),
-        ">TERM" (told(it, |own| own.term.to_string())),
-        ">COMMIT" (told(it, |own| own.commit.to_string())),
-        ">APPLIED" (told(it, |own| own.applied.to_string())),
-        "LOG" (told(it, |own| format!("{}..{}", own.first_index, own.last_index))),
-        ">MATCHED" (it.matched.map_or_else(|| "-".to_owned(), |matched| matched.to_string())),
-        ">WAITING" (told(it, |own| own.waiting.to_string())), "NOTES" (notes(it)));
+    let replicas = columns!(replicas, replica => "NODE" (snapshot.name(&replica.node_id)), ">REPLICA" replica,
+        "ROLE" (cell(replica, |state| state.role.clone())), "VOTER" (if replica.voter { "yes" } else { "no" }),
+        ">TERM" (cell(replica, |state| state.term.to_string())),
+        ">COMMIT" (cell(replica, |state| state.commit.to_string())),
+        ">APPLIED" (cell(replica, |state| state.applied.to_string())),
+        "LOG" (cell(replica, |state| format!("{}..{}", state.first_index, state.last_index))),
+        ">MATCHED" (replica.matched.map_or_else(|| "-".to_owned(), |matched| matched.to_string())),
+        ">WAITING" (cell(replica, |state| state.waiting.to_string())), "NOTES" (notes(replica)));
     let name = group_name(group.number);
-    let unreached = unreached(picture);
-    format!("group {name}: {leader}, term {term}, commit {commit}\n\n{replicas}\n{unreached}")
+    let unreachable = format_unreachable_nodes(snapshot);
+    format!("group {name}: {leader}, term {term}, commit {commit}\n\n{replicas}\n{unreachable}")
 }
 
-/// The name of the node that leads, if one is known to.
-fn leader<'a>(picture: &'a Picture, group: &'a GroupView) -> Option<&'a str> {
-    group.leader_id().map(|leader| picture.name(leader))
+/// Returns the name of the group's leader, if known.
+fn leader<'a>(snapshot: &'a GroupsSnapshot, group: &'a GroupView) -> Option<&'a str> {
+    group.leader_id().map(|leader| snapshot.name(leader))
 }
 
-/// The replicas by the names of their nodes; those that do not vote are marked.
-fn replicas(picture: &Picture, group: &v1::Group) -> String {
+/// Lists the replicas by node name, with learners in parentheses.
+fn replicas(snapshot: &GroupsSnapshot, group: &v1::Group) -> String {
     let name = |replica: &v1::GroupReplica| {
-        let name = picture.name(&replica.node_id);
+        let name = snapshot.name(&replica.node_id);
         if replica.voter { name.to_owned() } else { format!("({name})") }
     };
     let mut names: Vec<String> = group.replicas.iter().map(name).collect();
@@ -158,29 +165,30 @@ fn replicas(picture: &Picture, group: &v1::Group) -> String {
     names.join(" ")
 }
 
-/// Remarks on a group: all that is out of the ordinary.
-fn notes(picture: &Picture, group: &GroupView) -> String {
+/// Describes anything unusual about a group, such as lagging replicas or a missing leader.
+fn notes(snapshot: &GroupsSnapshot, group: &GroupView) -> String {
     let mut notes = Vec::from_iter(group.leader_id().is_none().then(|| "no leader".to_owned()));
-    if let Some(leader) = group.leader() {
+    if let Some(leader) = group.leader_report() {
         let behind = |replica: &v1::GroupReplica| {
-            let lacking = leader.group.last_index.saturating_sub(replica.matched?);
-            (lacking > BEHIND_UNREMARKED)
-                .then(|| format!("{} lacks {lacking} entries", picture.name(&replica.node_id)))
+            let lag = leader.group.last_index.saturating_sub(replica.matched?);
+            (lag > MAX_NORMAL_LAG)
+                .then(|| format!("{} is {lag} entries behind", snapshot.name(&replica.node_id)))
         };
         notes.extend(leader.group.replicas.iter().filter_map(behind));
     }
     let installing = group.views.iter().filter(|view| view.group.installing);
-    notes.extend(installing.map(|view| format!("{} takes in a snapshot", view.asked.name)));
+    notes.extend(installing.map(|view| format!("{} is installing a snapshot", view.reporter.name)));
     let waiting: u64 = group.views.iter().map(|view| view.group.waiting).sum();
     notes.extend((waiting > 0).then(|| format!("{waiting} waiting")));
     notes.join(", ")
 }
 
-/// How many groups there are, and who leads how many.
-fn summary(picture: &Picture) -> String {
-    let partitions = || picture.groups.iter().filter(|group| group.number != SYSTEM);
-    let mut text = format!("{} groups of partitions", partitions().count());
-    for (id, name) in &picture.names {
+/// Returns a line with the number of partition groups, how many of them each node leads, and how
+/// many have no leader.
+fn leadership_summary(snapshot: &GroupsSnapshot) -> String {
+    let partitions = || snapshot.groups.iter().filter(|group| group.number != SYSTEM_GROUP);
+    let mut text = output::format_count(partitions().count(), "partition group");
+    for (id, name) in &snapshot.names {
         let led = partitions().filter(|group| group.leader_id() == Some(id)).count();
         if led > 0 {
             text.push_str(&format!(", {name} leads {led}"));
@@ -193,32 +201,32 @@ fn summary(picture: &Picture) -> String {
     text
 }
 
-fn unreached(picture: &Picture) -> String {
-    let line = |(node, reason): &(String, String)| format!("not heard: {node} ({reason})\n");
-    picture.unreached.iter().map(line).collect()
+fn format_unreachable_nodes(snapshot: &GroupsSnapshot) -> String {
+    let line = |(node, reason): &(String, String)| format!("unreachable: {node} ({reason})\n");
+    snapshot.unreachable.iter().map(line).collect()
 }
 
-pub(crate) fn json(picture: &Picture) -> Value {
-    let unreached = |(node, reason): &(String, String)| json!({ "name": node, "reason": reason });
+pub(crate) fn snapshot_to_json(snapshot: &GroupsSnapshot) -> Value {
+    let unreachable = |(node, reason): &(String, String)| json!({ "name": node, "reason": reason });
     json!({
-        "groups": each(&picture.groups, group_json),
-        "not_heard": each(&picture.unreached, unreached),
+        "groups": json_array(&snapshot.groups, group_to_json),
+        "unreachable": json_array(&snapshot.unreachable, unreachable),
     })
 }
 
-fn group_json(group: &GroupView) -> Value {
-    let best = &group.best().group;
-    fields!(best => term commit applied,
+fn group_to_json(group: &GroupView) -> Value {
+    let most_recent = &group.most_recent().group;
+    fields!(most_recent => term commit applied,
         "group": group_name(group.number),
         "leader": group.leader_id(),
-        "replicas": best.replicas,
-        "views": each(&group.views, view_json))
+        "replicas": most_recent.replicas,
+        "views": json_array(&group.views, replica_view_to_json))
 }
 
-fn view_json(View { asked, group }: &View) -> Value {
+fn replica_view_to_json(ReplicaView { reporter, group }: &ReplicaView) -> Value {
     fields!(group => replica role term commit applied first_index last_index waiting installing,
-        "node_id": asked.node_id,
-        "name": asked.name,
+        "node_id": reporter.node_id,
+        "name": reporter.name,
         "leader": Some(&group.leader).filter(|leader| !leader.is_empty()))
 }
 
@@ -226,9 +234,10 @@ fn view_json(View { asked, group }: &View) -> Value {
 mod tests {
     use super::*;
 
-    /// The view of node `n{number}`.
-    fn said(number: u32, role: &str, term: u64, leader: &str) -> (v1::Member, v1::Group) {
-        let asked = v1::Member {
+    /// Returns the member `n{number}` and its report of Raft group 7, with the given role, term and
+    /// leader.
+    fn sample_report(number: u32, role: &str, term: u64, leader: &str) -> (v1::Member, v1::Group) {
+        let reporter = v1::Member {
             node_id: format!("id{number}"),
             name: format!("n{number}"),
             client_address: format!("127.0.0.1:{number}"),
@@ -253,108 +262,112 @@ mod tests {
             replicas: (1..=3).map(replica).collect(),
             ..v1::Group::default()
         };
-        (asked, group)
+        (reporter, group)
     }
 
-    fn picture(all: Vec<(v1::Member, v1::Group)>) -> Picture {
+    fn snapshot_from_reports(all: Vec<(v1::Member, v1::Group)>) -> GroupsSnapshot {
         let names = (1..=3).map(|n| (format!("id{n}"), format!("n{n}"))).collect();
-        let answers = all.into_iter().map(|(asked, group)| (asked, vec![group])).collect();
-        Picture::new(names, answers, Vec::new())
+        let reports = all.into_iter().map(|(reporter, group)| (reporter, vec![group])).collect();
+        GroupsSnapshot::new(names, reports, Vec::new())
     }
 
     #[test]
-    fn of_two_that_claim_to_lead_the_higher_term_counts() {
-        let all = vec![said(1, "leader", 4, "id1"), said(2, "leader", 5, "id2")];
-        let picture = picture(all);
-        let group = picture.group(7).expect("told of");
-        assert_eq!(group.leader().map(|view| view.asked.name.as_str()), Some("n2"));
+    fn leader_with_higher_term_wins() {
+        let all = vec![sample_report(1, "leader", 4, "id1"), sample_report(2, "leader", 5, "id2")];
+        let snapshot = snapshot_from_reports(all);
+        let group = snapshot.find_group(7).expect("reported");
+        assert_eq!(group.leader_report().map(|view| view.reporter.name.as_str()), Some("n2"));
         assert_eq!(group.leader_id(), Some("id2"));
     }
 
     #[test]
-    fn a_leader_of_an_older_term_is_none() {
-        let all = vec![said(1, "leader", 4, "id1"), said(2, "candidate", 5, "")];
-        let picture = picture(all);
-        let group = picture.group(7).expect("told of");
-        assert_eq!((group.leader(), group.leader_id()), (None, None));
-        assert_eq!(group.best().asked.name, "n2");
+    fn leader_of_older_term_is_ignored() {
+        let all = vec![sample_report(1, "leader", 4, "id1"), sample_report(2, "candidate", 5, "")];
+        let snapshot = snapshot_from_reports(all);
+        let group = snapshot.find_group(7).expect("reported");
+        assert_eq!((group.leader_report(), group.leader_id()), (None, None));
+        assert_eq!(group.most_recent().reporter.name, "n2");
     }
 
     #[test]
-    fn followers_name_a_leader_that_was_not_asked() {
-        let picture = picture(vec![said(2, "follower", 5, "id1")]);
-        let group = picture.group(7).expect("told of");
-        assert_eq!((group.leader(), group.leader_id()), (None, Some("id1")));
-        assert_eq!(picture.name("id1"), "n1");
-        assert_eq!(picture.name("unheard-of"), "unheard-of");
+    fn leader_is_known_from_follower_reports() {
+        let snapshot = snapshot_from_reports(vec![sample_report(2, "follower", 5, "id1")]);
+        let group = snapshot.find_group(7).expect("reported");
+        assert_eq!((group.leader_report(), group.leader_id()), (None, Some("id1")));
+        assert_eq!(snapshot.name("id1"), "n1");
+        assert_eq!(snapshot.name("unknown-id"), "unknown-id");
     }
 
     #[test]
-    fn groups_are_numbers_or_the_system_group() {
-        assert_eq!((parse_group("system"), parse_group("7")), (Ok(SYSTEM), Ok(7)));
-        for wrong in ["", "-1", "65535", "x"] {
-            assert!(parse_group(wrong).is_err(), "{wrong}");
+    fn group_names_round_trip() {
+        assert_eq!((parse_group("system"), parse_group("7")), (Ok(SYSTEM_GROUP), Ok(7)));
+        for invalid in ["", "-1", "65535", "x"] {
+            assert!(parse_group(invalid).is_err(), "{invalid}");
         }
-        assert_eq!((group_name(SYSTEM).as_str(), group_name(7).as_str()), ("system", "7"));
+        assert_eq!((group_name(SYSTEM_GROUP).as_str(), group_name(7).as_str()), ("system", "7"));
     }
 
-    fn healthy() -> Picture {
-        picture(vec![said(1, "leader", 4, "id1"), said(2, "follower", 4, "id1")])
+    fn healthy_snapshot() -> GroupsSnapshot {
+        snapshot_from_reports(vec![
+            sample_report(1, "leader", 4, "id1"),
+            sample_report(2, "follower", 4, "id1"),
+        ])
     }
 
     #[test]
-    fn each_group_is_one_line() {
-        let page = all(&healthy());
-        let lines: Vec<&str> = page.lines().map(str::trim_end).collect();
+    fn each_group_is_printed_on_one_line() {
+        let text = format_all_groups(&healthy_snapshot());
+        let lines: Vec<&str> = text.lines().map(str::trim_end).collect();
         assert_eq!(lines[1], "    7  n1         4     100       99  n1 n2 (n3)");
-        assert_eq!(lines[3], "1 groups of partitions, n1 leads 1");
+        assert_eq!(lines[3], "1 partition group, n1 leads 1");
     }
 
     #[test]
-    fn what_is_out_of_the_ordinary_is_noted() {
-        let mut behind = said(1, "leader", 4, "id1");
+    fn group_anomalies_appear_in_notes_column() {
+        let mut behind = sample_report(1, "leader", 4, "id1");
         behind.1.last_index = 190;
         behind.1.waiting = 3;
-        let mut installing = said(2, "follower", 4, "id1");
+        let mut installing = sample_report(2, "follower", 4, "id1");
         installing.1.installing = true;
-        let mut picture = picture(vec![behind, installing]);
-        picture.unreached.push((String::from("n3"), String::from("refused")));
-        let page = all(&picture);
+        let mut snapshot = snapshot_from_reports(vec![behind, installing]);
+        snapshot.unreachable.push((String::from("n3"), String::from("refused")));
+        let text = format_all_groups(&snapshot);
         for note in [
-            "n2 lacks 100 entries, n3 lacks 100 entries, n2 takes in a snapshot, 3 waiting",
-            "not heard: n3 (refused)",
+            "n2 is 100 entries behind, n3 is 100 entries behind, n2 is installing a snapshot, 3 \
+             waiting",
+            "unreachable: n3 (refused)",
         ] {
-            assert!(page.contains(note), "{note:?} is not in\n{page}");
+            assert!(text.contains(note), "{note:?} is not in\n{text}");
         }
     }
 
     #[test]
-    fn a_group_without_a_leader_says_so() {
-        let picture = picture(vec![said(2, "follower", 4, "")]);
-        let page = all(&picture);
-        assert!(page.contains("no leader") && page.contains("1 without a leader"), "{page}");
-        let page = one(&picture, &picture.groups[0]);
-        assert!(page.starts_with("group 7: without a leader, term 4, commit 100\n"), "{page}");
+    fn missing_leader_is_reported() {
+        let snapshot = snapshot_from_reports(vec![sample_report(2, "follower", 4, "")]);
+        let text = format_all_groups(&snapshot);
+        assert!(text.contains("no leader") && text.contains("1 without a leader"), "{text}");
+        let text = format_group(&snapshot, &snapshot.groups[0]);
+        assert!(text.starts_with("group 7: no leader, term 4, commit 100\n"), "{text}");
     }
 
     #[test]
-    fn one_group_is_shown_replica_by_replica() {
-        let picture = healthy();
-        let page = one(&picture, &picture.groups[0]);
-        let lines: Vec<&str> = page.lines().map(str::trim_end).collect();
-        assert_eq!(lines[0], "group 7: led by n1, term 4, commit 100");
-        assert!(lines[3].starts_with("n1          1  leader    yes"), "{page}");
-        assert!(lines[4].contains("follower  yes") && lines[4].contains("90"), "{page}");
-        assert!(lines[5].contains("no") && lines[5].ends_with("not heard"), "{page}");
+    fn group_detail_lists_each_replica() {
+        let snapshot = healthy_snapshot();
+        let text = format_group(&snapshot, &snapshot.groups[0]);
+        let lines: Vec<&str> = text.lines().map(str::trim_end).collect();
+        assert_eq!(lines[0], "group 7: leader n1, term 4, commit 100");
+        assert!(lines[3].starts_with("n1          1  leader    yes"), "{text}");
+        assert!(lines[4].contains("follower  yes") && lines[4].contains("90"), "{text}");
+        assert!(lines[5].contains("no") && lines[5].ends_with("unreachable"), "{text}");
     }
 
     #[test]
-    fn programs_get_every_view() {
-        let value = json(&healthy());
+    fn json_output_includes_report_of_every_replica() {
+        let value = snapshot_to_json(&healthy_snapshot());
         let group = &value["groups"][0];
         assert_eq!((&group["group"], &group["leader"]), (&json!("7"), &json!("id1")));
         assert_eq!(group["replicas"][1]["matched"], 90);
         assert_eq!(group["views"][1]["role"], "follower");
-        assert_eq!(value["not_heard"], json!([]));
+        assert_eq!(value["unreachable"], json!([]));
     }
 }

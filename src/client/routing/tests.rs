@@ -3,187 +3,203 @@ use tonic::Status;
 use super::*;
 use crate::client::clock::now;
 
-const P: PartitionId = PartitionId(3);
-const Q: PartitionId = PartitionId(4);
+const PARTITION: PartitionId = PartitionId(3);
+const OTHER_PARTITION: PartitionId = PartitionId(4);
 
-fn member(id: &str, address: &str) -> v1::Member {
+fn proto_member(id: &str, address: &str) -> v1::Member {
     v1::Member { node_id: id.to_owned(), client_address: address.to_owned(), ..Default::default() }
 }
 
-fn view(id: &str, members: Vec<v1::Member>, partitions: u32) -> v1::StatusResponse {
+fn status_response(id: &str, members: Vec<v1::Member>, partitions: u32) -> v1::StatusResponse {
     let ring = Some(v1::RingSummary { partitions, ..Default::default() });
     v1::StatusResponse { node_id: id.to_owned(), members, ring, ..Default::default() }
 }
 
-/// Three members, told by the first, which the client was given.
-fn three(now: Instant) -> Routing {
-    let mut routing = Routing::new(["10.0.0.1:1".to_owned()], Patience::Lasting);
-    let members =
-        vec![member("a", "10.0.0.1:1"), member("b", "10.0.0.2:1"), member("c", "10.0.0.3:1")];
-    let view = view("a", members, 8);
-    routing.learn("10.0.0.1:1", &view, now);
+/// Returns the routing state for a cluster of three members. The first member is the seed node,
+/// through which the other two were discovered.
+fn three_node_routing_table(now: Instant) -> RoutingTable {
+    let mut routing = RoutingTable::new(["10.0.0.1:1".to_owned()], RetryPolicy::UntilDeadline);
+    let members = vec![
+        proto_member("a", "10.0.0.1:1"),
+        proto_member("b", "10.0.0.2:1"),
+        proto_member("c", "10.0.0.3:1"),
+    ];
+    let view = status_response("a", members, 8);
+    routing.update_members("10.0.0.1:1", &view, now);
     routing
 }
 
 #[test]
-fn a_strict_client_asks_the_nodes_that_it_was_given_in_their_order() {
+fn strict_client_uses_seed_nodes_in_order() {
     let now = now();
-    let given = ["10.0.0.3:1", "10.0.0.1:1"].map(str::to_owned);
-    let mut routing = Routing::new(given, Patience::Strict);
-    let members = vec![member("a", "10.0.0.1:1"), member("b", "10.0.0.2:1")];
-    routing.learn("10.0.0.3:1", &view("c", members, 8), now);
-    assert_eq!(addresses(&routing), ["10.0.0.3:1", "10.0.0.1:1"]);
+    let seeds = ["10.0.0.3:1", "10.0.0.1:1"].map(str::to_owned);
+    let mut routing = RoutingTable::new(seeds, RetryPolicy::Strict);
+    let members = vec![proto_member("a", "10.0.0.1:1"), proto_member("b", "10.0.0.2:1")];
+    routing.update_members("10.0.0.3:1", &status_response("c", members, 8), now);
+    assert_eq!(known_addresses(&routing), ["10.0.0.3:1", "10.0.0.1:1"]);
     for _ in 0..3 {
-        assert_eq!(choose(&mut routing, None, now), "10.0.0.3:1");
+        assert_eq!(choose_address(&mut routing, None, now), "10.0.0.3:1");
     }
-    routing.failed("10.0.0.3:1", None, &Heard::late(), now);
-    assert_eq!(choose(&mut routing, None, now), "10.0.0.1:1");
+    routing.on_failure("10.0.0.3:1", None, &AttemptError::timed_out(), now);
+    assert_eq!(choose_address(&mut routing, None, now), "10.0.0.1:1");
 }
 
-fn choose(routing: &mut Routing, partition: Option<PartitionId>, now: Instant) -> String {
-    routing.choose(partition, &BTreeMap::new(), now).to_string()
+fn choose_address(
+    routing: &mut RoutingTable,
+    partition: Option<PartitionId>,
+    now: Instant,
+) -> String {
+    routing.choose_node(partition, &BTreeMap::new(), now).to_string()
 }
 
-fn addresses(routing: &Routing) -> Vec<String> {
+fn known_addresses(routing: &RoutingTable) -> Vec<String> {
     routing.nodes.iter().map(|node| node.address.to_string()).collect()
 }
 
-fn refusal(leader: Option<&str>) -> Heard {
-    let heard = Heard::of(&Status::unavailable("no leader"));
+fn no_leader_error(leader: Option<&str>) -> AttemptError {
+    let error = AttemptError::from_status(&Status::unavailable("no leader"));
     let leader = leader.map(str::to_owned);
-    Heard { word: "no_leader".to_owned(), outcome: Some(Outcome::NotAttempted), leader, ..heard }
+    AttemptError {
+        error_code: "no_leader".to_owned(),
+        outcome: Some(Outcome::NotAttempted),
+        leader,
+        ..error
+    }
 }
 
 #[test]
-fn nodes_take_turns() {
+fn nodes_are_chosen_round_robin() {
     let now = now();
-    let mut routing = three(now);
-    let mut chosen: Vec<String> = (0..3).map(|_| choose(&mut routing, None, now)).collect();
-    let again: Vec<String> = (0..3).map(|_| choose(&mut routing, None, now)).collect();
+    let mut routing = three_node_routing_table(now);
+    let mut chosen: Vec<String> = (0..3).map(|_| choose_address(&mut routing, None, now)).collect();
+    let again: Vec<String> = (0..3).map(|_| choose_address(&mut routing, None, now)).collect();
     assert_eq!(chosen, again);
     chosen.sort();
     assert_eq!(chosen, ["10.0.0.1:1", "10.0.0.2:1", "10.0.0.3:1"]);
 }
 
 #[test]
-fn a_leader_is_followed_in_its_partition_whether_named_by_id_or_address() {
+fn requests_go_to_leader_reported_by_id_or_address() {
     for leader in ["c", "10.0.0.3:1"] {
         let now = now();
-        let mut routing = three(now);
-        routing.answered("10.0.0.1:1", Some(P), Some(leader));
-        let chosen: Vec<String> = (0..3).map(|_| choose(&mut routing, Some(P), now)).collect();
+        let mut routing = three_node_routing_table(now);
+        routing.on_response("10.0.0.1:1", Some(PARTITION), Some(leader));
+        let chosen: Vec<String> =
+            (0..3).map(|_| choose_address(&mut routing, Some(PARTITION), now)).collect();
         assert_eq!(chosen, ["10.0.0.3:1"; 3]);
-        let others: Vec<String> = (0..3).map(|_| choose(&mut routing, Some(Q), now)).collect();
+        let others: Vec<String> =
+            (0..3).map(|_| choose_address(&mut routing, Some(OTHER_PARTITION), now)).collect();
         assert_ne!(others, ["10.0.0.3:1"; 3]);
     }
 }
 
 #[test]
-fn a_refusal_names_the_next_leader_or_none() {
+fn rejection_updates_or_clears_cached_leader() {
     let now = now();
-    let mut routing = three(now);
-    routing.answered("10.0.0.1:1", Some(P), Some("c"));
-    routing.failed("10.0.0.3:1", Some(P), &refusal(Some("b")), now);
-    assert_eq!(choose(&mut routing, Some(P), now), "10.0.0.2:1");
-    routing.failed("10.0.0.2:1", Some(P), &refusal(None), now);
-    assert!(routing.leader(P).is_none());
+    let mut routing = three_node_routing_table(now);
+    routing.on_response("10.0.0.1:1", Some(PARTITION), Some("c"));
+    routing.on_failure("10.0.0.3:1", Some(PARTITION), &no_leader_error(Some("b")), now);
+    assert_eq!(choose_address(&mut routing, Some(PARTITION), now), "10.0.0.2:1");
+    routing.on_failure("10.0.0.2:1", Some(PARTITION), &no_leader_error(None), now);
+    assert!(routing.cached_leader(PARTITION).is_none());
 }
 
 #[test]
-fn a_failed_condition_is_no_reason_to_doubt_the_leader() {
+fn failed_condition_keeps_cached_leader() {
     let now = now();
-    let mut routing = three(now);
-    routing.answered("10.0.0.1:1", Some(P), Some("c"));
-    let failed = Heard { outcome: Some(Outcome::Failed), ..refusal(None) };
-    routing.failed("10.0.0.3:1", Some(P), &failed, now);
-    assert_eq!(choose(&mut routing, Some(P), now), "10.0.0.3:1");
+    let mut routing = three_node_routing_table(now);
+    routing.on_response("10.0.0.1:1", Some(PARTITION), Some("c"));
+    let failed = AttemptError { outcome: Some(Outcome::Failed), ..no_leader_error(None) };
+    routing.on_failure("10.0.0.3:1", Some(PARTITION), &failed, now);
+    assert_eq!(choose_address(&mut routing, Some(PARTITION), now), "10.0.0.3:1");
 }
 
 #[test]
-fn a_leader_that_was_not_known_becomes_a_node() {
+fn reported_leader_is_added_to_known_nodes() {
     let now = now();
-    let mut routing = three(now);
-    routing.failed("10.0.0.1:1", Some(P), &refusal(Some("10.0.0.9:1")), now);
-    assert_eq!(choose(&mut routing, Some(P), now), "10.0.0.9:1");
-    assert!(routing.is_due(now + MEMBERS_AGE_MIN * 2));
-    for useless in ["0.0.0.0:1", "10.0.0.8:0", "ffff"] {
-        routing.failed("10.0.0.1:1", Some(P), &refusal(Some(useless)), now);
-        assert_eq!(routing.nodes(), 4, "{useless}");
+    let mut routing = three_node_routing_table(now);
+    routing.on_failure("10.0.0.1:1", Some(PARTITION), &no_leader_error(Some("10.0.0.9:1")), now);
+    assert_eq!(choose_address(&mut routing, Some(PARTITION), now), "10.0.0.9:1");
+    assert!(routing.needs_refresh(now + MIN_MEMBERS_AGE * 2));
+    for unusable in ["0.0.0.0:1", "10.0.0.8:0", "ffff"] {
+        routing.on_failure("10.0.0.1:1", Some(PARTITION), &no_leader_error(Some(unusable)), now);
+        assert_eq!(routing.node_count(), 4, "{unusable}");
     }
 }
 
 #[test]
-fn a_node_that_does_not_answer_rests_longer_each_time() {
+fn backoff_for_unresponsive_node_grows_exponentially() {
     let now = now();
-    let mut routing = three(now);
-    routing.answered("10.0.0.1:1", Some(P), Some("c"));
-    routing.failed("10.0.0.3:1", Some(P), &Heard::late(), now);
-    let rested =
-        |routing: &mut Routing, now| (0..3).any(|_| choose(routing, None, now) == "10.0.0.3:1");
-    assert!(!rested(&mut routing, now));
-    assert!(rested(&mut routing, now + REST));
-    routing.failed("10.0.0.3:1", None, &Heard::late(), now);
-    assert!(!rested(&mut routing, now + REST));
-    assert!(rested(&mut routing, now + REST * 2));
-    routing.answered("10.0.0.3:1", None, None);
-    assert!(rested(&mut routing, now));
+    let mut routing = three_node_routing_table(now);
+    routing.on_response("10.0.0.1:1", Some(PARTITION), Some("c"));
+    routing.on_failure("10.0.0.3:1", Some(PARTITION), &AttemptError::timed_out(), now);
+    let is_chosen = |routing: &mut RoutingTable, now| {
+        (0..3).any(|_| choose_address(routing, None, now) == "10.0.0.3:1")
+    };
+    assert!(!is_chosen(&mut routing, now));
+    assert!(is_chosen(&mut routing, now + NODE_BACKOFF));
+    routing.on_failure("10.0.0.3:1", None, &AttemptError::timed_out(), now);
+    assert!(!is_chosen(&mut routing, now + NODE_BACKOFF));
+    assert!(is_chosen(&mut routing, now + NODE_BACKOFF * 2));
+    routing.on_response("10.0.0.3:1", None, None);
+    assert!(is_chosen(&mut routing, now));
 }
 
 #[test]
-fn when_all_rest_one_is_asked_all_the_same() {
+fn node_is_chosen_even_if_all_are_in_backoff() {
     let now = now();
-    let mut routing = Routing::new(["a:1".to_owned()], Patience::Lasting);
-    routing.failed("a:1", None, &Heard::late(), now);
-    assert_eq!(choose(&mut routing, None, now), "a:1");
+    let mut routing = RoutingTable::new(["a:1".to_owned()], RetryPolicy::UntilDeadline);
+    routing.on_failure("a:1", None, &AttemptError::timed_out(), now);
+    assert_eq!(choose_address(&mut routing, None, now), "a:1");
 }
 
 #[test]
-fn a_call_asks_those_first_that_it_has_not_asked() {
+fn untried_nodes_are_preferred() {
     let now = now();
-    let mut routing = three(now);
-    let asked = BTreeMap::from([("10.0.0.1:1".into(), 1), ("10.0.0.2:1".into(), 2)]);
+    let mut routing = three_node_routing_table(now);
+    let attempts = BTreeMap::from([("10.0.0.1:1".into(), 1), ("10.0.0.2:1".into(), 2)]);
     for _ in 0..3 {
-        assert_eq!(&*routing.choose(None, &asked, now), "10.0.0.3:1");
+        assert_eq!(&*routing.choose_node(None, &attempts, now), "10.0.0.3:1");
     }
 }
 
 #[test]
-fn members_come_and_go_but_those_given_stay() {
+fn seed_nodes_survive_membership_changes() {
     let now = now();
-    let mut routing = three(now);
-    let members = vec![member("b", "10.0.0.7:1"), member("d", "0.0.0.0:1")];
-    let view = view("b", members, 8);
-    routing.learn("10.0.0.2:1", &view, now);
-    assert_eq!(addresses(&routing), ["10.0.0.1:1", "10.0.0.7:1"]);
+    let mut routing = three_node_routing_table(now);
+    let members = vec![proto_member("b", "10.0.0.7:1"), proto_member("d", "0.0.0.0:1")];
+    let view = status_response("b", members, 8);
+    routing.update_members("10.0.0.2:1", &view, now);
+    assert_eq!(known_addresses(&routing), ["10.0.0.1:1", "10.0.0.7:1"]);
 }
 
 #[test]
-fn a_node_given_by_name_is_not_counted_twice() {
+fn seed_given_by_host_name_is_not_duplicated() {
     let now = now();
-    let mut routing = Routing::new(["one:1".to_owned()], Patience::Lasting);
-    let members = vec![member("a", "10.0.0.1:1")];
-    routing.learn("one:1", &view("a", members, 8), now);
-    assert_eq!(addresses(&routing), ["one:1"]);
+    let mut routing = RoutingTable::new(["one:1".to_owned()], RetryPolicy::UntilDeadline);
+    let members = vec![proto_member("a", "10.0.0.1:1")];
+    routing.update_members("one:1", &status_response("a", members, 8), now);
+    assert_eq!(known_addresses(&routing), ["one:1"]);
 }
 
 #[test]
-fn members_are_asked_for_when_that_is_due() {
+fn member_list_is_refreshed_when_stale() {
     let now = now();
-    assert!(Routing::new(["a:1".to_owned()], Patience::Lasting).is_due(now));
-    let mut routing = three(now);
-    assert!(!routing.is_due(now + MEMBERS_AGE_MAX));
-    assert!(routing.is_due(now + MEMBERS_AGE_MAX * 2));
-    routing.failed("10.0.0.2:1", None, &Heard::late(), now);
-    assert!(!routing.is_due(now));
-    assert!(routing.is_due(now + MEMBERS_AGE_MIN * 2));
+    assert!(RoutingTable::new(["a:1".to_owned()], RetryPolicy::UntilDeadline).needs_refresh(now));
+    let mut routing = three_node_routing_table(now);
+    assert!(!routing.needs_refresh(now + MAX_MEMBERS_AGE));
+    assert!(routing.needs_refresh(now + MAX_MEMBERS_AGE * 2));
+    routing.on_failure("10.0.0.2:1", None, &AttemptError::timed_out(), now);
+    assert!(!routing.needs_refresh(now));
+    assert!(routing.needs_refresh(now + MIN_MEMBERS_AGE * 2));
 }
 
 #[test]
-fn a_node_without_a_ring_leaves_the_partitions_unknown() {
+fn partitioning_stays_unknown_if_status_response_has_no_ring() {
     let now = now();
-    let mut routing = Routing::new(["10.0.0.1:1".to_owned()], Patience::Lasting);
-    let view = view("a", Vec::new(), 0);
-    routing.learn("10.0.0.1:1", &view, now);
+    let mut routing = RoutingTable::new(["10.0.0.1:1".to_owned()], RetryPolicy::UntilDeadline);
+    let view = status_response("a", Vec::new(), 0);
+    routing.update_members("10.0.0.1:1", &view, now);
     assert_eq!(routing.partitioning, None);
-    assert!(routing.is_due(now));
+    assert!(routing.needs_refresh(now));
 }

@@ -1,6 +1,7 @@
-//! Nodes that answer as they are told to, on real sockets, and write down what they were asked.
+//! Fake nodes that listen on real sockets, respond as scripted and record the requests they
+//! receive.
 //!
-//! They share one store. It executes writes as the groups of a cluster do: under a session once.
+//! All nodes share one store, which deduplicates writes by session as a Raft group does.
 
 mod admin;
 mod pipeline;
@@ -18,168 +19,181 @@ use tonic::codegen::BoxStream;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Request, Response, Status, Streaming};
 
-use crate::codec::LEADER;
+use crate::codec::LEADER_HEADER;
 use crate::proto::v1;
 use crate::proto::v1::admin_server::AdminServer;
 use crate::proto::v1::kv_server::{Kv, KvServer};
-use crate::protocol::group::command::WINDOW;
+use crate::protocol::group::command::SESSION_WINDOW;
 
-/// A node's reaction to a request for a key.
+/// What a fake node does with one key request (such as a get or put) instead of serving it
+/// normally.
 #[derive(Clone, Debug)]
-pub(super) enum Act {
-    /// Refuses, with this.
-    Refuse(Status),
-    /// Executes it, and answers this instead.
-    ExecuteAndSay(Status),
-    /// Executes it, and never answers.
+pub(super) enum ScriptedBehavior {
+    /// Rejects the request with this status.
+    Reject(Status),
+    /// Executes the request, but responds with this error status, as if the real response had been
+    /// lost.
+    ExecuteAndFail(Status),
+    /// Executes the request and never responds.
     ExecuteAndHang,
-    /// Does nothing, for ever.
+    /// Neither executes the request nor responds.
     Hang,
 }
 
-/// A request for a key, as it came.
+/// A key request (such as a get or put) that a fake node received, recorded for test assertions.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct Seen {
+pub(super) struct RecordedRequest {
     pub(super) node: usize,
     pub(super) session: Option<v1::Session>,
     pub(super) timeout: Option<String>,
-    /// Whether it came among others by a stream.
-    pub(super) is_shared: bool,
+    /// Whether the request arrived on a pipeline stream rather than as a unary call.
+    pub(super) is_pipelined: bool,
 }
 
-/// The state that the nodes share.
+/// State shared by all fake nodes.
 #[derive(Debug, Default)]
-struct Store {
+struct FakeClusterState {
     values: BTreeMap<String, Vec<u8>>,
-    /// Answers to executed writes, by session and number.
-    answered: BTreeMap<(String, u64), Result<(), Status>>,
-    /// Sessions and what they have acknowledged.
+    /// Stored results of executed writes, by session and sequence number.
+    results: BTreeMap<(String, u64), Result<(), Status>>,
+    /// The highest sequence number that the client has acknowledged in each session, by session ID.
     sessions: BTreeMap<String, u64>,
-    ended: BTreeSet<String>,
-    seen: Vec<Seen>,
-    executed: usize,
-    plans: Vec<VecDeque<Act>>,
+    expired_sessions: BTreeSet<String>,
+    requests: Vec<RecordedRequest>,
+    executed_writes: usize,
+    scripts: Vec<VecDeque<ScriptedBehavior>>,
     addresses: Vec<String>,
     leader: Option<usize>,
-    /// Whether the nodes are so old that they know no streams of calls.
-    is_old: bool,
-    /// Whether they have clients end their streams after each answer.
+    /// Whether the nodes act as an old version that does not support pipelining.
+    is_old_version: bool,
+    /// Whether every response on a pipeline stream asks the client to close that stream.
     is_closing: bool,
-    rules_broken: Vec<String>,
+    violations: Vec<String>,
 }
 
-/// Some nodes.
-pub(super) struct Cluster {
-    store: Arc<Mutex<Store>>,
+/// A cluster of fake nodes.
+pub(super) struct FakeCluster {
+    store: Arc<Mutex<FakeClusterState>>,
     nodes: Vec<Option<Runtime>>,
-    /// Keep others from the addresses of nodes that were stopped.
+    /// Sockets that keep the nodes' addresses reserved, so that other tests cannot take the port of
+    /// a stopped node.
     _ports: Vec<TcpSocket>,
 }
 
-impl Cluster {
-    pub(super) fn start(nodes: usize) -> Cluster {
-        let store = Arc::new(Mutex::new(Store::default()));
+impl FakeCluster {
+    pub(super) fn start(nodes: usize) -> FakeCluster {
+        let store = Arc::new(Mutex::new(FakeClusterState::default()));
         let free = "127.0.0.1:0".parse().unwrap();
-        let ports: Vec<TcpSocket> = (0..nodes).map(|_| bound(free)).collect();
+        let ports: Vec<TcpSocket> = (0..nodes).map(|_| bind_reusable(free)).collect();
         let addresses: Vec<SocketAddr> =
             ports.iter().map(|port| port.local_addr().unwrap()).collect();
         store.lock().addresses = addresses.iter().map(SocketAddr::to_string).collect();
-        store.lock().plans = vec![VecDeque::new(); nodes];
-        let serve = |(number, at): (usize, &SocketAddr)| {
-            Some(serve(Node { number, store: store.clone() }, bound(*at)))
+        store.lock().scripts = vec![VecDeque::new(); nodes];
+        let serve = |(number, address): (usize, &SocketAddr)| {
+            Some(start_server(FakeNode { number, store: store.clone() }, bind_reusable(*address)))
         };
         let nodes = addresses.iter().enumerate().map(serve).collect();
-        Cluster { store, nodes, _ports: ports }
+        FakeCluster { store, nodes, _ports: ports }
     }
 
     pub(super) fn address(&self, node: usize) -> String {
         self.store.lock().addresses[node].clone()
     }
 
-    /// Plans a node's reactions to the next requests for keys; after that it serves.
-    pub(super) fn plan(&self, node: usize, acts: impl IntoIterator<Item = Act>) {
-        self.store.lock().plans[node].extend(acts);
+    /// Scripts how `node` handles its next key requests, one behavior per request. Once the
+    /// behaviors are used up, the node serves requests normally.
+    pub(super) fn script_behaviors(
+        &self,
+        node: usize,
+        behaviors: impl IntoIterator<Item = ScriptedBehavior>,
+    ) {
+        self.store.lock().scripts[node].extend(behaviors);
     }
 
-    /// The node that leads; the others refuse and name it.
-    pub(super) fn lead(&self, node: usize) {
+    /// Makes `node` the leader. The other nodes then reject key requests, and include the leader's
+    /// address in the rejection.
+    pub(super) fn set_leader(&self, node: usize) {
         self.store.lock().leader = Some(node);
     }
 
-    /// Has the nodes know streams of calls, or not.
-    pub(super) fn be_old(&self, is_old: bool) {
-        self.store.lock().is_old = is_old;
+    /// Sets whether the nodes act as an old version without pipelining.
+    pub(super) fn set_pipelining_unsupported(&self, is_old_version: bool) {
+        self.store.lock().is_old_version = is_old_version;
     }
 
-    /// Has clients end their streams after each answer.
-    pub(super) fn close_streams(&self) {
+    /// Makes the nodes ask the client to close its pipeline stream after every response.
+    pub(super) fn close_streams_after_each_response(&self) {
         self.store.lock().is_closing = true;
     }
 
-    /// Its connections break, and it can be reached again.
+    /// Restarts a node, which breaks its connections.
     pub(super) fn restart(&mut self, node: usize) {
         self.stop(node);
-        let socket = bound(self.address(node).parse().unwrap());
-        self.nodes[node] = Some(serve(Node { number: node, store: self.store.clone() }, socket));
+        let socket = bind_reusable(self.address(node).parse().unwrap());
+        self.nodes[node] =
+            Some(start_server(FakeNode { number: node, store: self.store.clone() }, socket));
     }
 
-    /// Its connections break.
-    #[allow(clippy::disallowed_methods, reason = "the thread is joined at once")]
+    /// Stops a node, which breaks its connections.
+    #[allow(clippy::disallowed_methods, reason = "the thread is joined immediately")]
     pub(super) fn stop(&mut self, node: usize) {
         if let Some(runtime) = self.nodes[node].take() {
-            // On a thread of its own, for it waits until the node does not listen any more.
-            let down = move || runtime.shutdown_timeout(Duration::from_secs(10));
-            std::thread::spawn(down).join().expect("no panic");
+            // Use a separate thread, because the shutdown blocks until the listener is closed.
+            let shutdown = move || runtime.shutdown_timeout(Duration::from_secs(10));
+            std::thread::spawn(shutdown).join().expect("no panic");
         }
     }
 
-    pub(super) fn forget_sessions(&self) {
+    pub(super) fn expire_sessions(&self) {
         let mut store = self.store.lock();
-        let ended = std::mem::take(&mut store.sessions);
-        store.ended.extend(ended.into_keys());
+        let expired = std::mem::take(&mut store.sessions);
+        store.expired_sessions.extend(expired.into_keys());
     }
 
-    pub(super) fn seen(&self) -> Vec<Seen> {
+    /// Returns the key requests received so far. Panics if any request violated the session
+    /// protocol.
+    pub(super) fn recorded_requests(&self) -> Vec<RecordedRequest> {
         let store = self.store.lock();
-        assert_eq!(store.rules_broken, Vec::<String>::new());
-        store.seen.clone()
+        assert_eq!(store.violations, Vec::<String>::new());
+        store.requests.clone()
     }
 
-    /// Which nodes were asked for keys, in order.
-    pub(super) fn asked(&self) -> Vec<usize> {
-        self.seen().iter().map(|seen| seen.node).collect()
+    /// Returns the node that received each key request, in order.
+    pub(super) fn contacted_nodes(&self) -> Vec<usize> {
+        self.recorded_requests().iter().map(|request| request.node).collect()
     }
 
-    /// Writes that were executed, repeated answers not counted.
-    pub(super) fn executed(&self) -> usize {
-        self.store.lock().executed
+    /// Returns the number of applied writes, not counting deduplicated retries.
+    pub(super) fn executed_write_count(&self) -> usize {
+        self.store.lock().executed_writes
     }
 
-    pub(super) fn value(&self, key: &str) -> Option<String> {
+    pub(super) fn stored_value(&self, key: &str) -> Option<String> {
         let value = self.store.lock().values.get(key).cloned();
         value.map(|value| String::from_utf8(value).unwrap())
     }
 }
 
-impl Drop for Cluster {
+impl Drop for FakeCluster {
     fn drop(&mut self) {
         (0..self.nodes.len()).for_each(|node| self.stop(node));
     }
 }
 
-/// A socket that does not listen yet, where another may be bound if neither does.
-fn bound(at: SocketAddr) -> TcpSocket {
+/// Returns a socket bound to `address` with `SO_REUSEADDR`. The option lets a second socket bind to
+/// the same address, as long as the first one is not listening.
+fn bind_reusable(address: SocketAddr) -> TcpSocket {
     let socket = TcpSocket::new_v4().unwrap();
     socket.set_reuseaddr(true).unwrap();
-    socket.bind(at).unwrap();
+    socket.bind(address).unwrap();
     socket
 }
 
-fn serve(node: Node, socket: TcpSocket) -> Runtime {
+fn start_server(node: FakeNode, socket: TcpSocket) -> Runtime {
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     let listener = {
-        let _within = runtime.enter();
+        let _guard = runtime.enter();
         socket.listen(1024).unwrap()
     };
     runtime.spawn(async move {
@@ -192,123 +206,140 @@ fn serve(node: Node, socket: TcpSocket) -> Runtime {
     runtime
 }
 
-/// A refusal by a node that says what it knows.
-pub(super) fn status(code: Code, word: &str, outcome: &str) -> Status {
+/// Returns an error status with Coterie's code and outcome trailers.
+pub(super) fn status_with_trailers(code: Code, error_code: &str, outcome: &str) -> Status {
     let mut trailers = MetadataMap::new();
-    trailers.insert("coterie-code", word.parse().unwrap());
+    trailers.insert("coterie-code", error_code.parse().unwrap());
     trailers.insert("coterie-outcome", outcome.parse().unwrap());
-    Status::with_metadata(code, word, trailers)
+    Status::with_metadata(code, error_code, trailers)
 }
 
+/// The gRPC service of one node in a `FakeCluster`.
 #[derive(Clone)]
-struct Node {
+struct FakeNode {
     number: usize,
-    store: Arc<Mutex<Store>>,
+    store: Arc<Mutex<FakeClusterState>>,
 }
 
-impl Node {
-    /// Does with a request what was planned, and what it asks for.
-    async fn take<T, A>(
+impl FakeNode {
+    /// Records `request`, and then applies the node's next scripted behavior to it. If no behavior
+    /// is left, serves the request normally with `handler`.
+    async fn handle_key_request<T, A>(
         &self,
         request: Request<T>,
         session: impl Fn(&T) -> Option<v1::Session>,
-        work: impl Fn(&mut Store, &T) -> Result<A, Status>,
+        handler: impl Fn(&mut FakeClusterState, &T) -> Result<A, Status>,
     ) -> Result<Response<A>, Status> {
         let timeout = request.metadata().get("grpc-timeout");
         let timeout = timeout.map(|timeout| timeout.to_str().unwrap().to_owned());
-        let is_shared = request.extensions().get::<pipeline::Shared>().is_some();
+        let is_pipelined = request.extensions().get::<pipeline::PipelinedCallMarker>().is_some();
         let request = request.into_inner();
         let session = session(&request);
-        let act = {
+        let behavior = {
             let mut store = self.store.lock();
             let node = self.number;
             let session = session.clone();
-            store.seen.push(Seen { node, session, timeout, is_shared });
-            store.plans[self.number].pop_front()
+            store.requests.push(RecordedRequest { node, session, timeout, is_pipelined });
+            store.scripts[self.number].pop_front()
         };
-        let execute = || self.execute(session.as_ref(), |store| work(store, &request));
-        match act {
-            None => self.lead_or_refuse().and_then(|()| execute()).map(|a| self.answer(a)),
-            Some(Act::Refuse(status)) => Err(status),
-            Some(Act::ExecuteAndSay(status)) => execute().and(Err(status)),
-            Some(Act::ExecuteAndHang) => {
+        let execute =
+            || self.execute_deduplicated(session.as_ref(), |store| handler(store, &request));
+        match behavior {
+            None => self
+                .reject_unless_leader()
+                .and_then(|()| execute())
+                .map(|a| self.response_with_leader(a)),
+            Some(ScriptedBehavior::Reject(status)) => Err(status),
+            Some(ScriptedBehavior::ExecuteAndFail(status)) => execute().and(Err(status)),
+            Some(ScriptedBehavior::ExecuteAndHang) => {
                 execute()?;
                 std::future::pending().await
             }
-            Some(Act::Hang) => std::future::pending().await,
+            Some(ScriptedBehavior::Hang) => std::future::pending().await,
         }
     }
 
-    fn lead_or_refuse(&self) -> Result<(), Status> {
+    fn reject_unless_leader(&self) -> Result<(), Status> {
         let store = self.store.lock();
         let Some(leader) = store.leader.filter(|leader| *leader != self.number) else {
             return Ok(());
         };
-        let mut refusal = status(Code::Unavailable, "no_leader", "not-attempted");
+        let mut rejection = status_with_trailers(Code::Unavailable, "no_leader", "not-attempted");
         let address = store.addresses[leader].parse().unwrap();
-        refusal.metadata_mut().insert(LEADER, address);
-        Err(refusal)
+        rejection.metadata_mut().insert(LEADER_HEADER, address);
+        Err(rejection)
     }
 
-    fn answer<A>(&self, answer: A) -> Response<A> {
-        let mut response = Response::new(answer);
+    fn response_with_leader<A>(&self, message: A) -> Response<A> {
+        let mut response = Response::new(message);
         let store = self.store.lock();
         if let Some(leader) = store.leader {
             let address = store.addresses[leader].parse().unwrap();
-            response.metadata_mut().insert(LEADER, address);
+            response.metadata_mut().insert(LEADER_HEADER, address);
         }
         response
     }
 
-    fn execute<A>(
+    /// Runs `handler`, unless the request repeats a sequence number that its session has already
+    /// used.
+    fn execute_deduplicated<A>(
         &self,
         session: Option<&v1::Session>,
-        work: impl Fn(&mut Store) -> Result<A, Status>,
+        handler: impl Fn(&mut FakeClusterState) -> Result<A, Status>,
     ) -> Result<A, Status> {
         let mut store = self.store.lock();
-        let Some(session) = session else { return work(&mut store) };
+        let Some(session) = session else { return handler(&mut store) };
         let number = (session.client.clone(), session.sequence);
-        if let Some(answered) = store.answered.get(&number).cloned() {
-            // The answer is made as at first, without the effect.
+        if let Some(stored_result) = store.results.get(&number).cloned() {
+            // This write was already executed, so it is a retry. Run the handler again only to
+            // build a response, and then restore the store so that the write is not applied twice.
             let values = store.values.clone();
-            let executed = store.executed;
-            let answer = answered.and_then(|()| work(&mut store));
-            (store.values, store.executed) = (values, executed);
-            return answer;
+            let executed = store.executed_writes;
+            let response = stored_result.and_then(|()| handler(&mut store));
+            store.values = values;
+            store.executed_writes = executed;
+            return response;
         }
-        store.admit(session)?;
-        let answer = work(&mut store);
-        let remembered = answer.as_ref().map(|_| ()).map_err(Status::clone);
-        store.answered.insert(number, remembered);
-        answer
+        store.check_session_window(session)?;
+        let response = handler(&mut store);
+        let stored = response.as_ref().map(|_| ()).map_err(Status::clone);
+        store.results.insert(number, stored);
+        response
     }
 }
 
-impl Store {
-    fn admit(&mut self, session: &v1::Session) -> Result<(), Status> {
+impl FakeClusterState {
+    /// Rejects an expired session, and records a violation if the sequence number is outside the
+    /// session's window.
+    fn check_session_window(&mut self, session: &v1::Session) -> Result<(), Status> {
         let v1::Session { client, sequence, acknowledged } = session;
-        if self.ended.contains(client) {
-            return Err(status(Code::FailedPrecondition, "session_unknown", "failed"));
+        if self.expired_sessions.contains(client) {
+            return Err(status_with_trailers(
+                Code::FailedPrecondition,
+                "session_unknown",
+                "failed",
+            ));
         }
         let known = self.sessions.entry(client.clone()).or_default();
         *known = (*known).max(*acknowledged);
-        let in_window = *known < *sequence && *sequence <= *known + WINDOW;
+        let in_window = *known < *sequence && *sequence <= *known + SESSION_WINDOW;
         if !in_window {
-            self.rules_broken.push(format!("{session:?} is outside of the window at {known}"));
+            self.violations
+                .push(format!("{session:?} is outside the window that starts after {known}"));
         }
         Ok(())
     }
 
     fn put(&mut self, key: &str, value: &[u8]) -> Option<v1::Receipt> {
-        self.executed += 1;
+        self.executed_writes += 1;
         self.values.insert(key.to_owned(), value.to_vec());
-        Some(v1::Receipt { version: self.executed.to_string(), ..Default::default() })
+        Some(v1::Receipt { version: self.executed_writes.to_string(), ..Default::default() })
     }
 }
 
 #[tonic::async_trait]
-impl Kv for Node {
-    /// No watch ever begins here.
+impl Kv for FakeNode {
+    /// Never responds, so that a client's attempt to start a watch hangs.
     async fn watch(
         &self,
         _request: Request<v1::WatchRequest>,
@@ -320,60 +351,66 @@ impl Kv for Node {
         &self,
         request: Request<v1::PutRequest>,
     ) -> Result<Response<v1::PutResponse>, Status> {
-        let work = |store: &mut Store, asked: &v1::PutRequest| {
-            let Some(v1::put_request::Data::ValueBytes(value)) = &asked.data else {
+        let handler = |store: &mut FakeClusterState, message: &v1::PutRequest| {
+            let Some(v1::put_request::Data::ValueBytes(value)) = &message.data else {
                 return Err(Status::invalid_argument("no bytes"));
             };
-            Ok(v1::PutResponse { key: asked.key.clone(), receipt: store.put(&asked.key, value) })
+            Ok(v1::PutResponse {
+                key: message.key.clone(),
+                receipt: store.put(&message.key, value),
+            })
         };
-        self.take(request, |asked| asked.session.clone(), work).await
+        self.handle_key_request(request, |message| message.session.clone(), handler).await
     }
 
     async fn get(
         &self,
         request: Request<v1::GetRequest>,
     ) -> Result<Response<v1::GetResponse>, Status> {
-        let work = |store: &mut Store, asked: &v1::GetRequest| {
-            let missing = || status(Code::NotFound, "not_found", "failed");
-            let value = store.values.get(&asked.key).cloned().ok_or_else(missing)?;
+        let handler = |store: &mut FakeClusterState, message: &v1::GetRequest| {
+            let missing = || status_with_trailers(Code::NotFound, "not_found", "failed");
+            let value = store.values.get(&message.key).cloned().ok_or_else(missing)?;
             let data = Some(v1::get_response::Data::ValueBytes(value.into()));
-            Ok(v1::GetResponse { key: asked.key.clone(), data, ..Default::default() })
+            Ok(v1::GetResponse { key: message.key.clone(), data, ..Default::default() })
         };
-        self.take(request, |_| None, work).await
+        self.handle_key_request(request, |_| None, handler).await
     }
 
     async fn append(
         &self,
         request: Request<v1::AppendRequest>,
     ) -> Result<Response<v1::AppendResponse>, Status> {
-        let work = |store: &mut Store, asked: &v1::AppendRequest| {
-            let Some(v1::append_request::Data::ValueBytes(more)) = &asked.data else {
+        let handler = |store: &mut FakeClusterState, message: &v1::AppendRequest| {
+            let Some(v1::append_request::Data::ValueBytes(suffix)) = &message.data else {
                 return Err(Status::invalid_argument("no bytes"));
             };
-            let mut value = store.values.get(&asked.key).cloned().unwrap_or_default();
-            value.extend_from_slice(more);
-            let receipt = store.put(&asked.key, &value);
+            let mut value = store.values.get(&message.key).cloned().unwrap_or_default();
+            value.extend_from_slice(suffix);
+            let receipt = store.put(&message.key, &value);
             let value_bytes = value.len() as u64;
-            Ok(v1::AppendResponse { key: asked.key.clone(), value_bytes, receipt })
+            Ok(v1::AppendResponse { key: message.key.clone(), value_bytes, receipt })
         };
-        self.take(request, |asked| asked.session.clone(), work).await
+        self.handle_key_request(request, |message| message.session.clone(), handler).await
     }
 
     async fn compare_and_set(
         &self,
         request: Request<v1::CompareAndSetRequest>,
     ) -> Result<Response<v1::CompareAndSetResponse>, Status> {
-        let work = |store: &mut Store, asked: &v1::CompareAndSetRequest| {
-            // Whatever is expected: it is not so, if there is a value.
-            if let Some(value) = store.values.get(&asked.key) {
+        let handler = |store: &mut FakeClusterState, message: &v1::CompareAndSetRequest| {
+            // The fake node ignores the condition in the request, and always behaves as if the
+            // condition were "the key is absent".
+            if let Some(value) = store.values.get(&message.key) {
                 let value = Bytes::from(value.clone());
                 let version = "v7".to_owned();
-                let failed = v1::ConditionFailed { step: 0, found: true, value, version };
-                let refusal = status(Code::FailedPrecondition, "condition_failed", "failed");
-                let code = refusal.code();
+                let failed =
+                    v1::ConditionFailed { operation_index: 0, found: true, value, version };
+                let rejection =
+                    status_with_trailers(Code::FailedPrecondition, "condition_failed", "failed");
+                let code = rejection.code();
                 let message = "the condition does not hold";
                 let details = failed.to_details(code, message);
-                let trailers = refusal.metadata();
+                let trailers = rejection.metadata();
                 return Err(Status::with_details_and_metadata(
                     code,
                     message,
@@ -381,34 +418,34 @@ impl Kv for Node {
                     trailers.clone(),
                 ));
             }
-            let receipt = store.put(&asked.key, b"set");
-            Ok(v1::CompareAndSetResponse { key: asked.key.clone(), receipt })
+            let receipt = store.put(&message.key, b"set");
+            Ok(v1::CompareAndSetResponse { key: message.key.clone(), receipt })
         };
-        self.take(request, |asked| asked.session.clone(), work).await
+        self.handle_key_request(request, |message| message.session.clone(), handler).await
     }
 
     async fn transact(
         &self,
         request: Request<v1::TransactRequest>,
     ) -> Result<Response<v1::TransactResponse>, Status> {
-        let work = |store: &mut Store, asked: &v1::TransactRequest| {
+        let handler = |store: &mut FakeClusterState, message: &v1::TransactRequest| {
             let mut receipt = None;
-            for step in &asked.steps {
-                receipt = store.put(&step.key, b"stepped");
+            for operation in &message.operations {
+                receipt = store.put(&operation.key, b"stepped");
             }
-            let result = v1::StepResult { value_bytes: 7, ..v1::StepResult::default() };
-            Ok(v1::TransactResponse { results: vec![result; asked.steps.len()], receipt })
+            let result = v1::OperationResult { value_bytes: 7, ..v1::OperationResult::default() };
+            Ok(v1::TransactResponse { results: vec![result; message.operations.len()], receipt })
         };
-        self.take(request, |asked| asked.session.clone(), work).await
+        self.handle_key_request(request, |message| message.session.clone(), handler).await
     }
 
     async fn pipeline(
         &self,
         request: Request<Streaming<v1::PipelineRequest>>,
     ) -> Result<Response<BoxStream<v1::PipelineResponse>>, Status> {
-        if self.store.lock().is_old {
+        if self.store.lock().is_old_version {
             return Err(Status::unimplemented(""));
         }
-        Ok(Response::new(pipeline::serve(self.clone(), request.into_inner())))
+        Ok(Response::new(pipeline::serve_pipeline(self.clone(), request.into_inner())))
     }
 }

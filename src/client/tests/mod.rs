@@ -1,352 +1,463 @@
-//! The client against nodes that refuse, lose answers, name leaders and die.
+//! Tests of the client against fake nodes that reject requests, lose responses, redirect to leaders
+//! and crash.
 
 mod fake;
-mod sharing;
+mod pipelining;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tonic::{Code, Status};
 
-use self::fake::{Act, Cluster, status};
+use self::fake::{FakeCluster, ScriptedBehavior, status_with_trailers};
 use super::clock::now;
 use super::*;
 
-fn client(cluster: &Cluster) -> Client {
-    within(cluster, Duration::from_secs(10))
+fn connect_client(cluster: &FakeCluster) -> Client {
+    client_with_timeout(cluster, Duration::from_secs(10))
 }
 
-fn within(cluster: &Cluster, timeout: Duration) -> Client {
+fn client_with_timeout(cluster: &FakeCluster, timeout: Duration) -> Client {
     Client::builder().nodes([cluster.address(0)]).timeout(timeout).connect().expect("an address")
 }
 
-fn lost() -> Status {
-    status(Code::DeadlineExceeded, "timeout", "unknown")
+fn unknown_outcome_status() -> Status {
+    status_with_trailers(Code::DeadlineExceeded, "timeout", "unknown")
 }
 
-fn not_now() -> Status {
-    status(Code::Unavailable, "no_leader", "not-attempted")
+fn no_leader_status() -> Status {
+    status_with_trailers(Code::Unavailable, "no_leader", "not-attempted")
 }
 
-/// Session, number: of all requests for keys, in order.
-fn numbers(cluster: &Cluster) -> Vec<(String, u64)> {
-    let sessions = cluster.seen().into_iter().filter_map(|seen| seen.session);
+/// Returns the session ID and sequence number of every key request, in order.
+fn session_ids_and_sequence_numbers(cluster: &FakeCluster) -> Vec<(String, u64)> {
+    let sessions = cluster.recorded_requests().into_iter().filter_map(|request| request.session);
     sessions.map(|session| (session.client, session.sequence)).collect()
 }
 
 #[tokio::test]
-async fn a_strong_write_whose_answer_is_lost_is_repeated_as_itself_and_applied_once() {
-    let cluster = Cluster::start(3);
+async fn strong_write_with_lost_response_is_retried_and_applied_once() {
+    let cluster = FakeCluster::start(3);
     for node in 0..3 {
-        let acts = [Act::ExecuteAndSay(lost()), Act::ExecuteAndSay(Status::unavailable("proxy"))];
-        cluster.plan(node, acts);
+        let behaviors = [
+            ScriptedBehavior::ExecuteAndFail(unknown_outcome_status()),
+            ScriptedBehavior::ExecuteAndFail(Status::unavailable("proxy")),
+        ];
+        cluster.script_behaviors(node, behaviors);
     }
-    let strong = client(&cluster).keyspace("strong");
-    let appended = strong.append("k", "x").await.expect("an answer");
-    assert_eq!(appended.value_bytes, 2, "made anew by the fake node, one longer than the value");
-    assert_eq!((cluster.executed(), cluster.value("k").as_deref()), (1, Some("x")));
-    let numbers = numbers(&cluster);
-    assert_eq!(numbers.len(), 7, "two losses at each of three nodes, then an answer");
-    assert_eq!(numbers.iter().collect::<BTreeSet<_>>().len(), 1, "{numbers:?}");
-    assert_eq!(numbers[0].1, 1);
+    let strong = connect_client(&cluster).keyspace("strong");
+    let appended = strong.append("k", "x").await.expect("a response");
+    assert_eq!(
+        appended.value_bytes, 2,
+        "the fake node recomputes the length from the current value"
+    );
+    assert_eq!(
+        (cluster.executed_write_count(), cluster.stored_value("k").as_deref()),
+        (1, Some("x"))
+    );
+    let sequence_numbers = session_ids_and_sequence_numbers(&cluster);
+    assert_eq!(
+        sequence_numbers.len(),
+        7,
+        "two lost responses on each of three nodes, then a success"
+    );
+    assert_eq!(sequence_numbers.iter().collect::<BTreeSet<_>>().len(), 1, "{sequence_numbers:?}");
+    assert_eq!(sequence_numbers[0].1, 1);
 }
 
 #[tokio::test]
-async fn a_strong_write_survives_the_death_of_the_node_that_executes_it() {
-    let mut cluster = Cluster::start(3);
-    cluster.lead(1);
-    let strong = client(&cluster).keyspace("strong");
-    strong.append("k", "a").await.expect("an answer");
-    cluster.plan(1, [Act::ExecuteAndHang]);
+async fn strong_write_survives_leader_crash() {
+    let mut cluster = FakeCluster::start(3);
+    cluster.set_leader(1);
+    let strong = connect_client(&cluster).keyspace("strong");
+    strong.append("k", "a").await.expect("a response");
+    // The leader applies the second append and then dies without responding.
+    cluster.script_behaviors(1, [ScriptedBehavior::ExecuteAndHang]);
     let writing = tokio::spawn(strong.append("k", "b").into_future());
-    while cluster.value("k").as_deref() != Some("ab") {
+    while cluster.stored_value("k").as_deref() != Some("ab") {
         tokio::task::yield_now().await;
     }
-    cluster.lead(2);
+    cluster.set_leader(2);
     cluster.stop(1);
-    writing.await.expect("no panic").expect("an answer of the new leader");
-    assert_eq!((cluster.executed(), cluster.value("k").as_deref()), (2, Some("ab")));
-    let numbers = numbers(&cluster);
-    let second = numbers.iter().filter(|(_, sequence)| *sequence == 2).count();
-    assert!(second >= 2, "{numbers:?}");
-    assert_eq!(numbers.iter().map(|(client, _)| client).collect::<BTreeSet<_>>().len(), 1);
+    writing.await.expect("no panic").expect("a response from the new leader");
+    assert_eq!(
+        (cluster.executed_write_count(), cluster.stored_value("k").as_deref()),
+        (2, Some("ab"))
+    );
+    let sequence_numbers = session_ids_and_sequence_numbers(&cluster);
+    let second = sequence_numbers.iter().filter(|(_, sequence)| *sequence == 2).count();
+    assert!(second >= 2, "{sequence_numbers:?}");
+    assert_eq!(sequence_numbers.iter().map(|(client, _)| client).collect::<BTreeSet<_>>().len(), 1);
 }
 
 #[tokio::test]
-async fn a_quorum_write_whose_answer_is_lost_is_not_repeated_unless_that_is_allowed() {
-    let cluster = Cluster::start(1);
-    let keyspace = client(&cluster).keyspace("default");
-    for answer in [lost(), Status::unavailable("proxy")] {
-        cluster.plan(0, [Act::ExecuteAndSay(answer)]);
-        let before = cluster.executed();
+async fn quorum_write_with_lost_response_is_retried_only_if_idempotent() {
+    let cluster = FakeCluster::start(1);
+    let keyspace = connect_client(&cluster).keyspace("default");
+    for error_status in [unknown_outcome_status(), Status::unavailable("proxy")] {
+        cluster.script_behaviors(0, [ScriptedBehavior::ExecuteAndFail(error_status)]);
+        let before = cluster.executed_write_count();
         let error = keyspace.put("k", "x").await.expect_err("lost");
-        assert_eq!((error.outcome(), cluster.executed()), (Outcome::Unknown, before + 1));
+        assert_eq!(
+            (error.outcome(), cluster.executed_write_count()),
+            (Outcome::Unknown, before + 1)
+        );
     }
-    cluster.plan(0, [Act::ExecuteAndSay(lost())]);
+    cluster.script_behaviors(0, [ScriptedBehavior::ExecuteAndFail(unknown_outcome_status())]);
     keyspace.put("k", "x").idempotent(true).await.expect("the second attempt");
-    assert_eq!(cluster.executed(), 4);
-    assert!(cluster.seen().iter().all(|seen| seen.session.is_none()));
+    assert_eq!(cluster.executed_write_count(), 4);
+    assert!(cluster.recorded_requests().iter().all(|request| request.session.is_none()));
 }
 
 #[tokio::test]
-async fn what_was_not_attempted_is_repeated_whatever_it_is() {
-    let cluster = Cluster::start(2);
-    cluster.plan(0, [Act::Refuse(not_now()), Act::Refuse(not_now())]);
-    cluster.plan(1, [Act::Refuse(not_now()), Act::Refuse(not_now())]);
-    client(&cluster).keyspace("default").put("k", "x").await.expect("the fifth attempt");
-    assert_eq!((cluster.executed(), cluster.asked().len()), (1, 5));
+async fn unattempted_request_is_always_retried() {
+    let cluster = FakeCluster::start(2);
+    cluster.script_behaviors(
+        0,
+        [
+            ScriptedBehavior::Reject(no_leader_status()),
+            ScriptedBehavior::Reject(no_leader_status()),
+        ],
+    );
+    cluster.script_behaviors(
+        1,
+        [
+            ScriptedBehavior::Reject(no_leader_status()),
+            ScriptedBehavior::Reject(no_leader_status()),
+        ],
+    );
+    connect_client(&cluster).keyspace("default").put("k", "x").await.expect("the fifth attempt");
+    assert_eq!((cluster.executed_write_count(), cluster.contacted_nodes().len()), (1, 5));
 }
 
 #[tokio::test]
-async fn what_no_node_would_do_is_asked_once() {
-    let cluster = Cluster::start(2);
-    let invalid =
-        || Act::Refuse(status(Code::InvalidArgument, "invalid_argument", "not-attempted"));
-    cluster.plan(0, [invalid()]);
-    cluster.plan(1, [invalid()]);
-    let error = client(&cluster).keyspace("strong").put("k", "x").await.expect_err("refused");
+async fn permanent_error_is_not_retried() {
+    let cluster = FakeCluster::start(2);
+    let invalid = || {
+        ScriptedBehavior::Reject(status_with_trailers(
+            Code::InvalidArgument,
+            "invalid_argument",
+            "not-attempted",
+        ))
+    };
+    cluster.script_behaviors(0, [invalid()]);
+    cluster.script_behaviors(1, [invalid()]);
+    let error =
+        connect_client(&cluster).keyspace("strong").put("k", "x").await.expect_err("rejected");
     assert_eq!((error.code(), error.outcome()), ("invalid_argument", Outcome::NotAttempted));
-    assert_eq!(cluster.asked().len(), 1);
+    assert_eq!(cluster.contacted_nodes().len(), 1);
 }
 
 #[tokio::test]
-async fn a_token_that_a_node_does_not_know_is_shown_to_one_other() {
-    let cluster = Cluster::start(3);
+async fn request_with_rejected_token_is_retried_on_one_other_node() {
+    let cluster = FakeCluster::start(3);
     for node in 0..3 {
-        let refusal = status(Code::Unauthenticated, "unauthenticated", "not-attempted");
-        cluster.plan(node, [Act::Refuse(refusal)]);
+        let rejection =
+            status_with_trailers(Code::Unauthenticated, "unauthenticated", "not-attempted");
+        cluster.script_behaviors(node, [ScriptedBehavior::Reject(rejection)]);
     }
-    let keyspace = client(&cluster).keyspace("default");
-    let error = keyspace.put("k", "x").await.expect_err("refused");
+    let keyspace = connect_client(&cluster).keyspace("default");
+    let error = keyspace.put("k", "x").await.expect_err("rejected");
     assert_eq!((error.code(), error.outcome()), ("unauthenticated", Outcome::NotAttempted));
-    assert_eq!(cluster.asked().len(), 2);
+    assert_eq!(cluster.contacted_nodes().len(), 2);
     keyspace.put("k", "x").await.expect("the second attempt");
 }
 
 #[test]
-fn a_token_goes_to_other_machines_only_encrypted_and_is_not_shown() {
+fn token_requires_tls_for_remote_nodes_and_is_redacted() {
     let builder = |node: &str| Client::builder().nodes([node]).token("coterie_1\n");
-    for here in ["127.0.0.1:1", "[::1]:1", "localhost:1", "http://127.0.0.2:1/"] {
-        let client = builder(here).connect().expect(here);
-        let shown = format!("{client:?} {:?}", builder(here));
-        assert!(!shown.contains("coterie_1"), "{shown}");
+    for local in ["127.0.0.1:1", "[::1]:1", "localhost:1", "http://127.0.0.2:1/"] {
+        let client = builder(local).connect().expect(local);
+        let debug_output = format!("{client:?} {:?}", builder(local));
+        assert!(!debug_output.contains("coterie_1"), "{debug_output}");
     }
     for other in ["10.0.0.1:1", "localhost.example:1", "[2001:db8::1]:1", "127.0.0.1.example:1"] {
         let error = builder(other).connect().expect_err(other).to_string();
-        assert!(error.contains("ca: is missing"), "{error}");
+        assert!(error.contains("ca: required to send a token"), "{error}");
     }
     let broken = Client::builder().nodes(["localhost:1"]).token("a\nb").connect();
-    assert!(broken.expect_err("no token").to_string().starts_with("token: "));
+    assert!(broken.expect_err("an invalid token").to_string().starts_with("token: "));
 }
 
 #[tokio::test]
-async fn leaders_are_followed() {
-    let cluster = Cluster::start(3);
-    let strong = client(&cluster).keyspace("strong");
+async fn strong_requests_are_routed_to_current_leader() {
+    let cluster = FakeCluster::start(3);
+    let strong = connect_client(&cluster).keyspace("strong");
     for leader in [2, 1] {
-        cluster.lead(leader);
-        strong.put("k", "x").await.expect("an answer");
-        let before = cluster.asked().len();
+        cluster.set_leader(leader);
+        strong.put("k", "x").await.expect("a response");
+        let before = cluster.contacted_nodes().len();
         for _ in 0..5 {
-            strong.put("{k}1", "x").await.expect("an answer");
-            strong.get("{k}2").await.expect("an answer");
+            strong.put("{k}1", "x").await.expect("a response");
+            strong.get("{k}2").await.expect("a response");
         }
-        assert_eq!(cluster.asked()[before..], [leader; 10], "of the same partition");
+        assert_eq!(
+            cluster.contacted_nodes()[before..],
+            [leader; 10],
+            "keys with the same tag go to the known leader"
+        );
     }
 }
 
 #[tokio::test]
 async fn stale_reads_and_quorum_keyspaces_use_all_nodes() {
-    let cluster = Cluster::start(3);
-    let client = client(&cluster);
+    let cluster = FakeCluster::start(3);
+    let client = connect_client(&cluster);
     let max_staleness = Duration::from_secs(1);
     for _ in 0..6 {
         let stale = Consistency::Stale { max_staleness };
-        client.keyspace("strong").get("k").consistency(stale).await.expect("an answer");
-        client.keyspace("default").get("k").await.expect("an answer");
+        client.keyspace("strong").get("k").consistency(stale).await.expect("a response");
+        client.keyspace("default").get("k").await.expect("a response");
     }
-    let asked = cluster.asked();
+    let requested = cluster.contacted_nodes();
     for node in 0..3 {
-        assert_eq!(asked.iter().filter(|asked| **asked == node).count(), 4, "{asked:?}");
+        assert_eq!(
+            requested.iter().filter(|requested| **requested == node).count(),
+            4,
+            "{requested:?}"
+        );
     }
 }
 
 #[tokio::test]
-async fn a_client_outlives_the_node_that_it_was_given() {
-    let mut cluster = Cluster::start(3);
-    let keyspace = client(&cluster).keyspace("default");
-    keyspace.put("k", "x").await.expect("an answer");
+async fn client_survives_loss_of_seed_node() {
+    let mut cluster = FakeCluster::start(3);
+    let keyspace = connect_client(&cluster).keyspace("default");
+    keyspace.put("k", "x").await.expect("a response");
     cluster.stop(0);
     for _ in 0..10 {
-        // A write whose connection breaks is not repeated by itself; these find it broken.
-        keyspace.put("k", "y").idempotent(true).await.expect("another node's answer");
-        assert!(keyspace.get("k").await.expect("an answer").is_some());
+        // The client may send the write on its broken connection to node 0. It cannot know whether
+        // such a write was applied, so it retries on another node only if the write is marked
+        // idempotent.
+        keyspace.put("k", "y").idempotent(true).await.expect("a response from another node");
+        assert!(keyspace.get("k").await.expect("a response").is_some());
     }
 }
 
 #[tokio::test]
-async fn nodes_that_hang_do_not_hold_a_call_beyond_its_time() {
-    let cluster = Cluster::start(2);
-    (0..2).for_each(|node| cluster.plan(node, (0..9).map(|_| Act::Hang)));
+async fn call_times_out_when_all_nodes_hang() {
+    let cluster = FakeCluster::start(2);
+    (0..2).for_each(|node| cluster.script_behaviors(node, (0..9).map(|_| ScriptedBehavior::Hang)));
     let timeout = Duration::from_millis(300);
-    let client = within(&cluster, timeout);
+    let client = client_with_timeout(&cluster, timeout);
     let cases = [("default", Outcome::Unknown), ("strong", Outcome::Unknown)];
     for (keyspace, outcome) in cases {
-        let began = now();
-        let error = client.keyspace(keyspace).put("k", "x").await.expect_err("no answer");
+        let started = now();
+        let error = client.keyspace(keyspace).put("k", "x").await.expect_err("no response");
         assert_eq!((error.code(), error.outcome()), ("no_answer", outcome), "{keyspace}");
-        assert!(began.elapsed() < timeout * 4, "{:?}", began.elapsed());
+        assert!(started.elapsed() < timeout * 4, "{:?}", started.elapsed());
     }
-    let error = client.keyspace("default").get("k").await.expect_err("no answer");
-    assert_eq!(error.outcome(), Outcome::Failed, "a read has changed nothing");
-    assert_eq!(cluster.executed(), 0);
-    for seen in cluster.seen() {
-        let timeout = seen.timeout.expect("a timeout is told");
+    let error = client.keyspace("default").get("k").await.expect_err("no response");
+    assert_eq!(error.outcome(), Outcome::Failed, "a read has no effect");
+    assert_eq!(cluster.executed_write_count(), 0);
+    for request in cluster.recorded_requests() {
+        let timeout = request.timeout.expect("the timeout is sent");
         assert!(timeout.ends_with('u') || timeout.ends_with('n') || timeout.ends_with('m'));
     }
 }
 
 #[tokio::test]
-async fn a_hanging_node_is_left_for_another_within_the_time() {
-    let cluster = Cluster::start(2);
-    cluster.plan(0, (0..9).map(|_| Act::Hang));
-    let strong = client(&cluster).keyspace("strong");
+async fn call_fails_over_from_hanging_node_within_timeout() {
+    let cluster = FakeCluster::start(2);
+    cluster.script_behaviors(0, (0..9).map(|_| ScriptedBehavior::Hang));
+    let strong = connect_client(&cluster).keyspace("strong");
     for _ in 0..3 {
-        strong.append("k", "x").timeout(Duration::from_secs(3)).await.expect("the other's answer");
+        strong
+            .append("k", "x")
+            .timeout(Duration::from_secs(3))
+            .await
+            .expect("a response from the other node");
     }
-    assert_eq!(cluster.value("k").as_deref(), Some("xxx"));
+    assert_eq!(cluster.stored_value("k").as_deref(), Some("xxx"));
 }
 
 #[tokio::test]
-async fn a_session_that_ended_is_renewed_for_what_was_not_executed() {
-    let cluster = Cluster::start(1);
-    let strong = client(&cluster).keyspace("strong");
-    strong.append("k", "a").await.expect("an answer");
-    strong.append("k", "b").await.expect("an answer");
-    cluster.forget_sessions();
-    strong.append("k", "c").await.expect("an answer under a new session");
-    assert_eq!((cluster.executed(), cluster.value("k").as_deref()), (3, Some("abc")));
-    let numbers = numbers(&cluster);
-    let sequences: Vec<u64> = numbers.iter().map(|(_, sequence)| *sequence).collect();
+async fn expired_session_is_renewed_for_unapplied_write() {
+    let cluster = FakeCluster::start(1);
+    let strong = connect_client(&cluster).keyspace("strong");
+    strong.append("k", "a").await.expect("a response");
+    strong.append("k", "b").await.expect("a response");
+    cluster.expire_sessions();
+    strong.append("k", "c").await.expect("a response in a new session");
+    assert_eq!(
+        (cluster.executed_write_count(), cluster.stored_value("k").as_deref()),
+        (3, Some("abc"))
+    );
+    let sequence_numbers = session_ids_and_sequence_numbers(&cluster);
+    let sequences: Vec<u64> = sequence_numbers.iter().map(|(_, sequence)| *sequence).collect();
     assert_eq!(sequences, [1, 2, 3, 1]);
-    assert_ne!(numbers[2].0, numbers[3].0);
+    assert_ne!(sequence_numbers[2].0, sequence_numbers[3].0);
 }
 
 #[tokio::test]
-async fn a_session_that_ended_leaves_what_was_lost_unknown() {
-    let cluster = Cluster::start(1);
-    let strong = client(&cluster).keyspace("strong");
-    strong.append("k", "a").await.expect("an answer");
-    // Executed by a group that then loses the session and what it remembers of it.
-    let gone = status(Code::FailedPrecondition, "session_unknown", "failed");
-    cluster.plan(0, [Act::ExecuteAndSay(lost()), Act::Refuse(gone)]);
-    let error = strong.append("k", "b").await.expect_err("nobody knows");
+async fn write_with_lost_response_has_unknown_outcome_if_session_expires() {
+    let cluster = FakeCluster::start(1);
+    let strong = connect_client(&cluster).keyspace("strong");
+    strong.append("k", "a").await.expect("a response");
+    // The first attempt is applied, but its response is lost. The retry finds that the session has
+    // expired, so the client cannot learn whether the write was applied.
+    let session_unknown =
+        status_with_trailers(Code::FailedPrecondition, "session_unknown", "failed");
+    cluster.script_behaviors(
+        0,
+        [
+            ScriptedBehavior::ExecuteAndFail(unknown_outcome_status()),
+            ScriptedBehavior::Reject(session_unknown),
+        ],
+    );
+    let error = strong.append("k", "b").await.expect_err("an unknown outcome");
     assert_eq!((error.code(), error.outcome()), ("session_unknown", Outcome::Unknown));
-    assert_eq!((cluster.executed(), cluster.value("k").as_deref()), (2, Some("ab")));
-    strong.append("k", "c").await.expect("an answer under a new session");
-    let numbers = numbers(&cluster);
-    assert_eq!(numbers.last().map(|(_, sequence)| *sequence), Some(1));
-    assert_ne!(numbers[0].0, numbers[3].0);
+    assert_eq!(
+        (cluster.executed_write_count(), cluster.stored_value("k").as_deref()),
+        (2, Some("ab"))
+    );
+    strong.append("k", "c").await.expect("a response in a new session");
+    let sequence_numbers = session_ids_and_sequence_numbers(&cluster);
+    assert_eq!(sequence_numbers.last().map(|(_, sequence)| *sequence), Some(1));
+    assert_ne!(sequence_numbers[0].0, sequence_numbers[3].0);
 }
 
 #[tokio::test]
-async fn a_lock_that_is_prolonged_for_no_time_is_lost_at_once() {
-    let cluster = Cluster::start(1);
-    let lock = client(&cluster).keyspace("strong").lock("k").ttl(Duration::from_millis(30));
-    let ends = tokio::sync::watch::Sender::new(now() + Duration::from_secs(600));
-    // The receipts here name no end.
-    let lost = tokio::time::timeout(Duration::from_secs(60), lock.renew(&ends));
-    lost.await.expect("its holder hears of it");
-    assert!(*ends.borrow() <= now());
+async fn lock_is_lost_if_renewal_does_not_extend_expiry() {
+    let cluster = FakeCluster::start(1);
+    let lock = connect_client(&cluster).keyspace("strong").lock("k").ttl(Duration::from_millis(30));
+    let valid_until = tokio::sync::watch::Sender::new(now() + Duration::from_secs(600));
+    // The fake node's receipts have no expiry time, so renewing the lock does not extend it. The
+    // client must then consider the lock lost.
+    let renewal =
+        tokio::time::timeout(Duration::from_secs(60), lock.renew_until_lost(&valid_until));
+    renewal.await.expect("the renewal loop detects the loss");
+    assert!(*valid_until.borrow() <= now());
 }
 
 #[tokio::test]
-async fn a_lock_is_waited_for_no_longer_than_was_said_though_no_watch_begins() {
-    let cluster = Cluster::start(1);
-    let held = || Act::Refuse(status(Code::FailedPrecondition, "condition_failed", "failed"));
-    cluster.plan(0, [held(), held()]);
-    // So long that only the lock's own time can end it.
-    let keyspace = within(&cluster, Duration::from_secs(3600)).keyspace("strong");
-    let taking = keyspace.lock("k").wait(Duration::from_millis(100)).send();
-    let refused = tokio::time::timeout(Duration::from_secs(60), taking).await;
-    let refused = refused.expect("in time").expect_err("another has it");
-    assert!(refused.to_string().contains("is held by another"), "{refused}");
+async fn waiting_for_lock_times_out_even_if_watch_hangs() {
+    let cluster = FakeCluster::start(1);
+    let held = || {
+        ScriptedBehavior::Reject(status_with_trailers(
+            Code::FailedPrecondition,
+            "condition_failed",
+            "failed",
+        ))
+    };
+    cluster.script_behaviors(0, [held(), held()]);
+    // The client's timeout is one hour, so only the lock's 100 ms wait limit can make the call
+    // return during the test.
+    let keyspace = client_with_timeout(&cluster, Duration::from_secs(3600)).keyspace("strong");
+    let acquire = keyspace.lock("k").wait(Duration::from_millis(100)).send();
+    let result = tokio::time::timeout(Duration::from_secs(60), acquire).await;
+    let result = result.expect("in time").expect_err("the lock is held");
+    assert!(result.to_string().contains("is held by another"), "{result}");
 }
 
 #[tokio::test]
-async fn many_tasks_share_a_session_within_its_window() {
-    let cluster = Cluster::start(2);
-    cluster
-        .plan(0, [Act::ExecuteAndSay(lost()), Act::Refuse(not_now()), Act::ExecuteAndSay(lost())]);
-    let strong = client(&cluster).keyspace("strong");
+async fn concurrent_writes_share_one_session_and_respect_its_sequence_window() {
+    let cluster = FakeCluster::start(2);
+    cluster.script_behaviors(
+        0,
+        [
+            ScriptedBehavior::ExecuteAndFail(unknown_outcome_status()),
+            ScriptedBehavior::Reject(no_leader_status()),
+            ScriptedBehavior::ExecuteAndFail(unknown_outcome_status()),
+        ],
+    );
+    let strong = connect_client(&cluster).keyspace("strong");
     let tasks: Vec<_> =
         (0..300).map(|_| tokio::spawn(strong.append("k", "x").into_future())).collect();
     for task in tasks {
-        task.await.expect("no panic").expect("an answer");
+        task.await.expect("no panic").expect("a response");
     }
-    assert_eq!((cluster.executed(), cluster.value("k").map(|value| value.len())), (300, Some(300)));
-    let distinct: BTreeSet<(String, u64)> = numbers(&cluster).into_iter().collect();
+    assert_eq!(
+        (cluster.executed_write_count(), cluster.stored_value("k").map(|value| value.len())),
+        (300, Some(300))
+    );
+    let distinct: BTreeSet<(String, u64)> =
+        session_ids_and_sequence_numbers(&cluster).into_iter().collect();
     let sequences: Vec<u64> = distinct.iter().map(|(_, sequence)| *sequence).collect();
-    assert_eq!(sequences, (1..=300).collect::<Vec<u64>>(), "one session, no number twice");
+    assert_eq!(
+        sequences,
+        (1..=300).collect::<Vec<u64>>(),
+        "one session without duplicate sequence numbers"
+    );
 }
 
 #[tokio::test]
-async fn a_failed_condition_tells_what_the_key_holds() {
-    let cluster = Cluster::start(1);
-    let strong = client(&cluster).keyspace("strong");
-    strong.compare_and_set("k", Condition::Absent).put("set").await.expect("it was absent");
-    // The refusal is remembered too.
-    cluster.plan(0, [Act::Refuse(not_now()), Act::ExecuteAndSay(lost())]);
+async fn condition_failed_error_includes_current_value() {
+    let cluster = FakeCluster::start(1);
+    let strong = connect_client(&cluster).keyspace("strong");
+    strong.compare_and_set("k", Condition::Absent).put("set").await.expect("the key is absent");
+    // The first attempt is rejected, and the response to the second is lost. The third attempt must
+    // still return the failed condition with the key's current value.
+    cluster.script_behaviors(
+        0,
+        [
+            ScriptedBehavior::Reject(no_leader_status()),
+            ScriptedBehavior::ExecuteAndFail(unknown_outcome_status()),
+        ],
+    );
     let deletion = strong.compare_and_set("k", Condition::Absent).delete();
     let error = deletion.await.expect_err("present");
     let value = Some(bytes::Bytes::from("set"));
-    let expected = Some(Current { value, version: "v7".to_owned() });
-    let ClientError::ConditionFailed { step: 0, current, .. } = &error else { panic!("{error:?}") };
+    let expected = Some(CurrentValue { value, version: "v7".to_owned() });
+    let ClientError::ConditionFailed { operation_index: 0, current, .. } = &error else {
+        panic!("{error:?}")
+    };
     assert_eq!((current, error.outcome()), (&expected, Outcome::Failed));
-    assert_eq!(cluster.executed(), 1);
+    assert_eq!(cluster.executed_write_count(), 1);
 }
 
 #[tokio::test]
-async fn a_transaction_goes_to_the_partition_of_its_first_key_under_one_number() {
-    let cluster = Cluster::start(1);
-    let strong = client(&cluster).keyspace("strong");
-    let steps = strong.transact().put("{a}1", "x").append("{a}2", "y").delete("{a}3");
-    let done = steps.check("{a}4", Condition::Absent).await.expect("an answer");
-    assert_eq!((done.results.len(), numbers(&cluster).len()), (4, 1));
-    let error = strong.transact().await.expect_err("no steps");
+async fn transaction_uses_one_sequence_number() {
+    let cluster = FakeCluster::start(1);
+    let strong = connect_client(&cluster).keyspace("strong");
+    let transaction = strong.transact().put("{a}1", "x").append("{a}2", "y").delete("{a}3");
+    let result = transaction.check("{a}4", Condition::Absent).await.expect("a response");
+    assert_eq!((result.results.len(), session_ids_and_sequence_numbers(&cluster).len()), (4, 1));
+    let error = strong.transact().await.expect_err("an empty transaction");
     assert_eq!((error.code(), error.outcome()), ("invalid_argument", Outcome::NotAttempted));
 }
 
 #[tokio::test]
-async fn a_missing_key_is_none_and_a_missing_keyspace_an_error() {
-    let cluster = Cluster::start(2);
-    let client = client(&cluster);
+async fn missing_key_is_none_and_missing_keyspace_is_error() {
+    let cluster = FakeCluster::start(2);
+    let client = connect_client(&cluster);
     assert_eq!(client.keyspace("strong").get("nothing").await, Ok(None));
     let error = client.keyspace("absent").get("k").await.expect_err("no such keyspace");
     assert_eq!((error.code(), error.outcome()), ("unknown_keyspace", Outcome::NotAttempted));
-    assert_eq!(cluster.asked().len(), 1, "only the keyspace that exists is read");
+    assert_eq!(cluster.contacted_nodes().len(), 1, "only the keyspace that exists is read");
 }
 
 #[tokio::test]
-async fn a_keyspace_just_created_is_waited_for() {
-    let cluster = Cluster::start(2);
-    let client = client(&cluster);
+async fn write_to_new_keyspace_is_retried_until_nodes_know_keyspace() {
+    let cluster = FakeCluster::start(2);
+    let client = connect_client(&cluster);
     let created = client.admin().create_keyspace("fresh", Mode::Strong).await.expect("created");
     assert_eq!((created.name.as_str(), created.mode.as_str()), ("fresh", "strong"));
-    let unheard = || Act::Refuse(status(Code::NotFound, "unknown_keyspace", "not-attempted"));
-    (0..2).for_each(|node| cluster.plan(node, [unheard(), unheard()]));
-    client.keyspace("fresh").put("k", "x").await.expect("an answer once it is heard of");
-    assert_eq!(cluster.asked().len(), 5);
+    let unknown_keyspace = || {
+        ScriptedBehavior::Reject(status_with_trailers(
+            Code::NotFound,
+            "unknown_keyspace",
+            "not-attempted",
+        ))
+    };
+    (0..2)
+        .for_each(|node| cluster.script_behaviors(node, [unknown_keyspace(), unknown_keyspace()]));
+    client
+        .keyspace("fresh")
+        .put("k", "x")
+        .await
+        .expect("a response once the keyspace has propagated");
+    assert_eq!(cluster.contacted_nodes().len(), 5);
 }
 
 #[tokio::test]
-async fn nodes_that_cannot_be_reached_are_named_and_nothing_was_attempted() {
-    let mut cluster = Cluster::start(2);
+async fn error_lists_unreachable_nodes_and_reports_not_attempted() {
+    let mut cluster = FakeCluster::start(2);
     let nodes = [cluster.address(0), cluster.address(1)];
     (0..2).for_each(|node| cluster.stop(node));
     let timeout = Duration::from_secs(2);
     let client = Client::builder().nodes(nodes.clone()).timeout(timeout).connect().expect("nodes");
-    let error = client.keyspace("default").put("k", "x").await.expect_err("nobody is there");
+    let error = client.keyspace("default").put("k", "x").await.expect_err("all nodes are down");
     assert_eq!((error.code(), error.outcome()), ("unreachable", Outcome::NotAttempted));
     for node in nodes {
         assert!(error.to_string().contains(&node), "{error}");
@@ -354,103 +465,132 @@ async fn nodes_that_cannot_be_reached_are_named_and_nothing_was_attempted() {
 }
 
 #[tokio::test]
-async fn what_found_no_connection_in_time_was_not_attempted() {
-    let cluster = Cluster::start(1);
-    cluster.plan(0, [Act::ExecuteAndHang]);
-    let (deaf, _crowd) = deaf_node().await;
+async fn connect_timeout_is_reported_as_not_attempted() {
+    let cluster = FakeCluster::start(1);
+    cluster.script_behaviors(0, [ScriptedBehavior::ExecuteAndHang]);
+    let (unreachable, _backlog) = unconnectable_node().await;
     let cases = [
-        (deaf, "unreachable", Outcome::NotAttempted),
+        (unreachable, "unreachable", Outcome::NotAttempted),
         (cluster.address(0), "no_answer", Outcome::Unknown),
     ];
     for (node, code, outcome) in cases {
-        let put = strict([node.clone()]).keyspace("default").put("k", "x");
-        let error = put.timeout(Duration::from_millis(300)).await.expect_err("no answer");
+        let put = client_restricted_to_nodes([node.clone()]).keyspace("default").put("k", "x");
+        let error = put.timeout(Duration::from_millis(300)).await.expect_err("no response");
         assert_eq!((error.code(), error.outcome()), (code, outcome));
-        let begins = if code == "no_answer" { "no answer from" } else { "cannot reach" };
-        assert!(error.to_string().starts_with(&format!("{begins} {node}")), "{error}");
+        let prefix = if code == "no_answer" { "no response from" } else { "cannot reach" };
+        assert!(error.to_string().starts_with(&format!("{prefix} {node}")), "{error}");
     }
 }
 
-/// Where connections are waited for in vain, and what keeps it so.
-async fn deaf_node() -> (String, (tokio::net::TcpListener, Vec<tokio::net::TcpStream>)) {
+/// Returns an address with a full accept backlog, so that connection attempts hang. Also returns
+/// the sockets that keep the backlog full.
+async fn unconnectable_node() -> (String, (tokio::net::TcpListener, Vec<tokio::net::TcpStream>)) {
     let socket = tokio::net::TcpSocket::new_v4().expect("a socket");
     socket.bind("127.0.0.1:0".parse().expect("an address")).expect("a free port");
     let listener = socket.listen(0).expect("listens");
     let address = listener.local_addr().expect("bound");
-    let mut crowd = Vec::new();
+    let mut backlog = Vec::new();
     let connect = || tokio::net::TcpStream::connect(address);
     while let Ok(connected) = tokio::time::timeout(Duration::from_millis(200), connect()).await {
-        crowd.push(connected.expect("connects"));
+        backlog.push(connected.expect("connects"));
     }
-    (address.to_string(), (listener, crowd))
+    (address.to_string(), (listener, backlog))
 }
 
-fn strict(nodes: impl IntoIterator<Item = String>) -> Client {
+fn client_restricted_to_nodes(nodes: impl IntoIterator<Item = String>) -> Client {
     Client::builder().nodes(nodes).strict().connect().expect("nodes")
 }
 
 #[tokio::test]
-async fn a_strict_client_asks_the_given_nodes_once_and_no_other() {
-    let mut cluster = Cluster::start(3);
-    cluster.plan(0, [Act::Refuse(not_now())]);
-    cluster.plan(1, [Act::Refuse(not_now())]);
+async fn strict_client_tries_only_seed_nodes_once() {
+    let mut cluster = FakeCluster::start(3);
+    cluster.script_behaviors(0, [ScriptedBehavior::Reject(no_leader_status())]);
+    cluster.script_behaviors(1, [ScriptedBehavior::Reject(no_leader_status())]);
     let nodes = [cluster.address(0), cluster.address(1)];
-    let error = strict(nodes.clone()).keyspace("default").put("k", "x").await.expect_err("refused");
+    let error = client_restricted_to_nodes(nodes.clone())
+        .keyspace("default")
+        .put("k", "x")
+        .await
+        .expect_err("rejected");
     assert_eq!((error.code(), error.outcome()), ("no_leader", Outcome::NotAttempted));
-    assert_eq!(cluster.asked(), [0, 1]);
+    assert_eq!(cluster.contacted_nodes(), [0, 1]);
     (0..3).for_each(|node| cluster.stop(node));
-    let error = strict(nodes).keyspace("default").put("k", "x").await.expect_err("nobody is there");
+    let error = client_restricted_to_nodes(nodes)
+        .keyspace("default")
+        .put("k", "x")
+        .await
+        .expect_err("all nodes are down");
     assert_eq!((error.code(), error.outcome()), ("unreachable", Outcome::NotAttempted));
 }
 
 #[tokio::test]
-async fn a_node_without_a_sign_of_life_is_given_up_and_the_next_is_asked_where_that_is_safe() {
-    let cluster = Cluster::start(1);
-    // The kernel takes its connections, as for a process that was stopped.
+async fn read_fails_over_from_frozen_node_but_write_does_not() {
+    let cluster = FakeCluster::start(1);
+    // Simulate a frozen node with a listener that never reads. The kernel still accepts connections
+    // for it, as it does for a stopped process.
     let frozen = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let frozen = (frozen.local_addr().expect("bound").to_string(), frozen);
-    let keyspace = || strict([frozen.0.clone(), cluster.address(0)]).keyspace("default");
+    let keyspace =
+        || client_restricted_to_nodes([frozen.0.clone(), cluster.address(0)]).keyspace("default");
     let read = keyspace().get("k").into_future();
     let write = keyspace().put("k", "x").into_future();
     let both = async { tokio::join!(read, write) };
     let both = tokio::time::timeout(Duration::from_secs(40), both).await;
-    let (read, write) = both.expect("long before a node's own limit would be over");
+    let (read, write) = both.expect("fails long before the node's own timeout");
     assert_eq!(read, Ok(None));
-    let error = write.expect_err("it may have been done");
+    let error = write.expect_err("the write may have been applied");
     assert_eq!((error.code(), error.outcome()), ("no_answer", Outcome::Unknown));
-    assert_eq!(cluster.asked(), [0], "only the read");
+    assert_eq!(cluster.contacted_nodes(), [0], "only the read");
 }
 
 #[tokio::test]
-async fn a_lock_is_not_asked_for_much_longer_than_its_caller_would_wait() {
-    let cluster = Cluster::start(1);
-    cluster.plan(0, vec![Act::Hang; 100]);
-    let lock = client(&cluster).keyspace("strong").lock("k").wait(Duration::ZERO).into_future();
-    let ended = tokio::time::timeout(Duration::from_secs(8), lock).await;
-    let error = ended.expect("in time").expect_err("no node answers");
+async fn lock_request_timeout_is_bounded_by_wait_time() {
+    let cluster = FakeCluster::start(1);
+    cluster.script_behaviors(0, vec![ScriptedBehavior::Hang; 100]);
+    let lock =
+        connect_client(&cluster).keyspace("strong").lock("k").wait(Duration::ZERO).into_future();
+    let result = tokio::time::timeout(Duration::from_secs(8), lock).await;
+    let error = result.expect("in time").expect_err("no node responds");
     assert_eq!((error.code(), error.outcome()), ("no_answer", Outcome::Unknown));
 }
 
 #[tokio::test]
-async fn a_node_that_is_named_twice_is_asked_once() {
-    let cluster = Cluster::start(1);
-    cluster.plan(0, [Act::Refuse(not_now()), Act::Refuse(not_now())]);
+async fn duplicate_seed_node_is_tried_once() {
+    let cluster = FakeCluster::start(1);
+    cluster.script_behaviors(
+        0,
+        [
+            ScriptedBehavior::Reject(no_leader_status()),
+            ScriptedBehavior::Reject(no_leader_status()),
+        ],
+    );
     let twice = [cluster.address(0), format!("http://{}/", cluster.address(0))];
-    let error = strict(twice).keyspace("default").put("k", "x").await.expect_err("refused");
-    assert_eq!((error.code(), cluster.asked().len()), ("no_leader", 1));
+    let error = client_restricted_to_nodes(twice)
+        .keyspace("default")
+        .put("k", "x")
+        .await
+        .expect_err("rejected");
+    assert_eq!((error.code(), cluster.contacted_nodes().len()), ("no_leader", 1));
 }
 
 #[tokio::test]
-async fn a_strict_client_repeats_a_strong_write_that_was_lost_as_itself() {
-    let cluster = Cluster::start(1);
-    cluster.plan(0, [Act::ExecuteAndSay(Status::unavailable("proxy"))]);
-    strict([cluster.address(0)]).keyspace("strong").append("k", "x").await.expect("an answer");
-    assert_eq!((cluster.executed(), cluster.value("k").as_deref()), (1, Some("x")));
-    assert_eq!(numbers(&cluster).iter().collect::<BTreeSet<_>>().len(), 1);
+async fn strict_client_retries_lost_strong_write_in_same_session() {
+    let cluster = FakeCluster::start(1);
+    cluster.script_behaviors(0, [ScriptedBehavior::ExecuteAndFail(Status::unavailable("proxy"))]);
+    client_restricted_to_nodes([cluster.address(0)])
+        .keyspace("strong")
+        .append("k", "x")
+        .await
+        .expect("a response");
+    assert_eq!(
+        (cluster.executed_write_count(), cluster.stored_value("k").as_deref()),
+        (1, Some("x"))
+    );
+    assert_eq!(session_ids_and_sequence_numbers(&cluster).iter().collect::<BTreeSet<_>>().len(), 1);
 }
 
 #[test]
-fn nodes_are_host_and_port() {
+fn node_address_must_be_host_and_port() {
     let connect = |node: &str| Client::builder().nodes([node]).connect();
     for node in ["127.0.0.1:7400", "n1:1", "[::1]:7400", "http://127.0.0.1:7400/"] {
         assert!(connect(node).is_ok(), "{node}");

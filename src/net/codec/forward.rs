@@ -1,85 +1,97 @@
-//! Requests of clients that are handed on to groups, and their answers.
+//! Encoding of client requests forwarded to Raft groups, and of their responses.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::net::codec::forms::{Result, Wire, forms, messages, missing, required, unknown};
+use crate::net::codec::convert::{Result, Wire, forms, messages, missing, required, unknown};
 use crate::proto::cluster as wire;
-use crate::proto::cluster::forward::Ask as Asked;
+use crate::proto::cluster::forward::Operation as WireRequest;
 use crate::proto::cluster::forward_reply::Outcome;
-use crate::proto::cluster::group_watch::Selection as Selected;
+use crate::proto::cluster::group_watch::Selection as WireSelection;
 use crate::protocol::consistency::Consistency;
-use crate::protocol::message::{Ask, Forward, ForwardRefusal, ForwardReply, ListPage, Told};
-use crate::protocol::watch::{Selection, WatchAsk, WatchEntry, WatchEvent, WatchPage, Watched};
+use crate::protocol::message::{
+    Forward, ForwardRejection, ForwardReply, GroupRequest, GroupResponse, ListPage,
+};
+use crate::protocol::watch::{
+    KeySelection, WatchEntry, WatchEvent, WatchPage, WatchPoll, WatchTarget,
+};
 use crate::types::{Key, KeyspaceId, NodeId};
 
 messages! {
-    Forward { request, group, ask, hand_on; time_left: time_left_us }
+    Forward { request, group, operation, relay; time_left: time_left_us }
     ForwardReply { request, outcome }
     WatchEntry { index, revision, events }
     WatchEvent { key, value }
 }
 
-forms! { Result<Told, ForwardRefusal>, Outcome {
-    (Ok(Told::Proposed(answer))) = (Outcome::Proposed(answer)), ForwardReply: answer;
-    (Ok(Told::Read { record, applied })) =
+forms! { Result<GroupResponse, ForwardRejection>, Outcome {
+    (Ok(GroupResponse::Proposed(reply))) = (Outcome::Proposed(reply)), ForwardReply: reply;
+    (Ok(GroupResponse::Read { record, applied })) =
         (Outcome::Read(wire::GroupReadReply { record, applied })), GroupReadReply: record applied;
-    (Ok(Told::Listed { page: ListPage { rows, reached }, sets })) =
+    (Ok(GroupResponse::Listed { page: ListPage { rows, reached }, sets })) =
         (Outcome::Listed(wire::ListPage { rows, reached, sets })), ListPage: rows reached sets;
-    (Ok(Told::Watched(WatchPage::Changed { entries, through }))) =
+    (Ok(GroupResponse::Watched(WatchPage::Changed { entries, through }))) =
         (Outcome::Watched(wire::WatchPage { entries, through })), WatchPage: entries through;
-    (Ok(Told::Watched(WatchPage::Gone { oldest }))) =
+    (Ok(GroupResponse::Watched(WatchPage::Gone { oldest }))) =
         (Outcome::WatchGone(oldest)), ForwardReply: oldest;
-    (Err(refusal)) = (Outcome::Refused(refusal)), ForwardReply: refusal;
+    (Err(rejection)) = (Outcome::Rejected(rejection)), ForwardReply: rejection;
 } }
 
-forms! { Selection, Selected {
-    (Selection::Key(key)) = (Selected::Key(key)), GroupWatch: key;
-    (Selection::Prefix(prefix)) = (Selected::Prefix(prefix)), GroupWatch: prefix;
+forms! { KeySelection, WireSelection {
+    (KeySelection::Key(key)) = (WireSelection::Key(key)), GroupWatch: key;
+    (KeySelection::Prefix(prefix)) = (WireSelection::Prefix(prefix)), GroupWatch: prefix;
 } }
 
-forms! { WatchAsk, wire::GroupWatch {
-    (WatchAsk { watched: Watched { keyspace, selection }, after, bytes_max, wait: wait_us }) =
-        (wire::GroupWatch { keyspace, selection, after, bytes_max, wait_us }),
-        GroupWatch: keyspace selection after bytes_max wait_us;
+forms! { WatchPoll, wire::GroupWatch {
+    (WatchPoll { target: WatchTarget { keyspace, selection }, after, max_bytes, wait: wait_us }) =
+        (wire::GroupWatch { keyspace, selection, after, max_bytes, wait_us }),
+        GroupWatch: keyspace selection after max_bytes wait_us;
 } }
 
-impl Wire<Option<Asked>> for Ask {
-    fn into_wire(self) -> Option<Asked> {
+impl Wire<Option<WireRequest>> for GroupRequest {
+    fn into_wire(self) -> Option<WireRequest> {
         Some(match self {
-            Ask::Propose(command) => Asked::Propose(command),
-            Ask::Read { keyspace, key, consistency } => {
+            GroupRequest::Propose(command) => WireRequest::Propose(command),
+            GroupRequest::Read { keyspace, key, consistency } => {
                 let (consistency, max_staleness_us) = encode_consistency(consistency);
                 let keyspace = keyspace.0;
                 let key = key.0;
-                Asked::Read(wire::GroupRead { keyspace, key, consistency, max_staleness_us })
+                WireRequest::Read(wire::GroupRead { keyspace, key, consistency, max_staleness_us })
             }
-            Ask::List { keyspace, range, consistency } => {
+            GroupRequest::List { keyspace, range, consistency } => {
                 let (consistency, max_staleness_us) = encode_consistency(consistency);
                 let keyspace = keyspace.0;
                 let range = range.into_wire();
-                Asked::List(wire::GroupList { keyspace, range, consistency, max_staleness_us })
+                WireRequest::List(wire::GroupList {
+                    keyspace,
+                    range,
+                    consistency,
+                    max_staleness_us,
+                })
             }
-            Ask::Watch(ask) => Asked::Watch(ask.into_wire()),
+            GroupRequest::Watch(watch) => WireRequest::Watch(watch.into_wire()),
         })
     }
 
-    fn from_wire(ask: Option<Asked>, field: &'static str) -> Result<Self> {
-        Ok(match required(ask, field)? {
-            // The log keeps it, and must not keep the frame.
-            Asked::Propose(command) => Ask::Propose(Bytes::copy_from_slice(&command)),
-            Asked::Read(read) => Ask::Read {
+    fn from_wire(request: Option<WireRequest>, field: &'static str) -> Result<Self> {
+        Ok(match required(request, field)? {
+            // The command is a slice of the frame's buffer. Copy it, or the Raft log would keep the
+            // whole buffer in memory for as long as it retains the command.
+            WireRequest::Propose(command) => {
+                GroupRequest::Propose(Bytes::copy_from_slice(&command))
+            }
+            WireRequest::Read(read) => GroupRequest::Read {
                 keyspace: KeyspaceId(read.keyspace),
                 consistency: decode_consistency(read.consistency, read.max_staleness_us)?,
                 key: Key(read.key),
             },
-            Asked::List(list) => Ask::List {
+            WireRequest::List(list) => GroupRequest::List {
                 keyspace: KeyspaceId(list.keyspace),
                 range: Wire::from_wire(list.range, "GroupList.range")?,
                 consistency: decode_consistency(list.consistency, list.max_staleness_us)?,
             },
-            Asked::Watch(ask) => Ask::Watch(Wire::from_wire(ask, field)?),
+            WireRequest::Watch(watch) => GroupRequest::Watch(Wire::from_wire(watch, field)?),
         })
     }
 }
@@ -105,34 +117,35 @@ fn decode_consistency(value: i32, max_staleness_us: u64) -> Result<Consistency> 
     })
 }
 
-/// Refusals that have the same name on the wire and tell nothing more.
-macro_rules! refusals {
+/// Implements [`Wire`] for [`ForwardRejection`]. The arguments list the variants without fields,
+/// each of which maps to the protobuf enum value of the same name.
+macro_rules! rejections {
     ($($name:ident)*) => {
-        impl Wire<wire::ForwardRefused> for ForwardRefusal {
-            fn into_wire(self) -> wire::ForwardRefused {
-                let (refusal, leader) = match self {
-                    ForwardRefusal::NotLeader { leader } => {
-                        (wire::ForwardRefusal::NotLeader, leader)
+        impl Wire<wire::ForwardRejected> for ForwardRejection {
+            fn into_wire(self) -> wire::ForwardRejected {
+                let (reason, leader) = match self {
+                    ForwardRejection::NotLeader { leader } => {
+                        (wire::ForwardRejection::NotLeader, leader)
                     }
-                    $(ForwardRefusal::$name => (wire::ForwardRefusal::$name, None),)*
+                    $(ForwardRejection::$name => (wire::ForwardRejection::$name, None),)*
                 };
-                wire::ForwardRefused { refusal: i32::from(refusal), leader: leader.into_wire() }
+                wire::ForwardRejected { reason: i32::from(reason), leader: leader.into_wire() }
             }
 
-            fn from_wire(refused: wire::ForwardRefused, _: &'static str) -> Result<Self> {
-                const FIELD: &str = "ForwardRefused.refusal";
-                let wire::ForwardRefused { refusal, leader } = refused;
-                let known = wire::ForwardRefusal::try_from(refusal);
-                Ok(match known.map_err(|_| unknown(FIELD, refusal))? {
-                    wire::ForwardRefusal::Unspecified => return Err(missing(FIELD)),
-                    wire::ForwardRefusal::NotLeader => {
-                        ForwardRefusal::NotLeader { leader: leader.map(NodeId) }
+            fn from_wire(rejected: wire::ForwardRejected, _: &'static str) -> Result<Self> {
+                const FIELD: &str = "ForwardRejected.reason";
+                let wire::ForwardRejected { reason, leader } = rejected;
+                let known = wire::ForwardRejection::try_from(reason);
+                Ok(match known.map_err(|_| unknown(FIELD, reason))? {
+                    wire::ForwardRejection::Unspecified => return Err(missing(FIELD)),
+                    wire::ForwardRejection::NotLeader => {
+                        ForwardRejection::NotLeader { leader: leader.map(NodeId) }
                     }
-                    $(wire::ForwardRefusal::$name => ForwardRefusal::$name,)*
+                    $(wire::ForwardRejection::$name => ForwardRejection::$name,)*
                 })
             }
         }
     };
 }
 
-refusals! { NotReplica Overloaded Expired Unknown Storage NotServing Lost }
+rejections! { NotReplica Overloaded Expired Unknown Storage NotServing Lost }

@@ -1,11 +1,13 @@
-//! Messages between replicas of Raft groups: heartbeats, as columns of some 10 bytes each, entries
-//! of their logs, votes, and snapshots.
+//! Protobuf encoding of Raft messages: log entries, votes, snapshots and heartbeats.
+//!
+//! The heartbeats in a frame are stored in columns, with one packed list per field, so each takes
+//! only about 10 bytes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use crate::net::codec::forms::{
+use crate::net::codec::convert::{
     ConversionError, Result, Wire, check_columns, forms, messages, required,
 };
 use crate::proto::cluster as wire;
@@ -13,7 +15,7 @@ use crate::proto::cluster::append_reply::Outcome;
 use crate::proto::cluster::entry::Payload as EntryPayload;
 use crate::proto::cluster::group_message::Body as WireBody;
 use crate::protocol::message::{
-    GroupMessage, Message, SnapshotChunk, SnapshotRefusal, SnapshotReply,
+    GroupMessage, Message, SnapshotChunk, SnapshotRejection, SnapshotReply,
 };
 use crate::protocol::raft::entry::{Entry, LogPosition, LogStart, Payload};
 use crate::protocol::raft::membership::Membership;
@@ -28,13 +30,13 @@ messages! {
     LogPosition { index, term }
     LogStart { membership, position, membership_index }
     SnapshotChunk { group, to, from, transfer, number, log_start, start, rows, checksum, last }
-    SnapshotReply { group, to, from, transfer, next; outcome: refusal }
+    SnapshotReply { group, to, from, transfer, next; outcome: rejection }
 }
 
 forms! { AppendOutcome, Outcome {
     (AppendOutcome::Matches(index)) = (Outcome::Matches(index)), AppendReply: index;
     (AppendOutcome::Rejected { previous, hint }) =
-        (Outcome::Rejected(wire::Rejection { previous, hint })), Rejection: previous hint;
+        (Outcome::Rejected(wire::AppendRejection { previous, hint })), AppendRejection: previous hint;
 } }
 
 forms! { Payload, EntryPayload {
@@ -49,7 +51,8 @@ forms! { Row, wire::SnapshotRow {
         SnapshotRow: keyspace key version value expires_at_ms;
 } }
 
-/// Packs a message: a heartbeat or its reply into columns, others into the list.
+/// Adds a Raft message to `frame`. Heartbeats and heartbeat replies are stored in columns, with one
+/// packed list per field. Other Raft messages are appended to `frame.group_messages`.
 pub(super) fn encode(message: GroupMessage, frame: &mut wire::Frame) {
     let GroupMessage { group, message: RaftMessage { from, to, term, body } } = message;
     let group = group.into_wire();
@@ -76,12 +79,13 @@ pub(super) fn encode(message: GroupMessage, frame: &mut wire::Frame) {
         Body::VoteReply { pre_vote, granted } => {
             WireBody::VoteReply(wire::VoteReply { pre_vote, granted })
         }
-        Body::TimeoutNow { ordered } => WireBody::TimeoutNow(wire::TimeoutNow { ordered }),
+        Body::TimeoutNow { manual } => WireBody::TimeoutNow(wire::TimeoutNow { ordered: manual }),
     };
     frame.group_messages.push(wire::GroupMessage { group, from, to, term, body: Some(body) });
 }
 
-pub(super) fn decode(messages: Vec<wire::GroupMessage>, to: &mut Vec<Message>) -> Result<()> {
+/// Decodes Raft messages and appends them to `out`.
+pub(super) fn decode(messages: Vec<wire::GroupMessage>, out: &mut Vec<Message>) -> Result<()> {
     for message in messages {
         let body = match required(message.body, "GroupMessage.body")? {
             WireBody::Append(append) => Body::Append(Wire::from_wire(append, "Append")?),
@@ -90,19 +94,23 @@ pub(super) fn decode(messages: Vec<wire::GroupMessage>, to: &mut Vec<Message>) -
             WireBody::VoteReply(wire::VoteReply { pre_vote, granted }) => {
                 Body::VoteReply { pre_vote, granted }
             }
-            WireBody::TimeoutNow(wire::TimeoutNow { ordered }) => Body::TimeoutNow { ordered },
+            WireBody::TimeoutNow(wire::TimeoutNow { ordered: manual }) => {
+                Body::TimeoutNow { manual }
+            }
         };
         let envelope = (message.group, message.from, message.to, message.term);
-        to.push(enclose(envelope, "GroupMessage.group", body)?);
+        out.push(build_raft_message(envelope, "GroupMessage.group", body)?);
     }
     Ok(())
 }
 
-/// The fields that every message of a group has: the group, the sender, the receiver and the term.
-type Envelope = (u32, u64, u64, u64);
+/// The fields common to all Raft messages: group, sender, receiver and term.
+type RaftEnvelope = (u32, u64, u64, u64);
 
-/// The group's number is named in errors.
-fn enclose((group, from, to, term): Envelope, field: &'static str, body: Body) -> Result<Message> {
+/// Builds a Raft message from its envelope (group, sender, receiver and term) and its body. `field`
+/// is the protobuf field name to report if the group ID is out of range.
+fn build_raft_message(envelope: RaftEnvelope, field: &'static str, body: Body) -> Result<Message> {
+    let (group, from, to, term) = envelope;
     let group = GroupId::from_wire(group, field)?;
     let from = ReplicaId(from);
     let to = ReplicaId(to);
@@ -110,11 +118,8 @@ fn enclose((group, from, to, term): Envelope, field: &'static str, body: Body) -
     Ok(Message::Group(GroupMessage { group, message }))
 }
 
-fn encode_heartbeat(
-    (group, from, to, term): Envelope,
-    beat: Heartbeat,
-    columns: &mut wire::GroupHeartbeats,
-) {
+fn encode_heartbeat(envelope: RaftEnvelope, beat: Heartbeat, columns: &mut wire::GroupHeartbeats) {
+    let (group, from, to, term) = envelope;
     let Heartbeat { commit, round, fresh_commit, confirmed_round, quorum_age_ticks } = beat;
     columns.group.push(group);
     columns.from.push(from);
@@ -122,6 +127,12 @@ fn encode_heartbeat(
     columns.term.push(term);
     columns.commit.push(commit.0);
     columns.round.push(round);
+    // Encode two fields as differences, which are usually small and so have short varints:
+    //
+    // * The leader's own commit index (`fresh_commit`) is relative to the commit index for this
+    //   follower (`commit`).
+    // * The follower's last acknowledged heartbeat round (`confirmed_round`) is relative to the
+    //   current heartbeat round.
     columns.commit_ahead.push(fresh_commit.0.wrapping_sub(commit.0));
     columns.rounds_since_confirmed.push(round.wrapping_sub(confirmed_round));
     columns.quorum_age_ticks.push(quorum_age_ticks);
@@ -133,16 +144,16 @@ pub(super) fn decode_heartbeats(beats: wire::GroupHeartbeats, to: &mut Vec<Messa
             quorum_age_ticks
     );
     to.reserve(beats.group.len());
-    for (at, &group) in beats.group.iter().enumerate() {
-        let envelope = (group, beats.from[at], beats.to[at], beats.term[at]);
+    for (row, &group) in beats.group.iter().enumerate() {
+        let envelope = (group, beats.from[row], beats.to[row], beats.term[row]);
         let body = Body::Heartbeat(Heartbeat {
-            commit: LogIndex(beats.commit[at]),
-            round: beats.round[at],
-            fresh_commit: LogIndex(beats.commit[at].wrapping_add(beats.commit_ahead[at])),
-            confirmed_round: beats.round[at].wrapping_sub(beats.rounds_since_confirmed[at]),
-            quorum_age_ticks: beats.quorum_age_ticks[at],
+            commit: LogIndex(beats.commit[row]),
+            round: beats.round[row],
+            fresh_commit: LogIndex(beats.commit[row].wrapping_add(beats.commit_ahead[row])),
+            confirmed_round: beats.round[row].wrapping_sub(beats.rounds_since_confirmed[row]),
+            quorum_age_ticks: beats.quorum_age_ticks[row],
         });
-        to.push(enclose(envelope, "GroupHeartbeats.group", body)?);
+        to.push(build_raft_message(envelope, "GroupHeartbeats.group", body)?);
     }
     Ok(())
 }
@@ -153,17 +164,17 @@ pub(super) fn decode_heartbeat_replies(
 ) -> Result<()> {
     check_columns!(GroupHeartbeatReplies, replies: group from to term round last);
     to.reserve(replies.group.len());
-    for (at, &group) in replies.group.iter().enumerate() {
-        let envelope = (group, replies.from[at], replies.to[at], replies.term[at]);
-        let round = replies.round[at];
-        let last = LogIndex(replies.last[at]);
+    for (row, &group) in replies.group.iter().enumerate() {
+        let envelope = (group, replies.from[row], replies.to[row], replies.term[row]);
+        let round = replies.round[row];
+        let last = LogIndex(replies.last[row]);
         let body = Body::HeartbeatReply { round, last };
-        to.push(enclose(envelope, "GroupHeartbeatReplies.group", body)?);
+        to.push(build_raft_message(envelope, "GroupHeartbeatReplies.group", body)?);
     }
     Ok(())
 }
 
-/// Each entry is told by how far it is off the one before.
+/// The index and term of each entry are encoded as deltas from the previous entry.
 impl Wire<wire::Append> for Append {
     fn into_wire(self) -> wire::Append {
         let Append { mut previous, entries, commit, round } = self;
@@ -186,12 +197,13 @@ impl Wire<wire::Append> for Append {
         let decode = |entry: wire::Entry| {
             let index = previous.index.0.wrapping_add(1).wrapping_add(entry.index_ahead);
             let term = previous.term.0.wrapping_add(entry.term_ahead);
-            let index = not_zero(index, "Entry.index")?;
-            let term = not_zero(term, "Entry.term")?;
+            let index = require_nonzero(index, "Entry.index")?;
+            let term = require_nonzero(term, "Entry.term")?;
             previous = LogPosition { index: LogIndex(index), term: Term(term) };
             let mut payload = Payload::from_wire(entry.payload, "Entry.payload")?;
             if let Payload::Command(command) = &mut payload {
-                // A log keeps it, and must not keep the frame.
+                // The command is a slice of the frame's buffer. Copy it, or the Raft log would keep
+                // the whole buffer in memory for as long as it retains the command.
                 *command = Bytes::copy_from_slice(command);
             }
             Ok(Entry { term: previous.term, index: previous.index, payload })
@@ -203,7 +215,7 @@ impl Wire<wire::Append> for Append {
     }
 }
 
-fn not_zero(value: u64, field: &'static str) -> Result<u64> {
+fn require_nonzero(value: u64, field: &'static str) -> Result<u64> {
     if value == 0 { Err(ConversionError(format!("{field} is 0"))) } else { Ok(value) }
 }
 
@@ -221,43 +233,43 @@ impl Wire<wire::Membership> for Membership {
     fn from_wire(membership: wire::Membership, _: &'static str) -> Result<Self> {
         check_columns!(Membership, membership: replicas nodes);
         let wire::Membership { voters, outgoing, learners, replicas, nodes } = membership;
-        decode_set(&replicas, "Membership.replicas")?;
+        decode_replica_set(&replicas, "Membership.replicas")?;
         let nodes = replicas.into_iter().map(ReplicaId).zip(nodes.into_iter().map(NodeId));
         let nodes: BTreeMap<ReplicaId, NodeId> = nodes.collect();
-        let placed = |list: &[u64], field| {
-            let set = decode_set(list, field)?;
+        let decode_role = |list: &[u64], field| {
+            let set = decode_replica_set(list, field)?;
             match set.iter().find(|replica| !nodes.contains_key(replica)) {
                 None => Ok(set),
-                Some(ReplicaId(replica)) => {
-                    Err(ConversionError(format!("Membership.replicas lacks {replica} of {field}")))
-                }
+                Some(ReplicaId(replica)) => Err(ConversionError(format!(
+                    "Membership.replicas does not contain {replica} from {field}"
+                ))),
             }
         };
         Ok(Membership {
-            voters: placed(&voters, "Membership.voters")?,
-            outgoing: placed(&outgoing, "Membership.outgoing")?,
-            learners: placed(&learners, "Membership.learners")?,
+            voters: decode_role(&voters, "Membership.voters")?,
+            outgoing: decode_role(&outgoing, "Membership.outgoing")?,
+            learners: decode_role(&learners, "Membership.learners")?,
             nodes,
         })
     }
 }
 
-fn decode_set(list: &[u64], field: &'static str) -> Result<BTreeSet<ReplicaId>> {
+fn decode_replica_set(list: &[u64], field: &'static str) -> Result<BTreeSet<ReplicaId>> {
     let mut set = BTreeSet::new();
     for &value in list {
         if !set.insert(ReplicaId(value)) {
-            return Err(ConversionError(format!("{field} names {value} twice")));
+            return Err(ConversionError(format!("{field} contains {value} twice")));
         }
     }
     Ok(set)
 }
 
-impl Wire<i32> for Result<(), SnapshotRefusal> {
+impl Wire<i32> for Result<(), SnapshotRejection> {
     fn into_wire(self) -> i32 {
         self.err().into_wire()
     }
 
-    fn from_wire(refusal: i32, field: &'static str) -> Result<Self> {
-        Ok(Option::from_wire(refusal, field)?.map_or(Ok(()), Err))
+    fn from_wire(rejection: i32, field: &'static str) -> Result<Self> {
+        Ok(Option::from_wire(rejection, field)?.map_or(Ok(()), Err))
     }
 }

@@ -1,36 +1,38 @@
-//! Messages between replicas of a partition: reads, writes, pages of rows, and hash trees.
+//! Encoding of quorum replica messages: reads, writes, scans, lists and Merkle tree exchanges.
 
-use crate::net::codec::forms::{
+use crate::net::codec::convert::{
     ConversionError, Result, Wire, check_columns, forms, messages, missing, required, unknown,
 };
 use crate::proto::cluster as wire;
-use crate::proto::cluster::list_reply::Outcome as Listed;
-use crate::proto::cluster::tree_ask::Question as Asked;
-use crate::proto::cluster::tree_reply::Answer as Told;
+use crate::proto::cluster::list_reply::Outcome as ListOutcome;
+use crate::proto::cluster::tree_reply::Result as WireTreeResult;
+use crate::proto::cluster::tree_request::Query as WireTreeQuery;
 use crate::protocol::message::{
-    Answer, Chore, Compare, Found, Holding, List, ListPage, ListRange, ListReply, Mint, MintReply,
-    Question, Rank, Read, ReadReply, Refusal, RequestId, RowList, Scan, ScanPage, ScanReply,
-    Stored, TreeAsk, TreeReply, Want, Write,
+    CrdtUpdate, CrdtUpdateReply, List, ListPage, ListRange, ListReply, OpaqueMessage, RangeDigest,
+    Read, ReadMode, ReadReply, RecordOrVersion, ReplicaReadResult, ReplicaRejection, RequestId,
+    Scan, ScanPage, ScanReply, TreeQuery, TreeReply, TreeRequest, TreeResult, VersionPage,
+    VersionRank, Write, WriteAck,
 };
 use crate::protocol::version::dvv::Context;
-use crate::protocol::version::merging::Change;
+use crate::protocol::version::merging::CrdtChange;
 use crate::types::{Epoch, Expiry, Incarnation, Key, KeyspaceId, Record, Row, Timestamp, Version};
 
 messages! {
     Version { timestamp, incarnation }
     Record { version, value; expires_at: expires_at_ms }
-    Read { request, keyspace, key, epoch; want: version_only, time_left: time_left_us }
-    Scan { request, keyspace, partition, after, page_bytes_max, epoch, compare }
-    Compare { up_to, digest }
+    Read { request, keyspace, key, epoch; mode: version_only, time_left: time_left_us }
+    Scan { request, keyspace, partition, after, max_page_bytes, epoch, compare }
+    RangeDigest { up_to, digest }
     List { request, keyspace, partition, range, epoch; time_left: time_left_us }
-    ListRange { prefix, after, rows_max, bytes_max, keys_only }
+    ListRange { prefix, after, max_rows, max_bytes, keys_only }
     ListReply { request, outcome }
-    TreeAsk { request, keyspace, partition, epoch, question }
-    Chore { request, body }
+    TreeRequest { request, keyspace, partition, epoch, query }
+    OpaqueMessage { request, body }
 }
 
-/// A page of a quorum keyspace. Those of strong keyspaces also say which values are sets; `forward`
-/// describes them.
+/// Converts one page of a key listing from a quorum keyspace. Pages from strong keyspaces are
+/// converted in the `forward` module. They have an additional field that marks which values are
+/// sets.
 impl Wire<wire::ListPage> for ListPage {
     fn into_wire(self) -> wire::ListPage {
         let rows = self.rows.into_wire();
@@ -44,23 +46,24 @@ impl Wire<wire::ListPage> for ListPage {
     }
 }
 
-forms! { Result<ListPage, Refusal>, Listed {
-    (Ok(page)) = (Listed::Page(page)), ListReply: page;
-    (Err(refusal)) = (Listed::Refusal(refusal)), ListReply: refusal;
+forms! { Result<ListPage, ReplicaRejection>, ListOutcome {
+    (Ok(page)) = (ListOutcome::Page(page)), ListReply: page;
+    (Err(rejection)) = (ListOutcome::Rejection(rejection)), ListReply: rejection;
 } }
 
-forms! { Question, Asked {
-    (Question::Root) = (Asked::Root(wire::TreeRoot {}));
-    (Question::Branches) = (Asked::Branches(wire::TreeBranches {}));
-    (Question::Buckets(branches)) =
-        (Asked::Buckets(wire::TreeBuckets { branches })), TreeBuckets: branches;
-    (Question::Rows { buckets, after }) =
-        (Asked::Rows(wire::TreeRows { buckets, after })), TreeRows: buckets after;
+forms! { TreeQuery, WireTreeQuery {
+    (TreeQuery::Root) = (WireTreeQuery::Root(wire::TreeRoot {}));
+    (TreeQuery::Branches) = (WireTreeQuery::Branches(wire::TreeBranches {}));
+    (TreeQuery::Buckets(branches)) =
+        (WireTreeQuery::Buckets(wire::TreeBuckets { branches })), TreeBuckets: branches;
+    (TreeQuery::Rows { buckets, after }) =
+        (WireTreeQuery::Rows(wire::TreeRows { buckets, after })), TreeRows: buckets after;
 } }
 
-forms! { Answer, Told {
-    (Answer::Hashes(hashes)) = (Told::Hashes(wire::TreeHashes { hashes })), TreeHashes: hashes;
-    (Answer::Rows(rows)) = (Told::Rows(rows)), TreeReply: rows;
+forms! { TreeResult, WireTreeResult {
+    (TreeResult::Hashes(hashes)) =
+        (WireTreeResult::Hashes(wire::TreeHashes { hashes })), TreeHashes: hashes;
+    (TreeResult::Rows(rows)) = (WireTreeResult::Rows(rows)), TreeReply: rows;
 } }
 
 forms! { (Key, Record), wire::Row {
@@ -80,48 +83,48 @@ forms! { Write, wire::Write {
         time_left_us;
 } }
 
-forms! { (RequestId, Refusal), wire::WriteRefusal {
-    ((request, refusal)) = (wire::WriteRefusal { request, refusal }), WriteRefusal: request refusal;
+forms! { (RequestId, ReplicaRejection), wire::WriteRejection {
+    ((request, reason)) = (wire::WriteRejection { request, reason }), WriteRejection: request reason;
 } }
 
-impl Wire<wire::WriteMet> for (RequestId, Stored) {
-    fn into_wire(self) -> wire::WriteMet {
-        let (RequestId(request), Stored { met, rank }) = self;
+impl Wire<wire::WriteConflict> for (RequestId, WriteAck) {
+    fn into_wire(self) -> wire::WriteConflict {
+        let (RequestId(request), WriteAck { conflict, rank }) = self;
         let newer = match rank {
-            Rank::Below(newer) => newer.into_wire(),
-            Rank::Newest | Rank::Unknown => None,
+            VersionRank::SupersededBy(newer) => newer.into_wire(),
+            VersionRank::Newest | VersionRank::Unknown => None,
         };
-        let version = met.into_wire();
-        let rank_unknown = rank == Rank::Unknown;
-        wire::WriteMet { request, version, newer, rank_unknown }
+        let version = conflict.into_wire();
+        let rank_unknown = rank == VersionRank::Unknown;
+        wire::WriteConflict { request, version, newer, rank_unknown }
     }
 
-    fn from_wire(reply: wire::WriteMet, _: &'static str) -> Result<Self> {
-        let met = Wire::from_wire(reply.version, "WriteMet.version")?;
-        let rank = match Option::from_wire(reply.newer, "WriteMet.newer")? {
-            Some(newer) => Rank::Below(newer),
-            None if reply.rank_unknown => Rank::Unknown,
-            None => Rank::Newest,
+    fn from_wire(reply: wire::WriteConflict, _: &'static str) -> Result<Self> {
+        let conflict = Wire::from_wire(reply.version, "WriteConflict.version")?;
+        let rank = match Option::from_wire(reply.newer, "WriteConflict.newer")? {
+            Some(newer) => VersionRank::SupersededBy(newer),
+            None if reply.rank_unknown => VersionRank::Unknown,
+            None => VersionRank::Newest,
         };
-        Ok((RequestId(reply.request), Stored { met, rank }))
+        Ok((RequestId(reply.request), WriteAck { conflict, rank }))
     }
 }
 
-impl Wire<wire::Mint> for Mint {
-    fn into_wire(self) -> wire::Mint {
+impl Wire<wire::CrdtUpdate> for CrdtUpdate {
+    fn into_wire(self) -> wire::CrdtUpdate {
         let mut value = None;
         let mut add = None;
         let mut elements = None;
         match self.change {
-            Change::Delete => {}
-            Change::Put(put) => value = Some(put),
-            Change::Add(by) => add = Some(by),
-            Change::Elements { added, removed } => {
-                let [added, removed] = [added, removed].map(|it| it.into_iter().collect());
+            CrdtChange::Delete => {}
+            CrdtChange::Put(put) => value = Some(put),
+            CrdtChange::Add(delta) => add = Some(delta),
+            CrdtChange::Elements { added, removed } => {
+                let [added, removed] = [added, removed].map(|set| set.into_iter().collect());
                 elements = Some(wire::Elements { added, removed });
             }
         }
-        wire::Mint {
+        wire::CrdtUpdate {
             request: self.request.0,
             keyspace: self.keyspace.0,
             key: self.key.0,
@@ -134,114 +137,115 @@ impl Wire<wire::Mint> for Mint {
         }
     }
 
-    fn from_wire(mint: wire::Mint, _: &'static str) -> Result<Self> {
-        let context = mint.context.map(Context::decode).transpose();
-        let context = context
-            .map_err(|error| ConversionError(format!("Mint.context cannot be read: it {error}")))?;
-        let change = match (mint.value, mint.add, mint.elements) {
-            (None, None, None) => Change::Delete,
-            (Some(value), None, None) => Change::Put(value),
-            (None, Some(by), None) => Change::Add(by),
+    fn from_wire(update: wire::CrdtUpdate, _: &'static str) -> Result<Self> {
+        let context = update.context.map(Context::decode).transpose();
+        let context =
+            context.map_err(|error| ConversionError(format!("CrdtUpdate.context {error}")))?;
+        let change = match (update.value, update.add, update.elements) {
+            (None, None, None) => CrdtChange::Delete,
+            (Some(value), None, None) => CrdtChange::Put(value),
+            (None, Some(delta), None) => CrdtChange::Add(delta),
             (None, None, Some(wire::Elements { added, removed })) => {
-                let [added, removed] = [added, removed].map(|it| it.into_iter().collect());
-                Change::Elements { added, removed }
+                let [added, removed] = [added, removed].map(|set| set.into_iter().collect());
+                CrdtChange::Elements { added, removed }
             }
             _ => {
-                let problem = "Mint.value and another that excludes it are both set";
+                let problem = "CrdtUpdate sets more than one of value, add and elements";
                 return Err(ConversionError(problem.to_owned()));
             }
         };
-        Ok(Mint {
-            request: RequestId(mint.request),
-            keyspace: KeyspaceId(mint.keyspace),
-            key: Key(mint.key),
+        Ok(CrdtUpdate {
+            request: RequestId(update.request),
+            keyspace: KeyspaceId(update.keyspace),
+            key: Key(update.key),
             change,
             context,
-            epoch: Epoch(mint.epoch),
-            time_left: Wire::from_wire(mint.time_left_us, "Mint.time_left_us")?,
+            epoch: Epoch(update.epoch),
+            time_left: Wire::from_wire(update.time_left_us, "CrdtUpdate.time_left_us")?,
         })
     }
 }
 
-/// The outcome in a reply whose other fields say something only if none is refused.
-fn outcome<T>(
-    refusal: i32,
+/// Decodes the outcome of a replica's reply: the rejection if its `rejection` field is set, and
+/// otherwise the result of `decode_success`, which reads the reply's other fields.
+fn decode_outcome<T>(
+    rejection: i32,
     field: &'static str,
-    others: impl FnOnce() -> Result<T>,
-) -> Result<Result<T, Refusal>> {
-    match Option::from_wire(refusal, field)? {
-        Some(refusal) => Ok(Err(refusal)),
-        None => others().map(Ok),
+    decode_success: impl FnOnce() -> Result<T>,
+) -> Result<Result<T, ReplicaRejection>> {
+    match Option::from_wire(rejection, field)? {
+        Some(rejection) => Ok(Err(rejection)),
+        None => decode_success().map(Ok),
     }
 }
 
-impl Wire<wire::MintReply> for MintReply {
-    fn into_wire(self) -> wire::MintReply {
-        let (row, refusal) = match self.outcome {
+impl Wire<wire::CrdtUpdateReply> for CrdtUpdateReply {
+    fn into_wire(self) -> wire::CrdtUpdateReply {
+        let (row, rejection) = match self.outcome {
             Ok(record) => ((Key::default(), record).into_wire(), 0),
-            Err(refusal) => (None, refusal.into_wire()),
+            Err(rejection) => (None, rejection.into_wire()),
         };
-        wire::MintReply { request: self.request.0, row, refusal }
+        wire::CrdtUpdateReply { request: self.request.0, row, rejection }
     }
 
-    fn from_wire(reply: wire::MintReply, _: &'static str) -> Result<Self> {
-        let outcome = outcome(reply.refusal, "MintReply.refusal", || {
-            Ok(<(Key, Record)>::from_wire(reply.row, "MintReply.row")?.1)
+    fn from_wire(reply: wire::CrdtUpdateReply, _: &'static str) -> Result<Self> {
+        let outcome = decode_outcome(reply.rejection, "CrdtUpdateReply.rejection", || {
+            Ok(<(Key, Record)>::from_wire(reply.row, "CrdtUpdateReply.row")?.1)
         })?;
-        Ok(MintReply { request: RequestId(reply.request), outcome })
+        Ok(CrdtUpdateReply { request: RequestId(reply.request), outcome })
     }
 }
 
-forms! { Want, bool {
-    (Want::Value) = (false);
-    (Want::Version) = (true);
+forms! { ReadMode, bool {
+    (ReadMode::Value) = (false);
+    (ReadMode::Version) = (true);
 } }
 
 impl Wire<wire::ReadReply> for ReadReply {
     fn into_wire(self) -> wire::ReadReply {
-        let mut to = wire::ReadReply { request: self.request.0, ..Default::default() };
+        let mut reply = wire::ReadReply { request: self.request.0, ..Default::default() };
         let found = match self.outcome {
             Ok(found) => found,
-            Err(refusal) => return wire::ReadReply { refusal: refusal.into_wire(), ..to },
+            Err(rejection) => return wire::ReadReply { rejection: rejection.into_wire(), ..reply },
         };
-        to.complete = found.complete;
-        to.version = found.holding.as_ref().map(Holding::version).into_wire();
-        let holding = match found.holding {
+        reply.complete = found.complete;
+        reply.version = found.record.as_ref().map(RecordOrVersion::version).into_wire();
+        let holding = match found.record {
             None => wire::Holding::Nothing,
-            Some(Holding::Version(_)) => wire::Holding::Version,
-            Some(Holding::Record(record)) => {
-                to.expires_at_ms = record.expires_at.into_wire();
+            Some(RecordOrVersion::Version(_)) => wire::Holding::Version,
+            Some(RecordOrVersion::Record(record)) => {
+                reply.expires_at_ms = record.expires_at.into_wire();
                 let is_tombstone = record.value.is_none();
-                to.value = record.value.unwrap_or_default();
+                reply.value = record.value.unwrap_or_default();
                 if is_tombstone { wire::Holding::Tombstone } else { wire::Holding::Value }
             }
         };
-        wire::ReadReply { holding: i32::from(holding), ..to }
+        wire::ReadReply { holding: i32::from(holding), ..reply }
     }
 
     fn from_wire(reply: wire::ReadReply, _: &'static str) -> Result<Self> {
         let request = RequestId(reply.request);
         let complete = reply.complete;
-        let outcome = outcome(reply.refusal, "ReadReply.refusal", || {
-            Ok(Found { complete, holding: decode_holding(reply)? })
+        let outcome = decode_outcome(reply.rejection, "ReadReply.rejection", || {
+            Ok(ReplicaReadResult { complete, record: decode_record_or_version(reply)? })
         })?;
         Ok(ReadReply { request, outcome })
     }
 }
 
-fn decode_holding(reply: wire::ReadReply) -> Result<Option<Holding>> {
+fn decode_record_or_version(reply: wire::ReadReply) -> Result<Option<RecordOrVersion>> {
     const FIELD: &str = "ReadReply.holding";
     const VERSION: &str = "ReadReply.version";
     let record = |value| {
         let version = Wire::from_wire(reply.version, VERSION)?;
         let expires_at = reply.expires_at_ms.map(Expiry);
-        Ok(Some(Holding::Record(Record { version, value, expires_at })))
+        Ok(Some(RecordOrVersion::Record(Record { version, value, expires_at })))
     };
     match wire::Holding::try_from(reply.holding).map_err(|_| unknown(FIELD, reply.holding))? {
         wire::Holding::Unspecified => Err(missing(FIELD)),
         wire::Holding::Nothing => Ok(None),
         wire::Holding::Version => {
-            Ok(Some(Holding::Version(Wire::from_wire(reply.version, VERSION)?)))
+            Ok(Some(RecordOrVersion::Version(Wire::from_wire(reply.version, VERSION)?)))
         }
         wire::Holding::Tombstone => record(None),
         wire::Holding::Value => record(Some(reply.value)),
@@ -251,23 +255,24 @@ fn decode_holding(reply: wire::ReadReply) -> Result<Option<Holding>> {
 impl Wire<wire::ScanReply> for ScanReply {
     fn into_wire(self) -> wire::ScanReply {
         let ScanReply { request, outcome, complete } = self;
-        let (page, refusal) = match outcome {
+        let (page, rejection) = match outcome {
             Ok(page) => (page, 0),
-            Err(refusal) => (ScanPage::default(), refusal.into_wire()),
+            Err(rejection) => (ScanPage::default(), rejection.into_wire()),
         };
-        let ScanPage { rows, done, same, damaged } = page;
+        let ScanPage { rows, done, same, corrupt_keys } = page;
         let request = request.0;
         let rows = rows.into_wire();
-        let damaged = damaged.into_wire();
-        wire::ScanReply { request, refusal, rows, done, complete, same, damaged }
+        let corrupt_keys = corrupt_keys.into_wire();
+        wire::ScanReply { request, rejection, rows, done, complete, same, corrupt_keys }
     }
 
     fn from_wire(reply: wire::ScanReply, _: &'static str) -> Result<Self> {
-        let wire::ScanReply { request, refusal, rows, done, complete, same, damaged } = reply;
-        let outcome = outcome(refusal, "ScanReply.refusal", || {
+        let wire::ScanReply { request, rejection, rows, done, complete, same, corrupt_keys } =
+            reply;
+        let outcome = decode_outcome(rejection, "ScanReply.rejection", || {
             let rows = Wire::from_wire(rows, "ScanReply.rows")?;
-            let damaged = Wire::from_wire(damaged, "ScanReply.damaged")?;
-            Ok(ScanPage { rows, done, same, damaged })
+            let corrupt_keys = Wire::from_wire(corrupt_keys, "ScanReply.corrupt_keys")?;
+            Ok(ScanPage { rows, done, same, corrupt_keys })
         })?;
         Ok(ScanReply { request: RequestId(request), outcome, complete })
     }
@@ -275,27 +280,27 @@ impl Wire<wire::ScanReply> for ScanReply {
 
 impl Wire<wire::TreeReply> for TreeReply {
     fn into_wire(self) -> wire::TreeReply {
-        let (answer, refusal) = match self.outcome {
-            Ok(answer) => (answer.into_wire(), 0),
-            Err(refusal) => (None, refusal.into_wire()),
+        let (result, rejection) = match self.outcome {
+            Ok(result) => (result.into_wire(), 0),
+            Err(rejection) => (None, rejection.into_wire()),
         };
         let request = self.request.0;
         let complete = self.complete;
         let fence = self.fence.0;
-        wire::TreeReply { request, complete, fence, answer, refusal }
+        wire::TreeReply { request, complete, fence, result, rejection }
     }
 
     fn from_wire(reply: wire::TreeReply, _: &'static str) -> Result<Self> {
-        let wire::TreeReply { request, refusal, complete, fence, answer } = reply;
-        let answer = || Answer::from_wire(answer, "TreeReply.answer");
-        let outcome = outcome(refusal, "TreeReply.refusal", answer)?;
+        let wire::TreeReply { request, rejection, complete, fence, result } = reply;
+        let result = || TreeResult::from_wire(result, "TreeReply.result");
+        let outcome = decode_outcome(rejection, "TreeReply.rejection", result)?;
         let request = RequestId(request);
         let fence = Timestamp(fence);
         Ok(TreeReply { request, outcome, complete, fence })
     }
 }
 
-impl Wire<wire::TreeRowList> for RowList {
+impl Wire<wire::TreeRowList> for VersionPage {
     fn into_wire(self) -> wire::TreeRowList {
         let complete_to = self.reached.into_wire();
         let mut list = wire::TreeRowList { complete_to, ..Default::default() };
@@ -315,6 +320,6 @@ impl Wire<wire::TreeRowList> for RowList {
             incarnation: Incarnation(incarnation),
         });
         let rows = list.keys.into_iter().map(Key).zip(versions).collect();
-        Ok(RowList { rows, reached: list.complete_to.map(Key) })
+        Ok(VersionPage { rows, reached: list.complete_to.map(Key) })
     }
 }

@@ -1,4 +1,5 @@
-//! Serves a port: accepts its connections, and has its requests answered.
+//! The accept loop of a port. Detects TLS and the protocol of each connection, and passes requests
+//! to a [`ConnectionHandler`].
 
 use std::convert::Infallible;
 use std::future::{Future, poll_fn};
@@ -22,231 +23,266 @@ use tokio_util::either::Either;
 use tonic::Status;
 use tonic::body::Body;
 
-use crate::net::bodies::{Answer, Answering, is_grpc};
-use crate::net::connections::{ConnectionState, Connections, Listed};
-use crate::tls::shown::Shown;
-use crate::tls::{Side, Stream, Tls};
+use crate::net::bodies::{ResponseBody, ResponseFuture, is_grpc};
+use crate::net::connections::{ConnectionGuard, ConnectionState, PortConnections};
+use crate::tls::peer_certificate::PeerCertificate;
+use crate::tls::{MaybeTlsStream, NodeTls, PortKind};
 
-/// Connections above the limit that are accepted all the same.
+/// Number of connections accepted beyond a port's connection limit, so that operators and health
+/// checks can still reach an overloaded node.
 pub(crate) const SPARE_CONNECTIONS: usize = 64;
 
 /// How long a connection may take to send its first byte.
-const SILENT_TIME_MAX: Duration = Duration::from_secs(10);
+const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a connection that is told to go may take to finish what it has begun.
-const LEAVE_TIME_MAX: Duration = Duration::from_secs(1);
+/// How long an evicted connection may take to finish its in-flight requests.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Pause after a failed accept, such as for want of file descriptors.
-const ACCEPT_RETRY_PAUSE: Duration = Duration::from_millis(100);
+/// Delay after a failed accept, for example when file descriptors run out.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// The first byte of a client that speaks Redis's protocol. No request of HTTP begins with it.
-const REDIS_BYTE: u8 = b'*';
+/// The first byte of a RESP command. No HTTP request starts with it.
+const RESP_FIRST_BYTE: u8 = b'*';
 
-pub(crate) type Protocol = auto::Builder<TokioExecutor>;
+/// The builder that holds hyper's HTTP/1 and HTTP/2 server settings for a port.
+pub(crate) type HttpServerBuilder = auto::Builder<TokioExecutor>;
 
-/// The TLS of a port, and who comes to it.
-pub(crate) type Door = (Arc<Tls>, Side);
+/// The TLS configuration of a listener, and whether it serves clients or peers.
+pub(crate) type ListenerTls = (Arc<NodeTls>, PortKind);
 
-pub(crate) trait Handler: Send + Sync {
-    /// Begins to answer a request of HTTP that came by this connection.
-    fn answer(&self, request: Request<Incoming>, from: &Arc<ConnectionState>) -> Answering;
+/// Handles the requests that arrive on a port.
+pub(crate) trait ConnectionHandler: Send + Sync {
+    /// Starts handling an HTTP request received on `connection`.
+    fn handle(
+        &self,
+        request: Request<Incoming>,
+        connection: &Arc<ConnectionState>,
+    ) -> ResponseFuture;
 
-    /// Hears of a connection from this address that is not let in.
-    fn on_refused(&self, _from: Option<SocketAddr>) {}
+    /// Called when a connection from the given address is rejected, because its TLS handshake
+    /// failed or it uses plaintext although TLS is required.
+    fn on_connection_rejected(&self, _from: Option<SocketAddr>) {}
 
-    /// Talks with a client that speaks Redis's protocol. Ports that do not serve it hang up.
-    fn converse(&self, client: RedisClient) -> Conversation {
+    /// Serves a Redis client. The default implementation closes the connection.
+    fn serve_redis(&self, client: RedisClient) -> RedisFuture {
         drop(client);
         Box::pin(std::future::ready(()))
     }
 }
 
-/// A conversation with a client. It ends with the connection, or soon after it was told to finish.
-pub(crate) type Conversation = Pin<Box<dyn Future<Output = ()> + Send>>;
+/// A future that serves one Redis client. It completes when the connection closes, or soon after
+/// [`RedisClient::finish`] is notified.
+pub(crate) type RedisFuture = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// A client that speaks Redis's protocol, and has said nothing yet but its first byte.
+/// A new client connection that uses the Redis protocol (RESP), as detected from its first byte.
 pub(crate) struct RedisClient {
-    pub(crate) stream: Stream,
-    pub(crate) from: Arc<ConnectionState>,
-    /// Whether it speaks in clear with a node that does not.
-    pub(crate) is_refused: bool,
-    /// Notified once, when the conversation is to finish what it has begun.
+    pub(crate) stream: MaybeTlsStream,
+    pub(crate) connection: Arc<ConnectionState>,
+    /// Whether the client must be rejected because it connected in plaintext although the node
+    /// requires TLS.
+    pub(crate) is_rejected: bool,
+    /// Notified once, when the server shuts down or evicts this connection. The task that serves
+    /// the connection should then close it gracefully.
     pub(crate) finish: Arc<Notify>,
 }
 
-/// Serves a port until the shutdown resolves, and then until its connections have finished what
-/// they have begun, for `drain_time_max` at most.
+/// Serves a port until `shutdown` resolves, then waits up to `max_drain_time` for in-flight
+/// requests.
 pub(crate) async fn serve(
     listener: TcpListener,
-    connections: &Arc<Connections>,
-    protocol: Protocol,
-    (handler, door): (Arc<dyn Handler>, Door),
+    connections: &Arc<PortConnections>,
+    protocol: HttpServerBuilder,
+    handler: Arc<dyn ConnectionHandler>,
+    listener_tls: ListenerTls,
     shutdown: impl Future<Output = ()>,
-    drain_time_max: Duration,
+    max_drain_time: Duration,
 ) {
     let (stop, stopped) = watch::channel(());
     let mut tasks = JoinSet::new();
-    let mut second = tokio::time::interval(Duration::from_secs(1));
+    let mut ticker = tokio::time::interval(Duration::from_secs(1));
     tokio::pin!(shutdown);
     loop {
         tokio::select! { biased;
             () = &mut shutdown => break,
-            Some(ended) = tasks.join_next() => report_panic(ended),
-            _ = second.tick() => connections.on_second(),
-            stream = accept(&listener), if tasks.len() < connections.max + SPARE_CONNECTIONS => {
-                let from = connections.enter();
-                let service = Service { handler: Arc::clone(&handler), from, refusal: None };
+            Some(result) = tasks.join_next() => log_task_panic(result),
+            _ = ticker.tick() => connections.tick(),
+            stream = accept_with_retry(&listener), if tasks.len() < connections.max + SPARE_CONNECTIONS => {
+                let guard = connections.register();
+                let service = ConnectionService { handler: Arc::clone(&handler), guard, rejection: None };
                 let protocol = protocol.clone();
-                let door = door.clone();
-                tasks.spawn(converse(stream, protocol, (service, door), stopped.clone()));
+                let listener_tls = listener_tls.clone();
+                tasks.spawn(serve_connection(stream, protocol, service, listener_tls, stopped.clone()));
             }
         }
     }
     drop(listener);
     stop.send_replace(());
     let all = async {
-        while let Some(ended) = tasks.join_next().await {
-            report_panic(ended);
+        while let Some(result) = tasks.join_next().await {
+            log_task_panic(result);
         }
     };
-    if tokio::time::timeout(drain_time_max, all).await.is_err() {
-        tracing::info!(open = tasks.len(), "closing connections that did not finish");
+    if tokio::time::timeout(max_drain_time, all).await.is_err() {
+        tracing::info!(open = tasks.len(), "closing connections that did not finish in time");
         tasks.shutdown().await;
     }
 }
 
-/// The next connection; a failure to accept one ends nothing.
-async fn accept(listener: &TcpListener) -> TcpStream {
+/// Accepts the next connection, retrying on errors.
+async fn accept_with_retry(listener: &TcpListener) -> TcpStream {
     loop {
         match listener.accept().await {
             Ok((stream, _)) => return stream,
             Err(error) => {
-                tracing::warn!(%error, "cannot accept a connection");
-                tokio::time::sleep(ACCEPT_RETRY_PAUSE).await;
+                tracing::warn!(
+                    %error,
+                    "cannot accept a connection; retrying (check the limit on open files if this \
+                     persists)"
+                );
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
             }
         }
     }
 }
 
-fn report_panic(ended: Result<(), JoinError>) {
-    if let Err(error) = ended {
-        tracing::error!(%error, "a connection ended abruptly");
+fn log_task_panic(result: Result<(), JoinError>) {
+    if let Err(error) = result {
+        tracing::error!(%error, "closed a connection because its task panicked");
     }
 }
 
-async fn converse(
+/// Serves one connection: performs the TLS handshake if there is one, then runs RESP or HTTP.
+async fn serve_connection(
     stream: TcpStream,
-    protocol: Protocol,
-    (mut service, (tls, side)): (Service, Door),
+    protocol: HttpServerBuilder,
+    mut service: ConnectionService,
+    listener_tls: ListenerTls,
     mut stopped: watch::Receiver<()>,
 ) {
-    let state = Arc::clone(&service.from.0);
-    // Replies are small and complete: to wait for more to send would only delay them.
+    let (tls, port_kind) = listener_tls;
+    let state = Arc::clone(&service.guard.0);
+    // Responses are small and written in full, so Nagle's algorithm would only add latency.
     if let Err(error) = stream.set_nodelay(true) {
         tracing::debug!(%error, "cannot set TCP_NODELAY");
     }
     let address = stream.peer_addr().ok();
+    // Peek at the first byte to distinguish TLS from plaintext.
     let mut first_byte = [0];
     tokio::select! { biased;
         _ = stopped.changed() => return,
-        () = state.leave.notified() => return,
-        first = tokio::time::timeout(SILENT_TIME_MAX, stream.peek(&mut first_byte)) => match first {
+        () = state.close_requested.notified() => return,
+        first = tokio::time::timeout(FIRST_BYTE_TIMEOUT, stream.peek(&mut first_byte)) => match first {
             Ok(Ok(1)) => {}
             Ok(_) => return,
-            Err(_) => return state.end(),
+            Err(_) => return state.close(),
         },
     }
     let (stream, first_byte) = tokio::select! { biased;
         _ = stopped.changed() => return,
-        () = state.leave.notified() => return,
-        opened = open(stream, first_byte[0], (&tls, side)) => match opened {
+        () = state.close_requested.notified() => return,
+        opened = negotiate_tls(stream, first_byte[0], &tls, port_kind) => match opened {
             Ok(opened) => opened,
-            Err(_said) => return service.handler.on_refused(address),
+            Err(_already_logged) => return service.handler.on_connection_rejected(address),
         },
     };
-    state.peer.get_or_init(|| (address, Shown::by(&stream, tls.name().is_some())));
-    let is_refused = matches!(stream, Either::Left(_)) && tls.is_required();
-    if is_refused {
-        service.handler.on_refused(address);
+    state.peer.get_or_init(|| {
+        (address, PeerCertificate::from_stream(&stream, tls.node_name().is_some()))
+    });
+    // If TLS is required but the client uses plaintext, keep the connection open so that the client
+    // receives an error that explains the requirement.
+    let is_rejected = matches!(stream, Either::Left(_)) && tls.is_required();
+    if is_rejected {
+        service.handler.on_connection_rejected(address);
     }
-    if first_byte == Some(REDIS_BYTE) {
-        let from = Arc::clone(&state);
+    if first_byte == Some(RESP_FIRST_BYTE) {
+        let connection = Arc::clone(&state);
         let finish = Arc::new(Notify::new());
-        let client = RedisClient { stream, from, is_refused, finish: Arc::clone(&finish) };
-        let conversation = pin!(service.handler.converse(client));
-        attend(conversation, |_| finish.notify_one(), &state, stopped).await;
+        let client = RedisClient { stream, connection, is_rejected, finish: Arc::clone(&finish) };
+        let session = pin!(service.handler.serve_redis(client));
+        drive_connection(session, |_| finish.notify_one(), &state, stopped).await;
         return;
     }
-    service.refusal = is_refused.then_some(tls_only(side));
+    service.rejection = is_rejected.then_some(tls_required_message(port_kind));
     let connection = pin!(protocol.serve_connection(TokioIo::new(stream), service));
-    let ended = attend(connection, |it| it.graceful_shutdown(), &state, stopped).await;
-    if let Some(Err(error)) = ended {
-        tracing::debug!(%error, "a connection broke");
+    let result =
+        drive_connection(connection, |connection| connection.graceful_shutdown(), &state, stopped)
+            .await;
+    if let Some(Err(error)) = result {
+        tracing::debug!(%error, "HTTP connection closed with an error");
     }
 }
 
-/// Shakes hands, if the other side speaks TLS, and looks at the first byte of what it says then.
-async fn open(
+/// Performs the TLS handshake if the client starts one, and peeks at the first application byte.
+async fn negotiate_tls(
     stream: TcpStream,
     first_byte: u8,
-    (tls, side): (&Tls, Side),
-) -> io::Result<(Stream, Option<u8>)> {
-    let mut stream = tls.accept(stream, first_byte, side).await?;
+    tls: &NodeTls,
+    port_kind: PortKind,
+) -> io::Result<(MaybeTlsStream, Option<u8>)> {
+    let mut stream = tls.accept(stream, first_byte, port_kind).await?;
     let first_byte = match &mut stream {
         Either::Left(_) => Some(first_byte),
-        // One that breaks now was let in all the same; its protocol will find it broken.
+        // A read error after a successful TLS handshake does not count as a rejected connection.
+        // Ignore it here: the HTTP server gets the same error on its first read.
         Either::Right(stream) => {
-            let said = stream.fill_buf().await.ok();
-            said.and_then(|said| said.first().copied())
+            let buffered = stream.fill_buf().await.ok();
+            buffered.and_then(|buffered| buffered.first().copied())
         }
     };
     Ok((stream, first_byte))
 }
 
-/// Runs a connection until it ends. Once it is told to go, it may finish what it has begun.
-async fn attend<F: Future>(
+/// Polls a connection until it completes. If the server shuts down or the connection is evicted,
+/// calls `finish` to start a graceful close, and lets in-flight requests complete.
+async fn drive_connection<F: Future>(
     mut connection: Pin<&mut F>,
     finish: impl FnOnce(Pin<&mut F>),
     state: &ConnectionState,
     mut stopped: watch::Receiver<()>,
 ) -> Option<F::Output> {
     tokio::select! { biased;
-        ended = gathering(connection.as_mut(), state) => Some(ended),
+        result = poll_with_coalesced_writes(connection.as_mut(), state) => Some(result),
         _ = stopped.changed() => {
             finish(connection.as_mut());
             Some(connection.await)
         }
-        () = state.leave.notified() => {
-            if !state.asked.load(Ordering::Relaxed) {
+        () = state.close_requested.notified() => {
+            if !state.had_request.load(Ordering::Relaxed) {
                 return None;
             }
             finish(connection.as_mut());
-            tokio::time::timeout(LEAVE_TIME_MAX, connection).await.ok()
+            tokio::time::timeout(CLOSE_TIMEOUT, connection).await.ok()
         }
     }
 }
 
-/// The answer to those who speak in clear with a node that does not.
-fn tls_only(side: Side) -> &'static str {
-    match side {
-        Side::Clients => {
-            "this node speaks TLS only: use https; with coterie, log in at this address (coterie \
-             login NODE) or give --ca FILE"
+/// Returns the error message for plaintext requests to a node that requires TLS.
+fn tls_required_message(port_kind: PortKind) -> &'static str {
+    match port_kind {
+        PortKind::Clients => {
+            "this node requires TLS: use https; with the coterie CLI, run `coterie login NODE` \
+             with this address or pass --ca FILE"
         }
-        Side::Peers => {
-            "this node speaks TLS only: have yours join with --join-token, or give it --tls-cert"
+        PortKind::Peers => {
+            "this node requires TLS: start the joining node with --join-token or --tls-cert"
         }
     }
 }
 
-/// Runs a connection with several requests under way only once its thread has run what else was
-/// ready: answers that become ready together then go out by one write, and a write costs more than
-/// all else that a connection does.
-async fn gathering<F: Future>(mut connection: Pin<&mut F>, state: &ConnectionState) -> F::Output {
-    let mut has_waited = false;
+/// Polls a connection so that its responses are batched into fewer write syscalls. These syscalls
+/// are the most expensive part of serving a connection.
+///
+/// If the connection has several requests in flight, this function yields to other ready tasks
+/// before each poll. More responses can complete in the meantime, and they are then sent in one
+/// write.
+async fn poll_with_coalesced_writes<F: Future>(
+    mut connection: Pin<&mut F>,
+    state: &ConnectionState,
+) -> F::Output {
+    let mut has_yielded = false;
     poll_fn(|context| {
-        has_waited = !has_waited && state.requests.load(Ordering::Relaxed) > 1;
-        if !has_waited {
+        has_yielded = !has_yielded && state.requests.load(Ordering::Relaxed) > 1;
+        if !has_yielded {
             return connection.as_mut().poll(context);
         }
         let _wakes_this_task = pin!(tokio::task::yield_now()).poll(context);
@@ -255,39 +291,40 @@ async fn gathering<F: Future>(mut connection: Pin<&mut F>, state: &ConnectionSta
     .await
 }
 
-/// The handler as hyper calls it for one connection.
-struct Service {
-    handler: Arc<dyn Handler>,
-    from: Listed,
-    /// The answer to all requests in clear, where TLS is required.
-    refusal: Option<&'static str>,
+/// Adapts a [`ConnectionHandler`] to hyper for one connection.
+struct ConnectionService {
+    handler: Arc<dyn ConnectionHandler>,
+    guard: ConnectionGuard,
+    /// Set if the connection is plaintext although TLS is required. Every request is then rejected
+    /// with this error message.
+    rejection: Option<&'static str>,
 }
 
-impl hyper::service::Service<Request<Incoming>> for Service {
-    type Response = Response<Answer>;
+impl hyper::service::Service<Request<Incoming>> for ConnectionService {
+    type Response = Response<ResponseBody>;
     type Error = Infallible;
-    type Future = Answering;
+    type Future = ResponseFuture;
 
-    fn call(&self, request: Request<Incoming>) -> Answering {
-        let Some(why) = self.refusal else {
-            return self.handler.answer(request, &self.from.0);
+    fn call(&self, request: Request<Incoming>) -> ResponseFuture {
+        let Some(message) = self.rejection else {
+            return self.handler.handle(request, &self.guard.0);
         };
-        let refusal = Status::failed_precondition(why);
-        let refusal = turn_away(request.headers(), refusal, StatusCode::UPGRADE_REQUIRED);
-        Answering::new(Box::pin(std::future::ready(Ok(refusal))), &self.from.0, None)
+        let rejection = Status::failed_precondition(message);
+        let rejection = error_response(request.headers(), rejection, StatusCode::UPGRADE_REQUIRED);
+        ResponseFuture::new(Box::pin(std::future::ready(Ok(rejection))), &self.guard.0, None)
     }
 }
 
-/// Refuses a request in the form that its sender reads: gRPC, or HTTP.
-pub(crate) fn turn_away(
+/// Builds an error response in the request's protocol, gRPC or plain HTTP.
+pub(crate) fn error_response(
     headers: &HeaderMap,
-    refusal: Status,
+    rejection: Status,
     http_status: StatusCode,
 ) -> Response<Body> {
     if is_grpc(headers) {
-        return refusal.into_http();
+        return rejection.into_http();
     }
-    let mut response = Response::new(Body::new(format!("{}\n", refusal.message())));
+    let mut response = Response::new(Body::new(format!("{}\n", rejection.message())));
     *response.status_mut() = http_status;
     response
 }

@@ -1,5 +1,5 @@
-//! The task behind gossip: publishes this node's facts, turns changes into sightings, and starts
-//! the server anew when it has ended.
+//! The gossip task. Publishes this node's metadata, turns gossip state into the list of discovered
+//! nodes, and restarts the gossip server when it fails.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -10,90 +10,108 @@ use chitchat::{Chitchat, ChitchatHandle, ChitchatId, NodeState};
 use tokio::sync::watch;
 use tokio::time::{Interval, MissedTickBehavior};
 
-use crate::net::gossip::sightings::{Claim, Doubts, Presence};
+use crate::net::gossip::liveness::{Liveness, NodeGossipState, SuspectedNodes};
 use crate::net::gossip::{
-    FACTS_KEY, GOSSIP_INTERVAL, GossipOptions, LEAVING_KEY, spawn, split_seeds, written,
+    GOSSIP_INTERVAL, GossipOptions, LEAVING_KEY, METADATA_KEY, serialize_metadata,
+    spawn_gossip_server, split_seeds_into_ips_and_host_names,
 };
-use crate::net::transport::{Condition, NodeFacts, Sighting};
+use crate::net::transport::{DiscoveredNode, DiscoveryHealth, NodeMetadata};
 
-/// How often the names among the seeds are resolved and greeted while this node sees nobody.
-const GREET_INTERVAL_ALONE: Duration = Duration::from_secs(1);
+/// How often seed host names are resolved and contacted while this node sees no other node.
+const SEED_INTERVAL_ALONE: Duration = Duration::from_secs(1);
 
-/// The interval of greetings while this node sees others: finds a healed partition's far side.
-const GREET_INTERVAL: Duration = Duration::from_secs(60);
+/// How often seeds given as host names are contacted while this node sees other live nodes. After a
+/// network partition heals, this lets its two sides discover each other again.
+const SEED_INTERVAL: Duration = Duration::from_secs(60);
 
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How often nodes that fell silent are looked at again.
-const DOUBT_INTERVAL: Duration = Duration::from_millis(200);
+/// How often to check whether a node that has missed heartbeats has been silent for long enough to
+/// be declared dead.
+const SUSPICION_INTERVAL: Duration = Duration::from_millis(200);
 
 const RESTART_DELAY: Duration = Duration::from_millis(250);
 
-/// Gossip that runs for this long has recovered.
-const SETTLED_AFTER: Duration = Duration::from_secs(5);
+/// How long the gossip server must run after a restart before its failure count is reset and any
+/// health problem is cleared.
+const STABLE_AFTER_RESTART: Duration = Duration::from_secs(5);
 
-/// Endings and vain starts in a row that an operator hears of: a little more than 2 s of them.
-const FAILURES_SHOWN: u32 = 8;
+/// Number of consecutive crashes and failed starts of the gossip server after which the node's
+/// health status reports a problem. With [`RESTART_DELAY`] between attempts, reaching it takes
+/// about 2 s.
+const FAILURE_REPORT_THRESHOLD: u32 = 8;
 
-pub(crate) struct Driver {
+/// The background task that supervises the chitchat server, publishes this node's metadata and
+/// tracks the discovered nodes.
+pub(crate) struct GossipDriver {
     pub(super) handle: ChitchatHandle,
     pub(super) options: GossipOptions,
-    pub(super) facts: watch::Receiver<NodeFacts>,
-    /// The facts as gossip was last given them.
-    pub(super) told: String,
-    pub(super) sightings: watch::Sender<Arc<Vec<Sighting>>>,
-    pub(super) condition: watch::Sender<Condition>,
-    /// Endings and vain starts since gossip last ran for a while.
+    pub(super) metadata: watch::Receiver<NodeMetadata>,
+    /// The serialized metadata that was last published.
+    pub(super) published: String,
+    pub(super) discovered: watch::Sender<Arc<Vec<DiscoveredNode>>>,
+    pub(super) health: watch::Sender<DiscoveryHealth>,
+    /// The number of crashes and failed starts of the gossip server since it last ran for
+    /// [`STABLE_AFTER_RESTART`] without failing.
     pub(super) failures: u32,
-    pub(super) doubts: Doubts,
-    /// Generations that were complained about; each once.
+    pub(super) suspicions: SuspectedNodes,
+    /// The gossip IDs (node and generation) that have already caused a warning about invalid state.
+    /// The warning is logged only once per ID.
     pub(super) reported: BTreeSet<ChitchatId>,
 }
 
-impl Driver {
-    /// Runs until told to stop, then tells the others and ends the gossip server.
+impl GossipDriver {
+    /// Runs gossip until `stop` is set, then announces this node's shutdown to its peers and stops
+    /// the gossip server.
     pub(crate) async fn run(mut self, mut stop: watch::Receiver<bool>) {
         loop {
             let cause = tokio::select! {
                 biased;
                 _ = stop.wait_for(|stop| *stop) => break,
-                cause = self.follow() => cause,
+                cause = self.process_events() => cause,
             };
-            tracing::warn!(%cause, "gossip has ended and is started anew");
+            tracing::warn!(%cause, "the gossip server failed; restarting it");
             tokio::select! {
                 biased;
                 _ = stop.wait_for(|stop| *stop) => return,
-                () = self.begin_anew(cause) => {}
+                () = self.restart(cause) => {}
             }
         }
-        self.leave().await;
+        self.announce_shutdown().await;
         if let Err(error) = self.handle.shutdown().await {
-            tracing::debug!(%error, "the gossip server had ended");
+            tracing::debug!(%error, "gossip server had already stopped");
         }
     }
 
-    /// Starts the server in a new generation, as soon as that can be.
-    async fn begin_anew(&mut self, mut cause: String) {
+    /// Restarts the gossip server with the next generation number, retrying until it starts.
+    async fn restart(&mut self, mut cause: String) {
         self.handle.abort();
-        // It has let go of its socket then.
+        // Wait until the old server has released its socket.
         let _ended = self.handle.termination_watcher().await;
         loop {
             self.failures += 1;
-            let long = self.failures >= FAILURES_SHOWN;
-            let trouble = long.then(|| format!("gossip ends again and again: {cause}"));
-            self.condition.send_modify(|condition| condition.trouble = trouble);
+            let is_persistent = self.failures >= FAILURE_REPORT_THRESHOLD;
+            let problem = is_persistent.then(|| {
+                format!(
+                    "the gossip server keeps failing and is being restarted; last error: {cause}"
+                )
+            });
+            self.health.send_modify(|health| health.problem = problem);
             tokio::time::sleep(RESTART_DELAY).await;
             let options = &mut self.options;
             options.generation = options.generation.saturating_add(1);
-            options.facts = self.facts.borrow_and_update().clone();
-            options.seeds.extend(addresses(&self.sightings.borrow(), options.listen));
+            options.metadata = self.metadata.borrow_and_update().clone();
+            // The new server starts empty, so seed it with all known nodes.
+            options
+                .seeds
+                .extend(addresses_in_same_ip_family(&self.discovered.borrow(), options.listen));
             options.seeds.sort_unstable();
             options.seeds.dedup();
-            match spawn(options).await {
+            match spawn_gossip_server(options).await {
                 Ok(handle) => {
-                    self.told = written(&options.facts);
+                    self.published = serialize_metadata(&options.metadata);
                     self.handle = handle;
-                    self.condition.send_modify(|condition| condition.restarts += 1);
+                    self.health.send_modify(|health| health.restarts += 1);
                     return;
                 }
                 Err(error) => cause = error,
@@ -101,166 +119,193 @@ impl Driver {
         }
     }
 
-    /// Follows all changes; returns when the gossip server has ended or is to end, with the cause.
-    async fn follow(&mut self) -> String {
-        let (_literal, names) = split_seeds(&self.options.seeds);
-        let mut settled = std::pin::pin!(tokio::time::sleep(SETTLED_AFTER));
+    /// Handles metadata changes, liveness changes and timers until the gossip server exits or must
+    /// be restarted. Returns a description of the failure.
+    async fn process_events(&mut self) -> String {
+        let (_literal, names) = split_seeds_into_ips_and_host_names(&self.options.seeds);
+        let mut stable = std::pin::pin!(tokio::time::sleep(STABLE_AFTER_RESTART));
         let mut live = self.handle.chitchat().lock().await.live_nodes_watcher();
         let mut terminated = std::pin::pin!(self.handle.termination_watcher());
-        let mut greeting = ticks(GREET_INTERVAL_ALONE);
-        let mut doubting = ticks(DOUBT_INTERVAL);
+        let mut seed_ticker = interval_skipping_missed_ticks(SEED_INTERVAL_ALONE);
+        let mut suspicion_ticker = interval_skipping_missed_ticks(SUSPICION_INTERVAL);
         loop {
             tokio::select! {
                 biased;
                 ended = &mut terminated => {
-                    return ended.map_or_else(|error| error.to_string(), |()| "it ended".to_owned());
+                    return ended.map_or_else(|error| error.to_string(), |()| "gossip server exited".to_owned());
                 }
-                () = &mut settled, if self.failures > 0 => {
+                () = &mut stable, if self.failures > 0 => {
                     self.failures = 0;
-                    self.condition.send_modify(|condition| condition.trouble = None);
+                    self.health.send_modify(|health| health.problem = None);
                 }
-                Ok(()) = self.facts.changed() => self.publish().await,
+                Ok(()) = self.metadata.changed() => self.publish_metadata().await,
                 Ok(()) = live.changed() => {
-                    if !self.speaks_for_itself().await {
-                        return "another process spoke in this node's name".to_owned();
+                    if !self.own_gossip_state_is_unmodified().await {
+                        return "another process overwrote this node's gossip state".to_owned();
                     }
-                    self.refresh().await;
+                    self.refresh_discovered_nodes().await;
                 }
-                _ = doubting.tick(), if !self.doubts.is_empty() => {
-                    self.doubts.step();
-                    self.refresh().await;
+                _ = suspicion_ticker.tick(), if !self.suspicions.is_empty() => {
+                    self.suspicions.tick();
+                    self.refresh_discovered_nodes().await;
                 }
-                _ = greeting.tick(), if !names.is_empty() => {
-                    self.greet(&names).await;
-                    greeting.reset_after(self.greet_interval());
+                _ = seed_ticker.tick(), if !names.is_empty() => {
+                    self.contact_seeds(&names).await;
+                    seed_ticker.reset_after(self.seed_contact_interval());
                 }
             }
         }
     }
 
-    async fn publish(&mut self) {
-        self.told = written(&self.facts.borrow_and_update());
-        let told = &self.told;
-        let set = |chitchat: &mut Chitchat| chitchat.self_node_state().set(FACTS_KEY, told);
+    async fn publish_metadata(&mut self) {
+        self.published = serialize_metadata(&self.metadata.borrow_and_update());
+        let published = &self.published;
+        let set = |chitchat: &mut Chitchat| chitchat.self_node_state().set(METADATA_KEY, published);
         self.handle.with_chitchat(set).await;
-        self.refresh().await;
+        self.refresh_discovered_nodes().await;
     }
 
-    /// Whether gossip says of this node what the node has told it, and nothing else.
-    async fn speaks_for_itself(&self) -> bool {
-        let told = |chitchat: &mut Chitchat| {
-            let own = chitchat.self_node_state();
-            own.get(FACTS_KEY) == Some(&self.told) && own.get(LEAVING_KEY).is_none()
+    /// Returns whether the gossip state stored for this node is still exactly what this node
+    /// published. A forged or corrupt datagram can overwrite that state.
+    async fn own_gossip_state_is_unmodified(&self) -> bool {
+        let is_intact = |chitchat: &mut Chitchat| {
+            let local = chitchat.self_node_state();
+            local.get(METADATA_KEY) == Some(&self.published) && local.get(LEAVING_KEY).is_none()
         };
-        self.handle.with_chitchat(told).await
+        self.handle.with_chitchat(is_intact).await
     }
 
-    /// Derives the sightings anew; wakes receivers only if they differ.
-    async fn refresh(&mut self) {
+    /// Recomputes the discovered nodes, and notifies subscribers if they changed.
+    async fn refresh_discovered_nodes(&mut self) {
         let chitchat = self.handle.chitchat();
-        let claims = self.claims(&*chitchat.lock().await);
-        let sightings = self.doubts.judge(claims, &self.sightings.borrow());
-        self.sightings.send_if_modified(|current| {
-            let changed = **current != sightings;
+        let node_states = self.collect_node_gossip_states(&*chitchat.lock().await);
+        let discovered = self.suspicions.evaluate_liveness(node_states, &self.discovered.borrow());
+        self.discovered.send_if_modified(|current| {
+            let changed = **current != discovered;
             if changed {
-                *current = Arc::new(sightings);
+                *current = Arc::new(discovered);
             }
             changed
         });
     }
 
-    fn claims(&mut self, chitchat: &Chitchat) -> Vec<Claim> {
-        let own = chitchat.self_chitchat_id();
+    /// Returns the metadata and liveness of the nodes that gossip knows about. A node that has
+    /// restarted can have several entries, one per run (gossip generation). Entries with missing or
+    /// invalid metadata are skipped.
+    fn collect_node_gossip_states(&mut self, chitchat: &Chitchat) -> Vec<NodeGossipState> {
+        let local = chitchat.self_chitchat_id();
         let live: BTreeSet<&ChitchatId> = chitchat.live_nodes().collect();
-        let mut claims = Vec::new();
+        let mut node_states = Vec::new();
         for (id, state) in chitchat.node_states() {
-            if id.node_id == own.node_id && id.generation_id > own.generation_id {
-                self.complain(id, "another process gossips under this node's id");
+            if id.node_id == local.node_id && id.generation_id > local.generation_id {
+                self.warn_once_about_invalid_state(
+                    id,
+                    "another process is gossiping with this node's ID; check for a copied data \
+                     directory",
+                );
             }
-            let presence = match (state.get(LEAVING_KEY), live.contains(id)) {
-                (Some(_), _) => Presence::Leaving,
-                (None, true) => Presence::Alive,
-                (None, false) => Presence::Silent,
+            let liveness = match (state.get(LEAVING_KEY), live.contains(id)) {
+                (Some(_), _) => Liveness::Leaving,
+                (None, true) => Liveness::Alive,
+                (None, false) => Liveness::Silent,
             };
-            match parse(id, state) {
+            match parse_node_metadata(id, state) {
                 Ok(None) => {}
-                Ok(Some(facts)) => {
-                    claims.push(Claim { generation: id.generation_id, facts, presence });
+                Ok(Some(metadata)) => {
+                    node_states.push(NodeGossipState {
+                        generation: id.generation_id,
+                        metadata,
+                        liveness,
+                    });
                 }
-                Err(problem) => self.complain(id, &problem),
+                Err(problem) => self.warn_once_about_invalid_state(id, &problem),
             }
         }
-        claims
+        node_states
     }
 
-    fn complain(&mut self, id: &ChitchatId, problem: &str) {
+    fn warn_once_about_invalid_state(&mut self, id: &ChitchatId, problem: &str) {
         if self.reported.insert(id.clone()) {
             let node = &*id.node_id;
             let generation = id.generation_id;
-            tracing::warn!(node, generation, problem, "gossip of a node is not usable");
+            tracing::warn!(node, generation, problem, "ignoring invalid gossip state of a node");
         }
     }
 
-    fn greet_interval(&self) -> Duration {
-        let alive = self.sightings.borrow().iter().filter(|sighting| sighting.alive).count();
-        if alive <= 1 { GREET_INTERVAL_ALONE } else { GREET_INTERVAL }
+    /// Returns how long to wait between attempts to contact the seeds. It depends on whether any
+    /// other node is alive.
+    fn seed_contact_interval(&self) -> Duration {
+        let alive = self.discovered.borrow().iter().filter(|node| node.alive).count();
+        if alive <= 1 { SEED_INTERVAL_ALONE } else { SEED_INTERVAL }
     }
 
-    /// Gossips with whatever the names among the seeds resolve to now.
-    async fn greet(&self, names: &[String]) {
+    /// Resolves the seed host names and gossips with the resulting addresses.
+    async fn contact_seeds(&self, names: &[String]) {
         for name in names {
             match tokio::time::timeout(RESOLVE_TIMEOUT, tokio::net::lookup_host(name)).await {
                 Ok(Ok(addresses)) => addresses.for_each(|address| self.gossip_with(address)),
-                Ok(Err(error)) => tracing::debug!(%name, %error, "cannot resolve a seed"),
-                Err(_) => tracing::debug!(%name, "resolving a seed takes too long"),
+                Ok(Err(error)) => {
+                    tracing::debug!(%name, %error, "cannot resolve the host name of a gossip seed; will retry")
+                }
+                Err(_) => {
+                    tracing::debug!(%name, "timed out resolving the host name of a gossip seed; will retry")
+                }
             }
         }
     }
 
     fn gossip_with(&self, address: SocketAddr) {
         if let Err(error) = self.handle.gossip(address) {
-            tracing::debug!(%error, "the gossip server has ended");
+            tracing::debug!(%error, "gossip server has stopped");
         }
     }
 
-    /// Says good-bye, so that the others need not wait for the failure detector.
-    async fn leave(&mut self) {
-        let own = self.handle.chitchat_id().gossip_advertise_addr;
+    /// Announces to peers that this node is shutting down, so that they need not wait for the
+    /// failure detector.
+    async fn announce_shutdown(&mut self) {
+        let local = self.handle.chitchat_id().gossip_advertise_addr;
         let mark = |chitchat: &mut Chitchat| {
             chitchat.self_node_state().set(LEAVING_KEY, "1");
             let others = chitchat.live_nodes().map(|id| id.gossip_advertise_addr);
-            others.filter(|address| *address != own).collect::<BTreeSet<SocketAddr>>()
+            others.filter(|address| *address != local).collect::<BTreeSet<SocketAddr>>()
         };
         let others = self.handle.with_chitchat(mark).await;
         if others.is_empty() {
             return;
         }
         others.into_iter().for_each(|address| self.gossip_with(address));
-        // The exchange takes three datagrams; gossip itself repeats it once within this time.
+        // Wait one gossip interval, so that the exchanges started above can deliver the shutdown
+        // announcement. If a datagram is lost, the periodic gossip round within this interval sends
+        // the announcement again.
         tokio::time::sleep(GOSSIP_INTERVAL).await;
     }
 }
 
-/// Where the nodes gossip that were seen, as far as this node's socket reaches them.
-fn addresses(sightings: &[Sighting], listen: SocketAddr) -> Vec<String> {
-    let addresses = sightings.iter().map(|sighting| sighting.facts.peer_address);
+/// Returns the addresses of the discovered nodes that are in the same IP family as `listen`.
+fn addresses_in_same_ip_family(discovered: &[DiscoveredNode], listen: SocketAddr) -> Vec<String> {
+    let addresses = discovered.iter().map(|node| node.metadata.peer_address);
     let reachable = addresses.filter(|address| address.is_ipv4() == listen.is_ipv4());
     reachable.map(|address| address.to_string()).collect()
 }
 
-/// The first tick comes at once; a pause leaves no ticks to catch up with.
-fn ticks(period: Duration) -> Interval {
+/// Creates an interval that ticks immediately and skips missed ticks.
+fn interval_skipping_missed_ticks(period: Duration) -> Interval {
     let mut interval = tokio::time::interval(period);
     interval.set_missed_tick_behavior(MissedTickBehavior::Skip);
     interval
 }
 
-/// A node's facts; `None` while gossip has its heartbeat only.
-fn parse(id: &ChitchatId, state: &NodeState) -> Result<Option<NodeFacts>, String> {
-    let Some(json) = state.get(FACTS_KEY) else { return Ok(None) };
-    let facts: NodeFacts = serde_json::from_str(json).map_err(|error| error.to_string())?;
-    if facts.node_id.to_string() != *id.node_id {
-        return Err(format!("its facts name node {}", facts.node_id));
+/// Parses a node's metadata from its gossip state. Returns `None` if the node's heartbeat has
+/// arrived but its metadata has not yet.
+fn parse_node_metadata(id: &ChitchatId, state: &NodeState) -> Result<Option<NodeMetadata>, String> {
+    let Some(json) = state.get(METADATA_KEY) else { return Ok(None) };
+    let metadata: NodeMetadata = serde_json::from_str(json).map_err(|error| error.to_string())?;
+    if metadata.node_id.to_string() != *id.node_id {
+        return Err(format!(
+            "the gossiped metadata contains node ID {}, which differs from the ID of the node \
+             that published it",
+            metadata.node_id
+        ));
     }
-    Ok(Some(facts))
+    Ok(Some(metadata))
 }

@@ -1,134 +1,156 @@
-//! Seals what a node gossips, and takes only what other members have sealed.
+//! Authenticated encryption of gossip datagrams.
 //!
-//! A sealed datagram is a nonce, and the message encrypted for this cluster (`crate::sealing`).
-//! The nonce is a random number of the sender's process and the count of its datagrams, so none is
-//! used twice.
+//! An encrypted (sealed) datagram is a nonce followed by the message, encrypted with this cluster's
+//! gossip key (see `crate::sealing`). The nonce consists of a random per-process sender ID and a
+//! datagram counter, so it is never reused.
 //!
-//! By the count a copy is known, and refused as long as this process remembers the sender. One that
-//! has just started may take a copy whose key is still good. That does no harm: chitchat's
-//! heartbeats and versions only grow, and of a node's generations the highest counts. At worst a
-//! dead node looks alive for a while, and no stream to it stands.
+//! To detect replays, a receiver remembers the highest counter from each sender. A process that has
+//! just started remembers none, so it may accept a replayed datagram if the encryption key is still
+//! valid. Such a datagram cannot overwrite newer state, because chitchat's heartbeats and versions
+//! only increase, and state from an earlier run of a node is ignored. At worst, a dead node appears
+//! alive in gossip for a while, although there is no connection to it.
 
 use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
 
-use crate::net::gossip::unpacking::is_excessive;
+use crate::net::gossip::decompression::has_too_many_blocks;
 use crate::protocol::access::{GossipKey, GossipKeys};
-use crate::sealing::{KEY_BYTES, NONCE_BYTES, Seal};
+use crate::sealing::{KEY_BYTES, MessageKey, NONCE_BYTES};
 use crate::types::ClusterId;
 
-/// Bytes of a nonce that are the sender's; its count follows.
+/// Length of the sender ID in a nonce. The counter follows it.
 const SENDER_BYTES: usize = 16;
 
-/// The first bytes of a message of chitchat.
+/// The magic number at the start of a chitchat message.
 const MAGIC: [u8; 2] = 45_139_u16.to_le_bytes();
 
-/// Senders that are remembered: one for each start of a node. Beyond that all are forgotten.
-const SENDERS_MAX: usize = 4096;
+/// Maximum number of senders tracked for replay detection. Each start of a node counts as a new
+/// sender. When the limit is reached, all senders are forgotten.
+const MAX_SENDERS: usize = 4096;
 
-/// Refusals with nothing good between them that an operator hears of. Each member sends several
-/// datagrams a second.
-const REFUSALS_SHOWN: u64 = 100;
+/// Number of consecutive rejected datagrams after which the node's health status reports a problem.
+/// Each cluster member sends several datagrams per second.
+const REJECTION_REPORT_THRESHOLD: u64 = 100;
 
-/// The gossip keys that a node has heard of, and their use.
+/// Encrypts outgoing gossip datagrams, and authenticates and decrypts incoming ones, with the
+/// cluster's current gossip keys.
 #[derive(Debug)]
-pub(crate) struct Sealer {
+pub(crate) struct GossipSealer {
     cluster_id: [u8; 8],
     sender: [u8; SENDER_BYTES],
-    state: Mutex<State>,
+    state: Mutex<SealerState>,
 }
 
+/// The mutable state of a `GossipSealer`: its keys and the nonce counters that detect replays.
 #[derive(Debug, Default)]
-struct State {
-    /// `None` until the node has heard of them. It is silent then, and takes nothing.
+struct SealerState {
+    /// The cluster's gossip encryption keys, or `None` until this node has received them. While
+    /// this is `None`, the node neither sends nor accepts datagrams.
     keys: Option<GossipKeys>,
     sent: u64,
-    /// The last count of each sender.
-    heard: BTreeMap<Vec<u8>, Vec<u8>>,
-    refused: u64,
-    refused_in_a_row: u64,
+    /// The highest datagram counter received from each sender ID, used to detect replays.
+    last_counters: BTreeMap<Vec<u8>, Vec<u8>>,
+    rejected: u64,
+    consecutive_rejections: u64,
 }
 
-impl Sealer {
-    /// A sealer that knows no keys yet. No other may ever be given this random number.
-    pub(crate) fn new(cluster_id: ClusterId, random: [u64; 2]) -> Sealer {
+impl GossipSealer {
+    /// Creates a sealer without keys. `random` becomes the sender ID in nonces, so it must be
+    /// unique to this process, or nonces would be reused.
+    pub(crate) fn new(cluster_id: ClusterId, random: [u64; 2]) -> GossipSealer {
         let sender = (u128::from(random[0]) << 64 | u128::from(random[1])).to_be_bytes();
-        Sealer { cluster_id: cluster_id.0.to_be_bytes(), sender, state: Mutex::default() }
+        GossipSealer { cluster_id: cluster_id.0.to_be_bytes(), sender, state: Mutex::default() }
     }
 
-    /// Takes over keys that are newer than those it has.
-    pub(crate) fn hear(&self, keys: &GossipKeys) {
+    /// Adopts `keys` if they are newer than the current ones.
+    pub(crate) fn update_keys(&self, keys: &GossipKeys) {
         let mut state = self.state.lock();
-        if state.keys.as_ref().is_none_or(|known| known.made() < keys.made()) {
+        if state.keys.as_ref().is_none_or(|known| known.generation() < keys.generation()) {
             state.keys = Some(keys.clone());
         }
     }
 
-    /// The datagram for a message; `None` if nothing may be sent yet.
-    pub(super) fn seal(&self, message: &[u8]) -> Option<Vec<u8>> {
+    /// Encrypts and authenticates a gossip message, and returns the datagram. Returns `None` if the
+    /// gossip keys are not known yet.
+    pub(super) fn encrypt_and_authenticate(&self, message: &[u8]) -> Option<Vec<u8>> {
         let mut state = self.state.lock();
-        let Some(key) = state.keys.as_ref()?.present() else { return Some(message.to_vec()) };
+        // If the cluster has not activated an encryption key, send the message in plaintext.
+        let Some(key) = state.keys.as_ref()?.encryption_key() else {
+            return Some(message.to_vec());
+        };
         state.sent += 1;
         let mut nonce = [0; NONCE_BYTES];
         nonce[..SENDER_BYTES].copy_from_slice(&self.sender);
         nonce[SENDER_BYTES..].copy_from_slice(&state.sent.to_be_bytes());
         let mut datagram = [&nonce[..], message].concat();
-        seal(key, &nonce).close(&self.cluster_id, &mut datagram, NONCE_BYTES);
+        derive_message_key(key, &nonce).seal(&self.cluster_id, &mut datagram, NONCE_BYTES);
         Some(datagram)
     }
 
-    /// The message in a datagram; `None` if it is to be refused.
-    pub(super) fn open(&self, datagram: &[u8]) -> Option<Vec<u8>> {
+    /// Authenticates and decrypts a gossip datagram, and returns the message. Returns `None` if the
+    /// datagram is invalid or a replay.
+    pub(super) fn authenticate_and_decrypt(&self, datagram: &[u8]) -> Option<Vec<u8>> {
         let mut state = self.state.lock();
-        let message = state.open(&self.cluster_id, datagram);
-        state.refused_in_a_row = if message.is_some() { 0 } else { state.refused_in_a_row + 1 };
+        let message = state.authenticate_and_decrypt(&self.cluster_id, datagram);
+        state.consecutive_rejections =
+            if message.is_some() { 0 } else { state.consecutive_rejections + 1 };
         if message.is_none() {
-            state.refused += 1;
-            // Strangers can cause it: so it is said ever more rarely.
-            if state.refused.is_power_of_two() {
-                tracing::warn!(refused = state.refused, "gossip that no member sealed is refused");
+            state.rejected += 1;
+            // Any host on the network can send invalid datagrams. To avoid flooding the log, warn
+            // only when the number of rejections reaches a power of two.
+            if state.rejected.is_power_of_two() {
+                tracing::warn!(
+                    rejected = state.rejected,
+                    "rejected a gossip datagram that was unauthenticated or replayed; if this \
+                     persists, check whether a removed node or another cluster sends to this port"
+                );
             }
         }
         message
     }
 
-    /// How many datagrams were refused; and why that is trouble, if it is.
-    pub(super) fn refusals(&self) -> (u64, Option<String>) {
+    /// Returns the number of rejected datagrams, and a warning if all recent ones were rejected.
+    pub(super) fn rejected_datagram_count_and_warning(&self) -> (u64, Option<String>) {
         let state = self.state.lock();
-        let trouble = (state.refused_in_a_row >= REFUSALS_SHOWN).then(|| {
-            let refused = state.refused_in_a_row;
-            format!("the last {refused} datagrams were sealed with none of the cluster's keys")
+        let problem = (state.consecutive_rejections >= REJECTION_REPORT_THRESHOLD).then(|| {
+            let rejected = state.consecutive_rejections;
+            format!(
+                "the last {rejected} datagrams were rejected because no gossip key of this \
+                 cluster authenticates them; check whether a removed node or another cluster \
+                 sends to this port"
+            )
         });
-        (state.refused, trouble)
+        (state.rejected, problem)
     }
 }
 
-impl State {
-    fn open(&mut self, cluster_id: &[u8], datagram: &[u8]) -> Option<Vec<u8>> {
-        let good = self.keys.as_ref()?.good();
+impl SealerState {
+    fn authenticate_and_decrypt(&mut self, cluster_id: &[u8], datagram: &[u8]) -> Option<Vec<u8>> {
+        let valid_keys = self.keys.as_ref()?.accepted_keys();
         let unseal = |key: &GossipKey| {
             let (nonce, sealed) = datagram.split_first_chunk::<NONCE_BYTES>()?;
-            seal(*key, nonce).open(cluster_id, sealed)
+            derive_message_key(*key, nonce).open(cluster_id, sealed)
         };
-        match good.iter().flatten().find_map(unseal) {
-            Some(message) => self.is_new(&datagram[..NONCE_BYTES]).then_some(message),
+        match valid_keys.iter().flatten().find_map(unseal) {
+            Some(message) => self.record_nonce_if_new(&datagram[..NONCE_BYTES]).then_some(message),
             None => {
-                let is_clear = good.contains(&None) && datagram.starts_with(&MAGIC);
-                (is_clear && !is_excessive(datagram)).then(|| datagram.to_vec())
+                let is_plaintext = valid_keys.contains(&None) && datagram.starts_with(&MAGIC);
+                (is_plaintext && !has_too_many_blocks(datagram)).then(|| datagram.to_vec())
             }
         }
     }
 
-    /// Whether a datagram with this nonce is no copy. One that a later one has overtaken passes for
-    /// a copy: gossip says everything more than once.
-    fn is_new(&mut self, nonce: &[u8]) -> bool {
+    /// Records a nonce, and returns whether its counter is higher than all earlier ones from the
+    /// same sender. A reordered datagram therefore counts as a replay, which is harmless because
+    /// gossip keeps resending its state.
+    fn record_nonce_if_new(&mut self, nonce: &[u8]) -> bool {
         let (sender, count) = nonce.split_at(SENDER_BYTES);
-        if self.heard.len() >= SENDERS_MAX {
-            self.heard.clear();
+        if self.last_counters.len() >= MAX_SENDERS {
+            self.last_counters.clear();
         }
-        // Counts are of one length and begin with the highest byte, so they compare as numbers.
-        let last = self.heard.entry(sender.to_vec()).or_default();
+        // Counters are fixed-length and big-endian, so byte order equals numeric order.
+        let last = self.last_counters.entry(sender.to_vec()).or_default();
         let is_new = &last[..] < count;
         if is_new {
             *last = count.to_vec();
@@ -137,12 +159,12 @@ impl State {
     }
 }
 
-fn seal(GossipKey(key): GossipKey, nonce: &[u8; NONCE_BYTES]) -> Seal {
+fn derive_message_key(GossipKey(key): GossipKey, nonce: &[u8; NONCE_BYTES]) -> MessageKey {
     let mut bytes = [0; KEY_BYTES];
-    for (place, part) in bytes.chunks_exact_mut(8).zip(key) {
-        place.copy_from_slice(&part.to_le_bytes());
+    for (chunk, word) in bytes.chunks_exact_mut(8).zip(key) {
+        chunk.copy_from_slice(&word.to_le_bytes());
     }
-    Seal::of(&bytes, nonce)
+    MessageKey::derive(&bytes, nonce)
 }
 
 #[cfg(test)]
@@ -150,68 +172,86 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::net::gossip::tests::{keys, sealer};
+    use crate::net::gossip::tests::{gossip_keys, sealer_with_keys};
 
     const MESSAGE: &[u8] = &[0x53, 0xb0, 1, 2, 3];
 
     #[test]
-    fn members_read_each_other_and_nobody_else() {
-        let receiver = sealer(4);
-        for made in [3, 4, 5] {
-            let datagram = sealer(made).seal(MESSAGE).unwrap();
+    fn only_datagrams_from_cluster_members_are_accepted() {
+        let receiver = sealer_with_keys(4);
+        for key_count in [3, 4, 5] {
+            let datagram = sealer_with_keys(key_count).encrypt_and_authenticate(MESSAGE).unwrap();
             assert_eq!(datagram.len(), MESSAGE.len() + 40);
-            assert_eq!(receiver.open(&datagram).as_deref(), Some(MESSAGE), "{made}");
-            assert_eq!(receiver.open(&datagram), None, "a copy");
+            assert_eq!(
+                receiver.authenticate_and_decrypt(&datagram).as_deref(),
+                Some(MESSAGE),
+                "{key_count}"
+            );
+            assert_eq!(receiver.authenticate_and_decrypt(&datagram), None, "replay");
         }
-        let foreign = Sealer::new(ClusterId(8), [1, 1 << 40]);
-        foreign.hear(&keys(4));
-        for datagram in [foreign.seal(MESSAGE), sealer(9).seal(MESSAGE), sealer(0).seal(MESSAGE)] {
-            assert_eq!(receiver.open(&datagram.unwrap()), None);
+        let foreign = GossipSealer::new(ClusterId(8), [1, 1 << 40]);
+        foreign.update_keys(&gossip_keys(4));
+        for datagram in [
+            foreign.encrypt_and_authenticate(MESSAGE),
+            sealer_with_keys(9).encrypt_and_authenticate(MESSAGE),
+            sealer_with_keys(0).encrypt_and_authenticate(MESSAGE),
+        ] {
+            assert_eq!(receiver.authenticate_and_decrypt(&datagram.unwrap()), None);
         }
-        assert_eq!(receiver.refusals(), (6, None));
-        (0..100).for_each(|_| assert_eq!(receiver.open(MESSAGE), None));
-        assert!(receiver.refusals().1.unwrap().starts_with("the last 104 datagrams"));
+        assert_eq!(receiver.rejected_datagram_count_and_warning(), (6, None));
+        (0..100).for_each(|_| assert_eq!(receiver.authenticate_and_decrypt(MESSAGE), None));
+        assert!(
+            receiver
+                .rejected_datagram_count_and_warning()
+                .1
+                .unwrap()
+                .starts_with("the last 104 datagrams")
+        );
     }
 
     #[test]
-    fn a_datagram_that_others_have_overtaken_is_refused() {
-        let sender = sealer(3);
-        let receiver = sealer(3);
-        let datagrams: Vec<_> = (0..300).map(|_| sender.seal(MESSAGE).unwrap()).collect();
-        assert!(receiver.open(&datagrams[254]).is_some());
-        assert!(receiver.open(&datagrams[299]).is_some());
-        assert!(receiver.open(&datagrams[298]).is_none());
+    fn reordered_datagram_is_rejected() {
+        let sender = sealer_with_keys(3);
+        let receiver = sealer_with_keys(3);
+        let datagrams: Vec<_> =
+            (0..300).map(|_| sender.encrypt_and_authenticate(MESSAGE).unwrap()).collect();
+        assert!(receiver.authenticate_and_decrypt(&datagrams[254]).is_some());
+        assert!(receiver.authenticate_and_decrypt(&datagrams[299]).is_some());
+        assert!(receiver.authenticate_and_decrypt(&datagrams[298]).is_none());
     }
 
     #[test]
-    fn a_node_that_knows_no_keys_says_and_takes_nothing() {
-        let silent = Sealer::new(ClusterId(7), [3, 3]);
-        assert_eq!((silent.seal(MESSAGE), silent.open(MESSAGE)), (None, None));
-        silent.hear(&keys(0));
-        assert_eq!(silent.seal(MESSAGE).as_deref(), Some(MESSAGE));
-        assert_eq!(silent.open(MESSAGE).as_deref(), Some(MESSAGE));
-        silent.hear(&keys(3));
-        silent.hear(&keys(2));
-        assert_eq!(silent.open(MESSAGE), None, "older keys do not come back");
+    fn sealer_without_keys_sends_and_accepts_nothing() {
+        let keyless = GossipSealer::new(ClusterId(7), [3, 3]);
+        assert_eq!(
+            (keyless.encrypt_and_authenticate(MESSAGE), keyless.authenticate_and_decrypt(MESSAGE)),
+            (None, None)
+        );
+        keyless.update_keys(&gossip_keys(0));
+        assert_eq!(keyless.encrypt_and_authenticate(MESSAGE).as_deref(), Some(MESSAGE));
+        assert_eq!(keyless.authenticate_and_decrypt(MESSAGE).as_deref(), Some(MESSAGE));
+        keyless.update_keys(&gossip_keys(3));
+        keyless.update_keys(&gossip_keys(2));
+        assert_eq!(keyless.authenticate_and_decrypt(MESSAGE), None, "older keys should be ignored");
     }
 
     proptest! {
         #[test]
-        fn nothing_else_is_read_and_nothing_panics(
+        fn corrupt_datagrams_are_rejected(
             noise in proptest::collection::vec(any::<u8>(), 0..100),
             cut in 0..45_usize,
             flipped in 0..(45 * 8_usize),
         ) {
-            let sender = sealer(3);
-            let receiver = sealer(3);
-            let datagram = sender.seal(MESSAGE).unwrap();
+            let sender = sealer_with_keys(3);
+            let receiver = sealer_with_keys(3);
+            let datagram = sender.encrypt_and_authenticate(MESSAGE).unwrap();
             let mut other = datagram.clone();
             other[flipped / 8] ^= 1 << (flipped % 8);
             let longer = [&datagram[..], &noise, &[0]].concat();
             for wrong in [&noise[..], &datagram[..cut], &other, &longer] {
-                prop_assert_eq!(receiver.open(wrong), None);
+                prop_assert_eq!(receiver.authenticate_and_decrypt(wrong), None);
             }
-            prop_assert_eq!(receiver.open(&datagram), Some(MESSAGE.to_vec()));
+            prop_assert_eq!(receiver.authenticate_and_decrypt(&datagram), Some(MESSAGE.to_vec()));
         }
     }
 }

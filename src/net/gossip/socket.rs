@@ -1,11 +1,17 @@
-//! The socket by which chitchat gossips: what passes is sealed and opened on the way.
+//! A chitchat transport that encrypts outgoing datagrams and decrypts incoming ones.
 //!
-//! chitchat keeps its encoding to itself. So a socket of its own, the codec, lies on a loopback
-//! port: what it sends to the relay beside it is sealed and goes out, and what comes in and is good
-//! is handed to it by the relay.
+//! Encryption needs the serialized bytes of a message, but chitchat serializes messages only inside
+//! its own UDP socket type. As a workaround, one such socket (the codec) is bound to a loopback
+//! port and paired with a plain UDP socket (the relay):
 //!
-//! Caveat: others on this machine can reach the codec's port. It believes only the relay, yet it
-//! reads what they send: at worst gossip is started anew, or memory runs out.
+//! * To send, the codec sends the message to the relay. The bytes that the relay receives are
+//!   encrypted and sent to the network.
+//! * To receive, a datagram from the network is decrypted, and the relay sends it to the codec,
+//!   which decodes it.
+//!
+//! Limitation: other local processes can reach the codec's port. Their messages are ignored, but
+//! only after being decoded, so at worst they can crash the gossip server, which is then restarted,
+//! or exhaust memory.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
@@ -18,34 +24,39 @@ use futures_util::FutureExt;
 use tokio::net::UdpSocket;
 use tokio::time::timeout;
 
-use crate::net::gossip::sealer::Sealer;
+use crate::net::gossip::sealer::GossipSealer;
 
-/// The most that a datagram holds. The seal takes 40 bytes of it, so a message that is longer than
-/// the rest is not sent: gossip of several hundred nodes would be.
-const DATAGRAM_BYTES_MAX: usize = 65_507;
+/// The maximum UDP payload size. Encryption adds 40 bytes to a gossip message, and a message that
+/// then exceeds this size is not sent. That only happens in a cluster of several hundred nodes.
+const MAX_DATAGRAM_BYTES: usize = 65_507;
 
-/// How long codec and relay wait for each other. The codec says nothing of what it cannot read.
-const HANDOVER_TIME_MAX: Duration = Duration::from_millis(20);
+/// Timeout for passing a message over loopback between the two local sockets that encode and decode
+/// gossip messages (see the module documentation). Chitchat's socket silently drops a message that
+/// it cannot decode, so without a timeout the wait might never end.
+const RELAY_TIMEOUT: Duration = Duration::from_millis(20);
 
-/// Opens sockets that seal with this sealer.
-pub(super) struct SealedTransport(pub(super) Arc<Sealer>);
+/// A chitchat transport whose sockets encrypt and decrypt datagrams with the given sealer.
+pub(super) struct EncryptedGossipTransport(pub(super) Arc<GossipSealer>);
 
-struct SealedSocket {
-    sealer: Arc<Sealer>,
-    outside: UdpSocket,
+/// A chitchat socket that encrypts outgoing datagrams, and authenticates and decrypts incoming
+/// ones.
+struct EncryptedGossipSocket {
+    sealer: Arc<GossipSealer>,
+    external: UdpSocket,
     codec: Codec,
     relay: UdpSocket,
     relay_address: SocketAddr,
     buffer: Vec<u8>,
-    /// The sender of the message that the codec is reading. It is kept here since chitchat gives up
-    /// receiving whenever it has something else to do.
-    reading: Option<SocketAddr>,
+    /// The source address of the received datagram that is currently being decoded, if any. Keeping
+    /// it here instead of in a local variable makes `recv` cancel safe. That matters because
+    /// chitchat cancels `recv` whenever it has other work.
+    pending_sender: Option<SocketAddr>,
 }
 
 #[async_trait]
-impl Transport for SealedTransport {
+impl Transport for EncryptedGossipTransport {
     async fn open(&self, listen: SocketAddr) -> anyhow::Result<Box<dyn Socket>> {
-        let outside = UdpSocket::bind(listen).await?;
+        let external = UdpSocket::bind(listen).await?;
         let loopback = match listen {
             SocketAddr::V4(_) => IpAddr::V4(Ipv4Addr::LOCALHOST),
             SocketAddr::V6(_) => IpAddr::V6(Ipv6Addr::LOCALHOST),
@@ -53,22 +64,22 @@ impl Transport for SealedTransport {
         let codec = Codec::open((loopback, 0).into()).await?;
         let relay = UdpSocket::bind((loopback, 0)).await?;
         relay.connect(codec.local_addr()?).await?;
-        Ok(Box::new(SealedSocket {
+        Ok(Box::new(EncryptedGossipSocket {
             sealer: Arc::clone(&self.0),
-            outside,
+            external,
             codec,
             relay_address: relay.local_addr()?,
             relay,
-            buffer: vec![0; DATAGRAM_BYTES_MAX],
-            reading: None,
+            buffer: vec![0; MAX_DATAGRAM_BYTES],
+            pending_sender: None,
         }))
     }
 }
 
 #[async_trait]
-impl Socket for SealedSocket {
+impl Socket for EncryptedGossipSocket {
     fn local_addr(&self) -> anyhow::Result<SocketAddr> {
-        Ok(self.outside.local_addr()?)
+        Ok(self.external.local_addr()?)
     }
 
     async fn send(
@@ -76,12 +87,15 @@ impl Socket for SealedSocket {
         to: SocketAddr,
         message: ChitchatEnvelope,
     ) -> anyhow::Result<SendOutcome> {
-        // A message that was late once must not take the place of each one after it.
+        // Serialize the message by sending it from chitchat's socket to the loopback relay socket.
+        // First discard anything left in the relay socket by an earlier call that timed out.
+        // Otherwise this and every later call would read the previous call's message instead of its
+        // own.
         while self.relay.try_recv(&mut self.buffer).is_ok() {}
         self.codec.send(self.relay_address, message).await?;
-        let length = timeout(HANDOVER_TIME_MAX, self.relay.recv(&mut self.buffer)).await??;
-        let num_bytes_sent = match self.sealer.seal(&self.buffer[..length]) {
-            Some(datagram) => self.outside.send_to(&datagram, to).await?,
+        let length = timeout(RELAY_TIMEOUT, self.relay.recv(&mut self.buffer)).await??;
+        let num_bytes_sent = match self.sealer.encrypt_and_authenticate(&self.buffer[..length]) {
+            Some(datagram) => self.external.send_to(&datagram, to).await?,
             None => 0,
         };
         Ok(SendOutcome { num_bytes_sent })
@@ -89,31 +103,34 @@ impl Socket for SealedSocket {
 
     async fn recv(&mut self) -> anyhow::Result<RecvOutcome> {
         loop {
-            let Some(from_addr) = self.reading else {
-                self.receive().await?;
+            let Some(from_addr) = self.pending_sender else {
+                self.receive_and_decrypt_datagram().await?;
                 continue;
             };
-            match timeout(HANDOVER_TIME_MAX, self.codec.recv()).await {
+            match timeout(RELAY_TIMEOUT, self.codec.recv()).await {
                 Ok(Err(error)) => return Err(error),
                 Ok(Ok(read)) if read.from_addr != self.relay_address => {}
                 Ok(Ok(read)) => {
-                    self.reading = None;
+                    self.pending_sender = None;
                     return Ok(RecvOutcome { from_addr, ..read });
                 }
-                Err(_unreadable) => self.reading = None,
+                Err(_unreadable) => self.pending_sender = None,
             }
         }
     }
 }
 
-impl SealedSocket {
-    /// Has the codec read the next datagram, if it is good.
-    async fn receive(&mut self) -> anyhow::Result<()> {
-        let (length, from) = self.outside.recv_from(&mut self.buffer).await?;
-        if let Some(message) = self.sealer.open(&self.buffer[..length]) {
-            // As in `send`.
+impl EncryptedGossipSocket {
+    /// Receives the next datagram from the network. If it is authentic, passes the decrypted
+    /// message to chitchat's own socket for decoding.
+    async fn receive_and_decrypt_datagram(&mut self) -> anyhow::Result<()> {
+        let (length, from) = self.external.recv_from(&mut self.buffer).await?;
+        if let Some(message) = self.sealer.authenticate_and_decrypt(&self.buffer[..length]) {
+            // If an earlier `recv` timed out waiting for a message to be decoded, that message may
+            // have arrived since. Discard it, so that it is not attributed to this datagram's
+            // sender.
             while let Some(Ok(_late)) = self.codec.recv().now_or_never() {}
-            self.reading = Some(from);
+            self.pending_sender = Some(from);
             self.relay.send(&message).await?;
         }
         Ok(())

@@ -8,21 +8,22 @@ use proptest::prelude::*;
 use super::*;
 use crate::protocol::access::{GossipKey, GossipKeys};
 use crate::protocol::compatibility::ProtocolVersion;
-use crate::types::tampering::tampered;
+use crate::types::tampering::any_tampered_copy;
 use crate::types::{Incarnation, NodeId};
 
-/// Measured at 0.6 s for all three.
-const SEEN_WITHIN: Duration = Duration::from_secs(3);
+/// Timeout for three new nodes to discover each other. This was measured to take 0.6 s.
+const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Measured at 2.4 to 3.8 s; a busy machine may take longer than the 5 s that are promised.
-const DOWN_WITHIN: Duration = Duration::from_secs(8);
+/// Timeout for detecting that a killed node is down. Detection was measured to take 2.4 to 3.8 s,
+/// but a busy machine may exceed the documented 5 s.
+const FAILURE_DETECTION_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// Generous: only a failing test waits this long.
-const DEADLINE: Duration = Duration::from_secs(15);
+/// Upper bound on waits in these tests. It is only reached when a test fails.
+const TIMEOUT: Duration = Duration::from_secs(15);
 
-pub(crate) fn facts(node: u64) -> NodeFacts {
+pub(crate) fn test_node_metadata(node: u64) -> NodeMetadata {
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 1));
-    NodeFacts {
+    NodeMetadata {
         revision: 1,
         node_id: NodeId(node),
         incarnation: Incarnation(node),
@@ -32,22 +33,21 @@ pub(crate) fn facts(node: u64) -> NodeFacts {
         zone: String::new(),
         vnodes: 128,
         epoch: crate::types::Epoch(3),
-        requests_since: crate::types::Epoch(2),
+        oldest_request_epoch: crate::types::Epoch(2),
         members_digest: 0,
         load_per_second: 0,
         complete: true,
-        speaks: ProtocolVersion::NEWEST,
-        encrypts: false,
-        authorities: 0,
+        max_protocol_version: ProtocolVersion::NEWEST,
+        requires_tls: false,
+        ca_version: 0,
         drained: false,
     }
 }
 
-/// Ports that the system gives to nobody by itself: another one might be taken before the node has
-/// it.
+/// Ports outside the ephemeral range, so that the OS does not assign one before the node binds it.
 const PORTS: std::ops::Range<u32> = 28_000..32_000;
 
-/// An address whose port is free for TCP and UDP.
+/// Returns an address whose port is free for both TCP and UDP.
 pub(crate) fn free_address() -> SocketAddr {
     static TRIED: AtomicU32 = AtomicU32::new(0);
     loop {
@@ -60,53 +60,67 @@ pub(crate) fn free_address() -> SocketAddr {
     }
 }
 
-/// The keys of a cluster that has made so many. With three it takes nothing in clear.
-pub(super) fn keys(made: u64) -> GossipKeys {
+/// Returns the gossip encryption keys of a cluster that has created `key_count` keys so far.
+///
+/// Nodes accept the previous, current and next key. Until three keys have been created, at least
+/// one of these is absent, and plaintext datagrams are still accepted.
+pub(super) fn gossip_keys(key_count: u64) -> GossipKeys {
     let mut keys = GossipKeys::default();
-    (1..=made).for_each(|number| keys.add(number, GossipKey([number; 4]), 0));
+    (1..=key_count).for_each(|number| keys.add_next_key(number, GossipKey([number; 4]), 0));
     keys
 }
 
-/// Seals with those keys, for the cluster of these tests.
-pub(super) fn sealer(made: u64) -> Arc<Sealer> {
+/// Creates a sealer for the test cluster with `key_count` keys.
+pub(super) fn sealer_with_keys(key_count: u64) -> Arc<GossipSealer> {
     static SEALERS: AtomicU64 = AtomicU64::new(0);
-    let sealer = Sealer::new(ClusterId(7), [1, SEALERS.fetch_add(1, Ordering::Relaxed)]);
-    sealer.hear(&keys(made));
+    let sealer = GossipSealer::new(ClusterId(7), [1, SEALERS.fetch_add(1, Ordering::Relaxed)]);
+    sealer.update_keys(&gossip_keys(key_count));
     Arc::new(sealer)
 }
 
-/// Tests of gossip in clear and of sealed gossip go by these.
-const OPEN_AND_SEALED: [u64; 2] = [0, 3];
+/// The values of `key_count` (the number of encryption keys created) with which tests run: 0 for
+/// plaintext gossip, and 3 for encrypted gossip.
+const PLAINTEXT_AND_SEALED: [u64; 2] = [0, 3];
 
-fn options(made: u64, node: u64, listen: SocketAddr, seeds: &[SocketAddr]) -> GossipOptions {
+fn gossip_options(
+    key_count: u64,
+    node: u64,
+    listen: SocketAddr,
+    seeds: &[SocketAddr],
+) -> GossipOptions {
     GossipOptions {
         cluster_id: ClusterId(7),
-        facts: facts(node),
+        metadata: test_node_metadata(node),
         generation: 1,
         listen,
         advertise: listen,
         seeds: seeds.iter().map(SocketAddr::to_string).collect(),
-        sealer: sealer(made),
+        sealer: sealer_with_keys(key_count),
     }
 }
 
-/// Waits until the sightings, as `(node, alive)`, are these.
-async fn sees(discovery: &ChitchatDiscovery, expected: &[(u64, bool)], within: Duration) {
-    let mut sightings = discovery.sightings();
-    let seen = |sightings: &Arc<Vec<Sighting>>| -> Vec<(u64, bool)> {
-        sightings.iter().map(|sighting| (sighting.facts.node_id.0, sighting.alive)).collect()
+/// Waits until the discovered nodes, as `(node, alive)`, equal `expected`.
+async fn wait_for_nodes(discovery: &ChitchatDiscovery, expected: &[(u64, bool)], within: Duration) {
+    let mut discovered = discovery.watch_discovered_nodes();
+    let seen = |discovered: &Arc<Vec<DiscoveredNode>>| -> Vec<(u64, bool)> {
+        discovered.iter().map(|node| (node.metadata.node_id.0, node.alive)).collect()
     };
-    let waited = tokio::time::timeout(within, sightings.wait_for(|now| seen(now) == expected));
+    let waited = tokio::time::timeout(within, discovered.wait_for(|nodes| seen(nodes) == expected));
     let in_time = waited.await.is_ok();
-    assert!(in_time, "saw {:?}, not {expected:?}", seen(&discovery.sightings().borrow()));
+    assert!(
+        in_time,
+        "saw {:?}, not {expected:?}",
+        seen(&discovery.watch_discovered_nodes().borrow())
+    );
 }
 
-async fn start_three(made: u64) -> (Vec<ChitchatDiscovery>, Vec<SocketAddr>) {
+async fn start_three_nodes(key_count: u64) -> (Vec<ChitchatDiscovery>, Vec<SocketAddr>) {
     let addresses: Vec<SocketAddr> = (0..3).map(|_| free_address()).collect();
     let mut nodes = Vec::new();
-    // The seed comes last: any order of starting must do.
+    // Start the seed last, to show that the start order does not matter.
     for node in [3, 2, 1] {
-        let options = options(made, node, addresses[node as usize - 1], &addresses[..1]);
+        let options =
+            gossip_options(key_count, node, addresses[node as usize - 1], &addresses[..1]);
         nodes.insert(0, ChitchatDiscovery::start(options).await.unwrap());
     }
     (nodes, addresses)
@@ -115,279 +129,305 @@ async fn start_three(made: u64) -> (Vec<ChitchatDiscovery>, Vec<SocketAddr>) {
 const ALL_ALIVE: [(u64, bool); 3] = [(1, true), (2, true), (3, true)];
 
 #[tokio::test]
-async fn three_nodes_see_each_other_and_one_that_leaves_is_down_at_once() {
-    for made in OPEN_AND_SEALED {
-        see_each_other_and_leave(made).await;
+async fn nodes_discover_each_other_and_detect_clean_shutdown_immediately() {
+    for key_count in PLAINTEXT_AND_SEALED {
+        check_discovery_and_clean_shutdown(key_count).await;
     }
 }
 
-async fn see_each_other_and_leave(made: u64) {
-    let (nodes, addresses) = start_three(made).await;
+async fn check_discovery_and_clean_shutdown(key_count: u64) {
+    let (nodes, addresses) = start_three_nodes(key_count).await;
     for node in &nodes {
-        sees(node, &ALL_ALIVE, SEEN_WITHIN).await;
+        wait_for_nodes(node, &ALL_ALIVE, DISCOVERY_TIMEOUT).await;
     }
     nodes[2].stop().await;
     assert!(nodes[2].driver.lock().as_ref().is_none_or(JoinHandle::is_finished));
     for node in &nodes[..2] {
-        // Well below what the failure detector takes.
-        sees(node, &[(1, true), (2, true), (3, false)], Duration::from_millis(1500)).await;
+        // The stopped node announced its shutdown, so the others must see it as down within 1.5 s,
+        // sooner than the failure detector would notice.
+        wait_for_nodes(node, &[(1, true), (2, true), (3, false)], Duration::from_millis(1500))
+            .await;
     }
-    let again = GossipOptions { generation: 2, ..options(made, 3, addresses[2], &addresses[..1]) };
-    let again = ChitchatDiscovery::start(again).await.unwrap();
-    for node in [&nodes[0], &nodes[1], &again] {
-        sees(node, &ALL_ALIVE, DEADLINE).await;
+    let restarted = GossipOptions {
+        generation: 2,
+        ..gossip_options(key_count, 3, addresses[2], &addresses[..1])
+    };
+    let restarted = ChitchatDiscovery::start(restarted).await.unwrap();
+    for node in [&nodes[0], &nodes[1], &restarted] {
+        wait_for_nodes(node, &ALL_ALIVE, TIMEOUT).await;
     }
-    for node in [&nodes[0], &nodes[1], &again] {
+    for node in [&nodes[0], &nodes[1], &restarted] {
         node.stop().await;
     }
 }
 
 #[tokio::test]
-async fn a_killed_node_is_down_in_time_and_seen_again_in_its_next_generation() {
-    let (mut nodes, addresses) = start_three(3).await;
+async fn killed_node_is_detected_as_dead_and_rediscovered_after_restart() {
+    let (mut nodes, addresses) = start_three_nodes(3).await;
     for node in &nodes {
-        sees(node, &ALL_ALIVE, SEEN_WITHIN).await;
+        wait_for_nodes(node, &ALL_ALIVE, DISCOVERY_TIMEOUT).await;
     }
-    kill(nodes.remove(2)).await;
+    stop_without_announcement(nodes.remove(2)).await;
     for node in &nodes {
-        sees(node, &[(1, true), (2, true), (3, false)], DOWN_WITHIN).await;
+        wait_for_nodes(node, &[(1, true), (2, true), (3, false)], FAILURE_DETECTION_TIMEOUT).await;
     }
-    let mut again = options(3, 3, addresses[2], &addresses[..1]);
-    again.generation = 2;
-    again.facts.zone = "b".to_owned();
-    let again = ChitchatDiscovery::start(again).await.unwrap();
-    for node in nodes.iter().chain([&again]) {
-        sees(node, &ALL_ALIVE, DEADLINE).await;
-        assert_eq!(node.sightings().borrow()[2].facts.zone, "b");
+    let mut restarted = gossip_options(3, 3, addresses[2], &addresses[..1]);
+    restarted.generation = 2;
+    restarted.metadata.zone = "b".to_owned();
+    let restarted = ChitchatDiscovery::start(restarted).await.unwrap();
+    for node in nodes.iter().chain([&restarted]) {
+        wait_for_nodes(node, &ALL_ALIVE, TIMEOUT).await;
+        assert_eq!(node.watch_discovered_nodes().borrow()[2].metadata.zone, "b");
     }
-    for node in nodes.iter().chain([&again]) {
+    for node in nodes.iter().chain([&restarted]) {
         node.stop().await;
     }
 }
 
-/// Ends a node without a word.
-async fn kill(node: ChitchatDiscovery) {
+/// Stops a node without announcing the shutdown to its peers, as if it had crashed.
+async fn stop_without_announcement(node: ChitchatDiscovery) {
     let driver = node.driver.lock().take().unwrap();
     driver.abort();
     assert!(driver.await.unwrap_err().is_cancelled());
 }
 
 #[tokio::test]
-async fn published_facts_reach_the_others_and_only_changes_wake() {
+async fn metadata_propagates_and_subscribers_are_notified_only_of_changes() {
     let first = free_address();
     let second = free_address();
-    let seed = ChitchatDiscovery::start(options(3, 1, first, &[])).await.unwrap();
-    let mut named = options(3, 2, second, &[]);
+    let seed = ChitchatDiscovery::start(gossip_options(3, 1, first, &[])).await.unwrap();
+    let mut named = gossip_options(3, 2, second, &[]);
     named.seeds = vec![format!("localhost:{}", first.port())];
     let other = ChitchatDiscovery::start(named).await.unwrap();
-    sees(&seed, &ALL_ALIVE[..2], SEEN_WITHIN).await;
-    sees(&other, &ALL_ALIVE[..2], SEEN_WITHIN).await;
+    wait_for_nodes(&seed, &ALL_ALIVE[..2], DISCOVERY_TIMEOUT).await;
+    wait_for_nodes(&other, &ALL_ALIVE[..2], DISCOVERY_TIMEOUT).await;
 
-    let mut sightings = seed.sightings();
-    let digest_of_2 = |now: &Arc<Vec<Sighting>>| now[1].facts.members_digest;
-    other.publish(NodeFacts { members_digest: 42, ..facts(2) });
-    let seen = sightings.wait_for(|now| digest_of_2(now) == 42);
-    tokio::time::timeout(DEADLINE, seen).await.unwrap().unwrap();
+    let mut discovered = seed.watch_discovered_nodes();
+    let digest_of_2 = |nodes: &Arc<Vec<DiscoveredNode>>| nodes[1].metadata.members_digest;
+    other.publish_metadata(NodeMetadata { members_digest: 42, ..test_node_metadata(2) });
+    let seen = discovered.wait_for(|nodes| digest_of_2(nodes) == 42);
+    tokio::time::timeout(TIMEOUT, seen).await.unwrap().unwrap();
 
-    seed.publish(facts(1));
-    let woken = tokio::time::timeout(GOSSIP_INTERVAL * 5, sightings.changed()).await;
-    assert!(woken.is_err(), "the same facts are no change");
+    seed.publish_metadata(test_node_metadata(1));
+    let woken = tokio::time::timeout(GOSSIP_INTERVAL * 5, discovered.changed()).await;
+    assert!(woken.is_err(), "publishing unchanged metadata should not notify");
     seed.stop().await;
     other.stop().await;
 }
 
 #[tokio::test]
-async fn an_address_in_use_is_named() {
+async fn bind_error_includes_the_address() {
     let taken = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
     let listen = taken.local_addr().unwrap();
-    let error = ChitchatDiscovery::start(options(0, 1, listen, &[])).await.err().unwrap();
+    let error = ChitchatDiscovery::start(gossip_options(0, 1, listen, &[])).await.err().unwrap();
     assert!(error.to_string().contains(&listen.to_string()), "{error}");
 }
 
-/// A SYN-ACK of chitchat 0.13 that knows one node, and has this to say of it.
-fn syn_ack(id: &[u8], operations: &[u8]) -> Vec<u8> {
+/// Builds a SYN-ACK message in the wire format of chitchat 0.13. Its digest (the list of known
+/// nodes) contains only the node `id`, and its delta (the state updates) consists of `operations`.
+fn encode_syn_ack(id: &[u8], operations: &[u8]) -> Vec<u8> {
     let digest = [&1_u16.to_le_bytes()[..], id, &1_u64.to_le_bytes(), &[0; 16]].concat();
     let length = u16::try_from(operations.len()).unwrap().to_le_bytes();
     let delta = [&[2][..], &length, operations, &[0]].concat();
     [&45_139_u16.to_le_bytes()[..], &[0, 1], &digest, &delta].concat()
 }
 
-fn text(text: &str) -> Vec<u8> {
+fn encode_string(text: &str) -> Vec<u8> {
     [&u16::try_from(text.len()).unwrap().to_le_bytes()[..], text.as_bytes()].concat()
 }
 
-/// A node's id as it travels.
-fn id(node: u64, address: SocketAddr) -> Vec<u8> {
-    let place = match address.ip() {
+/// Encodes a node ID in chitchat's wire format.
+fn encode_node_id(node: u64, address: SocketAddr) -> Vec<u8> {
+    let ip_bytes = match address.ip() {
         IpAddr::V4(ip) => [&[4][..], &ip.octets()].concat(),
         IpAddr::V6(ip) => [&[6][..], &ip.octets()].concat(),
     };
-    let name = text(&NodeId(node).to_string());
-    [&name[..], &1_u64.to_le_bytes(), &place, &address.port().to_le_bytes()].concat()
+    let name = encode_string(&NodeId(node).to_string());
+    [&name[..], &1_u64.to_le_bytes(), &ip_bytes, &address.port().to_le_bytes()].concat()
 }
 
-/// The node has this value under the key since `version`.
-fn value(id: &[u8], key: &str, version: u64) -> Vec<u8> {
-    let value = [&[1][..], &text(key), &text("1"), &version.to_le_bytes(), &[0]].concat();
+/// Encodes a chitchat state update that sets `key` to "1" at `version` in the gossip state of the
+/// node `id`.
+fn encode_key_update(id: &[u8], key: &str, version: u64) -> Vec<u8> {
+    let value =
+        [&[1][..], &encode_string(key), &encode_string("1"), &version.to_le_bytes(), &[0]].concat();
     [&[0][..], id, &[0; 16], &value].concat()
 }
 
-fn send(datagram: &[u8], to: SocketAddr) {
+fn send_datagram(datagram: &[u8], to: SocketAddr) {
     let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
     assert_eq!(socket.send_to(datagram, to).unwrap(), datagram.len());
 }
 
-/// Has all nodes say something new, and waits until all have heard it.
-async fn all_hear_all(nodes: &[ChitchatDiscovery], members_digest: u64) {
+/// Sets the `members_digest` field of every node's metadata to a marker value, and waits until each
+/// node sees all nodes alive with that value.
+async fn wait_for_metadata_propagation(nodes: &[ChitchatDiscovery], members_digest: u64) {
     for (node, number) in nodes.iter().zip(1..) {
-        node.publish(NodeFacts { members_digest, ..facts(number) });
+        node.publish_metadata(NodeMetadata { members_digest, ..test_node_metadata(number) });
     }
     for node in nodes {
-        let mut sightings = node.sightings();
-        let is_whole = |now: &Arc<Vec<Sighting>>| {
-            now.len() == nodes.len()
-                && now.iter().all(|it| it.alive && it.facts.members_digest == members_digest)
+        let mut discovered = node.watch_discovered_nodes();
+        let is_complete = |entries: &Arc<Vec<DiscoveredNode>>| {
+            entries.len() == nodes.len()
+                && entries.iter().all(|it| it.alive && it.metadata.members_digest == members_digest)
         };
-        let whole = tokio::time::timeout(DEADLINE, sightings.wait_for(is_whole)).await;
-        assert!(whole.is_ok(), "it sees {:?}", node.sightings().borrow());
+        let complete = tokio::time::timeout(TIMEOUT, discovered.wait_for(is_complete)).await;
+        assert!(complete.is_ok(), "discovered {:?}", node.watch_discovered_nodes().borrow());
     }
 }
 
-/// Waits until gossip was started anew, and everybody hears what anybody says since.
-async fn recovers(nodes: &[ChitchatDiscovery], restarted: usize) {
-    let mut condition = nodes[restarted].condition.clone();
-    let anew = condition.wait_for(|condition| condition.restarts > 0);
-    tokio::time::timeout(DEADLINE, anew).await.expect("it is started anew").unwrap();
-    all_hear_all(nodes, 42).await;
-    assert_eq!(nodes[restarted].condition().trouble, None);
+/// Waits until a node's gossip server has restarted and updates propagate between all nodes again.
+async fn wait_for_gossip_restart(nodes: &[ChitchatDiscovery], restarted: usize) {
+    let mut health = nodes[restarted].health.clone();
+    let restart = health.wait_for(|health| health.restarts > 0);
+    tokio::time::timeout(TIMEOUT, restart).await.expect("gossip should restart").unwrap();
+    wait_for_metadata_propagation(nodes, 42).await;
+    assert_eq!(nodes[restarted].health().problem, None);
 }
 
-/// Sends datagrams to a socket, and waits until it has heard the refusal that a member sends last.
-async fn hears_on(made: u64, datagrams: &[Vec<u8>]) {
+/// Sends `datagrams` to a socket, then checks that it still receives a valid message from a member.
+async fn assert_socket_still_receives_after(key_count: u64, datagrams: &[Vec<u8>]) {
     const BAD_CLUSTER: &[u8] = &[0x53, 0xb0, 0, 3];
     let address = free_address();
-    let mut socket = SealedTransport(sealer(made)).open(address).await.unwrap();
-    datagrams.iter().for_each(|datagram| send(datagram, address));
-    send(&sealer(made).seal(BAD_CLUSTER).unwrap(), address);
-    let hearing = async {
+    let mut socket =
+        EncryptedGossipTransport(sealer_with_keys(key_count)).open(address).await.unwrap();
+    datagrams.iter().for_each(|datagram| send_datagram(datagram, address));
+    send_datagram(
+        &sealer_with_keys(key_count).encrypt_and_authenticate(BAD_CLUSTER).unwrap(),
+        address,
+    );
+    let receiving = async {
         while socket.recv().await.unwrap().envelope.message != ChitchatMessage::BadCluster {}
     };
-    tokio::time::timeout(DEADLINE, hearing).await.expect("it is heard");
+    tokio::time::timeout(TIMEOUT, receiving).await.expect("valid message should arrive");
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(12))]
 
     #[test]
-    fn datagrams_that_cannot_be_read_are_passed_over(
-        datagrams in prop::collection::vec(tampered(greeting()), 1..4),
+    fn malformed_datagrams_are_skipped(
+        datagrams in prop::collection::vec(any_tampered_copy(valid_gossip_message()), 1..4),
     ) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        for made in OPEN_AND_SEALED {
-            runtime.block_on(hears_on(made, &datagrams));
+        for key_count in PLAINTEXT_AND_SEALED {
+            runtime.block_on(assert_socket_still_receives_after(key_count, &datagrams));
         }
     }
 }
 
-/// A member's message that says something of another.
-fn greeting() -> Vec<u8> {
-    let member = id(2, SocketAddr::from((Ipv4Addr::LOCALHOST, 2)));
-    syn_ack(&member, &value(&member, FACTS_KEY, 1))
+/// Builds a valid gossip message that contains the state of one cluster member.
+fn valid_gossip_message() -> Vec<u8> {
+    let member = encode_node_id(2, SocketAddr::from((Ipv4Addr::LOCALHOST, 2)));
+    encode_syn_ack(&member, &encode_key_update(&member, METADATA_KEY, 1))
 }
 
 #[tokio::test]
-async fn gossip_that_a_datagram_has_ended_is_started_anew() {
-    let (nodes, addresses) = start_three(0).await;
-    sees(&nodes[0], &ALL_ALIVE, DEADLINE).await;
-    // An address that this node's socket cannot reach, and a version that falls: chitchat panics.
-    let invented = id(9, SocketAddr::from((std::net::Ipv6Addr::LOCALHOST, 9)));
-    let falls = [&value(&invented, "key", 10)[..], &[2], &5_u64.to_le_bytes()].concat();
-    send(&syn_ack(&invented, &falls), addresses[0]);
-    recovers(&nodes, 0).await;
+async fn gossip_restarts_after_a_datagram_crashes_it() {
+    let (nodes, addresses) = start_three_nodes(0).await;
+    wait_for_nodes(&nodes[0], &ALL_ALIVE, TIMEOUT).await;
+    // Make chitchat panic by sending it the state of a fake node with an unreachable address and a
+    // version number that decreases.
+    let fake = encode_node_id(9, SocketAddr::from((std::net::Ipv6Addr::LOCALHOST, 9)));
+    let decreasing =
+        [&encode_key_update(&fake, "key", 10)[..], &[2], &5_u64.to_le_bytes()].concat();
+    send_datagram(&encode_syn_ack(&fake, &decreasing), addresses[0]);
+    wait_for_gossip_restart(&nodes, 0).await;
     for node in nodes {
         node.stop().await;
     }
 }
 
 #[tokio::test]
-async fn a_node_takes_back_the_good_bye_that_another_said_in_its_name() {
-    let (nodes, addresses) = start_three(0).await;
+async fn node_recovers_from_a_forged_shutdown_announcement() {
+    let (nodes, addresses) = start_three_nodes(0).await;
     for node in &nodes {
-        sees(node, &ALL_ALIVE, DEADLINE).await;
+        wait_for_nodes(node, &ALL_ALIVE, TIMEOUT).await;
     }
-    let forged = id(1, addresses[0]);
-    send(&syn_ack(&forged, &value(&forged, LEAVING_KEY, 1000)), addresses[1]);
-    recovers(&nodes, 0).await;
+    let forged = encode_node_id(1, addresses[0]);
+    send_datagram(
+        &encode_syn_ack(&forged, &encode_key_update(&forged, LEAVING_KEY, 1000)),
+        addresses[1],
+    );
+    wait_for_gossip_restart(&nodes, 0).await;
     for node in nodes {
         node.stop().await;
     }
 }
 
 #[test]
-fn a_datagram_in_clear_that_would_unpack_to_much_is_refused() {
-    // 64 KiB of zeros, which take 11 bytes.
-    const PACKED: &[u8] = &[1, 11, 0, 0x28, 0xb5, 0x2f, 0xfd, 0x60, 0xff, 0xfe, 0xfb, 0xff, 7, 0];
+fn plaintext_decompression_bomb_is_rejected() {
+    // A chitchat block that contains 64 KiB of zeros, compressed to 11 bytes.
+    const COMPRESSED_BLOCK: &[u8] =
+        &[1, 11, 0, 0x28, 0xb5, 0x2f, 0xfd, 0x60, 0xff, 0xfe, 0xfb, 0xff, 7, 0];
     let syn_ack_from = |address: IpAddr| {
-        let mut message = syn_ack(&id(2, (address, 2).into()), &[]);
+        let mut message = encode_syn_ack(&encode_node_id(2, (address, 2).into()), &[]);
         message.truncate(message.len() - 4);
         message
     };
     let heads = [
         syn_ack_from(Ipv4Addr::LOCALHOST.into()),
         syn_ack_from(std::net::Ipv6Addr::LOCALHOST.into()),
-        // An ACK, and a SYN whose digest is packed.
+        // Two more message headers: a chitchat ACK, and a SYN of protocol version 1. In both, the
+        // compressed blocks directly follow the header.
         vec![0x53, 0xb0, 0, 2],
         vec![0x53, 0xb0, 1, 0],
     ];
     for head in heads {
-        for (blocks, is_taken) in [(0, true), (32, true), (33, false), (4000, false)] {
-            let datagram = [&head[..], &PACKED.repeat(blocks), &[0]].concat();
-            let message = sealer(0).open(&datagram);
-            assert_eq!(message.is_some(), is_taken, "{blocks} blocks after {head:?}");
+        for (blocks, is_accepted) in [(0, true), (32, true), (33, false), (4000, false)] {
+            let datagram = [&head[..], &COMPRESSED_BLOCK.repeat(blocks), &[0]].concat();
+            let message = sealer_with_keys(0).authenticate_and_decrypt(&datagram);
+            assert_eq!(message.is_some(), is_accepted, "{blocks} blocks after {head:?}");
         }
     }
 }
 
 #[tokio::test]
-async fn sealed_gossip_takes_nothing_of_strangers() {
-    let (nodes, addresses) = start_three(3).await;
-    all_hear_all(&nodes, 41).await;
-    let stranger = Sealer::new(ClusterId(8), [2, 2]);
-    stranger.hear(&keys(3));
+async fn encrypted_gossip_rejects_non_members() {
+    let (nodes, addresses) = start_three_nodes(3).await;
+    wait_for_metadata_propagation(&nodes, 41).await;
+    let other_cluster = GossipSealer::new(ClusterId(8), [2, 2]);
+    other_cluster.update_keys(&gossip_keys(3));
     for address in &addresses {
-        let invented = id(9, SocketAddr::from((std::net::Ipv6Addr::LOCALHOST, 9)));
-        let forged = id(1, *address);
-        let falls = [&value(&invented, "key", 10)[..], &[2], &5_u64.to_le_bytes()].concat();
-        let good_bye = value(&forged, LEAVING_KEY, 1000);
-        for message in [syn_ack(&invented, &falls), syn_ack(&forged, &good_bye)] {
-            send(&message, *address);
-            send(&stranger.seal(&message).unwrap(), *address);
-            send(&sealer(9).seal(&message).unwrap(), *address);
+        let fake = encode_node_id(9, SocketAddr::from((std::net::Ipv6Addr::LOCALHOST, 9)));
+        let forged = encode_node_id(1, *address);
+        let decreasing =
+            [&encode_key_update(&fake, "key", 10)[..], &[2], &5_u64.to_le_bytes()].concat();
+        let leave = encode_key_update(&forged, LEAVING_KEY, 1000);
+        for message in [encode_syn_ack(&fake, &decreasing), encode_syn_ack(&forged, &leave)] {
+            send_datagram(&message, *address);
+            send_datagram(&other_cluster.encrypt_and_authenticate(&message).unwrap(), *address);
+            send_datagram(
+                &sealer_with_keys(9).encrypt_and_authenticate(&message).unwrap(),
+                *address,
+            );
         }
-        // The refusal of another cluster, which does nothing: once from a member, once as a copy.
-        let member = sealer(3).seal(&[0x53, 0xb0, 0, 3]).unwrap();
-        send(&member, *address);
-        send(&member, *address);
+        // Encrypt a harmless message (chitchat's `BadCluster`) with a valid key, and send it twice.
+        // The second copy must be rejected as a replay.
+        let member = sealer_with_keys(3).encrypt_and_authenticate(&[0x53, 0xb0, 0, 3]).unwrap();
+        send_datagram(&member, *address);
+        send_datagram(&member, *address);
     }
-    // Datagrams are read in order.
-    all_hear_all(&nodes, 42).await;
+    // Each node processes datagrams in order. Once a new update has propagated, the nodes have
+    // therefore also processed the invalid datagrams sent above.
+    wait_for_metadata_propagation(&nodes, 42).await;
     for node in &nodes {
-        assert_eq!(node.condition(), Condition { refused: 7, ..Condition::default() });
+        assert_eq!(node.health(), DiscoveryHealth { rejected: 7, ..DiscoveryHealth::default() });
         node.stop().await;
     }
 }
 
 #[tokio::test]
-async fn nodes_go_on_while_one_after_another_hears_of_new_keys() {
-    let (nodes, _) = start_three(0).await;
-    for made in 1..5 {
+async fn gossip_continues_during_key_rotation() {
+    let (nodes, _) = start_three_nodes(0).await;
+    for key_count in 1..5 {
         for (node, number) in nodes.iter().zip(1..) {
-            node.sealer.hear(&keys(made));
-            all_hear_all(&nodes, made * 10 + number).await;
+            node.sealer.update_keys(&gossip_keys(key_count));
+            wait_for_metadata_propagation(&nodes, key_count * 10 + number).await;
         }
     }
     for node in &nodes {
-        assert_eq!(node.condition(), Condition::default());
+        assert_eq!(node.health(), DiscoveryHealth::default());
         node.stop().await;
     }
 }

@@ -1,4 +1,4 @@
-//! One life of the stream to one peer: what is sent, and its end.
+//! The state and the sending half of one peer stream.
 
 use std::future::poll_fn;
 use std::sync::{Arc, OnceLock};
@@ -11,50 +11,56 @@ use crate::net::outbox::Outbox;
 use crate::net::transport::PeerStats;
 use crate::proto::cluster::Frame;
 use crate::protocol::message::Message;
-use crate::tls::shown::Shown;
+use crate::tls::peer_certificate::PeerCertificate;
 use crate::types::NodeId;
 
-/// A stream to a peer, standing or about to.
+/// A stream to a peer, either established or still in its handshake.
 #[derive(Debug)]
 pub(crate) struct Connection {
     pub(crate) peer: NodeId,
     /// The peer's certificate.
-    pub(crate) shown: Arc<Mutex<Shown>>,
+    pub(crate) certificate: Arc<Mutex<PeerCertificate>>,
     pub(crate) counters: Arc<Mutex<PeerStats>>,
     pub(crate) outbox: Outbox,
-    pub(crate) over: CancellationToken,
-    /// Settings that the peer has and should not have, in words.
-    pub(crate) unlike: OnceLock<String>,
+    /// Canceled when the connection closes.
+    pub(crate) closed: CancellationToken,
+    /// A warning that lists the settings whose values differ between the peer and this node. Unset
+    /// if there are none.
+    pub(crate) settings_warning: OnceLock<String>,
 }
 
 impl Connection {
-    /// Ends now: what is queued is lost, and the task that receives returns.
-    pub(crate) fn end(&self) {
+    /// Closes the connection immediately. Queued messages are dropped and the receiving task
+    /// returns.
+    pub(crate) fn close(&self) {
         self.outbox.abort();
-        self.over.cancel();
+        self.closed.cancel();
     }
 }
 
-/// The outgoing half: frames of whatever is queued. Dropping it ends the connection, so that a
-/// broken one is noticed by whichever half sees it first.
-pub(crate) struct Outgoing {
+/// The sending half of a peer stream, which encodes queued messages into frames. Dropping it closes
+/// the connection, so a failure in either the sending or the receiving half closes both.
+pub(crate) struct FrameSender {
     pub(crate) connection: Arc<Connection>,
     pub(crate) batch: Vec<Message>,
 }
 
-impl Outgoing {
-    /// `None` once the connection has ended and nothing is queued.
+impl FrameSender {
+    /// Waits for the next frame. Returns `None` once the connection is closed and the outbox is
+    /// empty.
     pub(crate) async fn next_frame(mut self) -> Option<(Frame, Self)> {
         let Connection { outbox, counters, .. } = &*self.connection;
-        outbox.drain(&mut self.batch);
+        outbox.drain_one_frame(&mut self.batch);
         if self.batch.is_empty() {
             poll_fn(|context| outbox.poll_ready(context)).await;
-            // Others that were woken by the same event may queue messages yet, and a frame of many
-            // costs little more than a frame of one. tokio defers this task until its thread has
-            // run what was ready; a bare self-wake would rouse another thread, and was measured to
-            // triple the cost of a lone message.
+            // Yield so that other tasks woken by the same event can queue their messages too,
+            // because a frame with many messages costs little more than a frame with one.
+            //
+            // Use `yield_now`, which resumes this task after the thread has run its other ready
+            // tasks. Calling this task's waker directly would instead wake another worker thread,
+            // which was measured to triple the cost of sending a single message.
             tokio::task::yield_now().await;
-            outbox.drain(&mut self.batch);
+            outbox.drain_one_frame(&mut self.batch);
         }
         if self.batch.is_empty() {
             return None;
@@ -65,8 +71,8 @@ impl Outgoing {
     }
 }
 
-impl Drop for Outgoing {
+impl Drop for FrameSender {
     fn drop(&mut self) {
-        self.connection.end();
+        self.connection.close();
     }
 }

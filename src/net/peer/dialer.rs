@@ -1,4 +1,4 @@
-//! Keeps the stream to one peer standing, from the side that dials.
+//! Establishes the outgoing stream to a peer, and reconnects when it fails.
 
 use std::net::SocketAddr;
 use std::pin::pin;
@@ -11,41 +11,43 @@ use tonic::{Code, Status, Streaming};
 
 use crate::net::peer::handshake;
 use crate::net::peer::link::{
-    CONNECTION_WINDOW_BYTES, FRAME_BYTES_LIMIT, HANDSHAKE_TIMEOUT, HTTP2_FRAME_BYTES,
-    KEEP_ALIVE_INTERVAL, KEEP_ALIVE_TIMEOUT, LocalPeer, STREAM_WINDOW_BYTES, describe,
+    CONNECTION_WINDOW_BYTES, HANDSHAKE_TIMEOUT, HTTP2_FRAME_BYTES, KEEP_ALIVE_INTERVAL,
+    KEEP_ALIVE_TIMEOUT, MAX_PEER_FRAME_BYTES, PeerInfo, STREAM_WINDOW_BYTES, format_error_chain,
 };
-use crate::net::peer::switchboard::{Attachment, Switchboard};
+use crate::net::peer::registry::{PeerConnectionGuard, PeerRegistry};
 use crate::proto::cluster::Frame;
 use crate::proto::cluster::peer_client::PeerClient;
-use crate::protocol::pace::Backoff;
+use crate::protocol::backoff::Backoff;
 use crate::tls::Connector;
-use crate::tls::authority::NodeName;
+use crate::tls::ca::NodeDnsName;
 use crate::types::NodeId;
 
-/// How long a TCP connection may take.
+/// Timeout for establishing a TCP connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The first delay after a failure; a peer that restarts is back within some hundred milliseconds.
-const DELAY_MIN: Duration = Duration::from_millis(50);
+/// The initial reconnect delay. It is short because a peer that restarts is usually back within a
+/// few hundred milliseconds.
+const MIN_RECONNECT_DELAY: Duration = Duration::from_millis(50);
 
-/// The longest delay: a peer that is back waits no longer than this, unless gossip tells earlier.
-const DELAY_MAX: Duration = Duration::from_secs(1);
+/// The maximum reconnect delay. The delay ends early if gossip reports a change to the peer.
+const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(1);
 
-/// How long to wait after a refusal: only an operator or a change of members mends it.
-const REFUSED_RETRY: Duration = Duration::from_secs(5);
+/// The delay before reconnecting after one node has rejected the other in the handshake. It is long
+/// because only an operator or a membership change can resolve a rejection.
+const REJECTED_RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// A stream that stood for this long was no flash in the pan: the next outage begins afresh.
-const SETTLED_AFTER: Duration = Duration::from_secs(1);
+/// How long a peer stream must stay up for the reconnect backoff to be reset.
+const STABLE_AFTER: Duration = Duration::from_secs(1);
 
-/// Connects to a node.
-pub(crate) async fn connect(address: SocketAddr, by: Connector) -> Result<Channel, Error> {
-    endpoint(address).connect_with_connector(by).await
+/// Opens a gRPC channel to a node.
+pub(crate) async fn connect(address: SocketAddr, connector: Connector) -> Result<Channel, Error> {
+    configured_peer_endpoint(address).connect_with_connector(connector).await
 }
 
-/// The HTTP/2 settings of every connection to a peer.
-fn endpoint(address: SocketAddr) -> Endpoint {
+/// Returns the endpoint for `address`, with the HTTP/2 settings for peer connections.
+fn configured_peer_endpoint(address: SocketAddr) -> Endpoint {
     Endpoint::from_shared(format!("http://{address}"))
-        .expect("invariant: a socket address makes a valid authority")
+        .expect("invariant: a socket address is a valid URI authority")
         .connect_timeout(CONNECT_TIMEOUT)
         .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
         .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
@@ -55,176 +57,202 @@ fn endpoint(address: SocketAddr) -> Endpoint {
         .max_frame_size(HTTP2_FRAME_BYTES)
 }
 
-pub(crate) struct Dialer {
-    board: Arc<Switchboard>,
+/// The task that opens the outgoing connection to one peer, and reconnects when it fails.
+pub(crate) struct PeerDialer {
+    registry: Arc<PeerRegistry>,
     peer: NodeId,
-    /// Where the peer is; ends when it is no longer listed, changes when there is news of it.
+    /// The peer's address. This watch channel also signals two other events:
+    ///
+    /// * It is marked as changed when there is new information about the peer. This ends a
+    ///   reconnect delay early.
+    /// * It is closed when the peer is removed from the peer list.
     address: watch::Receiver<SocketAddr>,
-    back_off: Backoff,
-    after_refusal: Backoff,
+    backoff: Backoff,
+    rejection_backoff: Backoff,
 }
 
-impl Dialer {
+impl PeerDialer {
     pub(crate) fn new(
-        board: Arc<Switchboard>,
+        registry: Arc<PeerRegistry>,
         peer: NodeId,
         address: watch::Receiver<SocketAddr>,
     ) -> Self {
-        // The jitter spreads the nodes that lost the same peer at the same moment, so it need only
-        // differ between pairs.
-        let seed = board.local.node_id.0 ^ peer.0.rotate_left(32);
-        let back_off = Backoff::new(DELAY_MIN, DELAY_MAX, seed);
-        let after_refusal = Backoff::new(REFUSED_RETRY, REFUSED_RETRY, seed);
-        Dialer { board, peer, address, back_off, after_refusal }
+        // Seed the backoff jitter from both node IDs. If several nodes lose the same peer at the
+        // same time, they then do not all reconnect at once. The seed need not be random for that.
+        let seed = registry.local.node_id.0 ^ peer.0.rotate_left(32);
+        let backoff = Backoff::new(MIN_RECONNECT_DELAY, MAX_RECONNECT_DELAY, seed);
+        let rejection_backoff = Backoff::new(REJECTED_RETRY_DELAY, REJECTED_RETRY_DELAY, seed);
+        PeerDialer { registry, peer, address, backoff, rejection_backoff }
     }
 
-    /// Dials, serves the stream, waits and dials again, until the peer is no longer listed or the
-    /// transport stops.
+    /// Connects to the peer, serves the stream and reconnects with backoff, until the peer is
+    /// removed from the peer list or the transport stops.
     pub(crate) async fn run(mut self) {
-        let mut known_cause = String::new();
+        let mut last_cause = String::new();
         loop {
-            let ended = tokio::select! {
+            let outcome = tokio::select! {
                 biased;
-                () = unlisted(self.address.clone()) => return,
-                ended = self.attempt() => ended,
+                () = wait_until_peer_is_removed(self.address.clone()) => return,
+                outcome = self.connect_and_serve() => outcome,
             };
-            let delay = match ended {
-                Ended::Stopping => return,
-                Ended::Stood { settled } => {
-                    known_cause.clear();
-                    // News that came while the stream stood say nothing about what follows it.
+            let delay = match outcome {
+                DialOutcome::Stopping => return,
+                DialOutcome::Closed { was_stable } => {
+                    last_cause.clear();
+                    // A notification on the address channel ends the reconnect delay early. Discard
+                    // those that arrived while the stream was up, or the following delay would be
+                    // skipped.
                     self.address.mark_unchanged();
-                    if settled {
-                        self.back_off.on_success();
+                    if was_stable {
+                        self.backoff.on_success();
                     }
-                    self.back_off.on_failure()
+                    self.backoff.on_failure()
                 }
-                Ended::Refused { reason } => {
-                    self.board.refusals.record(self.peer, reason);
-                    self.after_refusal.on_failure()
+                DialOutcome::Rejected { reason } => {
+                    self.registry.rejections.record(self.peer, reason);
+                    self.rejection_backoff.on_failure()
                 }
-                Ended::Unreachable { cause } => {
-                    self.report_unreachable(&cause, cause != known_cause);
-                    known_cause = cause;
-                    self.back_off.on_failure()
+                DialOutcome::Unreachable { cause } => {
+                    self.log_peer_unreachable(&cause, cause != last_cause);
+                    last_cause = cause;
+                    self.backoff.on_failure()
                 }
             };
-            if !self.wait(delay).await {
+            if !self.wait_before_reconnect(delay).await {
                 return;
             }
         }
     }
 
-    /// At a level that is shown by default once per outage, and again when its cause is another.
-    fn report_unreachable(&self, cause: &str, is_news: bool) {
+    /// Logs that the peer is unreachable: at info level once per outage and when the cause changes,
+    /// and at debug level otherwise.
+    fn log_peer_unreachable(&self, cause: &str, is_new_cause: bool) {
         let peer = self.peer;
         let address = *self.address.borrow();
-        if is_news {
+        if is_new_cause {
             tracing::info!(%peer, %address, %cause, "cannot reach peer; retrying");
         } else {
             tracing::debug!(%peer, %address, %cause, "cannot reach peer");
         }
     }
 
-    /// False when the dialer is to end.
-    async fn wait(&mut self, delay: Duration) -> bool {
+    /// Waits until `delay` has elapsed or the peer's address channel signals a change. Returns
+    /// false if the dialer should exit, because the transport is stopping or the peer was removed.
+    async fn wait_before_reconnect(&mut self, delay: Duration) -> bool {
         tokio::select! {
             biased;
-            () = self.board.tasks.stopping.cancelled() => false,
-            news = self.address.changed() => {
-                self.back_off.on_success();
-                news.is_ok()
+            () = self.registry.tasks.stopping.cancelled() => false,
+            changed = self.address.changed() => {
+                self.backoff.on_success();
+                changed.is_ok()
             }
             () = tokio::time::sleep(delay) => true,
         }
     }
 
-    async fn attempt(&self) -> Ended {
+    async fn connect_and_serve(&self) -> DialOutcome {
         let opened = tokio::select! {
             biased;
-            () = self.board.tasks.stopping.cancelled() => return Ended::Stopping,
-            opened = self.open() => opened,
+            () = self.registry.tasks.stopping.cancelled() => return DialOutcome::Stopping,
+            opened = self.open_stream() => opened,
         };
-        // The client keeps the HTTP/2 connection.
-        let (attachment, _client, incoming) = match opened {
+        // Keep the client alive: it owns the HTTP/2 connection.
+        let (guard, _client, incoming) = match opened {
             Ok(opened) => opened,
-            Err(ended) => return ended,
+            Err(outcome) => return outcome,
         };
-        let mut receiving = pin!(attachment.receive(incoming));
-        let (received, settled) =
-            match tokio::time::timeout(SETTLED_AFTER, receiving.as_mut()).await {
+        let mut receiving = pin!(guard.receive_until_closed(incoming));
+        let (received, was_stable) =
+            match tokio::time::timeout(STABLE_AFTER, receiving.as_mut()).await {
                 Ok(received) => (received, false),
                 Err(_) => (receiving.await, true),
             };
         match received {
-            Ok(()) => Ended::Stood { settled },
-            Err(reason) => Ended::Refused { reason },
+            Ok(()) => DialOutcome::Closed { was_stable },
+            Err(reason) => DialOutcome::Rejected { reason },
         }
     }
 
-    /// A stream whose handshake is done.
-    async fn open(&self) -> Result<(Attachment, PeerClient<Channel>, Streaming<Frame>), Ended> {
+    /// Connects and performs the handshake.
+    async fn open_stream(
+        &self,
+    ) -> Result<(PeerConnectionGuard, PeerClient<Channel>, Streaming<Frame>), DialOutcome> {
         let address = *self.address.borrow();
-        let peer = NodeName { node: self.peer, cluster: self.board.local.cluster_id };
-        let by = self.board.tls.to_peers().expecting(peer);
-        let shown = Arc::clone(&by.shown);
-        let channel = connect(address, by).await.map_err(|error| Ended::Unreachable {
-            cause: format!("cannot connect: {}", describe(&error)),
-        })?;
-        let attachment = self.board.open(self.peer, shown);
-        let shaking = self.shake_hands(channel, &attachment);
-        let shaken = tokio::time::timeout(HANDSHAKE_TIMEOUT, shaking).await;
-        let (client, incoming, peer) = shaken.map_err(|_| Ended::silent())??;
-        if !attachment.attach(&peer) {
-            return Err(Ended::Stopping);
+        let peer = NodeDnsName { node: self.peer, cluster: self.registry.local.cluster_id };
+        let connector = self.registry.tls.peer_connector().with_expected_node(peer);
+        let certificate = Arc::clone(&connector.peer_certificate);
+        let channel =
+            connect(address, connector).await.map_err(|error| DialOutcome::Unreachable {
+                cause: format!("cannot connect: {}", format_error_chain(&error)),
+            })?;
+        let guard = self.registry.create_connection(self.peer, certificate);
+        let handshake = self.perform_handshake(channel, &guard);
+        let result = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await;
+        let (client, incoming, peer) = result.map_err(|_| DialOutcome::handshake_timed_out())??;
+        if !guard.attach(&peer) {
+            return Err(DialOutcome::Stopping);
         }
-        Ok((attachment, client, incoming))
+        Ok((guard, client, incoming))
     }
 
-    async fn shake_hands(
+    async fn perform_handshake(
         &self,
         channel: Channel,
-        attachment: &Attachment,
-    ) -> Result<(PeerClient<Channel>, Streaming<Frame>, LocalPeer), Ended> {
-        let mut client = PeerClient::new(channel).max_decoding_message_size(FRAME_BYTES_LIMIT);
-        let mut incoming = client.exchange(attachment.outgoing()).await?.into_inner();
+        guard: &PeerConnectionGuard,
+    ) -> Result<(PeerClient<Channel>, Streaming<Frame>, PeerInfo), DialOutcome> {
+        let mut client = PeerClient::new(channel).max_decoding_message_size(MAX_PEER_FRAME_BYTES);
+        let mut incoming = client.exchange(guard.outgoing_frames()).await?.into_inner();
         let first = incoming.message().await?;
-        let hello = first.and_then(|frame| frame.hello).ok_or_else(Ended::silent)?;
-        let checked = handshake::check_acceptor(&self.board.described(), self.peer, &hello);
-        let peer = self.board.admit(checked).map_err(|reason| Ended::Refused { reason })?;
+        let hello =
+            first.and_then(|frame| frame.hello).ok_or_else(DialOutcome::handshake_timed_out)?;
+        let checked =
+            handshake::check_hello_from_acceptor(&self.registry.local_info(), self.peer, &hello);
+        let peer = self
+            .registry
+            .reject_if_removed_or_denied(checked)
+            .map_err(|reason| DialOutcome::Rejected { reason })?;
         Ok((client, incoming, peer))
     }
 }
 
-/// Resolves when the peer is no longer listed.
-async fn unlisted(mut address: watch::Receiver<SocketAddr>) {
+/// Resolves when the peer is removed from the peer list.
+async fn wait_until_peer_is_removed(mut address: watch::Receiver<SocketAddr>) {
     while address.changed().await.is_ok() {}
 }
 
-enum Ended {
-    /// A stream stood for a while.
-    Stood { settled: bool },
-    /// One of the two does not want the other.
-    Refused { reason: String },
-    /// The peer could not be reached, or is not ready.
+/// The outcome of a connection attempt.
+enum DialOutcome {
+    /// A stream was established and has since closed.
+    Closed { was_stable: bool },
+    /// One of the two nodes rejected the other, for example because their cluster IDs or protocol
+    /// versions are incompatible.
+    Rejected { reason: String },
+    /// The peer is unreachable or not ready.
     Unreachable { cause: String },
-    /// The transport stops.
+    /// The transport is stopping.
     Stopping,
 }
 
-impl Ended {
-    /// The peer did not say Hello.
-    fn silent() -> Ended {
-        let cause = format!("no Hello within {} s", HANDSHAKE_TIMEOUT.as_secs());
-        Ended::Unreachable { cause }
+impl DialOutcome {
+    /// Returns the outcome for a peer that did not send its Hello handshake message in time.
+    fn handshake_timed_out() -> DialOutcome {
+        let cause = format!(
+            "the handshake did not complete: the peer sent no Hello message within {} s",
+            HANDSHAKE_TIMEOUT.as_secs()
+        );
+        DialOutcome::Unreachable { cause }
     }
 }
 
-impl From<Status> for Ended {
+impl From<Status> for DialOutcome {
     fn from(status: Status) -> Self {
         match status.code() {
-            Code::FailedPrecondition => Ended::Refused { reason: status.message().to_owned() },
-            _ => Ended::Unreachable { cause: format!("the call failed: {}", describe(&status)) },
+            Code::FailedPrecondition => {
+                DialOutcome::Rejected { reason: status.message().to_owned() }
+            }
+            _ => DialOutcome::Unreachable {
+                cause: format!("handshake request failed: {}", format_error_chain(&status)),
+            },
         }
     }
 }

@@ -1,15 +1,16 @@
-//! Checks that two nodes make before they talk. Pure.
+//! Validation of the Hello messages that two peers exchange when they connect. Performs no I/O.
 //!
-//! An error says why they do not talk. Both read the same words, so these name both.
+//! A validation error is logged on both nodes, so its text identifies each node explicitly instead
+//! of using phrases such as "this node".
 
-use crate::net::peer::link::LocalPeer;
+use crate::net::peer::link::PeerInfo;
 use crate::proto::cluster::Hello;
-use crate::protocol::compatibility::{ProtocolVersion, Spoken};
-use crate::tls::authority::NodeName;
+use crate::protocol::compatibility::{AdvertisedVersions, ProtocolVersion};
+use crate::tls::ca::NodeDnsName;
 use crate::types::{ClusterId, Incarnation, NodeId};
 
-/// This node's Hello to `addressee`.
-pub(crate) fn hello(local: &LocalPeer, addressee: NodeId) -> Hello {
+/// Builds the Hello handshake message that this node sends to the node `addressee`.
+pub(crate) fn build_hello(local: &PeerInfo, addressee: NodeId) -> Hello {
     Hello {
         protocol_version: local.versions.active.0,
         protocol_version_newest: local.versions.newest.0,
@@ -23,93 +24,113 @@ pub(crate) fn hello(local: &LocalPeer, addressee: NodeId) -> Hello {
     }
 }
 
-/// Checks the Hello of a node that dialled this one, with these names in its certificate.
-pub(crate) fn check_dialer(
-    local: &LocalPeer,
+/// Validates the Hello handshake message received on an incoming connection. `names` are the DNS
+/// names in the connecting node's TLS certificate.
+pub(crate) fn check_hello_from_dialer(
+    local: &PeerInfo,
     hello: &Hello,
     names: &[String],
-) -> Result<LocalPeer, String> {
-    let peer = check_common(local, hello)?;
-    NodeName { node: peer.node_id, cluster: peer.cluster_id }.check(names)?;
-    check_place(NodeId(hello.addressee), local.node_id)?;
+) -> Result<PeerInfo, String> {
+    let peer = check_hello_compatibility(local, hello)?;
+    NodeDnsName { node: peer.node_id, cluster: peer.cluster_id }.check_certificate_names(names)?;
+    check_node_id_matches(NodeId(hello.addressee), local.node_id)?;
     let dialer = peer.node_id;
     let acceptor = local.node_id;
     if dialer > acceptor {
         return Err(format!(
-            "of two nodes the one with the lower id dials; node {dialer} dialled node {acceptor}"
+            "peer protocol violation: node {dialer} dialed node {acceptor}, but the node with the \
+             lower ID must dial"
         ));
     }
     Ok(peer)
 }
 
-/// Checks the Hello of the node that this one dialled, expecting `expected`.
-pub(crate) fn check_acceptor(
-    local: &LocalPeer,
+/// Validates the Hello handshake message received on an outgoing connection. `expected` is the ID
+/// of the node that was dialed.
+pub(crate) fn check_hello_from_acceptor(
+    local: &PeerInfo,
     expected: NodeId,
     hello: &Hello,
-) -> Result<LocalPeer, String> {
-    let peer = check_common(local, hello)?;
-    check_place(expected, peer.node_id)?;
+) -> Result<PeerInfo, String> {
+    let peer = check_hello_compatibility(local, hello)?;
+    check_node_id_matches(expected, peer.node_id)?;
     Ok(peer)
 }
 
-/// Checks that the node at an address is the one that the dialer expects there.
-fn check_place(expected: NodeId, found: NodeId) -> Result<(), String> {
+/// Checks that the node at a dialed address has the expected node ID.
+fn check_node_id_matches(expected: NodeId, found: NodeId) -> Result<(), String> {
     if expected == found {
         return Ok(());
     }
-    Err(format!("node {expected} was expected at this address, but node {found} is there"))
+    Err(format!(
+        "expected node {expected} at this address, but found node {found}; check that each node \
+         advertises its own address"
+    ))
 }
 
-/// The version comes first: of another one, no field is certain.
-fn check_common(local: &LocalPeer, hello: &Hello) -> Result<LocalPeer, String> {
+/// Performs the checks of a Hello message that apply to both incoming and outgoing connections. The
+/// protocol version is checked first, because other fields may mean something else in an
+/// incompatible version.
+fn check_hello_compatibility(local: &PeerInfo, hello: &Hello) -> Result<PeerInfo, String> {
     let active = ProtocolVersion(hello.protocol_version);
     let newest = active.max(ProtocolVersion(hello.protocol_version_newest));
-    let peer = LocalPeer {
+    let peer = PeerInfo {
         cluster_id: ClusterId(hello.cluster_id),
         node_id: NodeId(hello.node_id),
         incarnation: Incarnation(hello.incarnation),
         name: hello.name.clone(),
         partitions: hello.partitions,
         settings: hello.settings.clone().into_iter().collect(),
-        versions: Spoken { active, newest },
+        versions: AdvertisedVersions { active, newest },
     };
-    let theirs = peer.node_id;
-    let ours = local.node_id;
-    Err(if !local.versions.understands(peer.versions) {
+    let peer_id = peer.node_id;
+    let local_id = local.node_id;
+    Err(if !local.versions.is_compatible_with(peer.versions) {
         format!(
-            "node {theirs} speaks {}, node {ours} speaks {}; start the newer program on the older \
-             of the two",
+            "node {peer_id} uses {}, but node {local_id} uses {}; upgrade the older node",
             peer.versions, local.versions
         )
     } else if peer.cluster_id != local.cluster_id {
         let their_cluster = peer.cluster_id;
         let our_cluster = local.cluster_id;
         format!(
-            "node {theirs} belongs to cluster {their_cluster}, node {ours} to cluster {our_cluster}"
+            "node {peer_id} belongs to cluster {their_cluster}, but node {local_id} belongs to \
+             cluster {our_cluster}; check the seeds and data directories of both nodes"
         )
-    } else if theirs == ours {
-        format!("both nodes have the id {ours}: was a data directory copied?")
+    } else if peer_id == local_id {
+        format!(
+            "two nodes have the same ID {local_id}; stop the node that uses a data directory \
+             copied from the other"
+        )
     } else if peer.partitions != local.partitions {
         let their_count = peer.partitions;
         let our_count = local.partitions;
-        format!("node {theirs} has {their_count} partitions, node {ours} has {our_count}")
+        format!(
+            "partition counts must match: node {peer_id} has {their_count} partitions, but node \
+             {local_id} has {our_count}"
+        )
     } else {
         return Ok(peer);
     })
 }
 
-/// The settings that a peer has otherwise than this node, in words; an older program tells none.
-/// They are no reason not to talk: a change of one goes through the cluster node by node.
-pub(crate) fn unlike(local: &LocalPeer, peer: &LocalPeer) -> Option<String> {
-    let differ = local.settings.iter().filter_map(|(setting, ours)| {
+/// Returns a warning that lists the settings in which `peer` differs from this node, or `None` if
+/// there are none. Peers that run an older version send no settings, so they cause no warning.
+///
+/// A difference does not fail the handshake, because settings are changed one node at a time.
+pub(crate) fn settings_mismatch_warning(local: &PeerInfo, peer: &PeerInfo) -> Option<String> {
+    let differences = local.settings.iter().filter_map(|(setting, ours)| {
         let theirs = peer.settings.get(setting).filter(|theirs| *theirs != ours)?;
-        Some(format!("{setting} is {} there and {ours} here", theirs.escape_debug()))
+        Some(format!("{setting} is {} on that node and {ours} on this one", theirs.escape_debug()))
     });
-    let differ: Vec<String> = differ.collect();
+    let differences: Vec<String> = differences.collect();
     let node = format!("node {} ({})", peer.name.escape_debug(), peer.node_id);
-    (!differ.is_empty())
-        .then(|| format!("{node} is set otherwise: {}; give all nodes the same", differ.join(", ")))
+    (!differences.is_empty()).then(|| {
+        format!(
+            "{node} has different settings: {}; use the same values on all nodes",
+            differences.join(", ")
+        )
+    })
 }
 
 #[cfg(test)]
@@ -119,105 +140,120 @@ mod tests {
 
     use super::*;
     use crate::tls::NODE_NAME;
-    use crate::types::tampering::tampered;
+    use crate::types::tampering::any_tampered_copy;
 
-    fn peer(node_id: u64) -> LocalPeer {
-        LocalPeer {
+    fn test_peer_info(node_id: u64) -> PeerInfo {
+        PeerInfo {
             cluster_id: ClusterId(0xc1),
             node_id: NodeId(node_id),
             incarnation: Incarnation(9),
             name: format!("node-{node_id}"),
             partitions: 256,
             settings: [("lease-reads".to_owned(), "false".to_owned())].into(),
-            versions: Spoken { active: ProtocolVersion(7), newest: ProtocolVersion(8) },
+            versions: AdvertisedVersions { active: ProtocolVersion(7), newest: ProtocolVersion(8) },
         }
     }
 
     #[test]
-    fn settings_that_differ_are_named_with_both_values() {
-        let ours = peer(1);
-        let mut theirs = peer(2);
-        assert_eq!(unlike(&ours, &theirs), None);
-        theirs.settings.insert("lease-reads".to_owned(), "true".to_owned());
-        theirs.settings.insert("of-a-later-program".to_owned(), "1".to_owned());
-        let said = hello(&theirs, NodeId(1));
-        let theirs = check_acceptor(&ours, NodeId(2), &said).expect("they talk");
-        let expected = "node node-2 (0000000000000002) is set otherwise: lease-reads is true there \
-                        and false here; give all nodes the same";
-        assert_eq!(unlike(&ours, &theirs).as_deref(), Some(expected));
-        let older = LocalPeer { settings: Default::default(), ..theirs };
-        assert_eq!(unlike(&ours, &older), None);
+    fn settings_mismatch_warning_shows_local_and_peer_values() {
+        let local_info = test_peer_info(1);
+        let mut remote_info = test_peer_info(2);
+        assert_eq!(settings_mismatch_warning(&local_info, &remote_info), None);
+        remote_info.settings.insert("lease-reads".to_owned(), "true".to_owned());
+        remote_info.settings.insert("of-a-later-program".to_owned(), "1".to_owned());
+        let message = build_hello(&remote_info, NodeId(1));
+        let remote_info = check_hello_from_acceptor(&local_info, NodeId(2), &message)
+            .expect("handshake should succeed");
+        let expected = "node node-2 (0000000000000002) has different settings: lease-reads is true on that \
+             node and false on this one; use the same values on all nodes";
+        assert_eq!(settings_mismatch_warning(&local_info, &remote_info).as_deref(), Some(expected));
+        let older = PeerInfo { settings: Default::default(), ..remote_info };
+        assert_eq!(settings_mismatch_warning(&local_info, &older), None);
     }
 
     #[test]
-    fn equals_shake_hands_both_ways() {
-        let low = peer(1);
-        let high = peer(2);
-        let name = |node| NodeName { node, cluster: ClusterId(0xc1) }.to_string();
-        let said = hello(&low, NodeId(2));
+    fn compatible_nodes_accept_each_others_hello() {
+        let low = test_peer_info(1);
+        let high = test_peer_info(2);
+        let name = |node| NodeDnsName { node, cluster: ClusterId(0xc1) }.to_string();
+        let message = build_hello(&low, NodeId(2));
         for names in [vec![], vec![NODE_NAME.to_owned()], vec![name(NodeId(1))]] {
-            assert_eq!(check_dialer(&high, &said, &names), Ok(low.clone()));
+            assert_eq!(check_hello_from_dialer(&high, &message, &names), Ok(low.clone()));
         }
-        let refused = check_dialer(&high, &said, &[name(NodeId(7))]).expect_err("another node's");
-        assert!(refused.contains("certificate of 0000000000000007"), "{refused}");
-        assert_eq!(check_acceptor(&low, NodeId(2), &hello(&high, NodeId(1))), Ok(high));
+        let error = check_hello_from_dialer(&high, &message, &[name(NodeId(7))])
+            .expect_err("certificate belongs to another node");
+        assert!(error.contains("issued to 0000000000000007"), "{error}");
+        assert_eq!(
+            check_hello_from_acceptor(&low, NodeId(2), &build_hello(&high, NodeId(1))),
+            Ok(high)
+        );
     }
 
-    fn refusal(change: impl FnOnce(&mut Hello)) -> String {
-        let mut said = hello(&peer(1), NodeId(2));
-        change(&mut said);
-        check_dialer(&peer(2), &said, &[]).unwrap_err()
+    fn error_for_modified_hello(change: impl FnOnce(&mut Hello)) -> String {
+        let mut message = build_hello(&test_peer_info(1), NodeId(2));
+        change(&mut message);
+        check_hello_from_dialer(&test_peer_info(2), &message, &[]).unwrap_err()
     }
 
     #[test]
-    fn every_mismatch_is_refused_in_words_that_name_both_sides() {
+    fn handshake_mismatch_errors_identify_both_nodes() {
         let one = "0000000000000001";
         let two = "0000000000000002";
         assert_eq!(
-            refusal(|hello| hello.cluster_id = 0xc2),
+            error_for_modified_hello(|hello| hello.cluster_id = 0xc2),
             format!(
-                "node {one} belongs to cluster 00000000000000c2, \
-                 node {two} to cluster 00000000000000c1"
+                "node {one} belongs to cluster 00000000000000c2, but node {two} belongs to \
+                 cluster 00000000000000c1; check the seeds and data directories of both nodes"
             )
         );
         assert_eq!(
-            refusal(|hello| (hello.protocol_version, hello.protocol_version_newest) = (5, 0)),
+            error_for_modified_hello(|hello| {
+                hello.protocol_version = 5;
+                hello.protocol_version_newest = 0;
+            }),
             format!(
-                "node {one} speaks protocol 5, node {two} speaks protocol 7, and 8 at most; start \
-                 the newer program on the older of the two"
+                "node {one} uses protocol 5, but node {two} uses protocol 7 (supports up to 8); \
+                 upgrade the older node"
             )
         );
         assert_eq!(
-            refusal(|hello| hello.partitions = 64),
-            format!("node {one} has 64 partitions, node {two} has 256")
+            error_for_modified_hello(|hello| hello.partitions = 64),
+            format!(
+                "partition counts must match: node {one} has 64 partitions, but node {two} has 256"
+            )
         );
-        assert!(refusal(|hello| hello.node_id = 2).contains("data directory copied"));
-        assert!(refusal(|hello| hello.node_id = 3).contains("lower id dials"));
-        assert!(refusal(|hello| hello.addressee = 4).contains("was expected at this address"));
+        assert!(
+            error_for_modified_hello(|hello| hello.node_id = 2).contains("data directory copied")
+        );
+        assert!(error_for_modified_hello(|hello| hello.node_id = 3).contains("lower ID must dial"));
+        assert!(
+            error_for_modified_hello(|hello| hello.addressee = 4)
+                .contains("expected node 0000000000000004 at this address")
+        );
     }
 
     proptest! {
         #[test]
-        fn a_hello_that_was_changed_makes_no_other_cluster_of_this_one(
-            bytes in tampered(hello(&peer(1), NodeId(2)).encode_to_vec()),
+        fn corrupt_hello_never_passes_with_wrong_identity(
+            bytes in any_tampered_copy(build_hello(&test_peer_info(1), NodeId(2)).encode_to_vec()),
         ) {
-            let Ok(said) = Hello::decode(&bytes[..]) else { return Ok(()) };
-            if let Ok(found) = check_dialer(&peer(2), &said, &[]) {
-                let ours = peer(2);
+            let Ok(message) = Hello::decode(&bytes[..]) else { return Ok(()) };
+            if let Ok(found) = check_hello_from_dialer(&test_peer_info(2), &message, &[]) {
+                let ours = test_peer_info(2);
                 let theirs = (found.cluster_id, found.partitions);
                 prop_assert_eq!(theirs, (ours.cluster_id, ours.partitions));
-                prop_assert!(said.addressee == 2 && found.node_id < ours.node_id);
-                let _told = unlike(&ours, &found);
+                prop_assert!(message.addressee == 2 && found.node_id < ours.node_id);
+                let _warning = settings_mismatch_warning(&ours, &found);
             }
         }
     }
 
     #[test]
-    fn a_dialer_refuses_another_node_than_it_meant() {
-        let said = hello(&peer(3), NodeId(1));
-        let refused = check_acceptor(&peer(1), NodeId(2), &said);
-        let expected = "node 0000000000000002 was expected at this address, \
-                        but node 0000000000000003 is there";
-        assert_eq!(refused, Err(expected.to_owned()));
+    fn dialer_rejects_peer_with_unexpected_node_id() {
+        let message = build_hello(&test_peer_info(3), NodeId(1));
+        let error = check_hello_from_acceptor(&test_peer_info(1), NodeId(2), &message);
+        let expected = "expected node 0000000000000002 at this address, but found node \
+                        0000000000000003; check that each node advertises its own address";
+        assert_eq!(error, Err(expected.to_owned()));
     }
 }

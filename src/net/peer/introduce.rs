@@ -1,4 +1,5 @@
-//! How a node that joins learns of the cluster, before it can shake hands.
+//! The `Introduce` RPC, which fetches the cluster's settings and member list from a seed node. A
+//! joining node needs this information before it can open a peer stream.
 
 use std::error::Error;
 use std::net::SocketAddr;
@@ -6,7 +7,7 @@ use std::time::Duration;
 
 use crate::config::{ClusterSettings, Replication};
 use crate::net::peer::dialer::connect;
-use crate::net::peer::link::describe;
+use crate::net::peer::link::format_error_chain;
 use crate::proto::cluster as wire;
 use crate::proto::cluster::peer_client::PeerClient;
 use crate::protocol::access::GossipKeys;
@@ -14,66 +15,79 @@ use crate::protocol::compatibility::ProtocolVersion;
 use crate::protocol::membership::MemberSet;
 use crate::protocol::ring::Partitioning;
 use crate::protocol::system::keyspace::check_replication;
-use crate::tls::Tls;
+use crate::tls::NodeTls;
 use crate::types::{ClusterId, NodeId};
 
-/// An answer to a node that joins, or to one that asks whether it still belongs.
+/// The cluster information returned to a joining node, or to one that is verifying its membership.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Introduction {
-    /// The node that tells it: its id, and the number of its start.
-    pub(crate) by: (NodeId, u64),
-    /// The settings that the founder fixed.
+pub(crate) struct ClusterInfo {
+    /// The node ID of the responding node, and its startup counter, which increases each time that
+    /// node starts.
+    pub(crate) responder: (NodeId, u64),
+    /// The settings fixed when the cluster was bootstrapped.
     pub(crate) cluster: ClusterSettings,
     pub(crate) members: MemberSet,
     pub(crate) version: ProtocolVersion,
-    /// `None` where the node does not know them, or may not tell them.
+    /// The secret keys that protect gossip messages. `None` if the responding node does not have
+    /// the keys, or withholds them because the requesting node was removed from the cluster.
     pub(crate) gossip_keys: Option<GossipKeys>,
 }
 
-/// Asks a seed (`host:port`, resolved anew each time) for its cluster and members. Every address
-/// that the name resolves to is tried in turn; the timeout covers them all. A node that belongs to
-/// a cluster says where it is reached itself.
+/// Requests the cluster settings and members from a seed, given as `host:port`.
+///
+/// The name is resolved on every call and its addresses are tried in turn, all within `timeout`. A
+/// node that already belongs to a cluster passes its own address as `caller`.
 ///
 /// # Errors
-/// Why the seed did not introduce.
-pub(crate) async fn introduce(
-    tls: &Tls,
+/// Fails if the seed is unreachable, has no cluster, or returns an incompatible or malformed
+/// response.
+pub(crate) async fn fetch_cluster_info(
+    tls: &NodeTls,
     seed: &str,
-    asker: Option<SocketAddr>,
+    caller: Option<SocketAddr>,
     timeout: Duration,
-) -> Result<Introduction, String> {
-    let asked = tokio::time::timeout(timeout, ask(tls, seed, asker)).await;
-    let reply = asked.unwrap_or_else(|_| Err(format!("no answer within {timeout:?}").into()));
-    let reply =
-        reply.map_err(|error| format!("cannot reach seed {seed}: {}", describe(error.as_ref())))?;
-    let theirs = ProtocolVersion(reply.protocol_version);
+) -> Result<ClusterInfo, String> {
+    let result = tokio::time::timeout(timeout, send_cluster_info_request(tls, seed, caller)).await;
+    let reply = result.unwrap_or_else(|_| Err(format!("no response within {timeout:?}").into()));
+    let reply = reply.map_err(|error| {
+        format!("cannot reach seed {seed}: {}", format_error_chain(error.as_ref()))
+    })?;
+    let cluster_version = ProtocolVersion(reply.protocol_version);
     let oldest = ProtocolVersion::OLDEST;
     let newest = ProtocolVersion::NEWEST;
-    if !(oldest..=newest).contains(&theirs) {
+    if !(oldest..=newest).contains(&cluster_version) {
         return Err(format!(
-            "the cluster of seed {seed} uses protocol {theirs}, this node speaks {oldest} and \
-             {newest}; start the program that the cluster runs"
+            "the cluster of seed {seed} uses protocol {cluster_version}, but this node supports \
+             {oldest} to {newest}; run the same Coterie version as the cluster"
         ));
     }
     let introduction = reply.introduction;
     let introduction =
         introduction.ok_or_else(|| format!("seed {seed} has not joined a cluster yet"))?;
-    decode(&introduction, theirs)
-        .map_err(|problem| format!("the introduction by seed {seed} is malformed: {problem}"))
+    decode_cluster_info(&introduction, cluster_version)
+        .map_err(|problem| format!("seed {seed} sent invalid cluster information: {problem}"))
 }
 
-/// The id of a seed, if the seed answers in time that it belongs to no cluster.
-pub(crate) async fn new_node_at(tls: &Tls, seed: &str, timeout: Duration) -> Option<NodeId> {
-    let reply = tokio::time::timeout(timeout, ask(tls, seed, None)).await.ok()?.ok()?;
+/// Checks whether a seed is a new node that has not joined a cluster yet, and if so returns its
+/// node ID. Returns `None` if the seed belongs to a cluster or does not respond within `timeout`.
+pub(crate) async fn probe_unjoined_seed(
+    tls: &NodeTls,
+    seed: &str,
+    timeout: Duration,
+) -> Option<NodeId> {
+    let reply = tokio::time::timeout(timeout, send_cluster_info_request(tls, seed, None))
+        .await
+        .ok()?
+        .ok()?;
     reply.new_node.map(NodeId)
 }
 
-pub(crate) fn encode(introduction: &Introduction) -> wire::Introduction {
+pub(crate) fn encode_cluster_info(introduction: &ClusterInfo) -> wire::Introduction {
     let ClusterSettings { cluster_id, partitions, replication } = &introduction.cluster;
     let members = serde_json::to_vec(&introduction.members);
-    let members = members.expect("invariant: a member set has string keys and plain values");
+    let members = members.expect("invariant: a member set is serializable");
     let gossip_keys = serde_json::to_vec(&introduction.gossip_keys);
-    let gossip_keys = gossip_keys.expect("invariant: keys are plain numbers");
+    let gossip_keys = gossip_keys.expect("invariant: gossip keys are serializable");
     wire::Introduction {
         cluster_id: cluster_id.0,
         partitions: *partitions,
@@ -81,56 +95,59 @@ pub(crate) fn encode(introduction: &Introduction) -> wire::Introduction {
         read_quorum: replication.read_quorum,
         write_quorum: replication.write_quorum,
         members: members.into(),
-        node_id: introduction.by.0.0,
-        generation: introduction.by.1,
+        node_id: introduction.responder.0.0,
+        generation: introduction.responder.1,
         gossip_keys: gossip_keys.into(),
     }
 }
 
-pub(super) fn decode(
+pub(super) fn decode_cluster_info(
     introduction: &wire::Introduction,
     version: ProtocolVersion,
-) -> Result<Introduction, String> {
+) -> Result<ClusterInfo, String> {
     let replication = Replication {
         factor: introduction.replication_factor,
         read_quorum: introduction.read_quorum,
         write_quorum: introduction.write_quorum,
     };
-    // A node that joins keeps these for good.
+    // Validate the partition count and the replication settings, because a joining node persists
+    // them permanently.
     Partitioning::new(introduction.partitions).map_err(|error| error.to_string())?;
-    check_replication(replication).map_err(|refusal| refusal.to_string())?;
+    check_replication(replication).map_err(|rejection| rejection.to_string())?;
     let members = serde_json::from_slice(&introduction.members)
-        .map_err(|error| format!("the member set cannot be read: {error}"))?;
+        .map_err(|error| format!("cannot decode the member set: {error}"))?;
     let gossip_keys = serde_json::from_slice(&introduction.gossip_keys)
-        .map_err(|_| "the gossip keys cannot be read".to_owned())?;
+        .map_err(|_| "cannot decode the gossip keys".to_owned())?;
     let cluster_id = ClusterId(introduction.cluster_id);
     let cluster = ClusterSettings { cluster_id, partitions: introduction.partitions, replication };
-    let by = (NodeId(introduction.node_id), introduction.generation);
-    Ok(Introduction { by, cluster, members, version, gossip_keys })
+    let responder = (NodeId(introduction.node_id), introduction.generation);
+    Ok(ClusterInfo { responder, cluster, members, version, gossip_keys })
 }
 
-type Unreachable = Box<dyn Error + Send + Sync>;
+type BoxError = Box<dyn Error + Send + Sync>;
 
-async fn ask(
-    tls: &Tls,
+/// Connects to `seed` and calls its `Introduce` RPC, which returns the cluster settings and
+/// members.
+async fn send_cluster_info_request(
+    tls: &NodeTls,
     seed: &str,
-    asker: Option<SocketAddr>,
-) -> Result<wire::IntroduceReply, Unreachable> {
+    caller: Option<SocketAddr>,
+) -> Result<wire::IntroduceReply, BoxError> {
     let request = wire::IntroduceRequest {
         protocol_version: ProtocolVersion::NEWEST.0,
-        asker: asker.map(|asker| asker.to_string()).unwrap_or_default(),
+        caller_address: caller.map(|caller| caller.to_string()).unwrap_or_default(),
     };
-    let mut failure: Unreachable = "the name has no address".into();
+    let mut last_error: BoxError = "host name did not resolve to any address".into();
     for address in tokio::net::lookup_host(seed).await? {
-        let asked = async {
-            let channel = connect(address, tls.to_peers()).await?;
+        let call = async {
+            let channel = connect(address, tls.peer_connector()).await?;
             let reply = PeerClient::new(channel).introduce(request.clone()).await?;
-            Ok::<_, Unreachable>(reply.into_inner())
+            Ok::<_, BoxError>(reply.into_inner())
         };
-        match asked.await {
+        match call.await {
             Ok(reply) => return Ok(reply),
-            Err(error) => failure = error,
+            Err(error) => last_error = error,
         }
     }
-    Err(failure)
+    Err(last_error)
 }

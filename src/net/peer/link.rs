@@ -1,52 +1,57 @@
-//! Common parts of all connections between peers.
+//! Constants and types shared by both ends of a peer connection.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::config::ROW_BYTES_MAX;
-use crate::protocol::compatibility::Spoken;
+use crate::config::MAX_ROW_BYTES;
+use crate::protocol::compatibility::AdvertisedVersions;
 use crate::types::{ClusterId, Incarnation, NodeId};
 
 /// How often an idle connection is pinged.
 pub(crate) const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long a ping may stay unanswered before the connection counts as dead.
+/// How long to wait for a ping response before closing the connection.
 pub(crate) const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How long either side waits for the other's Hello.
+/// How long each end of a new peer stream waits for the other end's handshake message (`Hello`).
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// HTTP/2 flow control: bytes under way on a stream, and on its connection.
+/// The HTTP/2 flow control window of a stream.
 pub(crate) const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 
+/// The HTTP/2 flow control window of a connection.
 pub(crate) const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
 
-/// Bytes of an HTTP/2 DATA frame; one of ours then mostly fits one of theirs.
+/// Maximum size of an HTTP/2 DATA frame. Most peer protocol frames fit in one.
 pub(crate) const HTTP2_FRAME_BYTES: u32 = 256 << 10;
 
-/// The largest frame that is taken: far above what an outbox packs, so that one large value or
-/// page passes, and low enough that a broken peer cannot exhaust memory.
-pub(crate) const FRAME_BYTES_LIMIT: usize = 64 << 20;
+/// Maximum size of an incoming peer protocol frame (a batch of messages). The limit keeps a faulty
+/// peer from exhausting this node's memory. It is much larger than a normal batch, so that a frame
+/// with one large value or a page of rows still fits.
+pub(crate) const MAX_PEER_FRAME_BYTES: usize = 64 << 20;
 
-const _: () = assert!(ROW_BYTES_MAX + (1 << 20) < FRAME_BYTES_LIMIT, "a row fits into a frame");
+const _: () =
+    assert!(MAX_ROW_BYTES + (1 << 20) < MAX_PEER_FRAME_BYTES, "a row must fit in a frame");
 
-/// The description of itself that this node gives when it shakes hands.
+/// The information that a node sends about itself in the handshake.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct LocalPeer {
+pub(crate) struct PeerInfo {
     pub(crate) cluster_id: ClusterId,
     pub(crate) node_id: NodeId,
     pub(crate) incarnation: Incarnation,
     pub(crate) name: String,
-    /// Q; nodes that cut the ring differently must not talk.
+    /// The partition count (Q). Nodes with different counts must not connect.
     pub(crate) partitions: u32,
-    /// The settings that all nodes are to have alike, by name.
+    /// The configuration settings that should be the same on all nodes, as a map from setting name
+    /// to value.
     pub(crate) settings: BTreeMap<String, String>,
-    /// The protocol versions that it speaks and uses.
-    pub(crate) versions: Spoken,
+    /// The protocol version that the node currently uses, and the newest version that its binary
+    /// supports.
+    pub(crate) versions: AdvertisedVersions,
 }
 
-/// An error and its causes in one line, each said once.
-pub(crate) fn describe(error: &dyn std::error::Error) -> String {
+/// Formats an error and its sources on one line, omitting repeated messages.
+pub(crate) fn format_error_chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     for cause in std::iter::successors(error.source(), |&cause| cause.source()) {
         let cause = cause.to_string();

@@ -1,17 +1,19 @@
-//! The transport between nodes: one gRPC stream per pair of peers, carrying batched frames.
+//! The peer transport: one gRPC stream per pair of nodes, carrying frames that each hold a batch of
+//! messages.
 //!
-//! * The node with the lower id dials, the other accepts; so a pair never has two streams. A new
-//!   stream of a peer replaces the old one: the peer restarted, or its end broke unnoticed.
-//! * The first frame each way is a Hello. Nodes of another cluster, of another protocol version,
-//!   forgotten and denied ones are refused, in words that both ends log once and keep for status
-//!   pages.
-//! * Each connection has an outbox of its own. What is queued when it breaks is lost, and the
-//!   owner learns through [`Inbox::on_disconnected`]: every message is idempotent and retried by
-//!   whoever sent it.
-//! * Every task belongs to the transport; [`PeerTransport::stop`] joins them all.
+//! * The node with the lower ID opens the connection, so a pair never has two streams. If a peer
+//!   opens a new stream, it has restarted or its old stream failed unnoticed, so the new stream
+//!   replaces the old one.
+//! * The first frame in each direction is a handshake message (`Hello`). A peer is rejected if it
+//!   was removed from the cluster, is on the deny list, belongs to another cluster, or has an
+//!   incompatible protocol version. Both ends log the reason once and show it in their status.
+//! * Each connection has its own send queue (outbox). Queued messages are lost when the connection
+//!   fails, which is reported through [`Inbox::on_disconnected`]. All messages are idempotent and
+//!   are retried by their senders.
+//! * The transport owns all its tasks, and [`PeerTransport::stop`] joins them.
 //!
-//! Caveat: HTTP/2 pings tell a dead connection within some 4 s; until then messages
-//! to a silent peer are queued and count as sent.
+//! Limitation: HTTP/2 pings take up to about 4 s to detect a dead connection. Until then, messages
+//! to the peer are queued and count as sent.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -21,158 +23,174 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use self::dialer::Dialer;
-use self::switchboard::Switchboard;
-use crate::net::peer::link::LocalPeer;
-use crate::net::transport::{Inbox, PeerStats, SendError, Tap, Transport};
+use self::dialer::PeerDialer;
+use self::registry::PeerRegistry;
+use crate::net::peer::link::PeerInfo;
+use crate::net::transport::{Inbox, PeerStats, SendError, SendInterceptor, Transport};
 use crate::protocol::compatibility::ProtocolVersion;
-use crate::protocol::message::{Class, Message};
-use crate::tls::Tls;
-use crate::tls::shown::MemberKeys;
+use crate::protocol::message::{Message, TrafficClass};
+use crate::tls::NodeTls;
+use crate::tls::peer_certificate::MemberKeys;
 use crate::types::NodeId;
 
 mod connection;
 mod dialer;
-pub(crate) mod enrolment;
+pub(crate) mod enrollment;
 mod handshake;
 pub(crate) mod introduce;
 pub(crate) mod link;
-mod refusals;
+mod registry;
+mod rejections;
 pub(crate) mod server;
-mod switchboard;
 mod tasks;
 #[cfg(test)]
 mod tests;
 
-/// How long [`PeerTransport::stop`] lets queues drain.
+/// How long [`PeerTransport::stop`] waits for the queues to drain.
 const STOP_GRACE: Duration = Duration::from_millis(500);
 
-/// [`Transport`] over gRPC streams. The accepting half is a `server::PeerServer`.
+/// [`Transport`] over gRPC streams. Incoming streams are accepted by `server::PeerServer`.
 pub(crate) struct PeerTransport {
-    board: Arc<Switchboard>,
-    /// The peers last listed; those that this node dials have an address to follow. Dropping the
-    /// sender ends the dialer.
-    listed: Mutex<BTreeMap<NodeId, Option<watch::Sender<SocketAddr>>>>,
-    /// Set where the node traces requests.
-    pub(crate) tap: OnceLock<Arc<dyn Tap>>,
+    registry: Arc<PeerRegistry>,
+    /// The current peer list. For each peer that this node dials, the value is a channel that
+    /// passes address updates to the dialer task. Dropping the sender stops that task.
+    listed_peers: Mutex<BTreeMap<NodeId, Option<watch::Sender<SocketAddr>>>>,
+    /// An interceptor that sees every outgoing message. It is set only if distributed tracing is
+    /// enabled.
+    pub(crate) interceptor: OnceLock<Arc<dyn SendInterceptor>>,
 }
 
 impl PeerTransport {
-    /// A transport without peers. Must be called within a tokio runtime, which then runs its tasks.
+    /// Creates a transport without peers. Must be called within a Tokio runtime, on which its tasks
+    /// then run.
     pub(crate) fn new(
-        local: LocalPeer,
-        tls: &Arc<Tls>,
+        local: PeerInfo,
+        tls: &Arc<NodeTls>,
         inbox: Arc<dyn Inbox>,
     ) -> Arc<PeerTransport> {
-        let board = Arc::new(Switchboard::new(local, Arc::clone(tls), inbox));
-        Arc::new(PeerTransport { board, listed: Mutex::default(), tap: OnceLock::new() })
+        let registry = Arc::new(PeerRegistry::new(local, Arc::clone(tls), inbox));
+        Arc::new(PeerTransport {
+            registry,
+            listed_peers: Mutex::default(),
+            interceptor: OnceLock::new(),
+        })
     }
 
-    /// Sends what is queued, as far as that goes quickly, closes every connection and joins every
-    /// task. No callback comes after it returns.
+    /// Flushes the queues for up to [`STOP_GRACE`], closes all connections and joins all tasks. The
+    /// inbox is not called after this returns.
     pub(crate) async fn stop(&self) {
-        let mut tasks = self.board.tasks.begin_stop();
-        for connection in self.board.connections() {
-            connection.outbox.finish();
+        let mut tasks = self.registry.tasks.start_shutdown();
+        for connection in self.registry.open_connections() {
+            connection.outbox.close_gracefully();
         }
-        if tokio::time::timeout(STOP_GRACE, tasks::join(&mut tasks)).await.is_err() {
-            self.board.connections().iter().for_each(|connection| connection.end());
-            tasks::join(&mut tasks).await;
+        if tokio::time::timeout(STOP_GRACE, tasks::join_all(&mut tasks)).await.is_err() {
+            self.registry.open_connections().iter().for_each(|connection| connection.close());
+            tasks::join_all(&mut tasks).await;
         }
-        self.listed.lock().clear();
+        self.listed_peers.lock().clear();
     }
 
-    /// Has peers known by these keys from now on, and closes connections that show others.
-    pub(crate) fn set_members(&self, members: MemberKeys) {
-        self.board.tls.set_members(members);
-        let members = self.board.tls.members();
-        for connection in self.board.live.read().values() {
-            if let Err(reason) = members.check(connection.peer, &connection.shown.lock()) {
-                self.board.refusals.record(connection.peer, reason);
-                connection.end();
+    /// Replaces the public keys that are registered for the cluster's members. Closes each
+    /// connection whose peer certificate is not accepted under the new keys.
+    pub(crate) fn set_member_keys(&self, members: MemberKeys) {
+        self.registry.tls.set_member_keys(members);
+        let members = self.registry.tls.member_keys();
+        for connection in self.registry.live_connections.read().values() {
+            if let Err(reason) =
+                members.check_peer_key(connection.peer, &connection.certificate.lock())
+            {
+                self.registry.rejections.record(connection.peer, reason);
+                connection.close();
             }
         }
     }
 
-    fn follow(&self, peer: NodeId, address: SocketAddr) -> Option<watch::Sender<SocketAddr>> {
-        if peer < self.board.local.node_id {
+    /// Spawns a task that connects to `peer`, and returns a channel for updating the peer's
+    /// address. Returns `None` if the peer has the lower node ID and therefore opens the connection
+    /// itself, or if the transport is stopping.
+    fn spawn_dialer(&self, peer: NodeId, address: SocketAddr) -> Option<watch::Sender<SocketAddr>> {
+        if peer < self.registry.local.node_id {
             return None;
         }
         let (sender, receiver) = watch::channel(address);
-        let dialer = Dialer::new(Arc::clone(&self.board), peer, receiver);
-        self.board.tasks.spawn(dialer.run()).then_some(sender)
+        let dialer = PeerDialer::new(Arc::clone(&self.registry), peer, receiver);
+        self.registry.tasks.spawn(dialer.run()).then_some(sender)
     }
 }
 
 impl Transport for PeerTransport {
-    fn send(&self, to: NodeId, class: Class, message: Message) -> Result<(), SendError> {
-        let queue = |message| match self.board.live.read().get(&to) {
+    fn send(&self, to: NodeId, class: TrafficClass, message: Message) -> Result<(), SendError> {
+        let queue = |message| match self.registry.live_connections.read().get(&to) {
             Some(connection) => connection.outbox.push(to, class, message),
             None => Err(SendError::NotConnected { to }),
         };
-        match self.tap.get() {
+        match self.interceptor.get() {
             None => queue(message),
-            Some(tap) => tap.send(to, message, &queue),
+            Some(interceptor) => interceptor.send(to, message, &queue),
         }
     }
 
     fn is_connected(&self, to: NodeId) -> bool {
-        self.board.live.read().contains_key(&to)
+        self.registry.live_connections.read().contains_key(&to)
     }
 
-    fn is_known(&self, node: NodeId) -> bool {
-        let live = self.board.live.read();
-        let members = self.board.tls.members();
-        live.get(&node).is_some_and(|connection| members.know(node, &connection.shown.lock()))
+    fn has_registered_key(&self, node: NodeId) -> bool {
+        let live = self.registry.live_connections.read();
+        let members = self.registry.tls.member_keys();
+        live.get(&node)
+            .is_some_and(|connection| members.is_registered(node, &connection.certificate.lock()))
     }
 
     fn set_peers(&self, peers: &[(NodeId, SocketAddr)]) {
-        let mut listed = self.listed.lock();
-        let mut before = std::mem::take(&mut *listed);
-        for &(peer, address) in peers.iter().filter(|(peer, _)| *peer != self.board.local.node_id) {
-            self.board.list_peer(peer);
-            let follower = match before.remove(&peer) {
-                Some(Some(known)) => {
-                    // Wakes a dialer that waits, even if the address is the same: there is news.
-                    known.send_replace(address);
-                    Some(known)
+        let mut listed_peers = self.listed_peers.lock();
+        let mut previous = std::mem::take(&mut *listed_peers);
+        for &(peer, address) in
+            peers.iter().filter(|(peer, _)| *peer != self.registry.local.node_id)
+        {
+            self.registry.add_peer(peer);
+            let dialer = match previous.remove(&peer) {
+                Some(Some(sender)) => {
+                    // Send the address to the dialer task even if it is unchanged. This wakes a
+                    // dialer that is in backoff, so that it reconnects immediately.
+                    sender.send_replace(address);
+                    Some(sender)
                 }
-                _ => self.follow(peer, address),
+                _ => self.spawn_dialer(peer, address),
             };
-            listed.insert(peer, follower);
+            listed_peers.insert(peer, dialer);
         }
-        for gone in before.into_keys() {
-            self.board.drop_peer(gone);
+        for removed in previous.into_keys() {
+            self.registry.remove_peer(removed);
         }
     }
 
-    fn set_refused(&self, nodes: &BTreeMap<NodeId, &'static str>) {
-        *self.board.refused.write() = nodes.clone();
-        let live = self.board.live.read();
-        nodes.keys().filter_map(|node| live.get(node)).for_each(|connection| connection.end());
+    fn set_reject_list(&self, nodes: &BTreeMap<NodeId, &'static str>) {
+        *self.registry.reject_list.write() = nodes.clone();
+        let live = self.registry.live_connections.read();
+        nodes.keys().filter_map(|node| live.get(node)).for_each(|connection| connection.close());
     }
 
-    fn set_active_version(&self, version: ProtocolVersion) {
-        *self.board.active_version.lock() = version;
+    fn set_active_protocol_version(&self, version: ProtocolVersion) {
+        *self.registry.active_version.lock() = version;
     }
 
-    fn traffic(&self) -> Vec<(NodeId, PeerStats)> {
-        let live = self.board.live.read();
-        let counters = self.board.counters.lock();
+    fn peer_stats(&self) -> Vec<(NodeId, PeerStats)> {
+        let live = self.registry.live_connections.read();
+        let counters = self.registry.counters.lock();
         let stats = counters.iter().map(|(peer, counters)| {
             let connection = live.get(peer);
-            let queued = connection.map(|it| it.outbox.depths()).unwrap_or_default();
+            let queued = connection.map(|it| it.outbox.queue_depths()).unwrap_or_default();
             (*peer, PeerStats { connected: connection.is_some(), queued, ..*counters.lock() })
         });
         stats.collect()
     }
 
-    fn refusals(&self) -> Vec<(NodeId, String)> {
-        self.board.refusals.standing()
+    fn connection_rejections(&self) -> Vec<(NodeId, String)> {
+        self.registry.rejections.active_rejections()
     }
 
-    fn unlike(&self) -> Vec<String> {
-        let live = self.board.live.read();
-        live.values().filter_map(|connection| connection.unlike.get().cloned()).collect()
+    fn settings_mismatch_warnings(&self) -> Vec<String> {
+        let live = self.registry.live_connections.read();
+        live.values().filter_map(|connection| connection.settings_warning.get().cloned()).collect()
     }
 }

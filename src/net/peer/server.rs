@@ -1,7 +1,8 @@
-//! The half that peers dial: accepts streams, and introduces nodes that want to join.
+//! The gRPC server on the peer port. It accepts peer streams, returns cluster information to
+//! joining nodes (the `Introduce` RPC), and issues node certificates (the `Enroll` RPC).
 //!
-//! It serves before this node knows its own cluster, since others may ask it to introduce them:
-//! the transport is put in once there is one, and until then streams are turned away as not ready.
+//! The server starts before this node has joined a cluster, because other nodes may query it as a
+//! seed. Until a transport is attached, peer streams are rejected as unavailable.
 
 use std::future::Future;
 use std::net::SocketAddr;
@@ -18,138 +19,171 @@ use tonic::codegen::{BoxStream, Service as _};
 use tonic::server::NamedService;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::net::bodies::{Answering, BodyLimits, Trust, Upload};
+use crate::net::bodies::{BodyLimits, LimitExemption, LimitedBody, ResponseFuture};
 use crate::net::budget::ByteBudget;
-use crate::net::connections::port::{self, Handler, Protocol, turn_away};
-use crate::net::connections::{self, ConnectionState, Connections};
-use crate::net::peer::introduce::Introduction;
+use crate::net::connections::port::{self, ConnectionHandler, HttpServerBuilder, error_response};
+use crate::net::connections::{self, ConnectionState, PortConnections};
+use crate::net::peer::introduce::ClusterInfo;
 use crate::net::peer::link::{
-    CONNECTION_WINDOW_BYTES, FRAME_BYTES_LIMIT, HANDSHAKE_TIMEOUT, HTTP2_FRAME_BYTES,
-    KEEP_ALIVE_INTERVAL, KEEP_ALIVE_TIMEOUT, STREAM_WINDOW_BYTES,
+    CONNECTION_WINDOW_BYTES, HANDSHAKE_TIMEOUT, HTTP2_FRAME_BYTES, KEEP_ALIVE_INTERVAL,
+    KEEP_ALIVE_TIMEOUT, MAX_PEER_FRAME_BYTES, STREAM_WINDOW_BYTES,
 };
-use crate::net::peer::{PeerTransport, enrolment, introduce};
+use crate::net::peer::{PeerTransport, enrollment, introduce};
 use crate::proto::cluster::peer_server::{Peer, PeerServer as PeerService};
-use crate::proto::cluster::{EnrolReply, EnrolRequest, Frame, IntroduceReply, IntroduceRequest};
+use crate::proto::cluster::{EnrollReply, EnrollRequest, Frame, IntroduceReply, IntroduceRequest};
 use crate::protocol::compatibility::ProtocolVersion;
 use crate::protocol::kv::RequestError;
-use crate::tls::authority::{Application, NodeName, Papers};
-use crate::tls::shown::Shown;
-use crate::tls::{Side, Tls};
+use crate::tls::ca::{CertificateRequest, IssuedCertificate, NodeDnsName};
+use crate::tls::peer_certificate::PeerCertificate;
+use crate::tls::{NodeTls, PortKind};
 use crate::types::NodeId;
 
-/// How long [`serve`] waits for connections to close once it was told to stop.
+/// How long [`serve`] waits for connections to close on shutdown.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(2);
 
-/// Connections that are served at once: one for each member of a large cluster, and some that ask
-/// to be introduced.
-const PEER_CONNECTIONS_MAX: usize = 128;
+/// Maximum number of connections to the peer port: enough for one per member of a large cluster,
+/// plus the short-lived connections of joining nodes that request cluster information.
+const MAX_PEER_CONNECTIONS: usize = 128;
 
-/// Bytes that a node may send before it has shaken hands; a Hello takes some hundred.
-const HELLO_BYTES_MAX: usize = 64 << 10;
+/// Maximum number of bytes that a node may send before the handshake completes. The handshake
+/// message (`Hello`) is only a few hundred bytes.
+const MAX_HELLO_BYTES: usize = 64 << 10;
 
-/// Tells other nodes what cluster this one belongs to, and lets them in.
+/// Provides the cluster information and certificates that the peer server returns to other nodes.
 #[async_trait]
-pub(crate) trait Introducer: Send + Sync {
-    /// `None` while this node has not joined a cluster itself. An asker that belongs to a cluster
-    /// says where it is reached, and one that wants to join does not.
-    fn introduce(&self, asker: Option<SocketAddr>) -> Option<Introduction>;
+pub(crate) trait ClusterInfoProvider: Send + Sync {
+    /// Returns the settings and members of this node's cluster, or `None` if it has not joined one.
+    /// `caller` is the requesting node's address if that node already belongs to a cluster, and
+    /// `None` if it wants to join.
+    fn cluster_info(&self, caller: Option<SocketAddr>) -> Option<ClusterInfo>;
 
-    /// This node's id, if its data directory belongs to no cluster.
-    fn new_node(&self) -> Option<NodeId> {
+    /// Returns this node's ID if it does not belong to a cluster yet.
+    fn unjoined_node_id(&self) -> Option<NodeId> {
         None
     }
 
-    /// Hears of a connection from this address that is not let in.
-    fn on_refused(&self, _from: Option<SocketAddr>) {}
+    /// Called when the peer port rejects a connection. `_from` is the remote address, if known.
+    fn on_connection_rejected(&self, _from: Option<SocketAddr>) {}
 
-    /// Gives a node a certificate, if that may be; with the one that it has shown.
-    async fn enrol(
+    /// Issues a node certificate if the request is authorized. `_from` contains the requester's
+    /// address and the certificate that it presented.
+    async fn enroll(
         &self,
-        _application: Application,
-        _from: &connections::Peer,
-    ) -> Result<Papers, RequestError> {
-        Err(RequestError::not_serving("this node has not joined its cluster yet"))
+        _csr: CertificateRequest,
+        _from: &connections::RemoteIdentity,
+    ) -> Result<IssuedCertificate, RequestError> {
+        Err(RequestError::not_serving(
+            "cannot issue a node certificate: this node has not joined its cluster yet; retry \
+             later or use another seed",
+        ))
     }
 
-    /// Where clients of this node are served, for those that come to its peers' port.
+    /// Returns the address on which this node serves clients. It is included in the error for
+    /// clients that connect to the peer port by mistake.
     fn client_address(&self) -> Option<SocketAddr> {
         None
     }
 }
 
-/// The accepting half of a [`PeerTransport`].
+/// The server side of a [`PeerTransport`]. It accepts the streams that other nodes open.
 pub(crate) struct PeerServer {
-    introducer: Arc<dyn Introducer>,
+    info_provider: Arc<dyn ClusterInfoProvider>,
     transport: OnceLock<Arc<PeerTransport>>,
-    pending: Arc<ByteBudget>,
+    handshake_budget: Arc<ByteBudget>,
 }
 
 impl PeerServer {
-    /// A server that introduces, but accepts no stream yet. What strangers send before they have
-    /// shaken hands counts as pending.
-    pub(crate) fn new(introducer: Arc<dyn Introducer>, pending: Arc<ByteBudget>) -> Arc<Self> {
-        Arc::new(PeerServer { introducer, transport: OnceLock::new(), pending })
+    /// Creates a server that responds to requests for cluster information. It accepts peer streams
+    /// only after [`PeerServer::attach_transport`] is called.
+    ///
+    /// `handshake_budget` limits the total memory used by data that is received before a handshake
+    /// completes.
+    pub(crate) fn new(
+        info_provider: Arc<dyn ClusterInfoProvider>,
+        handshake_budget: Arc<ByteBudget>,
+    ) -> Arc<Self> {
+        Arc::new(PeerServer { info_provider, transport: OnceLock::new(), handshake_budget })
     }
 
-    /// Accepts streams for this transport from now on. Only the first call has an effect: a node
-    /// joins one cluster in its life.
-    pub(crate) fn attach(&self, transport: Arc<PeerTransport>) {
-        // A second transport would split the peers between two inboxes.
+    /// Starts accepting streams for `transport`. Only the first call has an effect, because a node
+    /// joins only one cluster.
+    pub(crate) fn attach_transport(&self, transport: Arc<PeerTransport>) {
+        // Ignore a second transport, because messages from peers would then be split between two
+        // inboxes.
         let _ = self.transport.set(transport);
     }
 
-    /// Leaves nothing for a removed node but that it was removed.
+    /// Redacts a response, removing any cluster information that the requesting `node` is not
+    /// allowed to see. If `node` was removed from the cluster, it learns only that fact, and gets
+    /// no member list and no gossip keys.
     ///
     /// # Errors
-    /// Refuses a certificate whose key the cluster has not recorded for that node.
-    fn limit(&self, told: &mut Introduction, node: NodeId, shown: &Shown) -> Result<(), Status> {
-        if told.members.is_forgotten(node) {
-            told.members.members.clear();
-            told.members.forgotten.retain(|it| *it == node);
-            told.gossip_keys = None;
+    ///
+    /// Fails if the cluster has not registered the public key in `certificate` for `node`.
+    fn redact_cluster_info(
+        &self,
+        introduction: &mut ClusterInfo,
+        node: NodeId,
+        certificate: &PeerCertificate,
+    ) -> Result<(), Status> {
+        if introduction.members.is_removed(node) {
+            introduction.members.members.clear();
+            introduction.members.removed.retain(|forgotten| *forgotten == node);
+            introduction.gossip_keys = None;
             return Ok(());
         }
-        let keys = self.transport.get().map(|transport| transport.board.tls.members());
-        if keys.is_none_or(|keys| keys.know(node, shown)) {
+        let keys = self.transport.get().map(|transport| transport.registry.tls.member_keys());
+        if keys.is_none_or(|keys| keys.is_registered(node, certificate)) {
             return Ok(());
         }
         let reason = format!(
-            "the cluster does not know the key of node {node}, or not yet. If the node is new, and \
-             a member was removed since it got its certificate, empty its data directory, and \
-             start it with another join token"
+            "the cluster has not recorded the key of node {node} yet; if the node is new and a \
+             member was removed after its certificate was issued, empty its data directory and \
+             restart it with a new join token"
         );
         Err(Status::permission_denied(reason))
     }
 }
 
-/// Serves peers on a listener until told to stop; then resolves once all connections are closed,
-/// or 2 s later. Streams close when their transport is stopped: do that first, or
-/// at the same time.
+/// Serves the peer port until `shutdown` resolves, then waits up to 2 s for connections to close.
+///
+/// Streams close only when their transport stops, so stop the transport first or at the same time.
 pub(crate) async fn serve(
     listener: TcpListener,
     server: Arc<PeerServer>,
-    tls: Arc<Tls>,
+    tls: Arc<NodeTls>,
     shutdown: impl Future<Output = ()> + Send,
 ) {
-    let connections = Connections::new(PEER_CONNECTIONS_MAX, Arc::clone(&server.pending));
+    let connections =
+        PortConnections::new(MAX_PEER_CONNECTIONS, Arc::clone(&server.handshake_budget));
     let limits = Arc::new(BodyLimits {
-        budget: Arc::clone(&server.pending),
-        request_bytes_max: HELLO_BYTES_MAX,
-        request_time_max: HANDSHAKE_TIMEOUT,
-        refuse: |excess| Status::resource_exhausted(excess.to_string()),
+        budget: Arc::clone(&server.handshake_budget),
+        max_request_bytes: MAX_HELLO_BYTES,
+        max_request_time: HANDSHAKE_TIMEOUT,
+        reject: |exceeded| Status::resource_exhausted(exceeded.to_string()),
     });
-    let introducer = Arc::clone(&server.introducer);
-    let service = PeerService::from_arc(server).max_decoding_message_size(FRAME_BYTES_LIMIT);
-    let entrance = Arc::new(Entrance { service, introducer, limits });
-    let entrance: (Arc<dyn Handler>, _) = (entrance, (tls, Side::Peers));
-    port::serve(listener, &connections, protocol(), entrance, shutdown, SHUTDOWN_GRACE).await;
+    let info_provider = Arc::clone(&server.info_provider);
+    let service = PeerService::from_arc(server).max_decoding_message_size(MAX_PEER_FRAME_BYTES);
+    let handler = Arc::new(PeerHandler { service, info_provider, limits });
+    let listener_tls = (tls, PortKind::Peers);
+    port::serve(
+        listener,
+        &connections,
+        peer_http_server_builder(),
+        handler,
+        listener_tls,
+        shutdown,
+        SHUTDOWN_GRACE,
+    )
+    .await;
 }
 
-fn protocol() -> Protocol {
-    let mut protocol = Protocol::new(TokioExecutor::new());
-    // For clients that have come to the wrong port: nodes speak HTTP/2.
-    protocol.http1().timer(TokioTimer::new()).header_read_timeout(HANDSHAKE_TIMEOUT);
-    protocol
+fn peer_http_server_builder() -> HttpServerBuilder {
+    let mut http_builder = HttpServerBuilder::new(TokioExecutor::new());
+    // Nodes use HTTP/2. HTTP/1 is enabled only to return a helpful error when an HTTP client
+    // connects to the peer port by mistake.
+    http_builder.http1().timer(TokioTimer::new()).header_read_timeout(HANDSHAKE_TIMEOUT);
+    http_builder
         .http2()
         .timer(TokioTimer::new())
         .keep_alive_interval(KEEP_ALIVE_INTERVAL)
@@ -157,43 +191,52 @@ fn protocol() -> Protocol {
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .max_frame_size(HTTP2_FRAME_BYTES);
-    protocol
+    http_builder
 }
 
-/// Tells a client, which speaks gRPC or HTTP, that it has come to the wrong port.
-fn misdirected(headers: &HeaderMap, right: Option<SocketAddr>) -> hyper::Response<Body> {
-    let right = right.map(|address| format!(": clients are served at {address}"));
-    let message = format!("this port is for other nodes{}", right.unwrap_or_default());
-    turn_away(headers, Status::unimplemented(message), StatusCode::MISDIRECTED_REQUEST)
+/// Builds the response for a gRPC or HTTP client that connected to the peer port.
+fn wrong_port_response(
+    headers: &HeaderMap,
+    client_address: Option<SocketAddr>,
+) -> hyper::Response<Body> {
+    let client_address =
+        client_address.map(|address| format!("; clients should connect to {address}"));
+    let message = format!(
+        "this port is for peer traffic between nodes{}",
+        client_address.unwrap_or_default()
+    );
+    error_response(headers, Status::unimplemented(message), StatusCode::MISDIRECTED_REQUEST)
 }
 
-/// Limits what comes until the handshake is done.
-struct Entrance {
+/// Routes HTTP requests to the peer gRPC service. The size and duration of a request body are
+/// limited until the peer has sent its Hello.
+struct PeerHandler {
     service: PeerService<PeerServer>,
-    introducer: Arc<dyn Introducer>,
+    info_provider: Arc<dyn ClusterInfoProvider>,
     limits: Arc<BodyLimits>,
 }
 
-impl Handler for Entrance {
-    fn answer(
+impl ConnectionHandler for PeerHandler {
+    fn handle(
         &self,
         mut request: hyper::Request<Incoming>,
         from: &Arc<ConnectionState>,
-    ) -> Answering {
+    ) -> ResponseFuture {
         let service = request.uri().path().split('/').nth(1);
         if service != Some(PeerService::<PeerServer>::NAME) {
-            let refusal = misdirected(request.headers(), self.introducer.client_address());
-            return Answering::new(Box::pin(std::future::ready(Ok(refusal))), from, None);
+            let rejection =
+                wrong_port_response(request.headers(), self.info_provider.client_address());
+            return ResponseFuture::new(Box::pin(std::future::ready(Ok(rejection))), from, None);
         }
-        let trust = Trust::default();
-        request.extensions_mut().insert(trust.clone());
-        request.extensions_mut().insert(from.peer());
-        let request = Upload::of(request, &self.limits, Some(trust));
-        Answering::new(self.service.clone().call(request), from, None)
+        let exemption = LimitExemption::default();
+        request.extensions_mut().insert(exemption.clone());
+        request.extensions_mut().insert(from.remote_identity());
+        let request = LimitedBody::wrap(request, &self.limits, Some(exemption));
+        ResponseFuture::new(self.service.clone().call(request), from, None)
     }
 
-    fn on_refused(&self, from: Option<SocketAddr>) {
-        self.introducer.on_refused(from);
+    fn on_connection_rejected(&self, from: Option<SocketAddr>) {
+        self.info_provider.on_connection_rejected(from);
     }
 }
 
@@ -204,49 +247,57 @@ impl Peer for PeerServer {
         request: Request<Streaming<Frame>>,
     ) -> Result<Response<BoxStream<Frame>>, Status> {
         let Some(transport) = self.transport.get() else {
-            return Err(Status::unavailable("this node has not joined its cluster yet"));
+            return Err(Status::unavailable(
+                "cannot accept the peer connection: this node has not joined its cluster yet",
+            ));
         };
-        let trust = request.extensions().get::<Trust>().cloned().unwrap_or_default();
-        let (_, shown) = sender(&request);
+        let exemption = request.extensions().get::<LimitExemption>().cloned().unwrap_or_default();
+        let (_, certificate) = remote_identity_of_request(&request);
         let mut incoming = request.into_inner();
-        let hello = incoming
-            .message()
-            .await?
-            .and_then(|frame| frame.hello)
-            .ok_or_else(|| Status::invalid_argument("the first frame must be a Hello"))?;
-        trust.grant();
-        transport.board.accept(&hello, &shown, incoming).map(Response::new)
+        let hello = incoming.message().await?.and_then(|frame| frame.hello).ok_or_else(|| {
+            Status::invalid_argument(
+                "invalid handshake: the first frame of a peer stream must be a Hello message",
+            )
+        })?;
+        exemption.grant();
+        transport.registry.accept_incoming_stream(&hello, &certificate, incoming).map(Response::new)
     }
 
     async fn introduce(
         &self,
         request: Request<IntroduceRequest>,
     ) -> Result<Response<IntroduceReply>, Status> {
-        let (_, shown) = sender(&request);
-        let asker = request.into_inner().asker.parse().ok();
-        let mut introduction = self.introducer.introduce(asker);
-        if let Some(told) = introduction.as_mut() {
-            // The cluster's own authority names the node in each certificate. One that names none
-            // is an operator's, or forged with that authority's key: no key is recorded for it.
-            let node = NodeName::among(&shown.names).map_or(NodeId(0), |name| name.node);
-            self.limit(told, node, &shown)?;
+        let (_, certificate) = remote_identity_of_request(&request);
+        let caller = request.into_inner().caller_address.parse().ok();
+        let mut introduction = self.info_provider.cluster_info(caller);
+        if let Some(response) = introduction.as_mut() {
+            // Identify the requester by the node ID in its certificate. Every certificate that the
+            // built-in CA issues to a node contains one. A certificate without a node ID was either
+            // issued by an operator's CA or forged with the built-in CA's key. Its holder is
+            // treated as node 0, an ID that has no registered key.
+            let node = NodeDnsName::from_certificate_names(&certificate.names)
+                .map_or(NodeId(0), |name| name.node);
+            self.redact_cluster_info(response, node, &certificate)?;
         }
         let version = introduction.as_ref().map_or(ProtocolVersion::OLDEST, |it| it.version);
         Ok(Response::new(IntroduceReply {
             protocol_version: version.0,
-            introduction: introduction.as_ref().map(introduce::encode),
-            new_node: self.introducer.new_node().map(|node| node.0),
+            introduction: introduction.as_ref().map(introduce::encode_cluster_info),
+            new_node: self.info_provider.unjoined_node_id().map(|node| node.0),
         }))
     }
 
-    async fn enrol(&self, request: Request<EnrolRequest>) -> Result<Response<EnrolReply>, Status> {
-        let from = sender(&request);
-        let application = enrolment::decode(request.into_inner());
-        enrolment::answer(self.introducer.enrol(application, &from).await)
+    async fn enroll(
+        &self,
+        request: Request<EnrollRequest>,
+    ) -> Result<Response<EnrollReply>, Status> {
+        let from = remote_identity_of_request(&request);
+        let csr = enrollment::decode_certificate_request(request.into_inner());
+        enrollment::enrollment_result_to_response(self.info_provider.enroll(csr, &from).await)
     }
 }
 
-/// The sender's address, and its certificate.
-fn sender<T>(request: &Request<T>) -> connections::Peer {
+/// Returns the sender's address and certificate.
+fn remote_identity_of_request<T>(request: &Request<T>) -> connections::RemoteIdentity {
     request.extensions().get().cloned().unwrap_or_default()
 }

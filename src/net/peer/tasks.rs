@@ -1,4 +1,5 @@
-//! The tasks of one transport: spawned only while it runs, all joined when it stops.
+//! The background tasks of the peer transport. Tasks can be spawned only while the transport is
+//! running, and all of them are joined when it stops.
 
 use std::future::Future;
 
@@ -7,53 +8,56 @@ use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-pub(crate) struct Tasks {
+/// The background tasks of the peer transport, tracked so that they can be stopped and joined at
+/// shutdown.
+pub(crate) struct TransportTasks {
     runtime: Handle,
-    /// `None` once the transport stops.
+    /// The spawned tasks. `None` once the transport is stopping.
     running: Mutex<Option<JoinSet<()>>>,
     pub(crate) stopping: CancellationToken,
 }
 
-impl Tasks {
+impl TransportTasks {
     pub(crate) fn new() -> Self {
-        Tasks {
+        TransportTasks {
             runtime: Handle::current(),
             running: Mutex::new(Some(JoinSet::new())),
             stopping: CancellationToken::new(),
         }
     }
 
-    /// Runs a task, unless the transport is stopping: then the task is dropped and this is false.
+    /// Spawns a task. If the transport is stopping, drops the task and returns false.
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) -> bool {
         let mut running = self.running.lock();
         let Some(tasks) = running.as_mut() else {
-            // Dropped outside the lock: its guards may call back.
+            // Release the lock before `task` is dropped. The future may own connection guards,
+            // whose destructors call back into the transport.
             drop(running);
             return false;
         };
-        while let Some(ended) = tasks.try_join_next() {
-            report(ended);
+        while let Some(result) = tasks.try_join_next() {
+            log_task_failure(result);
         }
         tasks.spawn_on(task, &self.runtime);
         true
     }
 
-    /// Tells every task and hands them over to be joined; empty the second time.
-    pub(crate) fn begin_stop(&self) -> JoinSet<()> {
+    /// Signals all tasks to stop and returns them to be joined. Later calls return an empty set.
+    pub(crate) fn start_shutdown(&self) -> JoinSet<()> {
         self.stopping.cancel();
         self.running.lock().take().unwrap_or_default()
     }
 }
 
-/// Waits for all tasks. May be cancelled and called again.
-pub(crate) async fn join(tasks: &mut JoinSet<()>) {
-    while let Some(ended) = tasks.join_next().await {
-        report(ended);
+/// Waits for all tasks. Cancel safe.
+pub(crate) async fn join_all(tasks: &mut JoinSet<()>) {
+    while let Some(result) = tasks.join_next().await {
+        log_task_failure(result);
     }
 }
 
-fn report(ended: Result<(), tokio::task::JoinError>) {
-    if let Err(error) = ended {
-        tracing::error!(%error, "a task of the peer transport ended abnormally");
+fn log_task_failure(result: Result<(), tokio::task::JoinError>) {
+    if let Err(error) = result {
+        tracing::error!(%error, "a task that handles peer connections ended unexpectedly");
     }
 }

@@ -1,9 +1,10 @@
-//! Backups, as far as nodes make them and restore them. How they lie outside the cluster, and the
-//! places that hold them, stand in [`crate::backup`].
+//! Runs backup and restore tasks on one node. [`crate::backup`] defines the file formats and the
+//! destinations (where backup files are stored).
 //!
-//! Any node does chores of a backup when another one asks, as they may not see the same places. A
-//! chore is JSON: a place and the [`Work`] there. So are results. Failures are sentences for
-//! operators.
+//! The node that coordinates a backup does not access all files itself, because a destination may
+//! be a directory that only one node can reach. Instead it sends tasks to the other nodes. A task
+//! is a JSON array that contains a destination and a [`BackupJob`]. Results are also JSON, and
+//! errors are messages for the operator.
 
 pub(crate) mod parts;
 
@@ -13,173 +14,210 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::sync::Semaphore;
 
-use self::parts::PartWish;
-use crate::backup::catalogue::Repository;
+use self::parts::PartitionBackupRequest;
+use crate::backup::catalog::BackupRepository;
+use crate::backup::chunk::object_name;
 use crate::backup::encryption::BackupKeys;
-use crate::backup::manifest::{Part, encode, part_file};
-use crate::backup::piece::name_of;
+use crate::backup::manifest::{BackupPart, encode_document, part_metadata_file_name};
 use crate::config::Config;
 use crate::node::context::env::run_blocking;
-use crate::node::context::pacing::PacedRate;
+use crate::node::context::pacing::PacedRateLimiter;
 use crate::node::quorum::Coordinator;
-use crate::node::quorum::lists::Lists;
-use crate::node::raft::begin::GroupHandles;
-use crate::node::replica::ownership_check::OwnershipCheck;
+use crate::node::quorum::lists::ListService;
+use crate::node::raft::startup::GroupHandles;
+use crate::node::replica::ownership_check::OwnershipCheckedReplica;
 use crate::types::KeyspaceId;
 
-const KEY_MISSING: &str = "this node encrypts its data directory, and so it writes no backup in \
-                           clear: give all nodes a key by --backup-key-file";
+const MISSING_KEY_ERROR: &str = "this node encrypts its data directory and will not write an unencrypted backup; give all \
+     nodes a key with --backup-key-file";
 
-/// Parts that a member works at for one backup, on average, and at once for all of them. Each has a
-/// whole file in memory, several times over for a moment.
-pub(crate) const PARTS_AT_ONCE: usize = 2;
+/// Maximum number of backup parts (one partition of one keyspace) that a node processes
+/// concurrently, across all backups. Processing a part holds a whole chunk file in memory, and
+/// briefly several copies of it.
+pub(crate) const MAX_CONCURRENT_PARTS: usize = 2;
 
-/// Makes backups and restores them.
-pub(crate) struct Backups {
-    pub(crate) gate: Arc<OwnershipCheck>,
+/// Executes backup and restore tasks on this node.
+pub(crate) struct BackupWorker {
+    pub(crate) ownership: Arc<OwnershipCheckedReplica>,
     pub(crate) coordinator: Arc<Coordinator>,
-    pub(crate) lists: Arc<Lists>,
+    pub(crate) lists: Arc<ListService>,
     pub(crate) groups: GroupHandles,
-    /// Holds back the pages that are read for backups.
-    pub(crate) rate: PacedRate,
+    /// Limits the rate, in bytes per second, at which backups read rows.
+    pub(crate) rate: PacedRateLimiter,
     pub(crate) config: Config,
-    /// One for each part that is worked at.
-    pub(crate) turns: Semaphore,
+    /// Limits how many partitions this node backs up, restores or verifies concurrently. Each such
+    /// job holds one permit.
+    pub(crate) permits: Semaphore,
 }
 
-/// Work at a place.
+/// An operation that a node performs against a backup destination.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
-pub(crate) enum Work {
-    /// Writes a partition; the result is its [`Part`].
-    Write(PartWish),
-    /// Restores a part; the result is how many rows were written. `run` is the number of the run of
-    /// the restoration.
-    Restore { backup: String, part: Part, into: KeyspaceId, run: u64 },
-    /// Does something with files alone.
-    Files(FileWork),
+pub(crate) enum BackupJob {
+    /// Backs up one partition of a keyspace. The result is the [`BackupPart`] that describes the
+    /// written files.
+    Write(PartitionBackupRequest),
+    /// Restores one backed-up partition into the keyspace `into`. The result is the number of rows
+    /// written. `run` identifies the restore attempt that this job belongs to.
+    Restore { backup: String, part: BackupPart, into: KeyspaceId, run: u64 },
+    /// An operation on the backup files that neither reads nor writes the cluster's data.
+    Files(BackupFileJob),
 }
 
-/// Work with the files of a place.
+/// An operation on the files at a backup destination.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
-pub(crate) enum FileWork {
-    /// Compares the backup keys with those of the node that asks, by their mark.
-    Compare { keys: String },
-    /// Tells which backups there are.
-    Survey,
-    /// Names the files of a backup.
+pub(crate) enum BackupFileJob {
+    /// Checks that this node's backup encryption keys have the fingerprint `keys`.
+    #[serde(rename = "compare")]
+    CheckKeyFingerprint { keys: String },
+    /// Lists the backups.
+    #[serde(rename = "survey")]
+    ListBackups,
+    /// Lists the files of one backup.
     List { backup: String },
-    /// Reads a document.
+    /// Reads the JSON file `name` from the backup destination.
     Read { name: String },
-    /// Stores a document.
+    /// Writes `document` to the JSON file `name` at the backup destination.
     Store { name: String, document: Value },
-    /// Removes files, in this order.
+    /// Deletes files in the given order.
     Remove { names: Vec<String> },
-    /// Reads all rows of a part, and does nothing with them.
-    Check { backup: String, part: Part },
+    /// Verifies one backed-up partition by reading all of its rows.
+    #[serde(rename = "check")]
+    VerifyPart { backup: String, part: BackupPart },
 }
 
-impl Backups {
-    /// The keys of backups, as the key file has them now.
-    pub(crate) async fn keys(&self) -> Result<BackupKeys, String> {
+impl BackupWorker {
+    /// Reads the backup encryption keys from the file given by `--backup-key-file`.
+    pub(crate) async fn read_encryption_keys(&self) -> Result<BackupKeys, String> {
         let key_file = self.config.backup_key_file.clone();
-        run_blocking(&*self.gate.env, move || BackupKeys::read(key_file.as_deref())).await
+        run_blocking(&*self.ownership.env, move || BackupKeys::from_key_file(key_file.as_deref()))
+            .await
     }
 
-    /// The keys to write a backup with. Refused where it would lie in clear, and data must not.
-    pub(crate) async fn keys_to_write(&self) -> Result<BackupKeys, String> {
-        let keys = self.keys().await?;
+    /// Returns the encryption keys for writing a backup. Fails if the data directory is encrypted
+    /// but no backup key is configured.
+    pub(crate) async fn encryption_keys_for_writing(&self) -> Result<BackupKeys, String> {
+        let keys = self.read_encryption_keys().await?;
         match keys.0.is_empty() && self.config.encryption_key_file.is_some() {
-            true => Err(KEY_MISSING.to_owned()),
+            true => Err(MISSING_KEY_ERROR.to_owned()),
             false => Ok(keys),
         }
     }
 
-    /// Does a chore, and returns the result or the failure.
-    pub(crate) async fn serve(&self, body: &[u8]) -> Vec<u8> {
-        let done = match serde_json::from_slice(body) {
-            Ok((place, work)) => self.carry_out(place, work).await,
-            Err(error) => Err(format!("it does not know this chore: {error}")),
+    /// Runs a JSON-encoded backup task (a destination and a [`BackupJob`]), and returns its result
+    /// or error as JSON.
+    pub(crate) async fn run_encoded_task(&self, body: &[u8]) -> Vec<u8> {
+        let result = match serde_json::from_slice(body) {
+            Ok((destination, job)) => self.run_job(destination, job).await,
+            Err(error) => Err(format!(
+                "cannot decode the backup task sent by the coordinating node: {error}; check \
+                 that all nodes run the same version"
+            )),
         };
-        serde_json::to_vec(&done).expect("invariant: JSON can be written")
+        serde_json::to_vec(&result).expect("invariant: a JSON value always serializes")
     }
 
-    async fn carry_out(&self, place: String, work: Work) -> Result<Value, String> {
-        let has_rows = match &work {
-            Work::Files(work) => matches!(work, FileWork::Check { .. }),
+    /// Runs `job` against the backup destination, and returns its result as JSON.
+    async fn run_job(&self, destination: String, job: BackupJob) -> Result<Value, String> {
+        // Only tasks that hold rows in memory count against the concurrency limit.
+        let has_rows = match &job {
+            BackupJob::Files(job) => matches!(job, BackupFileJob::VerifyPart { .. }),
             _ => true,
         };
-        let _turn = if has_rows { self.turns.acquire().await.ok() } else { None };
-        match work {
-            Work::Write(wish) => {
-                let part = self.write_part(&place, &wish).await?;
-                self.gate.replica.metrics.backup_bytes.inc_by(part.bytes());
-                let name = name_of(&wish.backup, &part_file(&part.keyspace, part.partition));
+        let _permit = if has_rows { self.permits.acquire().await.ok() } else { None };
+        match job {
+            BackupJob::Write(request) => {
+                let part = self.write_partition_backup(&destination, &request).await?;
+                self.ownership.replica.metrics.backup_bytes.inc_by(part.stored_bytes());
+                let name = object_name(
+                    &request.backup,
+                    &part_metadata_file_name(&part.keyspace, part.partition),
+                );
                 let document = json!(part);
-                self.work_with(place, FileWork::Store { name, document: document.clone() }).await?;
+                self.run_file_job(
+                    destination,
+                    BackupFileJob::Store { name, document: document.clone() },
+                )
+                .await?;
                 Ok(document)
             }
-            Work::Restore { backup, part, into, run } => {
-                let restoring = self.restore_part(&place, &backup, &part, into);
-                Ok(json!(self.unless_displaced((&[into], run), restoring).await?))
+            BackupJob::Restore { backup, part, into, run } => {
+                let restoring = self.restore_partition_backup(&destination, &backup, &part, into);
+                Ok(json!(self.run_unless_superseded(&[into], run, restoring).await?))
             }
-            Work::Files(work) => self.work_with(place, work).await,
+            BackupJob::Files(job) => self.run_file_job(destination, job).await,
         }
     }
 
-    /// Works at a restoration into these keyspaces for as long as its run is the last one there.
-    /// Its conductor may be gone, and another node may go on, or have ended it. In strong
-    /// keyspaces, rows that come late would replace later ones, and what clients have written.
-    pub(crate) async fn unless_displaced<T>(
+    /// Runs `job`, and cancels it as soon as `run` is no longer the current restore attempt for the
+    /// keyspaces in `into`.
+    ///
+    /// If the node that coordinates a restore fails, another node may restart or finish the
+    /// restore. Jobs of the old attempt must then stop. Otherwise, in a strong keyspace, their rows
+    /// would overwrite newer rows and client writes.
+    pub(crate) async fn run_unless_superseded<T>(
         &self,
-        (into, run): (&[KeyspaceId], u64),
-        work: impl Future<Output = Result<T, String>>,
+        into: &[KeyspaceId],
+        run: u64,
+        job: impl Future<Output = Result<T, String>>,
     ) -> Result<T, String> {
-        let mut states = self.groups.gateway.follow_system();
-        if self.is_last_run(into, run).await {
-            let displaced = async {
-                while states.changed().await.is_ok() && self.is_last_run(into, run).await {}
+        let mut states = self.groups.gateway.subscribe_to_system_state();
+        if self.is_current_restore_attempt(into, run).await {
+            let superseded = async {
+                while states.changed().await.is_ok()
+                    && self.is_current_restore_attempt(into, run).await
+                {}
             };
             tokio::select! { biased;
-                () = displaced => {}
-                done = work => return done,
+                () = superseded => {}
+                result = job => return result,
             }
         }
-        let begun = "another restoration into the same keyspace has begun, or it was dropped";
-        Err(begun.to_owned())
+        let reason = "the restore was cancelled: another restore into the same keyspace has started, or \
+             the keyspace was dropped";
+        Err(reason.to_owned())
     }
 
-    /// Whether a run restores these keyspaces still. What this node has heard may be from before
-    /// it, so the system group is asked. Without an answer the run goes on.
-    async fn is_last_run(&self, into: &[KeyspaceId], run: u64) -> bool {
-        let Some(state) = self.groups.system.decided().await else { return true };
-        into.iter().all(|id| state.backups().is_restored_by(*id, run))
+    /// Returns whether `run` is still the current restore attempt for the keyspaces in `into`.
+    ///
+    /// This node's copy of the system state may be older than the start of the attempt, so the
+    /// state is read from the system group. Returns true if the system group does not respond.
+    async fn is_current_restore_attempt(&self, into: &[KeyspaceId], run: u64) -> bool {
+        let Some(state) = self.groups.system.read_committed_state().await else { return true };
+        into.iter().all(|id| state.backups().is_current_restore_attempt(*id, run))
     }
 
-    async fn work_with(&self, place: String, work: FileWork) -> Result<Value, String> {
-        let keys = match work {
-            FileWork::Store { .. } => self.keys_to_write().await?,
-            _ => self.keys().await?,
+    /// Runs a file operation at the backup destination, and returns its result as JSON.
+    async fn run_file_job(&self, destination: String, job: BackupFileJob) -> Result<Value, String> {
+        let keys = match job {
+            BackupFileJob::Store { .. } => self.encryption_keys_for_writing().await?,
+            _ => self.read_encryption_keys().await?,
         };
-        let env = Arc::clone(&self.gate.env);
-        let job = move || -> Result<Value, String> {
-            let place = Repository::open(&place, keys)?;
-            Ok(match work {
-                FileWork::Compare { keys } => json!(place.keys.check_mark(&keys)?),
-                FileWork::Survey => json!(place.survey()?),
-                FileWork::List { backup } => json!(place.archive.list(&format!("{backup}/"))?),
-                FileWork::Read { name } => place.read(&name)?,
-                FileWork::Store { name, document } => {
-                    let file = encode(&document, &name, &place.keys, || env.random());
-                    json!(place.archive.put(&name, &file)?)
+        let env = Arc::clone(&self.ownership.env);
+        let blocking_task = move || -> Result<Value, String> {
+            let repository = BackupRepository::open(&destination, keys)?;
+            Ok(match job {
+                BackupFileJob::CheckKeyFingerprint { keys } => {
+                    json!(repository.keys.check_fingerprint(&keys)?)
                 }
-                FileWork::Remove { names } => {
-                    json!(names.iter().try_for_each(|name| place.archive.delete(name))?)
+                BackupFileJob::ListBackups => json!(repository.list_backups()?),
+                BackupFileJob::List { backup } => {
+                    json!(repository.store.list(&format!("{backup}/"))?)
                 }
-                FileWork::Check { backup, part } => json!(place.check(&backup, &part)?),
+                BackupFileJob::Read { name } => repository.read_json_document(&name)?,
+                BackupFileJob::Store { name, document } => {
+                    let file = encode_document(&document, &name, &repository.keys, || env.random());
+                    json!(repository.store.put(&name, &file)?)
+                }
+                BackupFileJob::Remove { names } => {
+                    json!(names.iter().try_for_each(|name| repository.store.delete(name))?)
+                }
+                BackupFileJob::VerifyPart { backup, part } => {
+                    json!(repository.verify_part(&backup, &part)?)
+                }
             })
         };
-        run_blocking(&*self.gate.env, job).await
+        run_blocking(&*self.ownership.env, blocking_task).await
     }
 }

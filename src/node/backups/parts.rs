@@ -1,12 +1,15 @@
-//! One partition of one keyspace, out of the cluster and back into it.
+//! Backs up and restores one partition of one keyspace. The backup of one partition is called a
+//! *part*.
 //!
-//! **Quorum keyspaces** are read page by page from read quorums, as listings are. So every write
-//! that was acknowledged before is there, or a later one. Restored rows keep their versions. Their
-//! owners take them as copies, however old they are, and they give way to what is newer.
+//! **Quorum keyspaces** are read page by page from read quorums, like a list request. For each key,
+//! the backup therefore contains the last write that was acknowledged before the backup started, or
+//! a newer write. A restore writes each row with its original version. Replicas accept a restored
+//! row however old that version is, but keep their own row if it is newer.
 //!
-//! **Strong keyspaces** are read by the leader of the partition's group, exact at one revision
-//! ([`crate::node::raft::copies`]). Restored rows are written as transactions in the order of the
-//! files: a row that changed while others were read stands there twice.
+//! **Strong keyspaces** are read by the leader of the partition's Raft group, as a consistent
+//! snapshot of the partition (see `node::raft::outgoing`). A row that changed while the backup ran
+//! appears in the files twice, and the later entry must win. A restore therefore writes the rows in
+//! file order, using transactions.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,206 +20,279 @@ use futures_util::future::try_join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use serde::{Deserialize, Serialize};
 
-use crate::backup::catalogue::Repository;
-use crate::backup::manifest::Part;
-use crate::backup::piece::{FULL_BYTES, PieceWriter, name_of};
+use crate::backup::catalog::BackupRepository;
+use crate::backup::chunk::{ChunkWriter, TARGET_CHUNK_BYTES, object_name};
+use crate::backup::manifest::BackupPart;
 use crate::config::Limits;
-use crate::node::backups::{Backups, FileWork};
+use crate::node::backups::{BackupFileJob, BackupWorker};
 use crate::node::context::env::run_blocking;
-use crate::node::raft::client::Way;
-use crate::node::raft::strong::{Strong, TRANSACTION_BYTES_MAX, check_room};
+use crate::node::raft::client::GroupRoute;
+use crate::node::raft::strong::{
+    MAX_TRANSACTION_BYTES, StrongKeyspaceCoordinator, check_disk_space,
+};
 use crate::protocol::consistency::Consistency;
-use crate::protocol::group::command::{Action, SessionStamp};
-use crate::protocol::group::stored::Stored;
-use crate::protocol::kv::{Guarantee, Operation, Replicas, Request, RequestError, RequestOptions};
-use crate::protocol::message::{Ask, Class, ForwardRefusal, ListRange};
+use crate::protocol::group::command::{Action, SessionTag};
+use crate::protocol::group::stored::StoredValue;
+use crate::protocol::kv::{
+    Guarantee, Operation, QuorumSize, Request, RequestError, RequestOptions,
+};
+use crate::protocol::message::{ForwardRejection, GroupRequest, ListRange, TrafficClass};
 use crate::protocol::quorum::level::Level;
-use crate::protocol::quorum::listing::Merged;
+use crate::protocol::quorum::listing::MergedPage;
 use crate::protocol::system::SystemState;
 use crate::protocol::system::keyspace::{Keyspace, Mode};
-use crate::protocol::version::merging::is_sound;
+use crate::protocol::version::merging::is_valid_record;
 use crate::types::{
-    ClientId, GroupId, Key, KeyspaceId, PartitionId, Place, Record, Revision, Row, Timestamp,
-    cost_bytes,
+    ClientId, GroupId, Key, KeyspaceId, KeyspacePartition, PartitionId, Record, Revision, Row,
+    Timestamp, cost_bytes,
 };
 
-/// The most bytes and rows of a page, and its bytes when the node is slowest.
+/// Maximum size of one page of rows that a backup reads.
 const PAGE_BYTES: u32 = 256 << 10;
+/// Maximum number of rows in a page.
 const PAGE_ROWS: u32 = 2000;
-const PAGE_BYTES_MIN: u32 = 32 << 10;
+/// Lower bound on the page size, which shrinks when background work is throttled.
+const MIN_PAGE_BYTES: u32 = 32 << 10;
 
-/// How long one request is waited for.
-const REQUEST_TIME: Duration = Duration::from_secs(10);
+/// Timeout for each read or write request that a backup or restore sends to the cluster.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a request that fails is made again, rather than the whole part, and how soon.
-const PATIENCE: Duration = Duration::from_secs(30);
-const PAUSE: Duration = Duration::from_millis(100);
+/// How long a failing request is retried before the backup or restore of the partition fails.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
+/// Delay between retries.
+const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 
-/// Restored rows of quorum keyspaces that are under way at once, and bytes of them.
-const ROWS_AT_ONCE: usize = 256;
-const BYTES_AT_ONCE: usize = 8 << 20;
+/// Maximum number of concurrent row writes while restoring into a quorum keyspace.
+const MAX_ROWS_IN_FLIGHT: usize = 256;
+const MAX_BYTES_IN_FLIGHT: usize = 8 << 20;
 
-/// Restored rows of one transaction, and bytes of them. Other groups wait while it is applied.
+/// Maximum number of rows in one restore transaction. Transactions are kept small, because other
+/// Raft groups wait while one is applied.
 const TRANSACTION_ROWS: usize = 500;
 const TRANSACTION_BYTES: usize = 512 << 10;
 
-/// The order to write a partition of a keyspace.
+/// A request to back up one partition of a keyspace.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct PartWish {
+pub(crate) struct PartitionBackupRequest {
     pub(crate) backup: String,
     pub(crate) keyspace: String,
-    pub(crate) place: Place,
-    /// An earlier part that this one may add to, of the same partition and the very same keyspace.
-    pub(crate) base: Option<Part>,
-    /// The mark of the backup keys that it must be written with.
-    pub(crate) keys: String,
+    #[serde(rename = "place")]
+    pub(crate) partition: KeyspacePartition,
+    /// For an incremental backup, the description of this partition in the base backup. `None`
+    /// requests a full copy.
+    pub(crate) base: Option<BackupPart>,
+    /// The fingerprint of the encryption keys for this backup. The request fails if this node's
+    /// backup keys have a different fingerprint.
+    #[serde(rename = "keys")]
+    pub(crate) key_fingerprint: String,
 }
 
-impl Backups {
-    /// Writes the rows of a partition. Where another node has to do so, the error names it.
-    pub(crate) async fn write_part(&self, place: &str, wish: &PartWish) -> Result<Part, String> {
-        let repository = Repository::open(place, self.keys_to_write().await?)?;
-        repository.keys.check_mark(&wish.keys)?;
-        let state = self.decided().await?;
-        let unknown = || format!("there is no keyspace {:?}", wish.keyspace);
-        let (id, PartitionId(partition)) = wish.place;
+impl BackupWorker {
+    /// Writes the rows of a partition to the backup destination. For a strong keyspace, this node
+    /// must lead the partition; otherwise the error names the leader, if known.
+    pub(crate) async fn write_partition_backup(
+        &self,
+        destination: &str,
+        request: &PartitionBackupRequest,
+    ) -> Result<BackupPart, String> {
+        let repository =
+            BackupRepository::open(destination, self.encryption_keys_for_writing().await?)?;
+        repository.keys.check_fingerprint(&request.key_fingerprint)?;
+        let state = self.fetch_system_state().await?;
+        let unknown = || format!("keyspace {:?} does not exist", request.keyspace);
+        let (id, PartitionId(partition)) = request.partition;
         let keyspace = state.keyspace(id).ok_or_else(unknown)?;
-        let attempt = self.gate.env.random();
-        let mut writer = PartWriter {
+        let attempt = self.ownership.env.random();
+        let mut writer = PartitionBackupWriter {
             backups: self,
             repository,
-            backup: wish.backup.clone(),
-            stem: format!("rows/{}.{partition}.{attempt:016x}", wish.keyspace),
-            piece: PieceWriter::default(),
-            part: Part { keyspace: wish.keyspace.clone(), partition, ..Part::default() },
+            backup: request.backup.clone(),
+            file_prefix: format!("rows/{}.{partition}.{attempt:016x}", request.keyspace),
+            chunk: ChunkWriter::default(),
+            part: BackupPart {
+                keyspace: request.keyspace.clone(),
+                partition,
+                ..BackupPart::default()
+            },
         };
-        match self.copy(keyspace, wish.base.as_ref(), &mut writer).await {
+        match self.copy_partition(keyspace, request.base.as_ref(), &mut writer).await {
             Ok(()) => Ok(writer.part),
-            Err(why) => {
-                let pieces = writer.part.pieces.iter();
-                let names = pieces.map(|piece| name_of(&wish.backup, &piece.file)).collect();
-                // Nobody else has heard of these files.
-                let removed = self.work_with(place.to_owned(), FileWork::Remove { names }).await;
+            Err(error_message) => {
+                let chunks = writer.part.chunks.iter();
+                let names = chunks.map(|chunk| object_name(&request.backup, &chunk.file)).collect();
+                // Delete the chunk files of this failed attempt. This is safe because their names
+                // were never reported to another node, so no backup refers to them.
+                let removed = self
+                    .run_file_job(destination.to_owned(), BackupFileJob::Remove { names })
+                    .await;
                 if let Err(error) = removed {
-                    tracing::warn!(error, "files of a part that failed are left in its backup");
+                    tracing::warn!(
+                        error,
+                        "failed to delete the files of a failed backup part; they still use \
+                         space at the backup destination"
+                    );
                 }
-                Err(why)
+                Err(error_message)
             }
         }
     }
 
-    async fn copy(
+    /// Copies a partition's rows to `writer`. `base` is the previous backup of the partition, if
+    /// this one is incremental.
+    async fn copy_partition(
         &self,
         keyspace: &Keyspace,
-        base: Option<&Part>,
-        writer: &mut PartWriter<'_>,
+        base: Option<&BackupPart>,
+        writer: &mut PartitionBackupWriter<'_>,
     ) -> Result<(), String> {
         match keyspace.mode {
-            Mode::Quorum => self.copy_quorum(keyspace, base, writer).await?,
-            Mode::Strong => self.copy_strong(keyspace.id, base, writer).await?,
+            Mode::Quorum => self.copy_quorum_partition(keyspace, base, writer).await?,
+            Mode::Strong => self.copy_strong_partition(keyspace.id, base, writer).await?,
         }
-        // One that was dropped meanwhile seems to have no more rows.
-        if self.decided().await?.keyspace(keyspace.id).is_none() {
-            return Err(format!("{:?} was dropped meanwhile", keyspace.name));
+        // If the keyspace was dropped during the copy, the scan ended early without an error. Check
+        // that the keyspace still exists.
+        if self.fetch_system_state().await?.keyspace(keyspace.id).is_none() {
+            return Err(format!("keyspace {:?} was dropped during the backup", keyspace.name));
         }
-        writer.store_piece().await
+        writer.flush_chunk().await
     }
 
-    /// Copies what read quorums have of a partition.
-    async fn copy_quorum(
+    /// Copies a partition of a quorum keyspace, reading each page from a quorum.
+    async fn copy_quorum_partition(
         &self,
         keyspace: &Keyspace,
-        base: Option<&Part>,
-        writer: &mut PartWriter<'_>,
+        base: Option<&BackupPart>,
+        writer: &mut PartitionBackupWriter<'_>,
     ) -> Result<(), String> {
         let partition = PartitionId(writer.part.partition);
-        let begins = || {
-            let floor = self.gate.topology.load().reap_floor(partition).at;
-            let times = (self.gate.fence.reap_after, self.gate.replica.live.hint_window.get());
-            addition_since(Timestamp(base?.through), floor, times)
+        let incremental_start = || {
+            let floor = self.ownership.topology.load().reap_floor(partition).at;
+            let reap_after = self.ownership.fence.reap_after;
+            let hint_window = self.ownership.replica.live.hint_window.get();
+            incremental_start_timestamp(Timestamp(base?.through), floor, reap_after, hint_window)
         };
-        let since = begins();
-        let now_ms = self.gate.replica.clock.time_ms();
-        let options = options_of(keyspace, Guarantee::Default);
+        let since = incremental_start();
+        let now_ms = self.ownership.replica.clock.corrected_wall_ms();
+        let options = request_options_for_keyspace(keyspace, Guarantee::Default);
         let mut after = None;
         let mut done = false;
         while !done {
-            let bytes_max = self.make_way().await;
+            let max_bytes = self.wait_for_page_budget().await;
             let prefix = Bytes::new();
-            let rows_max = PAGE_ROWS;
+            let max_rows = PAGE_ROWS;
             let keys_only = false;
-            let range = ListRange { prefix, after, rows_max, bytes_max, keys_only };
-            let page = self.patiently(|| {
-                let how = (&options, self.gate.env.now() + REQUEST_TIME);
-                self.coordinator.list(&self.lists, (keyspace.id, partition), range.clone(), how)
+            let range = ListRange { prefix, after, max_rows, max_bytes, keys_only };
+            let page = self.with_retries(|| {
+                let deadline = self.ownership.env.now() + REQUEST_TIMEOUT;
+                self.coordinator.list(
+                    &self.lists,
+                    keyspace.id,
+                    partition,
+                    range.clone(),
+                    &options,
+                    deadline,
+                )
             });
-            let Merged { mut rows, reached, .. } = page.await?;
+            let MergedPage { mut rows, complete_up_to: last_key, .. } = page.await?;
             let bytes = rows.iter().map(|(key, record)| cost_bytes(key, record) as u64).sum();
-            self.rate.pay_unhurried(bytes);
+            self.rate.charge_low_priority(bytes);
+            // A full backup needs only live rows. An incremental backup needs every row that
+            // changed since its base, including tombstones.
             rows.retain(|(_, record)| match since {
-                None => !is_gone(record, now_ms),
+                None => !is_deleted_or_expired(record, now_ms),
                 Some(since) => record.version.timestamp > since,
             });
-            writer.add(rows).await?;
-            (done, after) = (reached.is_none(), reached);
+            writer.add_rows(rows).await?;
+            done = last_key.is_none();
+            after = last_key;
         }
-        if since.is_some() && begins().is_none() {
-            return Err("deletes were reaped meanwhile that it should have".to_owned());
+        // Tombstones may have been reaped during the copy, so check again that an incremental
+        // backup is still possible.
+        if since.is_some() && incremental_start().is_none() {
+            return Err(
+                "this incremental backup would miss deletes, because tombstones that it needs \
+                 were reaped while it was running; take a full backup instead"
+                    .to_owned(),
+            );
         }
         writer.part.since = since.map(|since| since.0);
         writer.part.through = Timestamp::from_wall_ms(now_ms).0;
         Ok(())
     }
 
-    /// Copies what a partition that this node leads has at one revision.
-    async fn copy_strong(
+    /// Backs up a partition of a strong keyspace as a consistent point-in-time snapshot. This node
+    /// must be the leader of the partition's Raft group.
+    async fn copy_strong_partition(
         &self,
         keyspace: KeyspaceId,
-        base: Option<&Part>,
-        writer: &mut PartWriter<'_>,
+        base: Option<&BackupPart>,
+        writer: &mut PartitionBackupWriter<'_>,
     ) -> Result<(), String> {
         let partition = PartitionId(writer.part.partition);
-        let group = GroupId::of(partition);
+        let group = GroupId::from_partition(partition);
         let gateway = &self.groups.gateway;
-        let refused = |refusal: ForwardRefusal| not_copied(group, refusal);
-        // From then on all is applied here that was acknowledged before.
-        self.read_led(group, keyspace, Key::default()).await.map_err(refused)?;
-        let mut copy = gateway.begin_copy(group, keyspace).await.map_err(refused)?;
-        // This node leads the group in the life that it has heard of, or the copy fails.
-        let life = gateway.system().and_then(|state| state.groups().get(&group)?.survivor);
-        // Writes that were lost with the former life have left no deletes.
-        let since = base.filter(|base| base.life == life).map(|base| base.through);
-        (writer.part.life, writer.part.since) = (life, since);
+        let to_error = |rejection: ForwardRejection| {
+            let message = describe_rejection(group, rejection);
+            gateway
+                .durable_system_state()
+                .map(|state| state.replace_node_ids_with_names(&message))
+                .unwrap_or(message)
+        };
+        // Perform a linearizable read first. After it, the local store has applied all previously
+        // acknowledged writes, so the scan below sees them.
+        self.read_as_leader(group, keyspace, Key::default()).await.map_err(to_error)?;
+        let mut copy = gateway.start_keyspace_copy(group, keyspace).await.map_err(to_error)?;
+        // Identify the group's last forced recovery (a rebuild from one surviving replica after the
+        // majority was lost) by that replica's ID. It is `None` if there was none. The backup
+        // stores this value as its `generation`.
+        let generation =
+            gateway.durable_system_state().and_then(|state| state.groups().get(&group)?.survivor);
+        // An incremental backup is possible only if no forced recovery has happened since the base
+        // backup. A recovery can lose writes without leaving tombstones, so restoring an
+        // incremental backup would not remove those rows. Take a full backup in that case.
+        let since = base.filter(|base| base.generation == generation).map(|base| base.through);
+        writer.part.generation = generation;
+        writer.part.since = since;
+        // Phase 1: scan the store while the group keeps applying writes.
         let mut after = None::<Key>;
         let mut done = false;
         while !done {
-            let bytes_max = self.make_way().await as usize;
-            let store = Arc::clone(&self.gate.replica.store);
+            let max_bytes = self.wait_for_page_budget().await as usize;
+            let store = Arc::clone(&self.ownership.replica.store);
             let from = after.take();
-            let scan = move || store.scan((keyspace, partition), from.as_ref(), bytes_max);
-            let page = run_blocking(&*self.gate.env, scan).await;
+            let scan = move || store.scan((keyspace, partition), from.as_ref(), max_bytes);
+            let page = run_blocking(&*self.ownership.env, scan).await;
             let mut page = page.map_err(|error| error.to_string())?;
-            if let Some(key) = page.missed().cloned() {
-                let why = format!("the stored record of {key:?} is damaged");
-                // The group learns of it, and another replica takes the lead.
-                let _damaged = self.read_led(group, keyspace, key).await;
-                return Err(why);
+            if let Some(key) = page.first_corrupt_key_without_row().cloned() {
+                let error_message = format!(
+                    "cannot back up partition {group}: the stored record of {key:?} is corrupt \
+                     on this node"
+                );
+                // Read the corrupt key through the Raft group. The group then detects the
+                // corruption too, and transfers leadership to another replica.
+                let _result = self.read_as_leader(group, keyspace, key).await;
+                return Err(error_message);
             }
-            if !copy.is_led() {
-                return Err(refused(ForwardRefusal::NotLeader { leader: gateway.leader(group) }));
+            if !copy.is_still_leader() {
+                return Err(to_error(ForwardRejection::NotLeader {
+                    leader: gateway.known_leader_of(group),
+                }));
             }
-            self.rate.pay_unhurried(page.cost_bytes());
-            (after, done) = (page.rows.last().map(|(key, _)| key.clone()), page.done);
+            self.rate.charge_low_priority(page.cost_bytes());
+            after = page.rows.last().map(|(key, _)| key.clone());
+            done = page.done;
             page.rows.retain(|(_, record)| match since {
                 None => record.value.is_some(),
                 Some(since) => record.version.timestamp.0 > since,
             });
-            writer.add(page.rows).await?;
+            writer.add_rows(page.rows).await?;
         }
+        // Phase 2: append the rows that changed during the scan. Repeat until the group reports no
+        // remaining changes. At that point the backup is a consistent snapshot.
         loop {
-            let changes = gateway.take_changes(&copy).await.map_err(refused)?;
+            let changes = gateway.take_changed_rows(&copy).await.map_err(to_error)?;
             let rows = changes.rows.into_iter().map(|row| (row.key, row.record));
-            writer.add(rows.collect()).await?;
+            writer.add_rows(rows.collect()).await?;
             if let Some(through) = changes.through {
                 writer.part.through = through.0;
                 return Ok(());
@@ -224,275 +300,333 @@ impl Backups {
         }
     }
 
-    /// Has this node's replica of a group read a key, which it does only if it leads.
-    async fn read_led(
+    /// Performs a linearizable read on the local replica, which succeeds only on the leader.
+    async fn read_as_leader(
         &self,
         group: GroupId,
         keyspace: KeyspaceId,
         key: Key,
-    ) -> Result<(), ForwardRefusal> {
-        let ask = Ask::Read { keyspace, key, consistency: Consistency::Linearizable };
-        let way = Way { node: self.gate.own, hand_on: false };
-        let deadline = self.gate.env.now() + REQUEST_TIME;
-        self.groups.client.ask_once(way, group, ask, deadline).await.map(drop)
+    ) -> Result<(), ForwardRejection> {
+        let request = GroupRequest::Read { keyspace, key, consistency: Consistency::Linearizable };
+        let route = GroupRoute { node: self.ownership.local_id, relay: false };
+        let deadline = self.ownership.env.now() + REQUEST_TIMEOUT;
+        self.groups.client.send_once(route, group, request, deadline).await.map(drop)
     }
 
-    /// Waits until clients and the rate allow another page, and says how large it may be.
-    async fn make_way(&self) -> u32 {
-        self.gate.replica.admission.wait(Class::Transfer).await;
-        self.rate.ready().await;
-        self.rate.part_of(PAGE_BYTES).max(PAGE_BYTES_MIN)
+    /// Waits until the node's client load and the backup rate limit allow reading another page of
+    /// rows. Returns the maximum size of that page in bytes.
+    async fn wait_for_page_budget(&self) -> u32 {
+        self.ownership.replica.admission.wait_until_admitted(TrafficClass::Transfer).await;
+        self.rate.wait_until_ready().await;
+        self.rate.scale_batch_size(PAGE_BYTES).max(MIN_PAGE_BYTES)
     }
 
-    /// Makes a request, and for a while again if it fails.
-    async fn patiently<T, F>(&self, request: impl Fn() -> F) -> Result<T, String>
+    /// Runs a request, retrying it for up to [`RETRY_TIMEOUT`].
+    async fn with_retries<T, F>(&self, request: impl Fn() -> F) -> Result<T, String>
     where
         F: Future<Output = Result<T, RequestError>>,
     {
-        let env = &self.gate.env;
-        let until = env.now() + PATIENCE;
+        let env = &self.ownership.env;
+        let deadline = env.now() + RETRY_TIMEOUT;
         loop {
             match request().await {
-                Err(_) if env.now() < until => env.sleep_until(env.now() + PAUSE).await,
-                done => return done.map_err(|error| error.to_string()),
+                Err(_) if env.now() < deadline => env.sleep_until(env.now() + RETRY_BACKOFF).await,
+                result => return result.map_err(|error| error.to_string()),
             }
         }
     }
 
-    /// The present decisions of the system group; those that this node has heard of where no answer
-    /// comes.
-    pub(crate) async fn decided(&self) -> Result<Arc<SystemState>, String> {
-        let decided = self.groups.system.decided().await;
-        let state = decided.or_else(|| self.groups.gateway.system());
-        state.ok_or_else(|| "this node has not heard of any keyspace yet".to_owned())
+    /// Returns the latest cluster metadata from the system Raft group. Falls back to this node's
+    /// copy, which may be stale, if the group does not respond.
+    pub(crate) async fn fetch_system_state(&self) -> Result<Arc<SystemState>, String> {
+        let committed = self.groups.system.read_committed_state().await;
+        let state = committed.or_else(|| self.groups.gateway.durable_system_state());
+        state.ok_or_else(|| {
+            "this node has not received the list of keyspaces yet; retry shortly".to_owned()
+        })
     }
 
-    /// Writes the rows of a part into a keyspace of the same kind, whatever partitions this cluster
-    /// has, and returns how many. May be repeated: after an error some of the rows are there.
-    pub(crate) async fn restore_part(
+    /// Restores the rows of one backed-up partition and returns the number of rows written. The
+    /// target keyspace must have the same mode and merge strategy as the backup. The cluster's
+    /// partition count may differ from the backup's.
+    ///
+    /// After an error, some rows may have been written. The call is safe to retry.
+    pub(crate) async fn restore_partition_backup(
         &self,
         source: &str,
         backup: &str,
-        part: &Part,
+        part: &BackupPart,
         into: KeyspaceId,
     ) -> Result<u64, String> {
-        let repository = Repository::open(source, self.keys().await?)?;
-        let state = self.decided().await?;
-        let keyspace = state.keyspace(into).ok_or("the keyspace to restore was dropped")?;
+        let repository = BackupRepository::open(source, self.read_encryption_keys().await?)?;
+        let state = self.fetch_system_state().await?;
+        let keyspace =
+            state.keyspace(into).ok_or("cannot restore: the target keyspace was dropped")?;
         let mut restored = 0;
-        for piece in part.pieces.clone() {
+        for chunk in part.chunks.clone() {
             let repository = repository.clone();
             let backup = backup.to_owned();
-            let read = move || repository.rows(&backup, &piece);
-            let rows = run_blocking(&*self.gate.env, read).await?;
+            let read = move || repository.read_chunk(&backup, &chunk);
+            let rows = run_blocking(&*self.ownership.env, read).await?;
             restored += match keyspace.mode {
-                Mode::Quorum => self.restore_quorum(rows, keyspace, part.since.is_none()).await?,
-                Mode::Strong => self.restore_strong(rows, keyspace).await?,
+                Mode::Quorum => {
+                    self.restore_quorum_rows(rows, keyspace, part.since.is_none()).await?
+                }
+                Mode::Strong => self.restore_strong_rows(rows, keyspace).await?,
             };
         }
         Ok(restored)
     }
 
-    /// Sends rows to the owners of their keys, many at a time. What is gone is left out of a part
-    /// that has all rows. In another part it hides an earlier row, and all owners must have it:
-    /// below a reap floor, no repair brings it to those who lack it.
-    async fn restore_quorum(
+    /// Restores rows into a quorum keyspace by writing them to their replicas concurrently.
+    ///
+    /// Tombstones and expired rows are skipped when restoring a full backup. When restoring an
+    /// incremental backup they must be written, because they may delete a row that was restored
+    /// from the base backup. They are written to all replicas instead of a quorum: repair does not
+    /// propagate tombstones that are old enough to be purged, so a replica that missed one would
+    /// keep the deleted row.
+    async fn restore_quorum_rows(
         &self,
         rows: Vec<(Key, Record)>,
         keyspace: &Keyspace,
-        is_whole: bool,
+        is_full_part: bool,
     ) -> Result<u64, String> {
-        let options =
-            |replicas| options_of(keyspace, Guarantee::Quorum { replicas, sloppy: Some(false) });
-        let usual = options(None);
-        let by_all = options(Some(Replicas::Level(Level::All)));
-        let now_ms = self.gate.replica.clock.time_ms();
-        let merge = keyspace.id.merge();
+        let options = |replicas| {
+            request_options_for_keyspace(
+                keyspace,
+                Guarantee::Quorum { replicas, sloppy: Some(false) },
+            )
+        };
+        let default_level = options(None);
+        let all_replicas = options(Some(QuorumSize::Level(Level::All)));
+        let now_ms = self.ownership.replica.clock.corrected_wall_ms();
+        let merge = keyspace.id.merge_strategy();
         let name = &keyspace.name;
-        let mut under_way = FuturesUnordered::new();
+        let mut in_flight = FuturesUnordered::new();
         let mut bytes = 0;
         let mut restored = 0;
         for (key, record) in rows {
-            if Revision::of(record.version).is_some() || !is_sound(merge, &record) {
-                return Err(format!("{key:?} is of another kind than keyspace {name:?}"));
+            if Revision::from_version(record.version).is_some() || !is_valid_record(merge, &record)
+            {
+                return Err(format!(
+                    "cannot restore: backed-up row {key:?} does not match the mode or merge type \
+                     of keyspace {name:?}"
+                ));
             }
-            let is_gone = is_gone(&record, now_ms);
-            if is_gone && is_whole {
+            let is_deleted = is_deleted_or_expired(&record, now_ms);
+            if is_deleted && is_full_part {
                 continue;
             }
-            self.gate.replica.admission.wait(Class::Transfer).await;
+            self.ownership.replica.admission.wait_until_admitted(TrafficClass::Transfer).await;
             let row = Row { keyspace: keyspace.id, key, record };
             bytes += row.cost_bytes();
-            while under_way.len() >= ROWS_AT_ONCE || bytes > BYTES_AT_ONCE {
-                let Some(done) = under_way.next().await else { break };
-                bytes -= done?;
+            while in_flight.len() >= MAX_ROWS_IN_FLIGHT || bytes > MAX_BYTES_IN_FLIGHT {
+                let Some(result) = in_flight.next().await else { break };
+                bytes -= result?;
             }
-            under_way.push(self.restore_row(row, if is_gone { &by_all } else { &usual }));
+            in_flight.push(
+                self.restore_row(row, if is_deleted { &all_replicas } else { &default_level }),
+            );
             restored += 1;
         }
-        while let Some(done) = under_way.next().await {
-            done?;
+        while let Some(result) = in_flight.next().await {
+            result?;
         }
         Ok(restored)
     }
 
-    /// Returns the bytes of the row, once enough owners have it.
+    /// Writes one row and returns its size once enough replicas have acknowledged it.
     async fn restore_row(&self, row: Row, options: &RequestOptions) -> Result<usize, String> {
-        self.patiently(|| self.coordinator.restore(row.clone(), options)).await?;
+        self.with_retries(|| self.coordinator.restore_row(row.clone(), options)).await?;
         Ok(row.cost_bytes())
     }
 
-    /// Writes rows as transactions: partitions side by side, the rows of each in their order.
-    async fn restore_strong(
+    /// Restores rows into a strong keyspace using transactions. Partitions are restored
+    /// concurrently. Within a partition, rows are written in order.
+    async fn restore_strong_rows(
         &self,
         rows: Vec<(Key, Record)>,
         keyspace: &Keyspace,
     ) -> Result<u64, String> {
-        let topology = self.gate.topology.load();
+        let topology = self.ownership.topology.load();
         let partitioning = topology.ring.partitioning();
-        let mut steps = BTreeMap::<PartitionId, Vec<_>>::new();
+        let mut operations = BTreeMap::<PartitionId, Vec<_>>::new();
         let restored = rows.len() as u64;
         for (key, record) in rows {
-            let stored = Stored::from_record(&record);
-            let stored = stored.map_err(|error| format!("{key:?}: {error}"))?;
-            let actions = stored.into_actions().into_iter().map(|action| (key.clone(), action));
-            steps.entry(partitioning.of_tagged(&key)).or_default().push(actions.collect());
+            let stored = StoredValue::from_record(&record);
+            let stored = stored.map_err(|error| {
+                format!("cannot decode the backed-up record of {key:?}: {error}")
+            })?;
+            let actions =
+                stored.into_recreating_actions().into_iter().map(|action| (key.clone(), action));
+            operations
+                .entry(partitioning.partition_for_tagged_key(&key))
+                .or_default()
+                .push(actions.collect());
         }
-        // A limit that was lowered since does not keep values out that were let in before.
+        // Override the configured value size limit. It may have been lowered since the backup was
+        // taken, and larger values in the backup must still be restored.
         let limits =
-            Limits { value_bytes_max: TRANSACTION_BYTES_MAX, ..self.config.limits.clone() };
+            Limits { max_value_bytes: MAX_TRANSACTION_BYTES, ..self.config.limits.clone() };
         let client = &*self.groups.client;
-        let clock = &*self.gate.replica.clock;
-        let timeout = self.gate.replica.live.request_timeout.get();
-        let strong =
-            Strong { client, clock, limits: &limits, timeout, ring: &topology.ring, keyspace };
-        try_join_all(steps.into_values().map(|steps| self.transact(&strong, steps))).await?;
+        let clock = &*self.ownership.replica.clock;
+        let timeout = self.ownership.replica.live.request_timeout.get();
+        let strong = StrongKeyspaceCoordinator {
+            client,
+            clock,
+            limits: &limits,
+            timeout,
+            ring: &topology.ring,
+            keyspace,
+        };
+        try_join_all(
+            operations
+                .into_values()
+                .map(|operations| self.write_in_transactions(&strong, operations)),
+        )
+        .await?;
         Ok(restored)
     }
 
-    /// Does the steps of these rows. Those of one row stay together: a value without its end would
-    /// live on.
-    async fn transact(
+    /// Writes restored rows in a series of transactions. Each element of `rows` holds the
+    /// operations that recreate one row. They stay in one transaction, because a value that is
+    /// written without its expiry would never expire.
+    async fn write_in_transactions(
         &self,
-        strong: &Strong<'_>,
+        strong: &StrongKeyspaceCoordinator<'_>,
         rows: Vec<Vec<(Key, Action)>>,
     ) -> Result<(), String> {
-        // By its session a transaction that is made again is done once, and none after a later one.
-        let client = ClientId(self.gate.env.random());
+        // Use a client session with sequence numbers. It ensures that a retried transaction is
+        // applied only once, and never after a later transaction.
+        let client = ClientId(self.ownership.env.random());
         let mut acknowledged = 0;
         let mut rows = rows.into_iter().peekable();
         while rows.peek().is_some() {
             let mut bytes = 0;
             let next = || {
-                rows.next_if(|steps| {
+                rows.next_if(|operations| {
                     let is_first = bytes == 0;
-                    let step_bytes =
+                    let operation_bytes =
                         |(key, action): &(Key, Action)| key.0.len() + action.value_bytes();
-                    bytes += steps.iter().map(step_bytes).sum::<usize>();
+                    bytes += operations.iter().map(operation_bytes).sum::<usize>();
                     is_first || bytes <= TRANSACTION_BYTES
                 })
             };
-            let together = std::iter::from_fn(next).take(TRANSACTION_ROWS).flatten();
-            let together: Vec<_> = together.collect();
-            self.gate.replica.admission.wait(Class::Transfer).await;
-            check_room(&together, &self.gate.replica.health, self.gate.own)
+            let batch = std::iter::from_fn(next).take(TRANSACTION_ROWS).flatten();
+            let batch: Vec<_> = batch.collect();
+            self.ownership.replica.admission.wait_until_admitted(TrafficClass::Transfer).await;
+            check_disk_space(&batch, &self.ownership.replica.health, self.ownership.local_id)
                 .map_err(|error| error.to_string())?;
             let sequence = acknowledged + 1;
-            let opens = true;
+            let can_open = true;
             let request = None;
-            let session = SessionStamp { client, sequence, acknowledged, opens, request };
-            let options = options_of(strong.keyspace, Guarantee::of_group(None, Some(session)));
-            let key = together[0].0.clone();
-            let request = Request { key, operation: Operation::Transact(together), options };
-            self.patiently(|| strong.serve(request.clone())).await?;
+            let session = SessionTag { client, sequence, acknowledged, can_open, request };
+            let options = request_options_for_keyspace(
+                strong.keyspace,
+                Guarantee::for_strong_write(None, Some(session)),
+            );
+            let key = batch[0].0.clone();
+            let request = Request { key, operation: Operation::Transact(batch), options };
+            self.with_retries(|| strong.serve(request.clone())).await?;
             acknowledged = sequence;
         }
         Ok(())
     }
 }
 
-/// The files of a part that is being written.
-struct PartWriter<'b> {
-    backups: &'b Backups,
-    repository: Repository,
+/// Writes the rows of one partition to the backup destination, split into chunk files.
+struct PartitionBackupWriter<'b> {
+    backups: &'b BackupWorker,
+    repository: BackupRepository,
     backup: String,
-    /// The beginning of the files' names. No other attempt has it.
-    stem: String,
-    piece: PieceWriter,
-    part: Part,
+    /// The prefix of the chunk file names. It is unique to this attempt to back up the partition.
+    file_prefix: String,
+    chunk: ChunkWriter,
+    part: BackupPart,
 }
 
-impl PartWriter<'_> {
-    async fn add(&mut self, rows: Vec<(Key, Record)>) -> Result<(), String> {
-        // A file is compressed, hashed and synced in one go, and clients wait meanwhile. So a busy
-        // node writes smaller ones.
-        let full_bytes = self.backups.rate.part_of(FULL_BYTES);
+impl PartitionBackupWriter<'_> {
+    async fn add_rows(&mut self, rows: Vec<(Key, Record)>) -> Result<(), String> {
+        // Each chunk file is compressed, hashed and synced in one blocking job, which can delay
+        // client requests. Scale the file size by the throttle factor, so that a busy node writes
+        // smaller files.
+        let full_bytes = self.backups.rate.scale_batch_size(TARGET_CHUNK_BYTES);
         for (key, record) in rows {
-            self.piece.add(&key, &record);
-            if self.piece.is_full(full_bytes) {
-                self.store_piece().await?;
+            self.chunk.add_row(&key, &record);
+            if self.chunk.is_full(full_bytes) {
+                self.flush_chunk().await?;
             }
         }
         Ok(())
     }
 
-    async fn store_piece(&mut self) -> Result<(), String> {
-        let writer = std::mem::take(&mut self.piece);
+    /// Writes the buffered rows, if any, to the backup destination as one chunk file.
+    async fn flush_chunk(&mut self) -> Result<(), String> {
+        let writer = std::mem::take(&mut self.chunk);
         if writer.is_empty() {
             return Ok(());
         }
-        let file = format!("{}.{}", self.stem, self.part.pieces.len());
+        let file = format!("{}.{}", self.file_prefix, self.part.chunks.len());
         let repository = self.repository.clone();
         let backup = self.backup.clone();
-        let env = Arc::clone(&self.backups.gate.env);
+        let env = Arc::clone(&self.backups.ownership.env);
         let store = move || {
-            let (piece, bytes) = writer.finish((&backup, file), &repository.keys, || env.random());
-            repository.archive.put(&name_of(&backup, &piece.file), &bytes).map(|()| piece)
+            let (chunk, bytes) = writer.finish(&backup, file, &repository.keys, || env.random());
+            repository.store.put(&object_name(&backup, &chunk.file), &bytes).map(|()| chunk)
         };
-        let piece = run_blocking(&*self.backups.gate.env, store).await?;
-        self.part.rows += piece.rows;
-        self.part.pieces.push(piece);
+        let chunk = run_blocking(&*self.backups.ownership.env, store).await?;
+        self.part.rows += chunk.rows;
+        self.part.chunks.push(chunk);
         Ok(())
     }
 }
 
-/// The stamp above which rows are in an addition to a part that goes through another stamp; `None`
-/// if the addition has to have all rows.
+/// Returns the start timestamp of an incremental backup: rows with a newer timestamp must be
+/// included. Returns `None` if a full backup is required instead. `through` is the time at which
+/// the base backup was taken.
 ///
-/// Rows come late, by hints or from clocks that are behind, but not later than `reap_after`. The
-/// deletes that the part lacks are late hints, or later than the part. If they may have been
-/// reaped, the rows that they removed would come back.
-fn addition_since(
+/// A row can reach a replica up to `reap_after` later than its timestamp, through a hint or from a
+/// node with a slow clock. The base backup may lack such rows, so the start is `through -
+/// reap_after`.
+///
+/// An incremental backup must also contain the tombstone of every delete that the base backup
+/// lacks, or a restore would resurrect the deleted row. Such a delete is newer than the base backup
+/// or was still stored as a hint, so its timestamp is after `through - hint_window`. `floor` is the
+/// timestamp up to which tombstones have been purged. If it is later than `through - hint_window`,
+/// a required tombstone may be gone, and the result is `None`. The result is also `None` if
+/// `reap_after` is zero.
+fn incremental_start_timestamp(
     through: Timestamp,
     floor: Timestamp,
-    (reap_after, hint_window): (Duration, Duration),
+    reap_after: Duration,
+    hint_window: Duration,
 ) -> Option<Timestamp> {
-    let before = |time: Duration| {
-        let time_ms = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-        Timestamp::from_wall_ms(through.wall_ms().saturating_sub(time_ms))
+    let before = |duration: Duration| {
+        let duration_ms = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+        Timestamp::from_wall_ms(through.wall_ms().saturating_sub(duration_ms))
     };
-    let has_deletes = !reap_after.is_zero() && floor <= before(hint_window);
-    has_deletes.then(|| before(reap_after))
+    let has_tombstones = !reap_after.is_zero() && floor <= before(hint_window);
+    has_tombstones.then(|| before(reap_after))
 }
 
-/// Whether a key reads as absent by its record.
-fn is_gone(record: &Record, now_ms: u64) -> bool {
+/// Returns whether a record is a tombstone or has expired.
+fn is_deleted_or_expired(record: &Record, now_ms: u64) -> bool {
     record.value.is_none() || record.is_expired(now_ms)
 }
 
-fn options_of(keyspace: &Keyspace, guarantee: Guarantee) -> RequestOptions {
+fn request_options_for_keyspace(keyspace: &Keyspace, guarantee: Guarantee) -> RequestOptions {
     let keyspace = Some(Arc::from(keyspace.name.as_str()));
-    let timeout = Some(REQUEST_TIME);
+    let timeout = Some(REQUEST_TIMEOUT);
     RequestOptions { keyspace, guarantee, timeout, ..RequestOptions::default() }
 }
 
-/// Why this node does not copy a strong partition.
-fn not_copied(group: GroupId, refusal: ForwardRefusal) -> String {
-    match refusal {
-        ForwardRefusal::NotLeader { leader: Some(leader) } => {
-            format!("partition {group} is led by node {leader}, which has to write it")
+/// Explains why this node cannot copy a partition of a strong keyspace.
+fn describe_rejection(group: GroupId, rejection: ForwardRejection) -> String {
+    match rejection {
+        ForwardRejection::NotLeader { leader: Some(leader) } => {
+            format!("partition {group} must be backed up by its leader, node {leader}")
         }
-        refusal => format!("partition {group} cannot be written here: {refusal}"),
+        rejection => format!("partition {group} cannot be backed up from this node: {rejection}"),
     }
 }
 

@@ -1,14 +1,14 @@
-//! The audit log: who changed what and who was refused, one JSON object on each line.
+//! The audit log: records changes and rejected requests as one JSON object per line.
 //!
-//! * No request waits for the disk. Lines gather in memory, and a thread of the log's own writes
-//!   them at once. Those that find no room are lost, and a line says how many.
-//! * Anybody can cause refusals without end. In each second a few of every user have lines, and a
-//!   few of all strangers; a line says how many others there were. Operators' calls are counted by
-//!   themselves, so that a burst of other requests does not hide them.
-//! * A file that was moved away, as when logs are rotated, is made anew.
+//! * Requests never wait for the disk. Lines are queued in memory and written by a dedicated
+//!   thread. If the queue is full, lines are dropped and a `lines_lost` event reports how many.
+//! * Any client can trigger rejections, so they are rate limited per user, with one shared limit
+//!   for unauthenticated clients. A `rejections_suppressed` event reports how many were omitted.
+//!   Admin calls have a separate limit, so that a flood of other requests cannot hide them.
+//! * If the file is moved away, for example by log rotation, it is created again.
 //!
-//! Nothing here knows a secret: of a token, a [`Caller`](crate::protocol::access::Caller) has only
-//! the hash, and values are left out.
+//! The log contains no secrets: a [`Caller`](crate::protocol::access::Caller) holds only the hash
+//! of its token, and values are never logged.
 
 #[cfg(test)]
 mod tests;
@@ -30,100 +30,114 @@ use serde_json::Value;
 use tokio::sync::oneshot;
 
 use crate::node::context::env::Env;
-use crate::node::context::status::Activity;
-use crate::protocol::access::Denial;
+use crate::node::context::status::ActivityStatus;
+use crate::protocol::access::AccessError;
 use crate::protocol::kv::RequestError;
-use crate::protocol::system::keyspace::DEFAULT_NAME;
-use crate::protocol::system::refusal::NAME_BYTES_MAX;
+use crate::protocol::system::keyspace::DEFAULT_KEYSPACE_NAME;
+use crate::protocol::system::rejection::MAX_NAME_BYTES;
 use crate::types::{Key, hex};
 
-/// Bytes of lines that may wait to be written.
-const QUEUE_BYTES_MAX: usize = 8 << 20;
+/// Maximum total size of the lines waiting to be written.
+const MAX_QUEUE_BYTES: usize = 8 << 20;
 
-/// Refusals of one user, or of all strangers, that have lines in one second: so many of operators'
-/// calls, and so many of all else.
-const REFUSALS_PER_SECOND: u64 = 10;
+/// Maximum number of rejections logged per second for one user, or for all unauthenticated clients
+/// together. Admin calls and other requests are counted separately.
+const MAX_REJECTIONS_PER_SECOND: u64 = 10;
 
-/// Calls that anybody may make. Their refusals are not to hide those of operators' calls.
-const OPEN_CALLS: [&str; 2] = ["Enrol", "LogIn"];
+/// The RPCs that need no authentication. For rate limiting, their rejections are not counted as
+/// admin calls. Otherwise an anonymous client could flood these RPCs to use up the limit, and
+/// rejected admin calls would go unlogged.
+const UNAUTHENTICATED_CALLS: [&str; 2] = ["Enroll", "LogIn"];
 
-/// How often the thread looks for missing lines, and tries a disk again that takes nothing.
-const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+/// How often the writer thread checks for dropped lines that it has not reported yet, and retries a
+/// failed write.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long the end of a node waits for the last lines.
-const CLOSE_TIME_MAX: Duration = Duration::from_secs(1);
+/// How long shutdown waits for the remaining lines to be written.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The path that stands for stderr.
+/// The value of the audit log path that means "write to stderr instead of a file".
 const STDERR: &str = "stderr";
 
-/// Bytes that a pipe takes without others' between them (`PIPE_BUF` of Linux): stderr has the logs,
-/// too.
-const PIECE_BYTES: usize = 4096;
+/// The largest write to a pipe that is atomic (`PIPE_BUF` on Linux). Stderr is shared with the
+/// server log, so larger writes could be interleaved with it.
+const MAX_WRITE_BYTES: usize = 4096;
 
-/// The outcome of what was done.
-pub(crate) const DONE: &str = "done";
-/// The outcome of what has no code of an error.
-pub(crate) const REFUSED: &str = "refused";
-/// The outcome of a request whose client did not wait for the answer.
-const UNKNOWN: &str = "unknown";
-/// The outcomes of what its sender may not do.
-const REFUSALS: [&str; 3] = [REFUSED, "unauthenticated", "permission_denied"];
+/// Outcome of a successful request.
+pub(crate) const OUTCOME_DONE: &str = "done";
+/// The logged outcome of a rejected request or connection that has no more specific error code.
+pub(crate) const OUTCOME_REJECTED: &str = "rejected";
+/// Outcome of a request whose client went away before the response.
+const OUTCOME_UNKNOWN: &str = "unknown";
+/// The outcomes that count as rejections and are rate limited.
+const REJECTION_OUTCOMES: [&str; 3] = [OUTCOME_REJECTED, "unauthenticated", "permission_denied"];
 
-/// Events that tell of missing lines: lost ones, and refusals that were left out.
-const GAPS: [&str; 2] = ["lines_lost", "refusals_left_out"];
+/// Names of the events that report missing lines. The first reports lines that were dropped because
+/// the queue was full. The second reports rejections that were omitted by the rate limit.
+const GAP_EVENTS: [&str; 2] = ["lines_lost", "rejections_suppressed"];
 
-/// Something that somebody does. It becomes a line when it is dropped, so that also those are told
-/// whose client goes away before the answer.
-pub(crate) struct Deed {
+/// An audited action. It is logged when dropped, so that requests canceled by the client are
+/// recorded too.
+pub(crate) struct AuditEvent {
     log: Arc<AuditLog>,
-    /// The call's name, or a word for what happened.
+    /// The RPC name, or a lowercase name for other events.
     event: &'static str,
     address: Option<SocketAddr>,
     pub(crate) user: Option<String>,
     pub(crate) keyspace: Option<Arc<str>>,
-    /// Each has a line of its own; a request that is denied tells only of the first.
+    /// The keys that the request accessed. One log line is written per key. If access was denied,
+    /// only the first key is logged.
     pub(crate) keys: Vec<Key>,
-    /// How many there are in a request that is denied.
+    /// The total number of keys in a request that was denied. It is stored separately because
+    /// `keys` then holds only the first key. 0 for other requests.
     pub(crate) key_count: usize,
-    /// The call's message.
+    /// The request message, as JSON.
     pub(crate) request: Option<Value>,
-    /// `None` for what is told only if it is denied.
+    /// The outcome to log, or `None` if the event should not be logged. A permission or
+    /// authentication failure is always logged: [`AuditEvent::set_outcome`] then sets the outcome
+    /// even if it was `None`.
     pub(crate) outcome: Option<&'static str>,
 }
 
-impl Deed {
+impl AuditEvent {
     pub(crate) fn new(
         log: &Arc<AuditLog>,
         event: &'static str,
         address: Option<SocketAddr>,
-    ) -> Deed {
+    ) -> AuditEvent {
         let log = Arc::clone(log);
-        let outcome = Some(UNKNOWN);
+        let outcome = Some(OUTCOME_UNKNOWN);
         let user = None;
         let keyspace = None;
         let keys = Vec::new();
         let request = None;
-        Deed { log, event, address, user, keyspace, keys, key_count: 0, request, outcome }
+        AuditEvent { log, event, address, user, keyspace, keys, key_count: 0, request, outcome }
     }
 
-    pub(crate) fn end(&mut self, error: Option<&RequestError>) {
-        let code = error.map_or(DONE, RequestError::code);
+    /// Records the outcome of the request.
+    pub(crate) fn set_outcome(&mut self, error: Option<&RequestError>) {
+        let code = error.map_or(OUTCOME_DONE, RequestError::code);
+        // A request that was denied access is logged even if it would otherwise not be audited.
+        // Keep only its first key, so that it produces a single line.
         if let Some(RequestError::Denied(denial)) = error {
             self.outcome = Some(code);
             self.key_count = self.key_count.max(self.keys.len());
             self.keys.truncate(1);
-            if let Denial::Forbidden { user, .. } | Denial::Blocked { user } = denial {
+            if let AccessError::Forbidden { user, .. } | AccessError::Blocked { user } = denial {
                 self.user = Some(user.clone());
             }
         }
         self.outcome = self.outcome.and(Some(code));
     }
 
-    fn line(&self, wall_ms: u64, key: Option<&Key>) -> String {
-        // No keyspace has a longer name: strangers must not fill the disk by one.
-        let keyspace = self.keyspace.as_deref().filter(|name| name.len() <= NAME_BYTES_MAX);
-        let keyspace = keyspace.or((!self.keys.is_empty()).then_some(DEFAULT_NAME));
-        // A listing of all keys is one of an empty prefix.
+    /// Formats the log line for `key`.
+    fn format_line(&self, wall_ms: u64, key: Option<&Key>) -> String {
+        // Omit a keyspace name that is too long to be valid, so that unauthenticated clients cannot
+        // fill the disk by sending huge names.
+        let keyspace = self.keyspace.as_deref().filter(|name| name.len() <= MAX_NAME_BYTES);
+        let keyspace = keyspace.or((!self.keys.is_empty()).then_some(DEFAULT_KEYSPACE_NAME));
+        // For a scan, `key` is the key prefix. Omit the field if the prefix is empty, which means a
+        // scan of all keys.
         let key = key.filter(|key| !key.0.is_empty());
         let key = key.map(|key| match std::str::from_utf8(&key.0) {
             Ok(text) => ("key", text.to_owned()),
@@ -140,43 +154,46 @@ impl Deed {
             ("request", self.request.clone()),
             ("outcome", self.outcome.map(Value::from)),
         ];
-        line(wall_ms, &self.log.node, &fields)
+        format_json_line(wall_ms, &self.log.node, &fields)
     }
 }
 
-impl Drop for Deed {
+impl Drop for AuditEvent {
     fn drop(&mut self) {
         let Some(outcome) = self.outcome else { return };
         let wall_ms = self.log.env.wall_ms();
-        if REFUSALS.contains(&outcome) {
+        if REJECTION_OUTCOMES.contains(&outcome) {
             let user = self.user.as_deref().unwrap_or_default();
-            // Other events have no capitals.
-            let is_call = self.event.starts_with(char::is_uppercase);
-            let is_call = is_call && !OPEN_CALLS.contains(&self.event);
-            if !self.log.queue.lock().admits_refusal((user, is_call), wall_ms / 1000) {
+            // Admin calls are logged under their RPC name, which starts with an uppercase letter.
+            // All other event names are lowercase.
+            let is_admin_call = self.event.starts_with(char::is_uppercase);
+            let is_admin_call = is_admin_call && !UNAUTHENTICATED_CALLS.contains(&self.event);
+            if !self.log.queue.lock().should_log_rejection(user, is_admin_call, wall_ms / 1000) {
                 return;
             }
         }
         match self.keys.as_slice() {
-            [] => self.log.push(&self.line(wall_ms, None)),
-            keys => keys.iter().for_each(|key| self.log.push(&self.line(wall_ms, Some(key)))),
+            [] => self.log.push(&self.format_line(wall_ms, None)),
+            keys => {
+                keys.iter().for_each(|key| self.log.push(&self.format_line(wall_ms, Some(key))))
+            }
         }
     }
 }
 
-/// A JSON object of those fields that have a value, in this order, after the time and the node.
-fn line(wall_ms: u64, node: &str, fields: &[(&str, Option<Value>)]) -> String {
+/// Formats a JSON object with the time, the node, and then the fields that have a value, in order.
+fn format_json_line(wall_ms: u64, node: &str, fields: &[(&str, Option<Value>)]) -> String {
     let seconds = i64::try_from(wall_ms / 1000).unwrap_or(i64::MAX);
     let second = Timestamp { seconds, nanos: 0 }.to_string();
     let time = format!("{}.{:03}Z", second.trim_end_matches('Z'), wall_ms % 1000);
     let first = [("time", Some(time.into())), ("node", Some(node.into()))];
     let all = first.iter().chain(fields);
-    let told = all.filter_map(|(name, value)| Some(format!("\"{name}\":{}", value.as_ref()?)));
-    escaped(&format!("{{{}}}", told.collect::<Vec<_>>().join(","))) + "\n"
+    let pairs = all.filter_map(|(name, value)| Some(format!("\"{name}\":{}", value.as_ref()?)));
+    escape_control_chars(&format!("{{{}}}", pairs.collect::<Vec<_>>().join(","))) + "\n"
 }
 
-/// The text without control characters, in a form that is good within strings of JSON, too.
-pub(crate) fn escaped(text: &str) -> String {
+/// Escapes control characters. The result is also valid inside a JSON string.
+pub(crate) fn escape_control_chars(text: &str) -> String {
     let mut escaped = String::with_capacity(text.len() + 1);
     for character in text.chars() {
         match character {
@@ -188,194 +205,216 @@ pub(crate) fn escaped(text: &str) -> String {
     escaped
 }
 
-/// The audit log of a node, and the thread that writes it.
+/// A node's audit log, shared with the thread that writes it.
 pub(crate) struct AuditLog {
     env: Arc<dyn Env>,
     node: String,
-    queue: Mutex<Queue>,
-    news: Condvar,
-    /// Resolves when the thread has ended.
-    ended: Mutex<Option<oneshot::Receiver<()>>>,
+    queue: Mutex<AuditQueue>,
+    lines_queued: Condvar,
+    /// Resolves when the writer thread has exited.
+    writer_exited: Mutex<Option<oneshot::Receiver<()>>>,
 }
 
+/// Audit lines that are waiting for the writer thread, and the counters of queued and dropped
+/// lines.
 #[derive(Default)]
-struct Queue {
+struct AuditQueue {
     lines: Vec<u8>,
-    /// Lines since the start.
+    /// Number of lines queued since startup.
     count: u64,
-    /// Missing lines since the start, by kind as in [`GAPS`], and how many of them lines tell of.
+    /// Two counts of lines omitted from the log since startup. Index 0 counts lines dropped because
+    /// the queue was full. Index 1 counts rejections suppressed by the rate limit.
     missing: [u64; 2],
-    told: [u64; 2],
-    /// The second in which anybody was last refused, and how often each user was in it, by whether
-    /// it was an operator's call. All strangers are one, without a name.
-    refusals: (u64, BTreeMap<(String, bool), u64>),
+    /// For each count in `missing`, how many of those omitted lines have already been reported by a
+    /// `lines_lost` or `rejections_suppressed` event.
+    reported: [u64; 2],
+    /// The state of the rate limit on logging rejections: the Unix time in seconds of the latest
+    /// rejection, and the number of rejections in that second. The counts are keyed by user name
+    /// and by whether the request was an admin call. Unauthenticated clients share the empty user
+    /// name.
+    rejections: (u64, BTreeMap<(String, bool), u64>),
     failure: Option<String>,
     is_closed: bool,
 }
 
-impl Queue {
-    /// Counts a refusal; whether it may have a line.
-    fn admits_refusal(&mut self, (user, is_call): (&str, bool), second: u64) -> bool {
-        if self.refusals.0 != second {
-            self.refusals = (second, BTreeMap::new());
+impl AuditQueue {
+    /// Counts a rejection, and returns whether it is within the rate limit and should be logged.
+    fn should_log_rejection(&mut self, user: &str, is_admin_call: bool, second: u64) -> bool {
+        if self.rejections.0 != second {
+            self.rejections = (second, BTreeMap::new());
         }
-        let count = self.refusals.1.entry((user.to_owned(), is_call)).or_default();
+        let count = self.rejections.1.entry((user.to_owned(), is_admin_call)).or_default();
         *count += 1;
-        let is_admitted = *count <= REFUSALS_PER_SECOND;
+        let is_admitted = *count <= MAX_REJECTIONS_PER_SECOND;
         self.missing[1] += u64::from(!is_admitted);
         is_admitted
     }
 }
 
 impl AuditLog {
-    /// Opens the file, or stderr by that name, and starts the thread.
+    /// Opens the log at `path` (or stderr, if `path` is `stderr`) and starts the writer thread.
     ///
     /// # Errors
-    /// When the file cannot be opened to be written.
+    /// Fails if the file cannot be opened for writing.
     pub(crate) fn open(path: &Path, node: &str, env: &Arc<dyn Env>) -> io::Result<Arc<AuditLog>> {
-        let target = Target::open(path)?;
-        let (ends, ended) = oneshot::channel::<()>();
+        let target = AuditFile::open(path)?;
+        let (exit_guard, writer_exited) = oneshot::channel::<()>();
         let log = Arc::new(AuditLog {
             env: Arc::clone(env),
             node: node.to_owned(),
             queue: Mutex::default(),
-            news: Condvar::new(),
-            ended: Mutex::new(Some(ended)),
+            lines_queued: Condvar::new(),
+            writer_exited: Mutex::new(Some(writer_exited)),
         });
-        let written = Arc::clone(&log);
+        let writer = Arc::clone(&log);
         std::thread::Builder::new().name("audit-log".to_owned()).spawn(move || {
-            written.write(target);
-            drop(ends);
+            writer.run_writer(target);
+            drop(exit_guard);
         })?;
         Ok(log)
     }
 
-    /// Ends the log once its lines are written, or cannot be.
+    /// Closes the log, waiting up to [`CLOSE_TIMEOUT`] for queued lines to be written.
     pub(crate) async fn close(&self) {
         self.queue.lock().is_closed = true;
-        self.news.notify_one();
-        let ended = OptionFuture::from(self.ended.lock().take());
+        self.lines_queued.notify_one();
+        let writer_exited = OptionFuture::from(self.writer_exited.lock().take());
         tokio::select! { biased;
-            _ = ended => {}
-            () = self.env.sleep_until(self.env.now() + CLOSE_TIME_MAX) => {
-                tracing::warn!("the last lines of the audit log could not be written in time");
+            _ = writer_exited => {}
+            () = self.env.sleep_until(self.env.now() + CLOSE_TIMEOUT) => {
+                tracing::warn!("timed out flushing the audit log on shutdown; the last events may be \
+                     missing from it");
             }
         }
     }
 
-    /// Lines since the start, and how many others were lost.
-    pub(crate) fn counts(&self) -> (u64, u64) {
+    /// Returns the number of lines queued and the number of lines dropped since startup.
+    pub(crate) fn queued_and_dropped_line_counts(&self) -> (u64, u64) {
         let queue = self.queue.lock();
         (queue.count, queue.missing[0])
     }
 
-    pub(crate) fn activity(&self) -> Activity {
-        let (lines, lost) = self.counts();
+    pub(crate) fn activity_status(&self) -> ActivityStatus {
+        let (lines, lost) = self.queued_and_dropped_line_counts();
         let failure = self.queue.lock().failure.clone();
         let state = if failure.is_some() { "failed" } else { "idle" };
-        let why = failure.map(|failure| format!("; it cannot be written: {failure}"));
-        let detail = format!("{lines} lines, {lost} others lost{}", why.unwrap_or_default());
-        Activity { name: "audit log", state, detail }
+        let suffix = failure.map(|failure| format!("; write failed: {failure}"));
+        let detail = format!("{lines} lines, {lost} lost{}", suffix.unwrap_or_default());
+        ActivityStatus { name: "audit log", state, detail }
     }
 
+    /// Queues a line for the writer thread. If the queue is full, drops the line and counts it.
     fn push(&self, line: &str) {
         let mut queue = self.queue.lock();
-        if queue.lines.len() + line.len() > QUEUE_BYTES_MAX {
+        if queue.lines.len() + line.len() > MAX_QUEUE_BYTES {
             queue.missing[0] += 1;
         } else {
             queue.count += 1;
             queue.lines.extend_from_slice(line.as_bytes());
         }
         drop(queue);
-        self.news.notify_one();
+        self.lines_queued.notify_one();
     }
 
-    fn write(&self, mut target: Target) {
-        let mut noted = 0;
+    /// Runs the writer thread until the log is closed and the queue is empty.
+    fn run_writer(&self, mut target: AuditFile) {
+        let mut last_report_s = 0;
         loop {
-            let lines = self.next(&mut noted);
-            let mut at = 0;
+            let lines = self.take_lines(&mut last_report_s);
+            let mut offset = 0;
             if lines.is_empty() {
                 return;
             }
-            while let Err(error) = target.append(&lines, &mut at) {
+            // Retry from the same offset, so that no line is lost or duplicated.
+            while let Err(error) = target.append(&lines, &mut offset) {
                 let mut queue = self.queue.lock();
                 if queue.failure.replace(error.to_string()).is_none() {
-                    tracing::warn!(%error, "the audit log cannot be written");
+                    tracing::warn!(%error,
+                        "failed to write the audit log, so events may be missing from it; check \
+                         the --audit-log destination");
                 }
                 if queue.is_closed {
                     return;
                 }
                 drop(queue);
-                // Nobody wakes it: a new line is no reason to try again.
-                std::thread::park_timeout(LOOK_INTERVAL);
+                // Sleep instead of waiting on the condvar: a new line should not trigger an early
+                // retry.
+                std::thread::park_timeout(POLL_INTERVAL);
             }
             self.queue.lock().failure = None;
         }
     }
 
-    /// Waits for lines; there are none once the log is closed. Missing ones are told of once a
-    /// second at most, and at the end.
-    fn next(&self, noted: &mut u64) -> Vec<u8> {
+    /// Waits for queued lines and takes them. Returns an empty buffer once the log is closed and
+    /// drained.
+    ///
+    /// If lines were dropped or suppressed, appends an event that reports how many. This happens at
+    /// most once per second, and on close. `last_report_s` is the Unix time in seconds of the
+    /// previous report.
+    fn take_lines(&self, last_report_s: &mut u64) -> Vec<u8> {
         let mut queue = self.queue.lock();
         loop {
             let wall_ms = self.env.wall_ms();
-            let Queue { missing, told, .. } = *queue;
-            if missing != told && (wall_ms / 1000 != *noted || queue.is_closed) {
-                (*noted, queue.told) = (wall_ms / 1000, missing);
-                for kind in (0..GAPS.len()).filter(|kind| missing[*kind] > told[*kind]) {
-                    let count = missing[kind] - told[kind];
+            let AuditQueue { missing, reported, .. } = *queue;
+            if missing != reported && (wall_ms / 1000 != *last_report_s || queue.is_closed) {
+                *last_report_s = wall_ms / 1000;
+                queue.reported = missing;
+                for kind in (0..GAP_EVENTS.len()).filter(|kind| missing[*kind] > reported[*kind]) {
+                    let count = missing[kind] - reported[kind];
                     let fields =
-                        [("event", Some(GAPS[kind].into())), ("count", Some(count.into()))];
-                    let gap = line(wall_ms, &self.node, &fields);
+                        [("event", Some(GAP_EVENTS[kind].into())), ("count", Some(count.into()))];
+                    let gap = format_json_line(wall_ms, &self.node, &fields);
                     queue.lines.extend_from_slice(gap.as_bytes());
                 }
             }
             if queue.is_closed || !queue.lines.is_empty() {
                 return std::mem::take(&mut queue.lines);
             }
-            // Nobody tells of missing lines.
-            self.news.wait_for(&mut queue, LOOK_INTERVAL);
+            // Suppressed rejections do not signal the condvar, so wake up periodically to report
+            // them.
+            self.lines_queued.wait_for(&mut queue, POLL_INTERVAL);
         }
     }
 }
 
-/// The file that the lines are written to.
-struct Target {
+/// The audit log's output file, or stderr.
+struct AuditFile {
     path: PathBuf,
     file: File,
 }
 
-impl Target {
-    fn open(path: &Path) -> io::Result<Target> {
+impl AuditFile {
+    fn open(path: &Path) -> io::Result<AuditFile> {
         let file = match path == Path::new(STDERR) {
             true => File::from(io::stderr().as_fd().try_clone_to_owned()?),
             false => OpenOptions::new().create(true).append(true).mode(0o600).open(path)?,
         };
-        Ok(Target { path: path.to_owned(), file })
+        Ok(AuditFile { path: path.to_owned(), file })
     }
 
-    /// Whether another file, or none, is there by now.
-    fn is_moved(&self) -> io::Result<bool> {
-        let identity = |it: Metadata| (it.dev(), it.ino());
-        let there = std::fs::metadata(&self.path).map(identity).ok();
-        Ok(self.path != Path::new(STDERR) && there != Some(identity(self.file.metadata()?)))
+    /// Returns whether the path now refers to a different file, or to none.
+    fn was_moved_or_deleted(&self) -> io::Result<bool> {
+        let file_id = |metadata: Metadata| (metadata.dev(), metadata.ino());
+        let current = std::fs::metadata(&self.path).map(file_id).ok();
+        Ok(self.path != Path::new(STDERR) && current != Some(file_id(self.file.metadata()?)))
     }
 
-    /// Appends lines from `at` on, which stands behind what is written.
-    fn append(&mut self, lines: &[u8], at: &mut usize) -> io::Result<()> {
+    /// Writes `lines` starting at `offset`, and advances `offset` past the bytes written.
+    fn append(&mut self, lines: &[u8], offset: &mut usize) -> io::Result<()> {
         let line_end = |bytes: &[u8]| bytes.iter().rposition(|byte| *byte == b'\n');
-        if self.is_moved()? {
-            *self = Target::open(&self.path)?;
-            // The old file may end within a line.
-            *at = line_end(&lines[..*at]).map_or(0, |end| end + 1);
+        if self.was_moved_or_deleted()? {
+            *self = AuditFile::open(&self.path)?;
+            // The file was rotated, possibly after only part of a line was written to it. Move
+            // `offset` back to the start of that line, so that the new file gets the whole line.
+            *offset = line_end(&lines[..*offset]).map_or(0, |end| end + 1);
         }
-        while *at < lines.len() {
-            let piece = &lines[*at..lines.len().min(*at + PIECE_BYTES)];
-            let whole = line_end(piece).map_or(piece, |end| &piece[..=end]);
-            match self.file.write(whole) {
+        while *offset < lines.len() {
+            // Write complete lines where possible, at most one atomic pipe write at a time.
+            let chunk = &lines[*offset..lines.len().min(*offset + MAX_WRITE_BYTES)];
+            let complete_lines = line_end(chunk).map_or(chunk, |end| &chunk[..=end]);
+            match self.file.write(complete_lines) {
                 Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
-                Ok(written) => *at += written,
+                Ok(written) => *offset += written,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) => return Err(error),
             }

@@ -1,59 +1,64 @@
-//! Where reads wait for the disk, off the threads that serve.
+//! Limits the reads that are offloaded to the blocking pool.
 //!
-//! Most reads find their row in memory, and are done at once. But where the data is larger than
-//! the machine's memory, or while sled has changes that are not durable, a read may wait for the
-//! disk ([`Engine::may_wait`](crate::storage::engine::Engine::may_wait)). It is then done here.
+//! Most reads find their row in memory and run inline. A read may block on the disk if the data is
+//! larger than memory, or while sled has unflushed changes
+//! ([`Engine::lookup_may_block`](crate::storage::engine::Engine::lookup_may_block)). Such reads are
+//! queued here, so that they do not stall the async workers.
 
 use std::sync::Arc;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::node::context::tasks::Tasks;
+use crate::node::context::tasks::NodeTasks;
 use crate::telemetry::Metrics;
 
-/// Reads that wait for the disk at the same time. Commits of the log need threads beside them.
-const READS_MAX: usize = 64;
+/// Maximum number of concurrent blocking reads. The limit leaves threads free for WAL commits.
+const MAX_CONCURRENT_READS: usize = 64;
 
-/// How many times as many may wait for their turn; further ones are refused.
-const QUEUED_PER_PLACE: usize = 64;
+/// The capacity of the read queue, as a multiple of the limit on concurrent reads. Reads are
+/// rejected when the queue is full.
+const QUEUE_DEPTH_PER_READ: usize = 64;
 
-/// A few threads of the machine's, and the queue before them.
-pub(crate) struct BlockingReads {
-    tasks: Arc<Tasks>,
+/// A concurrency limit for blocking reads, with a bounded queue.
+pub(crate) struct BlockingReadLimiter {
+    tasks: Arc<NodeTasks>,
     metrics: Arc<Metrics>,
-    places: Semaphore,
+    running: Semaphore,
     queue: Arc<Semaphore>,
 }
 
-impl BlockingReads {
-    pub(crate) fn new(tasks: &Arc<Tasks>, metrics: &Arc<Metrics>) -> Arc<BlockingReads> {
-        Arc::new(BlockingReads {
+impl BlockingReadLimiter {
+    pub(crate) fn new(tasks: &Arc<NodeTasks>, metrics: &Arc<Metrics>) -> Arc<BlockingReadLimiter> {
+        Arc::new(BlockingReadLimiter {
             tasks: Arc::clone(tasks),
             metrics: Arc::clone(metrics),
-            places: Semaphore::new(READS_MAX),
-            queue: Arc::new(Semaphore::new(READS_MAX * QUEUED_PER_PLACE)),
+            running: Semaphore::new(MAX_CONCURRENT_READS),
+            queue: Arc::new(Semaphore::new(MAX_CONCURRENT_READS * QUEUE_DEPTH_PER_READ)),
         })
     }
 
-    /// A place in the queue, unless too many have one.
-    pub(crate) fn queue(&self) -> Option<OwnedSemaphorePermit> {
+    /// Reserves a queue slot, or returns `None` if the queue is full.
+    pub(crate) fn try_reserve(&self) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.queue).try_acquire_owned().ok()
     }
 
-    /// Does the work, with the reads in it, when its turn has come. Work that cannot be given up
-    /// needs no place in the queue: there is little such work.
-    pub(crate) fn take_turn(
+    /// Spawns `work`, which starts as soon as fewer than the maximum number of blocking reads are
+    /// running.
+    ///
+    /// `queue_permit` comes from [`BlockingReadLimiter::try_reserve`]. The rare work that must run
+    /// even if the queue is full passes `None`.
+    pub(crate) fn spawn(
         self: &Arc<Self>,
-        queued: Option<OwnedSemaphorePermit>,
+        queue_permit: Option<OwnedSemaphorePermit>,
         work: impl Future<Output = ()> + Send + 'static,
     ) {
-        self.metrics.reads_aside.inc();
-        let aside = Arc::clone(self);
+        self.metrics.reads_offloaded.inc();
+        let reads = Arc::clone(self);
         self.tasks.spawn(async move {
-            // The semaphore is never closed.
-            let _place = aside.places.acquire().await;
+            // Acquiring cannot fail, because the semaphore is never closed.
+            let _permit = reads.running.acquire().await;
             work.await;
-            drop(queued);
+            drop(queue_permit);
         });
     }
 }

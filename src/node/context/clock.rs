@@ -1,7 +1,8 @@
-//! The node's clocks: the time that it goes by, and the hybrid logical clock of its stamps.
+//! The node's skew-corrected wall clock and its hybrid logical clock (HLC).
 //!
-//! Each second the node tells its peers what its wall clock shows. Where it is the only one of
-//! three or more to see it so, it goes by their time and says so.
+//! Every second the node sends its wall clock reading to its peers. If there are at least three
+//! nodes and only this node's clock disagrees with the others, the node uses the peers' time
+//! instead and logs a warning.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,156 +11,180 @@ use parking_lot::{Mutex, RwLock};
 
 use crate::net::transport::Transport;
 use crate::node::context::env::Env;
-use crate::protocol::clocks::{ClockReading, Hlc, PeerClocks};
-use crate::protocol::message::{Class, Message};
+use crate::protocol::clock_skew::{ClockReading, PeerClocks};
+use crate::protocol::hlc::Hlc;
+use crate::protocol::message::{Message, TrafficClass};
 use crate::types::{NodeId, Timestamp};
 
-/// How often the node tells its peers what its wall clock shows.
-const TELL_INTERVAL: Duration = Duration::from_secs(1);
+/// How often the node sends its clock reading to its peers.
+const BROADCAST_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A wall clock that is off is a fault once it was off at so many looks in a row: what a message
-/// that was long on its way says is put right by the next ones.
-const LOOKS_UNTIL_FAULT: u32 = 3;
+/// Number of consecutive checks that must detect skew before it is reported. This filters out
+/// readings distorted by a delayed message.
+const SKEW_CHECK_THRESHOLD: u32 = 3;
 
-/// Tells the time, stamps writes, and learns from the clocks and stamps of others.
+/// Provides the current time and write timestamps, and tracks the clocks of peers.
 pub(crate) struct Clock {
     env: Arc<dyn Env>,
     hlc: Mutex<Hlc>,
     peers: RwLock<PeerClocks>,
-    fault: Mutex<Fault>,
+    skew: Mutex<ClockSkew>,
 }
 
-/// A wall clock that is off, or may be.
+/// The skew of the local wall clock relative to its peers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Fault {
-    /// By how much it is ahead, in milliseconds; 0 as long as there is no fault.
+struct ClockSkew {
+    /// How far the local clock is ahead, in milliseconds. 0 if there is no skew.
     ahead_ms: i64,
-    /// Whether the only peer's clock may be the wrong one as well.
+    /// Whether it is unknown which clock is wrong. This happens when the node has only one peer to
+    /// compare with.
     is_disputed: bool,
 }
 
 impl Clock {
-    /// A clock that never stamps at or below `floor`.
+    /// Creates a clock whose timestamps are all greater than `floor`.
     pub(crate) fn new(env: Arc<dyn Env>, floor: Timestamp, max_offset: Duration) -> Self {
         let hlc = Mutex::new(Hlc::new(floor, max_offset));
         let peers = RwLock::new(PeerClocks::new(max_offset));
-        Clock { env, hlc, peers, fault: Mutex::default() }
+        Clock { env, hlc, peers, skew: Mutex::default() }
     }
 
-    /// A stamp above everything seen and above `above`, a version that is to be replaced.
-    pub(crate) fn stamp(&self, above: Option<Timestamp>) -> Timestamp {
-        self.hlc.lock().stamp(self.time_ms(), above)
+    /// Returns a new timestamp that is greater than every timestamp observed so far. It is also
+    /// greater than `above`, the timestamp of the version that is being replaced.
+    pub(crate) fn next_timestamp(&self, above: Option<Timestamp>) -> Timestamp {
+        self.hlc.lock().next_timestamp(self.corrected_wall_ms(), above)
     }
 
-    /// A stamp for a client's write of a key of which the newest version stands: above `above`.
-    pub(crate) fn stamp_write(&self, above: Option<Timestamp>) -> Timestamp {
-        self.hlc.lock().stamp_write(self.time_ms(), above)
+    /// Returns a timestamp for a client write to a last-write-wins key. It is greater than `above`,
+    /// the timestamp of the version that is being replaced.
+    ///
+    /// Unlike [`Clock::next_timestamp`], the result stays near the wall clock even if the HLC has
+    /// run far ahead, so it may be lower than earlier timestamps.
+    pub(crate) fn timestamp_for_client_write(&self, above: Option<Timestamp>) -> Timestamp {
+        self.hlc.lock().next_timestamp_for_client_write(self.corrected_wall_ms(), above)
     }
 
-    /// Takes notice of a remote stamp, unless it lies too far ahead.
-    pub(crate) fn observe(&self, remote: Timestamp) {
-        self.hlc.lock().observe(self.time_ms(), remote);
+    /// Advances the HLC to a remote timestamp, unless that is too far in the future.
+    pub(crate) fn observe_remote_timestamp(&self, remote: Timestamp) {
+        self.hlc.lock().observe(self.corrected_wall_ms(), remote);
     }
 
-    /// Whether a stamp lies so far ahead that no node with a right clock has given it.
-    pub(crate) fn is_beyond(&self, stamp: Timestamp) -> bool {
-        self.hlc.lock().is_beyond(self.time_ms(), stamp)
+    /// Returns whether `timestamp` is too far in the future to come from a correct clock.
+    pub(crate) fn is_too_far_ahead(&self, timestamp: Timestamp) -> bool {
+        self.hlc.lock().is_too_far_ahead(self.corrected_wall_ms(), timestamp)
     }
 
-    /// The highest stamp given or seen.
-    pub(crate) fn last(&self) -> Timestamp {
-        self.hlc.lock().last()
+    /// Returns the highest timestamp issued or observed.
+    pub(crate) fn highest_timestamp(&self) -> Timestamp {
+        self.hlc.lock().highest_timestamp()
     }
 
-    /// Milliseconds since 1970: by this machine's wall clock, or by those of the peers where they
-    /// agree that it is wrong.
-    pub(crate) fn time_ms(&self) -> u64 {
+    /// Returns the Unix time in milliseconds. Uses the peers' time if they agree that the local
+    /// wall clock is wrong.
+    pub(crate) fn corrected_wall_ms(&self) -> u64 {
         let wall_ms = self.env.wall_ms();
         let now = self.env.now();
-        self.peers.read().time_ms(wall_ms, now)
+        self.peers.read().corrected_time_ms(wall_ms, now)
     }
 
-    /// Takes notice of what a peer's clocks show. One that has heard nothing yet is told at once.
-    pub(crate) fn on_told(&self, transport: &dyn Transport, peer: NodeId, told: ClockReading) {
-        self.peers.write().note(peer, told, self.env.now());
-        if told.returned.is_none() {
-            self.tell(transport, peer);
+    /// Records a wall clock reading received from `peer`. If the message shows that the peer has no
+    /// reading from this node yet, sends one immediately.
+    pub(crate) fn on_peer_clock_reading(
+        &self,
+        transport: &dyn Transport,
+        peer: NodeId,
+        reading: ClockReading,
+    ) {
+        self.peers.write().on_reading(peer, reading, self.env.now());
+        if reading.echo.is_none() {
+            self.send_clock_reading(transport, peer);
         }
     }
 
+    /// Records that `peer` has connected, and sends it this node's clock reading.
     pub(crate) fn on_connected(&self, transport: &dyn Transport, peer: NodeId) {
         self.peers.write().on_connected(peer);
-        self.tell(transport, peer);
+        self.send_clock_reading(transport, peer);
     }
 
-    /// Tells a peer what this node's clocks show.
-    fn tell(&self, transport: &dyn Transport, peer: NodeId) {
-        let told = self.peers.read().tell(peer, self.env.wall_ms(), self.env.now());
-        // A peer that cannot be reached is told when it can.
-        let _unreachable = transport.send(peer, Class::Client, Message::Time(told));
+    /// Sends this node's clock reading to `peer`.
+    fn send_clock_reading(&self, transport: &dyn Transport, peer: NodeId) {
+        let reading = self.peers.read().reading_for(peer, self.env.wall_ms(), self.env.now());
+        // Ignore a send failure: an unreachable peer is sent a new clock reading when it
+        // reconnects.
+        let _unreachable =
+            transport.send(peer, TrafficClass::Client, Message::ClockReading(reading));
     }
 
-    /// By how much the wall clock is off, in milliseconds, where that has been so for a while;
-    /// negative when it is behind.
-    pub(crate) fn fault_ms(&self) -> i64 {
-        self.fault.lock().ahead_ms
+    /// Returns how far this node's wall clock is ahead of its peers' clocks, in milliseconds, or a
+    /// negative value if it is behind. Returns 0 unless several consecutive checks have detected
+    /// skew.
+    pub(crate) fn skew_ms(&self) -> i64 {
+        self.skew.lock().ahead_ms
     }
 
-    /// The fault of the wall clock in words, if it is off.
-    pub(crate) fn fault(&self) -> Option<String> {
-        Some(*self.fault.lock()).filter(|fault| fault.ahead_ms != 0).map(fault_text)
+    /// Returns a warning if the wall clock is skewed.
+    pub(crate) fn skew_warning(&self) -> Option<String> {
+        Some(*self.skew.lock()).filter(|skew| skew.ahead_ms != 0).map(describe_skew)
     }
 
-    /// Tells all peers the time, and looks whether this node's clock is off, again and again.
+    /// Periodically sends the clock reading to all live peers and checks for skew.
     pub(crate) async fn run(
         self: Arc<Self>,
         transport: Arc<dyn Transport>,
-        up: impl Fn() -> Vec<NodeId>,
+        live_peers: impl Fn() -> Vec<NodeId>,
     ) {
-        let mut looks = 0;
+        let mut skewed_checks = 0;
         loop {
-            for peer in up() {
-                self.tell(&*transport, peer);
+            for peer in live_peers() {
+                self.send_clock_reading(&*transport, peer);
             }
-            let fault = self.look();
-            looks = if fault.ahead_ms == 0 { 0 } else { looks + 1 };
-            self.note_fault(if looks < LOOKS_UNTIL_FAULT { Fault::default() } else { fault });
-            self.env.sleep_until(self.env.now() + TELL_INTERVAL).await;
+            let skew = self.measure_skew();
+            skewed_checks = if skew.ahead_ms == 0 { 0 } else { skewed_checks + 1 };
+            self.set_skew(if skewed_checks < SKEW_CHECK_THRESHOLD {
+                ClockSkew::default()
+            } else {
+                skew
+            });
+            self.env.sleep_until(self.env.now() + BROADCAST_INTERVAL).await;
         }
     }
 
-    fn look(&self) -> Fault {
+    /// Measures the current skew against the peers' clocks.
+    fn measure_skew(&self) -> ClockSkew {
         let wall_ms = self.env.wall_ms();
         let now = self.env.now();
         let peers = self.peers.read();
-        match (peers.error_ms(wall_ms, now), peers.dispute_ms(wall_ms, now)) {
-            (0, ahead_ms) => Fault { ahead_ms, is_disputed: true },
-            (ahead_ms, _) => Fault { ahead_ms, is_disputed: false },
+        match (peers.local_skew_ms(wall_ms, now), peers.skew_from_only_peer_ms(wall_ms, now)) {
+            (0, ahead_ms) => ClockSkew { ahead_ms, is_disputed: true },
+            (ahead_ms, _) => ClockSkew { ahead_ms, is_disputed: false },
         }
     }
 
-    fn note_fault(&self, fault: Fault) {
-        let before = std::mem::replace(&mut *self.fault.lock(), fault);
-        match (before.ahead_ms, fault.ahead_ms) {
+    /// Stores the measured clock skew. Logs a message when the clock becomes skewed and when it is
+    /// back in sync.
+    fn set_skew(&self, skew: ClockSkew) {
+        let before = std::mem::replace(&mut *self.skew.lock(), skew);
+        match (before.ahead_ms, skew.ahead_ms) {
             (0, 0) => {}
-            (0, _) => tracing::warn!("{}", fault_text(fault)),
-            (_, 0) => tracing::info!("this node's wall clock agrees with its peers' again"),
+            (0, _) => tracing::warn!("{}", describe_skew(skew)),
+            (_, 0) => tracing::info!("wall clock is back in sync with peers"),
             _ => {}
         }
     }
 }
 
-fn fault_text(fault: Fault) -> String {
-    let seconds = fault.ahead_ms.unsigned_abs() as f64 / 1000.0;
-    let side = if fault.ahead_ms < 0 { "behind" } else { "ahead of" };
-    match fault.is_disputed {
+fn describe_skew(skew: ClockSkew) -> String {
+    let seconds = skew.ahead_ms.unsigned_abs() as f64 / 1000.0;
+    let direction = if skew.ahead_ms < 0 { "behind" } else { "ahead of" };
+    match skew.is_disputed {
         true => format!(
-            "this node's wall clock is {seconds:.1} s {side} that of its only peer, and neither \
-             can tell which is wrong: set it right"
+            "wall clock is {seconds:.1} s {direction} this node's only peer; either clock may be \
+             wrong, check time synchronization on both nodes"
         ),
         false => format!(
-            "this node's wall clock is {seconds:.1} s {side} those of its peers: it goes by their \
-             time until its own is set right"
+            "wall clock is {seconds:.1} s {direction} this node's peers; using their time until the \
+             clock is corrected"
         ),
     }
 }

@@ -1,4 +1,4 @@
-//! Where time and randomness enter: one trait, with the machine behind it or a simulation.
+//! Abstracts time, randomness and blocking threads, so that a simulation can replace them.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -10,78 +10,84 @@ use tokio::sync::oneshot;
 use crate::node::context::observer::GroupObserver;
 use crate::types::Moment;
 
-/// A job for a thread that may block.
-pub type Job = Box<dyn FnOnce() + Send>;
+/// A closure that may block, and therefore runs on the blocking thread pool.
+pub type BlockingJob = Box<dyn FnOnce() + Send>;
 
-/// The clock, the random numbers and the blocking threads of one node.
+/// A node's source of time, randomness and blocking threads.
 pub trait Env: Send + Sync {
-    /// The present moment of the monotonic clock.
+    /// Returns the current monotonic time.
     fn now(&self) -> Moment;
 
-    /// Milliseconds since 1970, as the machine believes; may jump either way.
+    /// Returns the Unix time in milliseconds. It may jump forward or backward.
     fn wall_ms(&self) -> u64;
 
-    /// The wall clock in microseconds, for traces.
+    /// Returns the Unix time in microseconds. Used for traces.
     fn wall_us(&self) -> u64 {
         self.wall_ms().saturating_mul(1000)
     }
 
-    /// A random number.
+    /// Returns a random number.
     fn random(&self) -> u64;
 
-    /// Resolves once the moment has come.
+    /// Sleeps until the given monotonic time.
     fn sleep_until(&self, moment: Moment) -> Pin<Box<dyn Future<Output = ()> + Send>>;
 
-    /// Runs a job that may block on the disk; resolves once it has run.
-    fn run_blocking(&self, job: Job) -> Pin<Box<dyn Future<Output = ()> + Send>>;
+    /// Runs a job that may block on disk I/O. The future resolves when the job has finished.
+    fn run_blocking(&self, job: BlockingJob) -> Pin<Box<dyn Future<Output = ()> + Send>>;
 
-    /// The threads that run the node's tasks.
-    fn worker_threads(&self) -> usize {
+    /// Returns the number of async worker threads.
+    fn worker_thread_count(&self) -> usize {
         1
     }
 
-    /// The observer of the Raft groups' work: `None`, unless this is a simulation.
+    /// Returns the observer of Raft groups. Only simulations have one.
     fn group_observer(&self) -> Option<Arc<dyn GroupObserver>> {
         None
     }
 }
 
-/// Runs a job that may block on the disk and returns what it returned.
+/// Runs a job that may block on disk I/O, and returns its result.
 pub(crate) async fn run_blocking<T: Send + 'static>(
     env: &dyn Env,
     job: impl FnOnce() -> T + Send + 'static,
 ) -> T {
     let (sender, receiver) = oneshot::channel();
     env.run_blocking(Box::new(move || {
-        // The receiver is gone only if the waiting task was, and then nobody misses the result.
-        let _nobody_waits = sender.send(job());
+        // Sending fails only if the caller was canceled and no longer needs the result.
+        let _canceled = sender.send(job());
     }))
     .await;
     receiver.await.expect("invariant: run_blocking resolves after the job has run")
 }
 
-/// The machine itself.
+/// The production [`Env`], backed by the operating system and Tokio.
 #[derive(Debug)]
-pub struct Machine {
+pub struct SystemEnv {
     started: Instant,
 }
 
-impl Machine {
-    /// Starts the monotonic clock.
-    #[allow(clippy::disallowed_methods, reason = "the one place where the clock enters")]
+impl SystemEnv {
+    /// Creates an environment whose monotonic clock starts at zero.
+    #[allow(
+        clippy::disallowed_methods,
+        reason = "this is the only place that may read the system clock"
+    )]
     pub fn new() -> Self {
-        Machine { started: Instant::now() }
+        SystemEnv { started: Instant::now() }
     }
 }
 
-impl Default for Machine {
+impl Default for SystemEnv {
     fn default() -> Self {
-        Machine::new()
+        SystemEnv::new()
     }
 }
 
-#[allow(clippy::disallowed_methods, reason = "the one place where clock and randomness enter")]
-impl Env for Machine {
+#[allow(
+    clippy::disallowed_methods,
+    reason = "this is the only place that may use system time and randomness"
+)]
+impl Env for SystemEnv {
     fn now(&self) -> Moment {
         Moment::default() + self.started.elapsed()
     }
@@ -91,16 +97,18 @@ impl Env for Machine {
     }
 
     fn wall_us(&self) -> u64 {
-        // A clock before 1970 reads as 0; the hybrid clock then runs on what it has seen.
-        let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO);
-        u64::try_from(since_1970.as_micros()).unwrap_or(u64::MAX)
+        // A system clock set before 1970 reads as 0. Write timestamps still increase in that case,
+        // because the hybrid logical clock continues from the highest timestamp that it has
+        // observed.
+        let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO);
+        u64::try_from(since_epoch.as_micros()).unwrap_or(u64::MAX)
     }
 
     fn random(&self) -> u64 {
         rand::random()
     }
 
-    fn worker_threads(&self) -> usize {
+    fn worker_thread_count(&self) -> usize {
         Handle::try_current().map_or(1, |runtime| runtime.metrics().num_workers())
     }
 
@@ -108,10 +116,10 @@ impl Env for Machine {
         Box::pin(tokio::time::sleep(moment.since(self.now())))
     }
 
-    fn run_blocking(&self, job: Job) -> Pin<Box<dyn Future<Output = ()> + Send>> {
+    fn run_blocking(&self, job: BlockingJob) -> Pin<Box<dyn Future<Output = ()> + Send>> {
         Box::pin(async move {
             if let Err(error) = tokio::task::spawn_blocking(job).await {
-                // Only a panic ends a blocking job early; it goes on where it is awaited.
+                // A blocking job can only fail by panicking. Propagate the panic to the caller.
                 std::panic::resume_unwind(error.into_panic());
             }
         })

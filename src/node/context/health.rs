@@ -1,8 +1,10 @@
-//! Conditions that keep a node from acknowledging writes, or from serving at all.
+//! Conditions that stop a node from acknowledging writes, or from serving at all.
 //!
-//! A full disk stops writes until it has room again; a failed log stops them until the node is
-//! started anew. A node serves nobody if it is no longer a member, if it may not be the node that
-//! it takes itself for, or if its program is too old for the cluster's protocol.
+//! * A full disk stops writes until space is freed.
+//! * A WAL failure stops writes until the node is restarted.
+//! * A node is disabled, and serves no requests, if it is no longer a member, if another process
+//!   uses its node ID, if its peers belong to a different cluster, or if its binary is too old for
+//!   the cluster's protocol version.
 
 use std::collections::BTreeSet;
 use std::sync::OnceLock;
@@ -10,76 +12,80 @@ use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 
 use parking_lot::Mutex;
 
-use crate::protocol::message::Refusal;
+use crate::protocol::message::ReplicaRejection;
 use crate::types::NodeId;
 
-/// Peers that are named as unsound.
-const UNSOUND_MAX: usize = 16;
+/// Maximum number of distinct peers for which a warning about protocol violations is reported.
+const MAX_REPORTED_PEERS: usize = 16;
 
-/// The room that the disk has.
+/// How much free space the disk has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Room {
-    Enough = 0,
-    /// In the reserve alone: for what frees more than it takes, as deletes and drops do.
-    ForDeletes = 1,
-    None = 2,
+pub(crate) enum DiskSpace {
+    Available = 0,
+    /// The disk is full except for a reserved amount. The reserve is used only for operations that
+    /// free space, such as deletes and keyspace drops.
+    ReserveOnly = 1,
+    Exhausted = 2,
 }
 
-/// Conditions of this node's storage, read on every write.
+/// The health of this node and its storage. Checked on every write.
 #[derive(Default)]
-pub(crate) struct Health {
-    /// A [`Room`].
-    room: AtomicU8,
+pub(crate) struct NodeHealth {
+    /// The current [`DiskSpace`] state, stored as its integer discriminant.
+    disk_space: AtomicU8,
     failed: AtomicBool,
     rebuilding: AtomicBool,
     failure: Mutex<Option<String>>,
-    barred: OnceLock<String>,
+    disabled_reason: OnceLock<String>,
     notices: Mutex<Vec<String>>,
-    /// Peers that sent what no node sends, and how often any did.
-    unsound: Mutex<(BTreeSet<NodeId>, u64)>,
+    /// The peers that violated the protocol, and the total number of violations.
+    violations: Mutex<(BTreeSet<NodeId>, u64)>,
 }
 
-impl Health {
-    /// Why a write cannot be taken, if so.
-    pub(crate) fn check_writable(&self) -> Result<(), Refusal> {
-        self.check_room(Room::Enough)
+impl NodeHealth {
+    /// Checks that the node can accept a write.
+    pub(crate) fn check_writable(&self) -> Result<(), ReplicaRejection> {
+        self.check_disk_space(DiskSpace::Available)
     }
 
-    /// Why nothing can be taken that needs so much room, if so.
-    pub(crate) fn check_room(&self, least: Room) -> Result<(), Refusal> {
+    /// Checks that the node has not failed and has at least the `required` disk space.
+    pub(crate) fn check_disk_space(&self, required: DiskSpace) -> Result<(), ReplicaRejection> {
         if self.failed.load(Ordering::Acquire) {
-            Err(Refusal::LogFailed)
-        } else if self.room.load(Ordering::Acquire) > least as u8 {
-            Err(Refusal::DiskFull)
+            Err(ReplicaRejection::LogFailed)
+        } else if self.disk_space.load(Ordering::Acquire) > required as u8 {
+            Err(ReplicaRejection::DiskFull)
         } else {
             Ok(())
         }
     }
 
-    /// Ends the node's promises: it acknowledges no write until it is started anew.
-    pub(crate) fn fail(&self, cause: String) {
+    /// Marks the node as failed. It acknowledges no writes until it is restarted. Only the first
+    /// cause is kept.
+    pub(crate) fn mark_failed(&self, cause: String) {
         if !self.failed.swap(true, Ordering::AcqRel) {
-            tracing::error!(%cause, "no more writes are acknowledged as long as this process runs");
+            tracing::error!(%cause, "node failed; rejecting writes until it is restarted");
             *self.failure.lock() = Some(cause);
         }
     }
 
-    /// Has the node serve nobody as long as this process runs. Nothing is broken, so this is no
-    /// failure; its promises end as with one.
-    pub(crate) fn bar(&self, reason: &str) {
-        if self.barred.set(reason.to_owned()).is_ok() {
+    /// Disables the node until it is restarted.
+    ///
+    /// Writes are rejected as after a failure, but no failure is reported, because nothing is
+    /// broken.
+    pub(crate) fn disable(&self, reason: &str) {
+        if self.disabled_reason.set(reason.to_owned()).is_ok() {
             self.failed.store(true, Ordering::Release);
-            tracing::info!(%reason, "this node serves nobody from now on");
+            tracing::info!(%reason, "node has stopped serving requests");
         }
     }
 
-    /// Why the node serves nobody, if so.
-    pub(crate) fn barred(&self) -> Option<&str> {
-        self.barred.get().map(String::as_str)
+    /// Returns why the node was disabled, if it was.
+    pub(crate) fn disabled_reason(&self) -> Option<&str> {
+        self.disabled_reason.get().map(String::as_str)
     }
 
-    /// Why the node's promises ended, if they did.
-    pub(crate) fn failure(&self) -> Option<String> {
+    /// Returns why the node failed, if it did.
+    pub(crate) fn failure_cause(&self) -> Option<String> {
         self.failure.lock().clone()
     }
 
@@ -87,64 +93,69 @@ impl Health {
         self.failed.load(Ordering::Acquire)
     }
 
-    pub(crate) fn set_room(&self, room: Room) {
-        if self.room.swap(room as u8, Ordering::AcqRel) != room as u8 {
-            match room {
-                Room::Enough => tracing::info!("the disk has room again: writes are taken"),
-                Room::ForDeletes => tracing::warn!("{DISK_FULL}"),
-                Room::None => tracing::warn!("{DISK_FULL_FOR_ALL}"),
+    pub(crate) fn set_disk_space(&self, disk_space: DiskSpace) {
+        if self.disk_space.swap(disk_space as u8, Ordering::AcqRel) != disk_space as u8 {
+            match disk_space {
+                DiskSpace::Available => {
+                    tracing::info!("disk space is available again; accepting writes")
+                }
+                DiskSpace::ReserveOnly => tracing::warn!("{DISK_FULL}"),
+                DiskSpace::Exhausted => tracing::warn!("{RESERVE_EXHAUSTED}"),
             }
         }
     }
 
     pub(crate) fn is_disk_full(&self) -> bool {
-        self.room.load(Ordering::Acquire) != Room::Enough as u8
+        self.disk_space.load(Ordering::Acquire) != DiskSpace::Available as u8
     }
 
-    /// Notes whether the node still refills after a loss, or for the first time.
+    /// Sets whether the node is rebuilding its data by copying its partitions from other nodes.
+    /// This happens after data loss and when a node first receives its data.
     pub(crate) fn set_rebuilding(&self, rebuilding: bool) {
         self.rebuilding.store(rebuilding, Ordering::Release);
     }
 
-    /// True while the node's answers must not count towards a quorum.
+    /// Returns whether the node is still rebuilding its data by copying its partitions from other
+    /// nodes. Rows may be missing until then, so its responses must not count toward a read quorum.
     pub(crate) fn is_rebuilding(&self) -> bool {
         self.rebuilding.load(Ordering::Acquire)
     }
 
-    /// Keeps a lasting notice for the operator, such as a quarantined directory.
-    pub(crate) fn notice(&self, text: String) {
+    /// Logs a warning for the operator, for example that a data directory was quarantined, and
+    /// keeps the warning for status output.
+    pub(crate) fn add_operator_notice(&self, text: String) {
         tracing::warn!(notice = %text);
         self.notices.lock().push(text);
     }
 
-    /// Notes that a peer sent what no sound node sends, and that it was refused. Each peer is named
-    /// once.
-    pub(crate) fn note_unsound(&self, peer: NodeId, what: &str) {
-        let mut unsound = self.unsound.lock();
-        unsound.1 += 1;
-        let is_news = unsound.0.len() < UNSOUND_MAX && unsound.0.insert(peer);
-        drop(unsound);
-        if is_news {
-            self.notice(format!(
-                "node {peer} sent {what} that no sound node sends, and was refused: look at its \
-                 program and its memory"
+    /// Records that a message from `peer` was rejected as a protocol violation. The first violation
+    /// by each peer also adds a warning to the node's status.
+    pub(crate) fn record_protocol_violation(&self, peer: NodeId, message_description: &str) {
+        let mut violations = self.violations.lock();
+        violations.1 += 1;
+        let is_new = violations.0.len() < MAX_REPORTED_PEERS && violations.0.insert(peer);
+        drop(violations);
+        if is_new {
+            self.add_operator_notice(format!(
+                "rejected {message_description} from node {peer} because it violates the \
+                 protocol; check that node for a modified binary or faulty memory"
             ));
         }
     }
 
-    pub(crate) fn unsound_count(&self) -> u64 {
-        self.unsound.lock().1
+    pub(crate) fn protocol_violation_count(&self) -> u64 {
+        self.violations.lock().1
     }
 
-    pub(crate) fn notices(&self) -> Vec<String> {
+    pub(crate) fn operator_notices(&self) -> Vec<String> {
         self.notices.lock().clone()
     }
 
-    /// The failure and the full disk, in words.
-    pub(crate) fn faults(&self) -> Vec<String> {
-        let mut warnings = Vec::from_iter(self.failure());
-        if self.check_room(Room::ForDeletes) == Err(Refusal::DiskFull) {
-            warnings.push(DISK_FULL_FOR_ALL.to_owned());
+    /// Returns warnings for a node failure and for a full disk.
+    pub(crate) fn fault_warnings(&self) -> Vec<String> {
+        let mut warnings = Vec::from_iter(self.failure_cause());
+        if self.check_disk_space(DiskSpace::ReserveOnly) == Err(ReplicaRejection::DiskFull) {
+            warnings.push(RESERVE_EXHAUSTED.to_owned());
         } else if self.is_disk_full() {
             warnings.push(DISK_FULL.to_owned());
         }
@@ -152,39 +163,44 @@ impl Health {
     }
 }
 
-const DISK_FULL: &str = "the disk is full: reads and deletes go on, writes are refused; \
-                         delete keys or drop keyspaces";
-const DISK_FULL_FOR_ALL: &str = "the disk is full: reads go on, writes and deletes are refused; \
-                                 make room on the disk beside the data directory";
+const DISK_FULL: &str = "disk is full: writes are rejected, reads and deletes still work; delete keys or drop \
+     keyspaces";
+const RESERVE_EXHAUSTED: &str = "disk is full: writes and deletes are rejected, reads still work; free space on the disk \
+     outside the data directory";
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn a_full_disk_passes_and_a_failure_does_not() {
-        let health = Health::default();
+    fn full_disk_is_recoverable_but_failure_is_permanent() {
+        let health = NodeHealth::default();
         assert_eq!(health.check_writable(), Ok(()));
-        for (room, deletable) in [(Room::ForDeletes, Ok(())), (Room::None, Err(Refusal::DiskFull))]
-        {
-            health.set_room(room);
-            assert_eq!(health.check_writable(), Err(Refusal::DiskFull));
-            assert_eq!(health.check_room(Room::ForDeletes), deletable);
+        for (disk_space, deletable) in [
+            (DiskSpace::ReserveOnly, Ok(())),
+            (DiskSpace::Exhausted, Err(ReplicaRejection::DiskFull)),
+        ] {
+            health.set_disk_space(disk_space);
+            assert_eq!(health.check_writable(), Err(ReplicaRejection::DiskFull));
+            assert_eq!(health.check_disk_space(DiskSpace::ReserveOnly), deletable);
         }
-        health.set_room(Room::Enough);
+        health.set_disk_space(DiskSpace::Available);
         assert_eq!(health.check_writable(), Ok(()));
-        health.fail("first".to_owned());
-        health.fail("second".to_owned());
-        assert_eq!(health.check_writable(), Err(Refusal::LogFailed));
-        assert_eq!(health.failure().as_deref(), Some("first"));
+        health.mark_failed("first".to_owned());
+        health.mark_failed("second".to_owned());
+        assert_eq!(health.check_writable(), Err(ReplicaRejection::LogFailed));
+        assert_eq!(health.failure_cause().as_deref(), Some("first"));
     }
 
     #[test]
-    fn who_is_barred_takes_no_write_and_has_not_failed() {
-        let health = Health::default();
-        health.bar("first");
-        health.bar("second");
-        assert_eq!(health.barred(), Some("first"));
-        assert_eq!((health.failure(), health.check_writable()), (None, Err(Refusal::LogFailed)));
+    fn disabled_node_rejects_writes_without_reporting_failure() {
+        let health = NodeHealth::default();
+        health.disable("first");
+        health.disable("second");
+        assert_eq!(health.disabled_reason(), Some("first"));
+        assert_eq!(
+            (health.failure_cause(), health.check_writable()),
+            (None, Err(ReplicaRejection::LogFailed))
+        );
     }
 }

@@ -1,64 +1,74 @@
-//! Counts which keys this node's clients ask for, by a sample of their requests.
+//! Finds the most frequently requested keys by sampling client requests.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 
-use crate::protocol::hot_keys::{HotKeys, WINDOW};
-use crate::protocol::pace::Dice;
+use crate::protocol::hot_keys::{HotKeyTracker, WINDOW};
+use crate::protocol::rng::SplitMix64;
 use crate::types::{Key, KeyspaceId, Moment};
 
-/// One request in so many is counted: counting one takes as long as comparing some 64 keys, and
-/// spread over these it is far below a hundredth of what a request takes.
+/// One request in this many is sampled. Recording a sample costs about 64 key comparisons, which at
+/// this rate is well under 1% of the cost of a request.
 const SAMPLE_ONE_IN: u64 = 64;
 
-/// Keys that status shows.
-const SHOWN_MAX: usize = 10;
+/// Maximum number of hot keys in a report.
+const MAX_REPORTED_KEYS: usize = 10;
 
-pub(crate) struct KeySampler {
+/// Samples requests to estimate the request rates of the hottest keys.
+pub(crate) struct HotKeySampler {
     requests: AtomicU64,
-    keys: Mutex<HotKeys>,
+    keys: Mutex<HotKeyTracker>,
 }
 
-impl KeySampler {
-    pub(crate) fn new(now: Moment) -> KeySampler {
-        KeySampler { requests: AtomicU64::new(0), keys: Mutex::new(HotKeys::new(now)) }
+impl HotKeySampler {
+    pub(crate) fn new(now: Moment) -> HotKeySampler {
+        HotKeySampler { requests: AtomicU64::new(0), keys: Mutex::new(HotKeyTracker::new(now)) }
     }
 
-    /// Takes a request into account, if the sample has it in; `now` is asked only then.
-    pub(crate) fn note(&self, keyspace: KeyspaceId, key: &Key, now: impl FnOnce() -> Moment) {
+    /// Counts a request, and records its key if it is sampled. `now` is called only for sampled
+    /// requests.
+    pub(crate) fn record_request(
+        &self,
+        keyspace: KeyspaceId,
+        key: &Key,
+        now: impl FnOnce() -> Moment,
+    ) {
         let number = self.requests.fetch_add(1, Ordering::Relaxed);
-        if !is_sampled(number) {
+        if !should_sample_request(number) {
             return;
         }
-        // Whoever finds it taken goes on: a sample more or less says nothing.
+        // Skip the sample if the lock is contended. One missing sample does not affect the
+        // estimate.
         if let Some(mut keys) = self.keys.try_lock() {
-            keys.note(keyspace, key, now());
+            keys.record_request(keyspace, key, now());
         }
     }
 
-    /// The hottest keys of the last window, with the requests for each in a second.
-    pub(crate) fn report(&self, now: Moment) -> Vec<(KeyspaceId, Key, u64, f64)> {
-        let (hot, seen) = self.keys.lock().report(now);
-        let told = hot.into_iter().take(SHOWN_MAX).map(|counted| {
-            let share = counted.count as f64 / seen.max(1) as f64;
-            (counted.keyspace, counted.key, per_second(counted.count), share)
+    /// Returns the most requested keys of the last measurement window. Each entry contains the
+    /// keyspace, the key, its estimated requests per second, and its fraction of all requests.
+    pub(crate) fn hottest_keys(&self, now: Moment) -> Vec<(KeyspaceId, Key, u64, f64)> {
+        let (hot, total) = self.keys.lock().last_window_report(now);
+        let entries = hot.into_iter().take(MAX_REPORTED_KEYS).map(|counted| {
+            let share = counted.count as f64 / total.max(1) as f64;
+            (counted.keyspace, counted.key, estimate_requests_per_second(counted.count), share)
         });
-        told.collect()
+        entries.collect()
     }
 
-    pub(crate) fn hottest_per_second(&self, now: Moment) -> u64 {
-        self.report(now).first().map_or(0, |(_, _, per_second, _)| *per_second)
+    /// Returns the estimated requests per second of the most requested key, or 0 if there is none.
+    pub(crate) fn hottest_key_request_rate(&self, now: Moment) -> u64 {
+        self.hottest_keys(now).first().map_or(0, |(_, _, per_second, _)| *per_second)
     }
 }
 
-/// Spreads the samples over the requests, so that clients with a rhythm do not fall in with it; the
-/// same requests are always sampled alike.
-fn is_sampled(number: u64) -> bool {
-    Dice(number).roll(SAMPLE_ONE_IN) == 0
+/// Decides whether to sample the request with this sequence number. The choice is pseudorandom, to
+/// avoid aliasing with periodic access patterns, but deterministic.
+fn should_sample_request(number: u64) -> bool {
+    SplitMix64(number).random_below(SAMPLE_ONE_IN) == 0
 }
 
-fn per_second(samples: u64) -> u64 {
+fn estimate_requests_per_second(samples: u64) -> u64 {
     const WINDOW_S: u64 = WINDOW.as_secs();
     samples.saturating_mul(SAMPLE_ONE_IN).div_ceil(WINDOW_S)
 }
@@ -70,28 +80,32 @@ mod tests {
     const NOW: Moment = Moment(1);
 
     #[test]
-    fn one_request_in_so_many_is_sampled() {
-        let sampled = (0..640_000).filter(|number| is_sampled(*number)).count();
+    fn requests_are_sampled_at_the_configured_rate() {
+        let sampled = (0..640_000).filter(|number| should_sample_request(*number)).count();
         assert!((9_500..10_500).contains(&sampled), "{sampled}");
-        let in_step = (0..10_000).filter(|step| is_sampled(step * SAMPLE_ONE_IN)).count();
-        assert!((100..220).contains(&in_step), "a rhythm of 64 is sampled alike: {in_step}");
+        let periodic =
+            (0..10_000).filter(|step| should_sample_request(step * SAMPLE_ONE_IN)).count();
+        assert!(
+            (100..220).contains(&periodic),
+            "a pattern with period 64 should be sampled at the normal rate: {periodic}"
+        );
     }
 
     #[test]
-    fn rates_are_those_of_all_requests() {
-        let sampler = KeySampler::new(NOW);
+    fn reported_rates_are_scaled_to_all_requests() {
+        let sampler = HotKeySampler::new(NOW);
         let hot = Key::from("hot");
         let cold = Key::from("cold");
         for number in 0..100_000 {
             let key = if number % 4 == 0 { &cold } else { &hot };
-            sampler.note(KeyspaceId::DEFAULT, key, || NOW);
+            sampler.record_request(KeyspaceId::DEFAULT, key, || NOW);
         }
-        let report = sampler.report(NOW + WINDOW);
+        let report = sampler.hottest_keys(NOW + WINDOW);
         let (_, key, per_second, share) = &report[0];
         assert_eq!(*key, hot);
         assert!((6_500..8_500).contains(per_second), "{per_second}");
         assert!((0.7..0.8).contains(share), "{share}");
-        assert_eq!(sampler.hottest_per_second(NOW + WINDOW), *per_second);
-        assert_eq!(sampler.hottest_per_second(NOW + WINDOW * 3), 0);
+        assert_eq!(sampler.hottest_key_request_rate(NOW + WINDOW), *per_second);
+        assert_eq!(sampler.hottest_key_request_rate(NOW + WINDOW * 3), 0);
     }
 }

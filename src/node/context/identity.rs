@@ -1,40 +1,45 @@
-//! The one place that changes the node's identity file.
+//! Access to the node's identity file (`identity.json`), which holds its node ID, its cluster and
+//! other state that must survive a restart. All changes to the file go through this module.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use parking_lot::{Mutex, RwLock};
 
-use crate::protocol::access::Denied;
+use crate::protocol::access::DenyEntry;
 use crate::storage::files::Files;
-use crate::storage::identity::{Identity, IdentityError};
+use crate::storage::identity::{IdentityError, NodeIdentity};
 use crate::types::{Incarnation, NodeId, Timestamp};
 
-/// How a node comes to its cluster.
+/// How a node enters its cluster at startup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Entry {
-    /// It founds the cluster: there is nobody to refill from.
-    Founding,
-    /// It joins for the first time: it owns nothing before partitions have moved to it.
+pub enum StartMode {
+    /// The node creates a new cluster, so there is no existing data to copy from other nodes.
+    Bootstrapping,
+    /// The node joins for the first time. It owns no data until partitions have moved to it.
     Joining,
-    /// It belonged to the cluster before.
+    /// The node was already a member.
     Resuming,
 }
 
-/// Holds the identity and keeps its file equal to it.
-pub(crate) struct IdentityKeeper {
+/// Holds the node's identity in memory and persists every change.
+pub(crate) struct IdentityStore {
     files: Arc<dyn Files>,
-    identity: Mutex<Identity>,
-    /// As the identity has them, for requests: these must not wait while it is stored.
-    denied: RwLock<Arc<BTreeSet<Denied>>>,
+    identity: Mutex<NodeIdentity>,
+    /// A copy of the deny list in `identity`. Requests read this copy, because the `identity` lock
+    /// is held while the file is written.
+    denied: RwLock<Arc<BTreeSet<DenyEntry>>>,
 }
 
-impl IdentityKeeper {
-    /// Takes charge of an identity and stores it.
-    pub(crate) fn new(files: Arc<dyn Files>, identity: Identity) -> Result<Self, IdentityError> {
+impl IdentityStore {
+    /// Writes `identity` to the identity file, and returns a store that holds it.
+    pub(crate) fn new(
+        files: Arc<dyn Files>,
+        identity: NodeIdentity,
+    ) -> Result<Self, IdentityError> {
         identity.store(&*files)?;
         let denied = RwLock::new(Arc::new(identity.denied.clone()));
-        Ok(IdentityKeeper { files, identity: Mutex::new(identity), denied })
+        Ok(IdentityStore { files, identity: Mutex::new(identity), denied })
     }
 
     pub(crate) fn node_id(&self) -> NodeId {
@@ -45,30 +50,38 @@ impl IdentityKeeper {
         self.identity.lock().incarnation
     }
 
-    pub(crate) fn generation(&self) -> u64 {
+    /// Returns the node's startup counter, which increases each time the node starts.
+    pub(crate) fn startup_count(&self) -> u64 {
         self.identity.lock().generation
     }
 
-    pub(crate) fn get(&self) -> Identity {
+    pub(crate) fn get(&self) -> NodeIdentity {
         self.identity.lock().clone()
     }
 
-    /// Those whom this node does not serve, whatever the cluster has decided.
-    pub(crate) fn denied(&self) -> Arc<BTreeSet<Denied>> {
+    /// Returns this node's deny list: the users, tokens and nodes that it rejects regardless of the
+    /// permissions stored in the system group.
+    pub(crate) fn deny_list(&self) -> Arc<BTreeSet<DenyEntry>> {
         Arc::clone(&self.denied.read())
     }
 
-    /// Keeps up to which stamp nothing new is taken any more.
-    pub(crate) fn keep_reap_fence(&self, at: Timestamp) -> Result<(), IdentityError> {
-        self.change(|identity| identity.reap_fence = identity.reap_fence.max(at))
+    /// Raises the reap fence to `fence`, if that is higher, and persists it.
+    ///
+    /// The reap fence is this node's promise to reject new writes and hints with timestamps at or
+    /// below it. This makes it safe to purge tombstones up to that timestamp.
+    pub(crate) fn raise_reap_fence(&self, fence: Timestamp) -> Result<(), IdentityError> {
+        self.update(|identity| identity.reap_fence = identity.reap_fence.max(fence))
     }
 
-    /// Changes the identity, and stores it if it is another one then. Where it cannot be stored,
-    /// nothing has changed.
-    pub(crate) fn change(&self, change: impl FnOnce(&mut Identity)) -> Result<(), IdentityError> {
+    /// Applies `modify` and persists the identity if it changed. On error, the identity is
+    /// unchanged.
+    pub(crate) fn update(
+        &self,
+        modify: impl FnOnce(&mut NodeIdentity),
+    ) -> Result<(), IdentityError> {
         let mut identity = self.identity.lock();
         let mut next = identity.clone();
-        change(&mut next);
+        modify(&mut next);
         if next != *identity {
             next.store(&*self.files)?;
             *self.denied.write() = Arc::new(next.denied.clone());

@@ -1,56 +1,63 @@
-//! Counts what clients do in each keyspace that is limited.
+//! Per-keyspace rate limiting of client requests.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use parking_lot::{Mutex, RwLock};
 
-use crate::protocol::admission::{Cost, Meter, UsedUp};
+use crate::protocol::rate_limit::{RateLimitExceeded, RateLimiter, RequestCost};
 use crate::protocol::system::SystemState;
 use crate::types::{KeyspaceId, Moment};
 
+/// The rate limiters of all keyspaces that have limits.
 #[derive(Default)]
-pub(crate) struct Meters {
-    by_keyspace: RwLock<BTreeMap<KeyspaceId, Arc<Mutex<Meter>>>>,
+pub(crate) struct KeyspaceRateLimiters {
+    by_keyspace: RwLock<BTreeMap<KeyspaceId, Arc<Mutex<RateLimiter>>>>,
 }
 
-impl Meters {
-    /// Takes over what the system group has decided. A meter whose limits stay goes on.
-    pub(crate) fn follow(&self, state: &SystemState) {
+impl KeyspaceRateLimiters {
+    /// Applies the keyspace rate limits in `state`. If a keyspace's limits are unchanged, its rate
+    /// limiter is kept, along with the usage it has recorded.
+    pub(crate) fn update_limits(&self, state: &SystemState) {
         let mut meters = self.by_keyspace.write();
         let limited = state.keyspaces().filter(|keyspace| !keyspace.limits.is_none());
         *meters = limited
             .map(|keyspace| {
-                let present = meters.get(&keyspace.id).cloned();
-                let same = present.filter(|meter| meter.lock().limits() == keyspace.limits);
-                let anew = || Arc::new(Mutex::new(Meter::new(keyspace.limits)));
-                (keyspace.id, same.unwrap_or_else(anew))
+                let existing = meters.get(&keyspace.id).cloned();
+                let unchanged = existing.filter(|meter| meter.lock().limits() == keyspace.limits);
+                let new_meter = || Arc::new(Mutex::new(RateLimiter::new(keyspace.limits)));
+                (keyspace.id, unchanged.unwrap_or_else(new_meter))
             })
             .collect();
     }
 
-    /// Lets a request through, and has the keyspace pay, unless that has used up what this node may
-    /// do for it.
-    pub(crate) fn admit(
+    /// Charges a request to the keyspace's rate limit, or rejects it if the limit on this node is
+    /// exhausted.
+    pub(crate) fn try_admit_request(
         &self,
         keyspace: KeyspaceId,
-        cost: Cost,
+        cost: RequestCost,
         now: impl Fn() -> Moment,
-    ) -> Result<(), UsedUp> {
-        match self.meter(keyspace) {
-            Some(meter) => meter.lock().admit(cost, now()),
+    ) -> Result<(), RateLimitExceeded> {
+        match self.limiter_for_keyspace(keyspace) {
+            Some(meter) => meter.lock().try_admit_request(cost, now()),
             None => Ok(()),
         }
     }
 
-    /// Has a keyspace pay for what was done.
-    pub(crate) fn charge(&self, keyspace: KeyspaceId, cost: Cost, now: impl Fn() -> Moment) {
-        if let Some(meter) = self.meter(keyspace) {
-            meter.lock().charge(cost, now());
+    /// Charges completed work to the keyspace's rate limit.
+    pub(crate) fn charge_completed_work(
+        &self,
+        keyspace: KeyspaceId,
+        cost: RequestCost,
+        now: impl Fn() -> Moment,
+    ) {
+        if let Some(meter) = self.limiter_for_keyspace(keyspace) {
+            meter.lock().charge_unconditionally(cost, now());
         }
     }
 
-    fn meter(&self, keyspace: KeyspaceId) -> Option<Arc<Mutex<Meter>>> {
+    fn limiter_for_keyspace(&self, keyspace: KeyspaceId) -> Option<Arc<Mutex<RateLimiter>>> {
         self.by_keyspace.read().get(&keyspace).cloned()
     }
 }
@@ -59,46 +66,51 @@ impl Meters {
 mod tests {
     use super::*;
     use crate::protocol::system::keyspace::Mode;
-    use crate::protocol::system::settings::LimitsAsked;
-    use crate::protocol::system::{SystemCommand, samples};
-    use crate::types::Merge;
+    use crate::protocol::system::limits::LimitOptions;
+    use crate::protocol::system::{SystemCommand, fixtures};
+    use crate::types::MergeStrategy;
 
-    const ONE: Cost = Cost { operations: 1, bytes: 1 };
+    const UNIT_COST: RequestCost = RequestCost { operations: 1, bytes: 1 };
     const NOW: Moment = Moment(5_000_000);
 
-    /// A state with these keyspaces, each with a limit on operations or none.
-    fn limited(keyspaces: &[(&str, Option<u64>)]) -> SystemState {
-        samples::decided(keyspaces.iter().map(|(name, operations_per_second)| {
+    /// Builds a state with these keyspaces, each with an optional limit on operations per second.
+    fn state_with_limits(keyspaces: &[(&str, Option<u64>)]) -> SystemState {
+        fixtures::state_after_commands(keyspaces.iter().map(|(name, operations_per_second)| {
             let operations_per_second = *operations_per_second;
             let bytes_per_second = None;
             SystemCommand::CreateKeyspace {
                 name: (*name).to_owned(),
                 mode: Mode::Quorum,
-                merge: Merge::Lww,
+                merge: MergeStrategy::Lww,
                 replication: None,
-                limits: LimitsAsked { operations_per_second, bytes_per_second },
+                limits: LimitOptions { operations_per_second, bytes_per_second },
             }
         }))
     }
 
-    fn passed(limits: &Meters, keyspace: u32) -> usize {
-        let admit = |_: &i32| limits.admit(KeyspaceId(keyspace), ONE, || NOW).is_ok();
+    fn count_admitted_requests(meters: &KeyspaceRateLimiters, keyspace: u32) -> usize {
+        let admit =
+            |_: &i32| meters.try_admit_request(KeyspaceId(keyspace), UNIT_COST, || NOW).is_ok();
         (0..100).take_while(admit).count()
     }
 
     #[test]
-    fn only_what_is_limited_is_held_back_and_only_while_it_is() {
-        let limits = Meters::default();
-        assert_eq!(passed(&limits, 1), 100);
-        limits.follow(&limited(&[("a", Some(5)), ("b", None)]));
-        let first = passed(&limits, 1);
+    fn keyspace_is_throttled_only_while_it_has_a_limit() {
+        let meters = KeyspaceRateLimiters::default();
+        assert_eq!(count_admitted_requests(&meters, 1), 100);
+        meters.update_limits(&state_with_limits(&[("a", Some(5)), ("b", None)]));
+        let first = count_admitted_requests(&meters, 1);
         assert!((5..=6).contains(&first), "{first}");
-        assert_eq!(passed(&limits, 2), 100);
-        limits.follow(&limited(&[("a", Some(5)), ("b", Some(7))]));
-        assert_eq!(passed(&limits, 1), 0, "what was used up stays so");
-        limits.follow(&limited(&[("a", Some(20)), ("b", Some(7))]));
-        assert!(passed(&limits, 1) >= 20, "other limits begin anew");
-        limits.follow(&limited(&[("a", None), ("b", None)]));
-        assert_eq!(passed(&limits, 1), 100);
+        assert_eq!(count_admitted_requests(&meters, 2), 100);
+        meters.update_limits(&state_with_limits(&[("a", Some(5)), ("b", Some(7))]));
+        assert_eq!(
+            count_admitted_requests(&meters, 1),
+            0,
+            "unchanged limits should keep their usage"
+        );
+        meters.update_limits(&state_with_limits(&[("a", Some(20)), ("b", Some(7))]));
+        assert!(count_admitted_requests(&meters, 1) >= 20, "changed limits should reset the meter");
+        meters.update_limits(&state_with_limits(&[("a", None), ("b", None)]));
+        assert_eq!(count_admitted_requests(&meters, 1), 100);
     }
 }

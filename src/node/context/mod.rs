@@ -1,5 +1,5 @@
-//! Shared parts of a node: its clock, randomness and tasks, its identity, its health, and the
-//! plain values in which it reports of itself.
+//! Infrastructure shared by all parts of a node: clock, randomness, tasks, identity, health, and
+//! the status report types.
 
 pub(crate) mod audit;
 pub(crate) mod blocking_reads;

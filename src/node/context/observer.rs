@@ -1,5 +1,6 @@
-//! Lets a simulation look on while a node's groups work, and judge every step. A node that serves
-//! has no observer.
+//! Hooks that let a simulation inspect a node's Raft groups after every step. A step is one pass in
+//! which a group processes its input, applies committed entries and produces outgoing messages.
+//! Production nodes have no observer.
 
 use std::sync::Arc;
 
@@ -11,43 +12,47 @@ use crate::protocol::raft::entry::{Entry, LogPosition};
 use crate::storage::group_log::GroupLogs;
 use crate::types::{GroupId, NodeId, ReplicaId};
 
-/// A view of a group's latest step, before any result of it leaves the node.
-pub struct Sight<'a> {
-    /// The node.
+/// The state of a Raft group on one node. It is observed just after the group has processed its
+/// input, and before the resulting messages and replies are sent.
+pub struct GroupObservation<'a> {
+    /// The node that hosts the replica.
     pub node: NodeId,
-    /// The group.
+    /// The Raft group.
     pub group: GroupId,
-    /// Its replica here.
+    /// The group's replica on this node.
     pub replica: ReplicaId,
-    /// The core.
+    /// The replica's Raft state.
     pub core: &'a Raft,
-    /// How far the rows are applied.
+    /// The position of the last applied entry.
     pub applied: LogPosition,
-    /// Messages that the group sends, each with the node that receives it.
+    /// Outgoing messages, each with its destination.
     pub messages: &'a [(NodeId, GroupMessage)],
-    /// Entries that were applied to the rows.
-    pub entries: &'a [Observed],
-    /// The group logs that the node holds durably, now and later.
+    /// The log entries that were applied to the state machine since the previous observation.
+    pub entries: &'a [AppliedEntry],
+    /// The durable Raft logs of all groups on the node. This is a live handle, not a snapshot: an
+    /// observer that keeps it also sees later writes.
     pub logs: &'a Arc<Mutex<GroupLogs>>,
 }
 
-/// An entry that was applied, and what its proposer hears.
+/// An applied log entry and its result.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Observed {
-    /// The entry.
+pub struct AppliedEntry {
+    /// The log entry.
     pub entry: Entry,
-    /// The state machine's answer, encoded; `None` for an entry that nobody proposed.
+    /// The encoded result of applying the entry to the state machine, or `None` if the entry has no
+    /// proposer to reply to.
     pub reply: Option<bytes::Bytes>,
 }
 
-/// Sees every pass over a group.
+/// A simulation hook that inspects a Raft group each time the group has processed its input.
 pub trait GroupObserver: Send + Sync {
-    /// A group was touched and has done what it wants.
-    fn on_pass(&self, sight: &Sight<'_>);
+    /// Called after a group has processed its input and produced its output.
+    fn on_step(&self, observation: &GroupObservation<'_>);
 }
 
-/// An observer, with what it is shown besides the group.
-pub(crate) struct Observing {
+/// A [`GroupObserver`], with the node ID and Raft logs that are included in each of its
+/// observations.
+pub(crate) struct ObserverContext {
     pub(crate) observer: Arc<dyn GroupObserver>,
     pub(crate) node: NodeId,
     pub(crate) logs: Arc<Mutex<GroupLogs>>,

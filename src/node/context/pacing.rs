@@ -1,8 +1,10 @@
-//! Takes the node's pulse while background work copies rows, and holds its rates to the pace that
-//! [`crate::protocol::pace`] makes of it.
+//! Adaptive throttling of background work.
 //!
-//! Code that copies rows asks for the pace, and each question keeps the pulse going. When nobody
-//! has asked for a while, no pulse is taken and nothing is woken.
+//! While background work copies rows, the node samples scheduler lag. [`crate::protocol::pacing`]
+//! turns the samples into a throttle factor, which scales the configured transfer rates.
+//!
+//! Sampling runs on demand: each read of the factor keeps it active for [`IDLE_TIMEOUT`]. An idle
+//! node sets no timers.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,99 +14,113 @@ use tokio::sync::Notify;
 
 use crate::config::live::Live;
 use crate::node::context::env::Env;
-use crate::protocol::pace::{PULSE_INTERVAL, Pace, Throttle};
+use crate::protocol::pacing::{LAG_SAMPLE_INTERVAL, ThrottleFactor};
+use crate::protocol::throttle::Throttle;
 use crate::telemetry::Metrics;
 use crate::types::Moment;
 
-/// For how long the pulse goes on when nobody asks for the pace any more.
-const REST_AFTER: Duration = Duration::from_secs(5);
+/// How long the node keeps sampling scheduler lag after the throttle factor was last read.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long bytes may gather that a rate allows.
+/// The burst size of a rate limit, as a duration: a burst may contain as many bytes as the full
+/// rate allows in this time.
 const BURST: Duration = Duration::from_millis(100);
 
 #[derive(Default)]
-struct State {
-    pace: Pace,
-    /// Until when pulses are taken.
-    until: Moment,
+struct PacerState {
+    factor: ThrottleFactor,
+    /// The time at which the sampling of scheduler lag stops, unless the throttle factor is read
+    /// again before then.
+    active_until: Moment,
 }
 
-/// The pace of a node's background work.
-pub(crate) struct Pacing {
+/// Throttles a node's background work when the node is busy. It measures scheduler lag and derives
+/// the throttle factor, the fraction of the configured rates that background work may use.
+pub(crate) struct BackgroundPacer {
     env: Arc<dyn Env>,
     metrics: Arc<Metrics>,
-    state: Mutex<State>,
-    woken: Notify,
+    state: Mutex<PacerState>,
+    wakeup: Notify,
 }
 
-impl Pacing {
-    pub(crate) fn new(env: Arc<dyn Env>, metrics: Arc<Metrics>) -> Pacing {
-        metrics.background_pace_ratio.set(1.0);
-        Pacing { env, metrics, state: Mutex::default(), woken: Notify::new() }
+impl BackgroundPacer {
+    pub(crate) fn new(env: Arc<dyn Env>, metrics: Arc<Metrics>) -> BackgroundPacer {
+        metrics.background_throttle_ratio.set(1.0);
+        BackgroundPacer { env, metrics, state: Mutex::default(), wakeup: Notify::new() }
     }
 
-    /// The present pace, for somebody who copies rows.
-    pub(crate) fn pace(&self) -> Pace {
+    /// Returns the current throttle factor, and keeps the sampling of scheduler lag active for
+    /// another [`IDLE_TIMEOUT`].
+    pub(crate) fn throttle_factor(&self) -> ThrottleFactor {
         let now = self.env.now();
         let mut state = self.state.lock();
-        if state.until < now {
-            state.pace = Pace::default();
-            self.woken.notify_one();
+        // Scheduler lag has not been sampled recently, so the stored throttle factor is out of
+        // date. Reset it and restart the sampling.
+        if state.active_until < now {
+            state.factor = ThrottleFactor::default();
+            self.wakeup.notify_one();
         }
-        state.until = now + REST_AFTER;
-        state.pace
+        state.active_until = now + IDLE_TIMEOUT;
+        state.factor
     }
 
-    /// The present pace, for somebody who looks on: `None` while nothing is copied.
-    pub(crate) fn shown(&self) -> Option<Pace> {
+    /// Returns the throttle factor, or `None` if scheduler lag is not being sampled. Unlike
+    /// [`BackgroundPacer::throttle_factor`], it does not start or prolong the sampling.
+    pub(crate) fn peek_throttle_factor(&self) -> Option<ThrottleFactor> {
         let state = self.state.lock();
-        (state.until >= self.env.now()).then_some(state.pace)
+        (state.active_until >= self.env.now()).then_some(state.factor)
     }
 
-    /// Takes the pulse whenever rows are copied.
+    /// Samples scheduler lag while background work is active.
     pub(crate) async fn run(self: Arc<Self>) {
         loop {
-            let due = self.env.now() + PULSE_INTERVAL;
-            let is_wanted = self.state.lock().until >= self.env.now();
-            if !is_wanted {
-                self.metrics.background_pace_ratio.set(1.0);
+            let deadline = self.env.now() + LAG_SAMPLE_INTERVAL;
+            let is_active = self.state.lock().active_until >= self.env.now();
+            if !is_active {
+                self.metrics.background_throttle_ratio.set(1.0);
             }
             tokio::select! { biased;
-                () = self.woken.notified(), if !is_wanted => {}
-                () = self.env.sleep_until(due), if is_wanted => self.on_pulse(due),
+                () = self.wakeup.notified(), if !is_active => {}
+                () = self.env.sleep_until(deadline), if is_active => self.record_lag(deadline),
             }
         }
     }
 
-    fn on_pulse(&self, due: Moment) {
-        let late = self.env.now().since(due);
+    /// Records one sample of scheduler lag, which is how long after `deadline` the timer fired, and
+    /// updates the throttle factor.
+    fn record_lag(&self, deadline: Moment) {
+        let lag = self.env.now().since(deadline);
         let mut state = self.state.lock();
-        if state.pace.on_pulse(late) {
-            self.metrics.background_pulses_late.inc();
+        if state.factor.on_lag_sample(lag) {
+            self.metrics.scheduler_lag_events.inc();
         }
-        let percent = state.pace.percent();
-        self.metrics.background_pace_ratio.set(f64::from(percent) / 100.0);
+        let percent = state.factor.percent();
+        self.metrics.background_throttle_ratio.set(f64::from(percent) / 100.0);
     }
 }
 
-pub(crate) struct PacedRate {
-    pacing: Arc<Pacing>,
+/// A byte rate limit that is scaled by the throttle factor.
+pub(crate) struct PacedRateLimiter {
+    pacing: Arc<BackgroundPacer>,
     bytes_per_second: Live<u64>,
     throttle: Mutex<Throttle>,
 }
 
-impl PacedRate {
-    pub(crate) fn new(pacing: &Arc<Pacing>, bytes_per_second: &Live<u64>) -> PacedRate {
+impl PacedRateLimiter {
+    pub(crate) fn new(
+        pacing: &Arc<BackgroundPacer>,
+        bytes_per_second: &Live<u64>,
+    ) -> PacedRateLimiter {
         let throttle = Mutex::new(Throttle::new(bytes_per_second.get(), BURST));
-        PacedRate {
+        PacedRateLimiter {
             pacing: Arc::clone(pacing),
             bytes_per_second: bytes_per_second.clone(),
             throttle,
         }
     }
 
-    /// Resolves once more bytes may be copied.
-    pub(crate) async fn ready(&self) {
+    /// Waits until the rate limit allows more bytes to be copied.
+    pub(crate) async fn wait_until_ready(&self) {
         loop {
             let now = self.pacing.env.now();
             self.throttle.lock().set_rate(self.bytes_per_second.get(), now);
@@ -112,42 +128,44 @@ impl PacedRate {
             if ready <= now {
                 return;
             }
-            // The pulse goes on meanwhile.
-            self.pacing.pace();
-            self.pacing.env.sleep_until(ready.min(now + REST_AFTER / 2)).await;
+            // Reading the throttle factor keeps the sampling of scheduler lag active while this
+            // task waits.
+            self.pacing.throttle_factor();
+            self.pacing.env.sleep_until(ready.min(now + IDLE_TIMEOUT / 2)).await;
         }
     }
 
-    /// Notes that so many bytes are copied.
-    pub(crate) fn pay(&self, bytes: u64) {
-        let cost = self.pacing.pace().cost(bytes);
-        self.throttle.lock().take(cost, self.pacing.env.now());
+    /// Charges `bytes` to the rate limit.
+    pub(crate) fn charge(&self, bytes: u64) {
+        let cost = self.pacing.throttle_factor().rate_limit_cost(bytes);
+        self.throttle.lock().charge(cost, self.pacing.env.now());
     }
 
-    /// As [`PacedRate::pay`], of work that is in no hurry: it yields sooner on a busy node.
-    pub(crate) fn pay_unhurried(&self, bytes: u64) {
-        let cost = self.pacing.pace().unhurried().cost(bytes);
-        self.throttle.lock().take(cost, self.pacing.env.now());
+    /// Like [`PacedRateLimiter::charge`], for low-priority work, which is throttled more on a busy
+    /// node.
+    pub(crate) fn charge_low_priority(&self, bytes: u64) {
+        let cost = self.pacing.throttle_factor().for_low_priority_work().rate_limit_cost(bytes);
+        self.throttle.lock().charge(cost, self.pacing.env.now());
     }
 
-    /// This rate's part of a size.
-    pub(crate) fn part_of(&self, bytes: u32) -> u32 {
-        self.pacing.pace().part_of(bytes)
+    /// Scales a batch size by the throttle factor.
+    pub(crate) fn scale_batch_size(&self, bytes: u32) -> u32 {
+        self.pacing.throttle_factor().scale_size(bytes)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node::context::env::Machine;
-    use crate::node::context::tasks::Tasks;
+    use crate::node::context::env::SystemEnv;
+    use crate::node::context::tasks::NodeTasks;
 
-    fn pacing() -> Arc<Pacing> {
-        Arc::new(Pacing::new(Arc::new(Machine::new()), Arc::new(Metrics::default())))
+    fn new_pacer() -> Arc<BackgroundPacer> {
+        Arc::new(BackgroundPacer::new(Arc::new(SystemEnv::new()), Arc::new(Metrics::default())))
     }
 
-    /// Keeps the only thread of the runtime busy for so long.
-    fn busy(pacing: &Pacing, time: Duration) {
+    /// Blocks the runtime's only thread for `time`.
+    fn block_runtime(pacing: &BackgroundPacer, time: Duration) {
         let until = pacing.env.now() + time;
         while pacing.env.now() < until {
             std::hint::spin_loop();
@@ -155,54 +173,59 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_node_that_comes_late_slows_what_it_copies() {
-        let pacing = pacing();
-        let tasks = Tasks::new();
-        assert_eq!(pacing.shown(), None);
-        let first = pacing.pace();
+    async fn scheduler_lag_lowers_throttle_factor() {
+        let pacing = new_pacer();
+        let tasks = NodeTasks::new();
+        assert_eq!(pacing.peek_throttle_factor(), None);
+        let first = pacing.throttle_factor();
         tasks.spawn_until_stop(Arc::clone(&pacing).run());
-        let late = || pacing.metrics.background_pulses_late.get();
-        while late() == 0 {
-            // The pulse is waited for by then.
+        let lag_events = || pacing.metrics.scheduler_lag_events.get();
+        while lag_events() == 0 {
+            // Let the sampler set its timer before blocking the runtime.
             tokio::task::yield_now().await;
-            busy(&pacing, PULSE_INTERVAL * 4);
+            block_runtime(&pacing, LAG_SAMPLE_INTERVAL * 4);
             tokio::task::yield_now().await;
-            pacing.pace();
+            pacing.throttle_factor();
         }
-        assert!(pacing.shown() < Some(first), "{:?}", pacing.shown());
-        let percent = (pacing.metrics.background_pace_ratio.get() * 100.0).round() as u64;
+        assert!(pacing.peek_throttle_factor() < Some(first), "{:?}", pacing.peek_throttle_factor());
+        let percent = (pacing.metrics.background_throttle_ratio.get() * 100.0).round() as u64;
         assert!(percent < u64::from(first.percent()), "{percent} %");
         tasks.stop().await;
     }
 
     #[tokio::test]
-    async fn no_pulse_is_taken_while_nothing_is_copied() {
-        let pacing = pacing();
-        let tasks = Tasks::new();
+    async fn lag_is_not_sampled_while_idle() {
+        let pacing = new_pacer();
+        let tasks = NodeTasks::new();
         tasks.spawn_until_stop(Arc::clone(&pacing).run());
         tokio::task::yield_now().await;
-        busy(&pacing, PULSE_INTERVAL * 4);
-        // The runtime looks at its timers once in 61 turns.
+        block_runtime(&pacing, LAG_SAMPLE_INTERVAL * 4);
+        // Yield many times so that any expired timer fires. Tokio checks its timers only once every
+        // 61 scheduler ticks.
         for _ in 0..200 {
             tokio::task::yield_now().await;
         }
-        assert_eq!((pacing.metrics.background_pulses_late.get(), pacing.shown()), (0, None));
-        assert_eq!(pacing.metrics.background_pace_ratio.get(), 1.0);
+        assert_eq!(
+            (pacing.metrics.scheduler_lag_events.get(), pacing.peek_throttle_factor()),
+            (0, None)
+        );
+        assert_eq!(pacing.metrics.background_throttle_ratio.get(), 1.0);
         tasks.stop().await;
     }
 
     #[tokio::test]
-    async fn a_rate_counts_what_is_copied_by_the_pace() {
-        let pacing = pacing();
-        let rate = PacedRate::new(&pacing, &Live::new(1 << 20));
-        rate.ready().await;
+    async fn rate_limit_is_scaled_by_throttle_factor() {
+        let pacing = new_pacer();
+        let rate = PacedRateLimiter::new(&pacing, &Live::new(1 << 20));
+        rate.wait_until_ready().await;
         let before = pacing.env.now();
-        let pace = pacing.pace();
-        rate.pay(1 << 20);
+        let factor = pacing.throttle_factor();
+        rate.charge(1 << 20);
         let ready = rate.throttle.lock().ready_at();
         let second = Duration::from_secs(1);
-        let whole = Duration::from_micros(pace.cost(1_000_000)).saturating_sub(BURST);
-        assert!(ready >= before + whole && whole > second, "{ready:?} after {before:?}");
-        assert!(rate.part_of(1 << 10) < 1 << 10);
+        let min_delay =
+            Duration::from_micros(factor.rate_limit_cost(1_000_000)).saturating_sub(BURST);
+        assert!(ready >= before + min_delay && min_delay > second, "{ready:?} after {before:?}");
+        assert!(rate.scale_batch_size(1 << 10) < 1 << 10);
     }
 }

@@ -1,23 +1,23 @@
-//! Why a node did not start.
+//! The error type for node startup.
 
-use crate::net::peer::link::describe;
+use crate::net::peer::link::format_error_chain;
 
-/// Why a node did not start.
+/// An error that prevented a node from starting.
 #[derive(Debug, thiserror::Error)]
-#[error("{what}: {cause}")]
+#[error("{context}: {cause}")]
 pub struct StartError {
     /// The step that failed, such as `cannot listen on 127.0.0.1:7401`.
-    pub what: String,
-    /// Why it failed.
+    pub context: String,
+    /// The underlying error.
     pub cause: String,
 }
 
 impl StartError {
-    pub(crate) fn because(what: &str, cause: String) -> Self {
-        StartError { what: what.to_owned(), cause }
+    pub(crate) fn with_message(context: &str, cause: String) -> Self {
+        StartError { context: context.to_owned(), cause }
     }
 
-    pub(crate) fn new(what: &str, cause: &dyn std::error::Error) -> Self {
-        StartError::because(what, describe(cause))
+    pub(crate) fn new(context: &str, cause: &dyn std::error::Error) -> Self {
+        StartError::with_message(context, format_error_chain(cause))
     }
 }

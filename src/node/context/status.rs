@@ -1,6 +1,6 @@
-//! Reports of a node about itself, its members and its ring: plain values for every interface.
+//! Status reports about a node, its members and its ring, shared by all APIs.
 //!
-//! They have the fields of the messages in `proto/admin.proto`, which says what each stands for.
+//! The fields mirror the messages in `proto/admin.proto`, which documents them.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -9,61 +9,65 @@ use serde::Serialize;
 
 use crate::types::{ClusterId, Epoch, Incarnation, NodeId, PartitionId, Token};
 
-/// Everything that `coterie status` shows.
+/// The node status shown by `coterie status`.
 #[derive(Clone, Debug, Serialize)]
 pub struct NodeStatus {
-    pub program_version: &'static str,
+    pub binary_version: &'static str,
     pub cluster_id: Option<ClusterId>,
     pub node_id: NodeId,
     pub name: String,
     pub incarnation: Incarnation,
-    pub serving: Serving,
-    pub quorums: Option<Quorums>,
+    pub serving: Readiness,
+    pub quorums: Option<QuorumAvailability>,
     pub members: Vec<MemberStatus>,
     pub ring: RingSummary,
     pub replication: ReplicationStatus,
     pub raft: RaftStatus,
     pub hot_keys: Vec<HotKey>,
     pub concurrent_writes_discarded: u64,
-    pub activities: Vec<Activity>,
+    pub activities: Vec<ActivityStatus>,
     pub warnings: Vec<String>,
 }
 
-/// Whether a node serves requests.
+/// Whether a node is ready to serve requests.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Serving {
+pub struct Readiness {
     pub ready: bool,
-    /// The reason why it does not serve. When it is ready: a fault that it serves in spite of, or
-    /// nothing.
+    /// If the node is not ready, the reason. If it is ready, a description of a problem that does
+    /// not prevent it from serving, or an empty string.
     pub reason: String,
 }
 
-/// How many partitions can be read and written at QUORUM, and at their keyspaces' own R and W where
-/// these are more, as far as this node reaches their replicas.
+/// How many partitions have enough reachable replicas for reads and for writes. A partition is
+/// readable if at least R of its replicas are reachable, and writable if at least W are. In both
+/// cases, at least a majority must be reachable.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct Quorums {
+pub struct QuorumAvailability {
     pub partitions: u32,
     pub readable: u32,
     pub writable: u32,
     pub missing: Vec<String>,
 }
 
-impl Quorums {
-    /// Whether every partition can be read and written.
-    pub fn are_whole(&self) -> bool {
+impl QuorumAvailability {
+    /// Returns whether every partition is readable and writable.
+    pub fn is_fully_available(&self) -> bool {
         self.readable.min(self.writable) == self.partitions
     }
 }
 
-impl fmt::Display for Quorums {
+impl fmt::Display for QuorumAvailability {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Quorums { partitions, readable, writable, missing } = self;
-        match self.are_whole() {
-            true => write!(f, "all {partitions} partitions can be read and written at QUORUM")?,
+        let QuorumAvailability { partitions, readable, writable, missing } = self;
+        let verb = |count| if count == 1 { "is" } else { "are" };
+        match self.is_fully_available() {
+            true => write!(f, "all {partitions} partitions are readable and writable at QUORUM")?,
             false => write!(
                 f,
-                "at QUORUM {readable} of {partitions} partitions can be read, and {writable} \
-                 written"
+                "{readable} of {partitions} partitions {} readable and {writable} {} writable at \
+                 QUORUM",
+                verb(*readable),
+                verb(*writable)
             )?,
         }
         match missing.as_slice() {
@@ -73,7 +77,7 @@ impl fmt::Display for Quorums {
     }
 }
 
-/// A member as this node sees it.
+/// The status of a member, as seen by this node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct MemberStatus {
     pub node_id: NodeId,
@@ -93,20 +97,21 @@ pub struct MemberStatus {
     pub read_latency_us: u64,
     pub write_latency_us: u64,
     pub slow: bool,
-    pub standing: &'static str,
+    pub ring_state: &'static str,
 }
 
-/// The ring in a few numbers.
+/// Summary statistics of the ring.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct RingSummary {
     pub epoch: Epoch,
     pub partitions: u32,
     pub vnodes: u32,
     pub digest: String,
-    pub unsettled: u32,
+    pub moving: u32,
 }
 
-/// N, R and W as configured and as they hold now.
+/// The replication factor (N), read quorum (R) and write quorum (W), both as configured and as
+/// currently in effect.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct ReplicationStatus {
     pub replication_factor: u32,
@@ -117,7 +122,7 @@ pub struct ReplicationStatus {
     pub write_quorum_in_effect: u32,
 }
 
-/// The Raft groups of a node in a few numbers, half a second old at most.
+/// Summary statistics of a node's Raft groups, at most half a second old.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct RaftStatus {
     pub groups: u64,
@@ -130,7 +135,7 @@ pub struct RaftStatus {
     pub snapshots_installed: u64,
 }
 
-/// A key that many requests are about.
+/// A frequently requested key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct HotKey {
     pub keyspace: String,
@@ -139,15 +144,15 @@ pub struct HotKey {
     pub share_percent: u32,
 }
 
-/// One background activity.
+/// The status of a background activity.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Activity {
+pub struct ActivityStatus {
     pub name: &'static str,
     pub state: &'static str,
     pub detail: String,
 }
 
-/// The ring, member by member and partition by partition.
+/// The ring's members and partitions.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct RingView {
     pub summary: RingSummary,
@@ -155,7 +160,7 @@ pub struct RingView {
     pub partitions: Vec<PartitionView>,
 }
 
-/// One partition's primaries.
+/// The primary replicas of one partition, and the leader of its Raft group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct PartitionView {
     pub partition: PartitionId,
@@ -163,18 +168,18 @@ pub struct PartitionView {
     pub leader: Option<NodeId>,
 }
 
-/// Where one key lies.
+/// The token, partition and preference list of a key.
 #[derive(Clone, Debug, Serialize)]
 pub struct KeyOwners {
     pub key: String,
     pub token: Token,
     pub partition: PartitionId,
-    pub owners: Vec<OwnerView>,
+    pub owners: Vec<PreferenceListEntryView>,
 }
 
 /// One entry of a preference list.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct OwnerView {
+pub struct PreferenceListEntryView {
     pub node_id: NodeId,
     pub name: String,
     pub role: &'static str,
@@ -182,56 +187,56 @@ pub struct OwnerView {
     pub client_address: SocketAddr,
 }
 
-/// A change of the ring before it is decided.
+/// A preview of a ring change that has not been committed.
 #[derive(Clone, Debug, Serialize)]
-pub struct PlanView {
+pub struct RingChangePreview {
     pub epoch: Epoch,
     pub partitions: usize,
     pub copies: usize,
     pub bytes_estimated: u64,
     pub groups: usize,
-    pub shares: Vec<ShareView>,
-    pub moves: Vec<MoveView>,
+    pub shares: Vec<NodePartitionChangeView>,
+    pub moves: Vec<PartitionMoveView>,
     pub at_risk: Vec<String>,
 }
 
-/// Counts of the partitions that a node gains and loses by a plan.
+/// The number of partitions that one node would gain and lose in a previewed ring change.
 #[derive(Clone, Debug, Serialize)]
-pub struct ShareView {
+pub struct NodePartitionChangeView {
     pub node_id: NodeId,
     pub name: String,
     pub gains: usize,
     pub loses: usize,
 }
 
-/// A partition that moves.
+/// A partition that is moving between nodes.
 #[derive(Clone, Debug, Serialize)]
-pub struct MoveView {
+pub struct PartitionMoveView {
     pub partition: PartitionId,
     pub to: Vec<NodeId>,
     pub from: Vec<NodeId>,
-    pub step: &'static str,
+    pub phase: &'static str,
     pub waiting: Vec<NodeId>,
 }
 
-/// How far the partitions are on their way.
+/// The progress of partition transfers.
 #[derive(Clone, Debug, Serialize)]
 pub struct TransfersView {
     pub epoch: Epoch,
     pub settled: bool,
     pub partitions: u32,
-    pub unmoved: usize,
-    pub moves: Vec<MoveView>,
+    pub pending: usize,
+    pub moves: Vec<PartitionMoveView>,
     pub groups: usize,
-    pub members: Vec<StandingView>,
-    pub bytes_taken_over: u64,
+    pub members: Vec<MemberTransitionView>,
+    pub bytes_received: u64,
 }
 
-/// A member's standing.
+/// The status of a member that is waiting to join the ring or is leaving it.
 #[derive(Clone, Debug, Serialize)]
-pub struct StandingView {
+pub struct MemberTransitionView {
     pub node_id: NodeId,
     pub name: String,
-    pub standing: &'static str,
+    pub ring_state: &'static str,
     pub holds: String,
 }

@@ -1,72 +1,76 @@
-//! The owner of a node's tasks: it starts them, tells them to stop, and waits until they have.
+//! Spawning and graceful shutdown of a node's tasks.
 
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-pub(crate) struct Tasks {
+/// The set of tasks that belong to a node.
+pub(crate) struct NodeTasks {
     running: Mutex<JoinSet<()>>,
     stop: watch::Sender<bool>,
 }
 
-impl Tasks {
+impl NodeTasks {
     pub(crate) fn new() -> Self {
-        Tasks { running: Mutex::new(JoinSet::new()), stop: watch::Sender::new(false) }
+        NodeTasks { running: Mutex::new(JoinSet::new()), stop: watch::Sender::new(false) }
     }
 
-    /// Starts a task; tasks that have ended are let go of.
+    /// Spawns a task, and cleans up the tasks that have finished.
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         let mut running = self.running.lock();
         while running.try_join_next().is_some() {}
         running.spawn(task);
     }
 
-    /// Starts a task that ends wherever it is once all are told to: it leaves nothing half done.
+    /// Spawns a task that is canceled on shutdown. The task must be cancel safe.
     pub(crate) fn spawn_until_stop(&self, task: impl Future<Output = ()> + Send + 'static) {
         let mut stop = self.stop_signal();
         self.spawn(async move {
-            stop.or(task).await;
+            stop.run_until_stopped(task).await;
         });
     }
 
-    pub(crate) fn stop_signal(&self) -> Stop {
-        Stop(self.stop.subscribe())
+    pub(crate) fn stop_signal(&self) -> StopSignal {
+        StopSignal(self.stop.subscribe())
     }
 
-    /// Tells all tasks to end and waits until they have.
+    /// Signals all tasks to stop and waits for them to finish.
     pub(crate) async fn stop(&self) {
         self.stop.send_replace(true);
         let mut running = std::mem::take(&mut *self.running.lock());
         while running.join_next().await.is_some() {}
     }
 
-    /// Ends all tasks where they stand, as a crash would.
+    /// Aborts all tasks without letting them clean up, as in a crash.
     pub(crate) fn abort(&self) {
         self.stop.send_replace(true);
         self.running.lock().abort_all();
     }
 }
 
-/// A task's view of its owner's wish to stop.
+/// A task's handle to the shutdown signal.
 #[derive(Clone)]
-pub(crate) struct Stop(watch::Receiver<bool>);
+pub(crate) struct StopSignal(watch::Receiver<bool>);
 
-impl Stop {
-    /// Resolves once the owner wants the task to end, or is gone.
-    pub(crate) async fn requested(&mut self) {
-        // An error means that the owner was dropped, which asks for the same.
-        let _gone = self.0.wait_for(|stop| *stop).await;
+impl StopSignal {
+    /// Waits until shutdown is requested or the [`NodeTasks`] is dropped.
+    pub(crate) async fn wait_for_stop(&mut self) {
+        // An error means that the sender was dropped, which also requests shutdown.
+        let _closed = self.0.wait_for(|stop| *stop).await;
     }
 
-    /// Does something unless the owner wants the task to end before it is done: then `None`.
-    pub(crate) async fn or<T>(&mut self, work: impl Future<Output = T>) -> Option<T> {
+    /// Runs `work` to completion. Returns `None` if shutdown is requested first.
+    pub(crate) async fn run_until_stopped<T>(
+        &mut self,
+        work: impl Future<Output = T>,
+    ) -> Option<T> {
         tokio::select! { biased;
-            () = self.requested() => None,
-            done = work => Some(done),
+            () = self.wait_for_stop() => None,
+            output = work => Some(output),
         }
     }
 
-    pub(crate) fn is_requested(&self) -> bool {
+    pub(crate) fn is_stop_requested(&self) -> bool {
         *self.0.borrow()
     }
 }

@@ -1,12 +1,13 @@
-//! Traces of client requests: a span for the request, one for each replica that is asked, and
-//! beneath that one the replica's own.
+//! Distributed tracing of client requests.
 //!
-//! A node without `--otlp-endpoint` has no [`Tracer`]. Its requests and messages carry nothing.
+//! A trace has a span for the request, a child span for each replica that the coordinator contacts,
+//! and below each of those a span recorded by the replica. A node without `--otlp-endpoint` has no
+//! [`Tracer`] and adds no trace context to its messages.
 //!
-//! The coordinators know almost nothing of traces. A traced request runs inside
-//! [`RequestSpan::around`], and the tracer watches the transport. It begins a span when the request
-//! sends a message, and ends the span when the reply comes. A [`Message::Trace`] goes just ahead of
-//! the message and tells the peer, whose tracer does the same from the other side.
+//! Coordinators are mostly unaware of tracing. A traced request runs inside
+//! [`RequestSpan::instrument`], and the tracer intercepts the transport: it starts a span when the
+//! request sends a message, and ends it when the reply arrives. A [`Message::Trace`] sent just
+//! before the message passes the trace context to the peer, whose tracer records the server side.
 
 pub(crate) mod export;
 
@@ -18,60 +19,69 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use crate::config::Config;
-use crate::net::transport::{SendError, Tap};
+use crate::net::transport::{SendError, SendInterceptor};
 use crate::node::context::env::Env;
 use crate::node::context::start_error::StartError;
-use crate::node::context::traces::export::{Kind, Record, SpanQueue};
+use crate::node::context::traces::export::{SpanKind, SpanQueue, SpanRecord};
 use crate::protocol::kv::{RequestError, RequestOptions};
 use crate::protocol::message::{Message, RequestId, Write};
 use crate::protocol::trace::TraceParent;
-use crate::telemetry::{Metrics, Operation, is_failure_of_cluster};
+use crate::telemetry::{Metrics, OperationKind, is_server_error};
 use crate::types::{Moment, NodeId};
 
-/// Spans that wait for a reply, and requests that are remembered: of each at most so many.
-const OPEN_MAX: usize = 16 << 10;
+/// Maximum number of spans that are waiting for a reply. It also limits the number of trace
+/// contexts stored in `OpenSpans::parents`.
+const MAX_OPEN_SPANS: usize = 16 << 10;
 
-/// Bytes of a keyspace's name in a span. A client may send any name.
-const NAME_BYTES_MAX: usize = 128;
+/// Maximum length of a keyspace name in a span. Clients can send names of any length.
+const MAX_NAME_BYTES: usize = 128;
 
-/// How long a peer's [`Message::Trace`] waits for the request that it announces.
-const ANNOUNCEMENT_LIFE: Duration = Duration::from_secs(10);
+/// A peer sends a [`Message::Trace`] just before a traced request. This is how long the receiver
+/// keeps the span open while it waits for that request.
+const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_secs(10);
 
 tokio::task_local! {
-    /// The span of the client request that is being served, if that request is traced.
+    /// The span of the current client request, if it is traced.
     static CURRENT: (Arc<Tracer>, TraceParent);
 }
 
-/// Makes the spans of one node.
+/// Creates the spans of one node.
 pub(crate) struct Tracer {
-    own: NodeId,
-    /// The share of requests without a `traceparent` that are traced.
+    local_id: NodeId,
+    /// The fraction of requests without a `traceparent` that are traced.
     ratio: f64,
     pub(crate) queue: Arc<SpanQueue>,
-    open: Mutex<Open>,
+    open: Mutex<OpenSpans>,
 }
 
+/// Identifies an open span by this node's role, the peer, and the request ID.
+type SpanKey = (RequestSide, NodeId, RequestId);
+
 #[derive(Default)]
-struct Open {
-    /// Spans that wait for a reply, each until its deadline.
-    spans: BTreeMap<(Side, NodeId, RequestId), (Span, Moment)>,
-    /// The spans of client requests, by the ids of their messages. Other tasks send later messages
-    /// under the same id: to a further replica, or to repair one.
+struct OpenSpans {
+    /// Spans awaiting a reply, each with its deadline.
+    spans: BTreeMap<SpanKey, (Span, Moment)>,
+    /// Maps the ID of a replica request to the trace context of the originating client request.
+    /// Each entry also holds its expiry time.
+    ///
+    /// A background task may later send more messages with the same request ID, to an additional
+    /// replica or for read repair. That task cannot see the client request's task-local span, so it
+    /// looks up the context here.
     parents: BTreeMap<RequestId, (TraceParent, Moment)>,
 }
 
-/// This node's part in an exchange with a replica.
+/// Whether this node sent a replica request (`Client`) or is serving it (`Server`).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Side {
-    Asks,
-    Answers,
+enum RequestSide {
+    Client,
+    Server,
 }
 
-/// A span under way. It is exported when it is dropped: as unanswered, unless it was ended.
+/// A span in progress. It is exported on drop, with a "no response" error unless it was ended.
 pub(crate) struct Span {
     queue: Arc<SpanQueue>,
-    began: Moment,
-    record: Record,
+    started: Moment,
+    record: SpanRecord,
 }
 
 /// The span of a client request.
@@ -81,134 +91,166 @@ pub(crate) struct RequestSpan {
 }
 
 impl Tracer {
-    /// The node's tracer, if its settings name a collector.
+    /// Creates a tracer, or returns `None` if no collector is configured.
     pub(crate) fn open(
         config: &Config,
-        own: NodeId,
+        local_id: NodeId,
         env: &Arc<dyn Env>,
         metrics: &Arc<Metrics>,
     ) -> Result<Option<Arc<Tracer>>, StartError> {
         let Some(endpoint) = &config.otlp_endpoint else { return Ok(None) };
         let queue =
-            SpanQueue::new(endpoint, (own, &config.name), Arc::clone(env), Arc::clone(metrics))
-                .map_err(|why| StartError::because("cannot send traces (--otlp-endpoint)", why))?;
+            SpanQueue::new(endpoint, local_id, &config.name, Arc::clone(env), Arc::clone(metrics))
+                .map_err(|error| {
+                    StartError::with_message("cannot export traces (--otlp-endpoint)", error)
+                })?;
         let ratio = config.trace_ratio;
         let queue = Arc::new(queue);
-        Ok(Some(Arc::new(Tracer { own, ratio, queue, open: Mutex::default() })))
+        Ok(Some(Arc::new(Tracer { local_id, ratio, queue, open: Mutex::default() })))
     }
 
-    /// Begins the span of a client request, if it is to be traced. A caller's choice holds.
-    pub(crate) fn begin_request(
+    /// Starts the span of a client request, if it is sampled. The sampling decision in the caller's
+    /// `traceparent` takes precedence over the configured ratio.
+    pub(crate) fn start_request_span(
         self: &Arc<Self>,
-        operation: Operation,
+        operation: OperationKind,
         options: &RequestOptions,
     ) -> Option<Box<RequestSpan>> {
         let random = || self.queue.env.random();
         let keyspace = options.keyspace_name();
         let parent = options.caller.as_ref().and_then(|caller| caller.trace);
         let parent = parent.or_else(|| {
+            // Sample the request with probability `ratio`. Use 53 random bits, because an `f64`
+            // represents that many exactly.
             let sampled = ((random() >> 11) as f64) < self.ratio * (1u64 << 53) as f64;
             sampled.then(|| TraceParent { trace: [random(), random() | 1], span: 0, sampled })
         });
-        let mut span = self.begin(operation.name(), Kind::Server, parent.filter(|it| it.sampled)?);
-        span.record.keyspace = (keyspace.len() <= NAME_BYTES_MAX).then(|| keyspace.to_owned());
+        let mut span = self.start_span(
+            operation.name(),
+            SpanKind::Server,
+            parent.filter(|parent| parent.sampled)?,
+        );
+        span.record.keyspace = (keyspace.len() <= MAX_NAME_BYTES).then(|| keyspace.to_owned());
         Some(Box::new(RequestSpan { tracer: Arc::clone(self), span }))
     }
 
-    /// Begins and ends spans by the messages that have come from a peer.
+    /// Starts and ends spans for messages received from a peer.
     pub(crate) fn on_messages(&self, from: NodeId, messages: &[Message]) {
         let now = self.queue.env.now();
         for message in messages {
             if let Message::Trace(request, parent) = message {
-                let span = self.begin("", Kind::Server, *parent);
-                self.keep((Side::Answers, from, *request), span, now + ANNOUNCEMENT_LIFE);
-            } else if let Some((request, name, time_left)) = question(message) {
-                let key = (Side::Answers, from, request);
+                // A `Trace` message precedes the request that it describes. The span's name is
+                // filled in when that request arrives.
+                let span = self.start_span("", SpanKind::Server, *parent);
+                self.track_open_span(
+                    (RequestSide::Server, from, *request),
+                    span,
+                    now + ANNOUNCEMENT_TIMEOUT,
+                );
+            } else if let Some((request, name, time_left)) = replica_request_info(message) {
+                let key = (RequestSide::Server, from, request);
                 if let Some((span, deadline)) = self.open.lock().spans.get_mut(&key) {
-                    (span.record.name, *deadline) = (name, now + time_left);
+                    span.record.name = name;
+                    *deadline = now + time_left;
                 }
-            } else if let Some(request) = message.answers() {
-                self.end((Side::Asks, from, request), refusal(message));
+            } else if let Some(request) = message.replied_request_id() {
+                self.end_open_span(
+                    (RequestSide::Client, from, request),
+                    rejection_in_reply(message),
+                );
             }
         }
     }
 
-    /// Begins the span of a write to this node's own replica, if its request is traced.
-    pub(crate) fn on_write_here(&self, write: &Write) {
-        self.ask(self.own, (write.request, WRITE, write.time_left));
+    /// Starts the span of a write to the local replica, if the request is traced.
+    pub(crate) fn on_local_write(&self, write: &Write) {
+        self.start_client_span(self.local_id, (write.request, WRITE_SPAN, write.time_left));
     }
 
-    /// Ends the span of a write to this node's own replica.
-    pub(crate) fn on_written_here(&self, request: RequestId, refusal: Option<impl Display>) {
-        self.end((Side::Asks, self.own, request), refusal);
+    /// Ends the span of a write to the local replica.
+    pub(crate) fn on_local_write_done(&self, request: RequestId, rejection: Option<impl Display>) {
+        self.end_open_span((RequestSide::Client, self.local_id, request), rejection);
     }
 
-    /// The span of the client request that messages with this id belong to, if that is traced. It
-    /// is remembered until the deadline, for the messages that other tasks send.
-    pub(crate) fn parent_of(&self, request: RequestId, deadline: Moment) -> Option<TraceParent> {
+    /// Returns the trace context of the client request that caused the replica request `request`,
+    /// if the client request is traced. The context is remembered until `deadline`, because other
+    /// tasks may need it to send messages with the same request ID.
+    pub(crate) fn trace_parent_for_request(
+        &self,
+        request: RequestId,
+        deadline: Moment,
+    ) -> Option<TraceParent> {
         let parents = &mut self.open.lock().parents;
         let known = parents.get(&request).map(|(parent, _)| *parent);
         let parent = known.or_else(|| CURRENT.try_with(|(_, parent)| *parent).ok())?;
-        if parents.len() < OPEN_MAX {
+        if parents.len() < MAX_OPEN_SPANS {
             parents.insert(request, (parent, deadline));
         }
         Some(parent)
     }
 
     /// Ends the spans whose deadlines have passed without a reply.
-    pub(crate) fn expire(&self) {
+    pub(crate) fn expire_open_spans(&self) {
         let now = self.queue.env.now();
         let mut open = self.open.lock();
         open.parents.retain(|_, (_, deadline)| now < *deadline);
         open.spans.retain(|_, (span, deadline)| {
-            span.record.took = (*deadline <= now).then(|| deadline.since(span.began));
-            span.record.took.is_none()
+            span.record.duration = (*deadline <= now).then(|| deadline.since(span.started));
+            span.record.duration.is_none()
         });
     }
 
-    fn begin(&self, name: &'static str, kind: Kind, parent: TraceParent) -> Span {
+    fn start_span(&self, name: &'static str, kind: SpanKind, parent: TraceParent) -> Span {
         let env = &self.queue.env;
-        let record = Record {
+        let record = SpanRecord {
             parent,
             id: env.random().max(1),
             name,
             kind,
-            began_us: env.wall_us(),
-            took: None,
+            start_us: env.wall_us(),
+            duration: None,
             keyspace: None,
             peer: None,
             result: None,
-            error: Some("no answer".into()),
+            error: Some("no response".into()),
         };
-        Span { queue: Arc::clone(&self.queue), began: env.now(), record }
+        Span { queue: Arc::clone(&self.queue), started: env.now(), record }
     }
 
-    /// Begins the span for a replica that is asked, if the message belongs to a traced request.
-    fn ask(&self, to: NodeId, question: Question) -> Option<(RequestId, TraceParent)> {
-        let (request, name, time_left) = question;
+    /// Starts the span of an outgoing replica request, if it belongs to a traced client request.
+    /// Returns the trace context to send to the replica.
+    fn start_client_span(
+        &self,
+        to: NodeId,
+        info: ReplicaRequestInfo,
+    ) -> Option<(RequestId, TraceParent)> {
+        let (request, name, time_left) = info;
         let deadline = self.queue.env.now() + time_left;
-        let parent = self.parent_of(request, deadline)?;
-        let kind = if to == self.own { Kind::Internal } else { Kind::Client };
-        let span = self.begin(name, kind, parent);
-        let parent = span.as_parent();
-        self.keep((Side::Asks, to, request), span, deadline).then_some((request, parent))
+        let parent = self.trace_parent_for_request(request, deadline)?;
+        let kind = if to == self.local_id { SpanKind::Internal } else { SpanKind::Client };
+        let span = self.start_span(name, kind, parent);
+        let parent = span.to_trace_parent();
+        self.track_open_span((RequestSide::Client, to, request), span, deadline)
+            .then_some((request, parent))
     }
 
-    /// Keeps a span until its reply. Without room the span is counted as dropped.
-    fn keep(&self, key: (Side, NodeId, RequestId), mut span: Span, deadline: Moment) -> bool {
-        span.record.peer = Some(key.1).filter(|peer| *peer != self.own);
+    /// Stores a span until its reply arrives. If too many are open, drops the span and returns
+    /// false.
+    fn track_open_span(&self, key: SpanKey, mut span: Span, deadline: Moment) -> bool {
+        span.record.peer = Some(key.1).filter(|peer| *peer != self.local_id);
         let mut open = self.open.lock();
-        let has_room = open.spans.len() < OPEN_MAX;
-        if has_room {
+        let has_capacity = open.spans.len() < MAX_OPEN_SPANS;
+        if has_capacity {
             open.spans.insert(key, (span, deadline));
         } else {
             self.queue.metrics.trace_spans_dropped.inc();
             span.discard();
         }
-        has_room
+        has_capacity
     }
 
-    fn end(&self, key: (Side, NodeId, RequestId), error: Option<impl Display>) {
+    /// Ends the open span with this key, if there is one, and marks it as failed if `error` is set.
+    fn end_open_span(&self, key: SpanKey, error: Option<impl Display>) {
         let removed = self.open.lock().spans.remove(&key);
         if let Some((span, _)) = removed {
             span.end(error);
@@ -216,55 +258,61 @@ impl Tracer {
     }
 }
 
-impl Tap for Tracer {
+impl SendInterceptor for Tracer {
     fn send(
         &self,
         to: NodeId,
         message: Message,
         queue: &dyn Fn(Message) -> Result<(), SendError>,
     ) -> Result<(), SendError> {
-        if let Some(request) = message.answers() {
-            self.end((Side::Answers, to, request), refusal(&message));
+        if let Some(request) = message.replied_request_id() {
+            self.end_open_span((RequestSide::Server, to, request), rejection_in_reply(&message));
         }
-        let asked = question(&message).and_then(|question| self.ask(to, question));
-        let Some((request, parent)) = asked else { return queue(message) };
-        // If this is lost, the trace lacks the peer's own span and nothing else.
+        let context =
+            replica_request_info(&message).and_then(|info| self.start_client_span(to, info));
+        let Some((request, parent)) = context else { return queue(message) };
+        // Ignore a failure to queue the `Trace` message. The request itself is unaffected, and the
+        // trace only lacks the peer's span.
         let _lost = queue(Message::Trace(request, parent));
-        queue(message).inspect_err(|error| self.end((Side::Asks, to, request), Some(error)))
+        queue(message).inspect_err(|error| {
+            self.end_open_span((RequestSide::Client, to, request), Some(error))
+        })
     }
 }
 
 impl RequestSpan {
-    /// Serves the request, so that the spans of replicas go beneath this one.
-    pub(crate) async fn around<T>(
+    /// Runs `serve` with this span as the parent of all replica spans.
+    pub(crate) async fn instrument<T>(
         self,
         serve: impl Future<Output = Result<T, RequestError>>,
     ) -> Result<T, RequestError> {
         let RequestSpan { tracer, mut span } = self;
-        let outcome = CURRENT.scope((tracer, span.as_parent()), serve).await;
+        let outcome = CURRENT.scope((tracer, span.to_trace_parent()), serve).await;
         let kind = outcome.as_ref().err().map(RequestError::kind);
         span.record.result = Some(kind.map_or("ok", |kind| kind.code));
-        span.end(kind.filter(is_failure_of_cluster).map(|kind| kind.code));
+        span.end(kind.filter(is_server_error).map(|kind| kind.code));
         outcome
     }
 }
 
 impl Span {
-    /// Begins a span for work of this node's own replica, if the present request is traced.
-    pub(crate) fn here(name: &'static str) -> Option<Box<Span>> {
-        let begin =
-            |(tracer, parent): &(Arc<Tracer>, _)| tracer.begin(name, Kind::Internal, *parent);
-        CURRENT.try_with(begin).ok().map(Box::new)
+    /// Starts a span for work on the local replica, if the current request is traced.
+    pub(crate) fn start_for_local_replica(name: &'static str) -> Option<Box<Span>> {
+        let start = |(tracer, parent): &(Arc<Tracer>, _)| {
+            tracer.start_span(name, SpanKind::Internal, *parent)
+        };
+        CURRENT.try_with(start).ok().map(Box::new)
     }
 
-    /// Ends such a span with the outcome of its work. The error must not show a key or a value.
-    pub(crate) fn end_with<T>(span: Option<Box<Span>>, outcome: &Result<T, impl Display>) {
+    /// Ends `span`, if there is one, and marks it as failed if `outcome` is an error. The error
+    /// text is exported to the trace collector, so it must not contain a user's key or value.
+    pub(crate) fn end_with_result<T>(span: Option<Box<Span>>, outcome: &Result<T, impl Display>) {
         if let Some(span) = span {
             span.end(outcome.as_ref().err());
         }
     }
 
-    /// Drops the span and does not export it.
+    /// Drops the span without exporting it.
     pub(crate) fn discard(mut self) {
         self.record.name = "";
     }
@@ -273,50 +321,54 @@ impl Span {
         self.record.error = error.map(|error| error.to_string().into());
     }
 
-    fn as_parent(&self) -> TraceParent {
+    fn to_trace_parent(&self) -> TraceParent {
         TraceParent { span: self.record.id, ..self.record.parent }
     }
 }
 
 impl Drop for Span {
     fn drop(&mut self) {
-        // A span has no name if it was discarded, or if the announced request never came.
+        // Do not export a span without a name. Such a span was either discarded, or was started by
+        // a peer's `Trace` message whose request never arrived.
         if !self.record.name.is_empty() {
-            self.record.took.get_or_insert_with(|| self.queue.env.now().since(self.began));
+            self.record.duration.get_or_insert_with(|| self.queue.env.now().since(self.started));
             self.queue.push(self.record.clone());
         }
     }
 }
 
-/// The id of a request to a replica, the name of its spans, and the time that it has left.
-type Question = (RequestId, &'static str, Duration);
+/// What the tracer needs to know about a replica request: its ID, the name for its span, and the
+/// time until it times out.
+type ReplicaRequestInfo = (RequestId, &'static str, Duration);
 
-fn question(message: &Message) -> Option<Question> {
+/// Returns the tracing details of `message`, or `None` if it is not a kind of replica request that
+/// is traced.
+fn replica_request_info(message: &Message) -> Option<ReplicaRequestInfo> {
     match message {
-        Message::Write(it) => Some((it.request, WRITE, it.time_left)),
-        Message::Read(it) => Some((it.request, READ, it.time_left)),
-        Message::Mint(it) => Some((it.request, MINT, it.time_left)),
-        Message::List(it) => Some((it.request, LIST, it.time_left)),
-        Message::Forward(it) => Some((it.request, RAFT, it.time_left)),
+        Message::Write(inner) => Some((inner.request, WRITE_SPAN, inner.time_left)),
+        Message::Read(inner) => Some((inner.request, READ_SPAN, inner.time_left)),
+        Message::CrdtUpdate(inner) => Some((inner.request, CRDT_UPDATE_SPAN, inner.time_left)),
+        Message::List(inner) => Some((inner.request, LIST_SPAN, inner.time_left)),
+        Message::Forward(inner) => Some((inner.request, RAFT_SPAN, inner.time_left)),
         _ => None,
     }
 }
 
-// The names of the spans of replicas.
-const WRITE: &str = "replica write";
-pub(crate) const READ: &str = "replica read";
-pub(crate) const MINT: &str = "replica merge";
-const LIST: &str = "replica list";
-pub(crate) const RAFT: &str = "raft request";
+// Names of replica spans.
+const WRITE_SPAN: &str = "replica write";
+pub(crate) const READ_SPAN: &str = "replica read";
+pub(crate) const CRDT_UPDATE_SPAN: &str = "replica merge";
+const LIST_SPAN: &str = "replica list";
+pub(crate) const RAFT_SPAN: &str = "raft request";
 
-/// The reason for which a reply refuses, if it does.
-fn refusal(reply: &Message) -> Option<&dyn Display> {
+/// Returns the rejection in a reply, if there is one.
+fn rejection_in_reply(reply: &Message) -> Option<&dyn Display> {
     match reply {
-        Message::WriteReply(it) => Some(it.outcome.as_ref().err()?),
-        Message::ReadReply(it) => Some(it.outcome.as_ref().err()?),
-        Message::MintReply(it) => Some(it.outcome.as_ref().err()?),
-        Message::ListReply(it) => Some(it.outcome.as_ref().err()?),
-        Message::ForwardReply(it) => Some(it.outcome.as_ref().err()?),
+        Message::WriteReply(inner) => Some(inner.outcome.as_ref().err()?),
+        Message::ReadReply(inner) => Some(inner.outcome.as_ref().err()?),
+        Message::CrdtUpdateReply(inner) => Some(inner.outcome.as_ref().err()?),
+        Message::ListReply(inner) => Some(inner.outcome.as_ref().err()?),
+        Message::ForwardReply(inner) => Some(inner.outcome.as_ref().err()?),
         _ => None,
     }
 }

@@ -1,168 +1,189 @@
-//! Activities that a node runs by itself once it is attached to its cluster: one task for each.
+//! Starts the background tasks that run once a node has bootstrapped, joined or resumed its
+//! cluster.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::config::Initiative;
-use crate::node::context::tasks::Stop;
+use crate::config::Trigger;
+use crate::node::context::tasks::StopSignal;
 use crate::node::context::traces::Tracer;
-use crate::node::dispatcher::{Attached, Dispatcher};
-use crate::node::partitions::rebalance::Rebalance;
-use crate::node::partitions::{cleanup, value_ends};
-use crate::node::raft::driver::Driver;
-use crate::node::raft::gateway::Event;
-use crate::node::raft::system::DECISION_TIMEOUT;
-use crate::node::replica::committer::Completions;
+use crate::node::dispatcher::{ClusterComponents, Dispatcher};
+use crate::node::partitions::rebalance::Rebalancer;
+use crate::node::partitions::{cleanup, expiry_scan};
+use crate::node::raft::driver::RaftDriver;
+use crate::node::raft::gateway::DriverEvent;
+use crate::node::raft::system::SYSTEM_PROPOSAL_TIMEOUT;
+use crate::node::replica::committer::CommitListener;
 use crate::node::service::Node;
-use crate::node::topology::members::Members;
+use crate::node::topology::members::MembershipTracker;
 use crate::protocol::kv::RequestError;
 use crate::protocol::membership::Member;
 use crate::protocol::system::{SystemCommand, SystemReply, SystemState};
 use crate::types::NodeId;
 
-/// How often a node refreshes the load that it gossips.
+/// How often a node updates the request rate that it reports through gossip.
 const LOAD_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How long is waited before the system group is asked again.
-const RETRY: Duration = Duration::from_millis(200);
+/// Delay before retrying this node's registration with the system group.
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 impl Node {
-    /// Starts every activity; its tasks own them from here on.
-    pub(super) fn start(self: &Arc<Self>, drivers: Vec<Driver>) {
-        let attached = self.dispatcher.attached.get().expect("invariant: set by the caller");
+    /// Spawns all background tasks.
+    pub(super) fn spawn_background_tasks(self: &Arc<Self>, drivers: Vec<RaftDriver>) {
+        let attached =
+            self.dispatcher.attached.get().expect(
+                "invariant: the node is attached to its cluster before background tasks start",
+            );
         let tasks = &self.tasks;
         let stop = || tasks.stop_signal();
-        let completions: Arc<dyn Completions> = Arc::clone(&self.dispatcher) as _;
-        let hinting = Arc::clone(&completions);
+        let completions: Arc<dyn CommitListener> = Arc::clone(&self.dispatcher) as _;
+        let hint_completions = Arc::clone(&completions);
         let committer = Arc::clone(&self.local.committer);
-        let committing = stop();
-        tasks.spawn(async move { committer.run(completions, committing).await });
-        tasks.spawn(Arc::clone(&self.local).feed_engine(stop()));
-        tasks.spawn(Arc::clone(&self.local).prepare_segments(stop()));
-        tasks.spawn_until_stop(Arc::clone(&self.local).encrypt_old_data());
-        tasks.spawn(Arc::clone(&attached.coordinator).run_deadlines(stop()));
+        let committer_stop = stop();
+        tasks.spawn(async move { committer.run(completions, committer_stop).await });
+        tasks.spawn(Arc::clone(&self.local).run_flusher(stop()));
+        tasks.spawn(Arc::clone(&self.local).preallocate_wal_segments(stop()));
+        tasks.spawn_until_stop(Arc::clone(&self.local).encrypt_plaintext_data());
+        tasks.spawn(Arc::clone(&attached.coordinator).run_deadline_timers(stop()));
         for driver in drivers {
             tasks.spawn(driver.run(stop()));
         }
         let topology = Arc::clone(&attached.topology);
-        let up = move || topology.load().up.iter().copied().collect();
+        let live_peers = move || topology.load().up.iter().copied().collect();
         let clock = Arc::clone(&self.local.clock);
-        tasks.spawn_until_stop(clock.run(Arc::clone(&attached.transport), up));
+        tasks.spawn_until_stop(clock.run(Arc::clone(&attached.transport), live_peers));
         tasks.spawn_until_stop(Arc::clone(&self.local.admission.pacing).run());
         tasks.spawn_until_stop(Arc::clone(&self.dispatcher).run());
-        tasks.spawn_until_stop(Arc::clone(&self.dispatcher).follow_members());
-        let joins = self.config.join == Initiative::Auto;
-        tasks.spawn_until_stop(describe(Arc::clone(&self.dispatcher), joins));
+        tasks.spawn_until_stop(Arc::clone(&self.dispatcher).poll_member_list());
+        let auto_join = self.config.join == Trigger::Auto;
+        tasks.spawn_until_stop(keep_node_registered(Arc::clone(&self.dispatcher), auto_join));
         tasks.spawn_until_stop(Arc::clone(&attached.members).run());
-        tasks.spawn(Arc::clone(&attached.handoff).run(hinting, stop()));
+        tasks.spawn(Arc::clone(&attached.handoff).run(hint_completions, stop()));
         tasks.spawn_until_stop(Arc::clone(&attached.anti_entropy).run());
         tasks.spawn(Arc::clone(&attached.reaper).run(stop()));
-        let gate = Arc::clone(&attached.gate);
+        let gate = Arc::clone(&attached.ownership);
         let groups = attached.groups.clone();
-        tasks.spawn_until_stop(value_ends::run(gate, groups));
+        tasks.spawn_until_stop(expiry_scan::run(gate, groups));
         tasks.spawn_until_stop(Arc::clone(&attached.transfers).run());
-        let rebalance = Rebalance {
-            gate: Arc::clone(&attached.gate),
+        let rebalance = Rebalancer {
+            gate: Arc::clone(&attached.ownership),
             groups: attached.groups.clone(),
             members: Arc::clone(&attached.members),
             handoff: Arc::clone(&attached.handoff),
             config: self.config.clone(),
         };
         tasks.spawn_until_stop(rebalance.run());
-        tasks.spawn_until_stop(cleanup::run(Arc::clone(&attached.gate)));
+        tasks.spawn_until_stop(cleanup::run(Arc::clone(&attached.ownership)));
         let node = Arc::downgrade(self);
         let completed = move || {
             if let Some(node) = node.upgrade() {
-                node.on_refilled();
+                node.on_rebuild_finished();
             }
         };
-        tasks.spawn_until_stop(Arc::clone(&attached.refill).refill(completed));
-        tasks.spawn_until_stop(gossip_load(Arc::clone(&self.dispatcher)));
+        tasks.spawn_until_stop(Arc::clone(&attached.refill).refill_partitions(completed));
+        tasks.spawn_until_stop(run_load_gossip(Arc::clone(&self.dispatcher)));
         if let Some(tracer) = self.local.tracer.clone() {
             tasks.spawn(export_traces(tracer, Arc::clone(&attached.members), stop()));
         }
     }
 
-    fn on_refilled(&self) {
+    /// Records that this node has finished copying its partitions back after data loss. The node
+    /// then counts toward quorums again.
+    fn on_rebuild_finished(&self) {
         let Some(attached) = self.dispatcher.attached.get() else { return };
-        attached.reaper.promise_for_all();
-        if let Err(error) = self.local.identity.change(|it| it.rebuilding = false) {
-            tracing::error!(%error, "cannot keep that the node has refilled; it will do so again");
+        attached.reaper.raise_fence_to_highest_floor();
+        if let Err(error) = self.local.identity.update(|identity| identity.rebuilding = false) {
+            tracing::error!(%error, "failed to persist refill completion; the node will refill again after a restart");
         }
         self.local.health.set_rebuilding(false);
-        attached.members.describe(|facts| facts.complete = true);
-        tracing::info!("the node has refilled; its answers count");
+        attached.members.update_metadata(|metadata| metadata.complete = true);
+        tracing::info!("refill complete; node now counts toward quorums");
     }
 }
 
-/// Sends spans to the collector, and a last batch when the node stops.
-async fn export_traces(tracer: Arc<Tracer>, members: Arc<Members>, mut stop: Stop) {
-    let mut goes_on = true;
-    while goes_on {
-        goes_on = stop.or(tracer.queue.due()).await.is_some();
-        tracer.expire();
-        tracer.queue.send_batch(members.set()).await;
+/// Sends batches of trace spans to the trace collector until shutdown, and then sends one final
+/// batch.
+async fn export_traces(tracer: Arc<Tracer>, members: Arc<MembershipTracker>, mut stop: StopSignal) {
+    let mut running = true;
+    while running {
+        running = stop.run_until_stopped(tracer.queue.wait_for_batch()).await.is_some();
+        tracer.expire_open_spans();
+        tracer.queue.send_batch(members.member_set()).await;
     }
 }
 
-/// Keeps the load that gossip shows up to date.
-async fn gossip_load(dispatcher: Arc<Dispatcher>) {
+/// Periodically updates the request rate that this node gossips.
+async fn run_load_gossip(dispatcher: Arc<Dispatcher>) {
     let Some(attached) = dispatcher.attached.get() else { return };
-    let replica = &attached.gate.replica;
+    let replica = &attached.ownership.replica;
     let mut served_before = 0;
     loop {
-        let served = replica.metrics.requests.served();
+        let served = replica.metrics.requests.successful_get_put_delete_count();
         let load = (served - served_before) / LOAD_INTERVAL.as_secs();
         served_before = served;
-        attached.members.describe(|facts| facts.load_per_second = load);
+        attached.members.update_metadata(|metadata| metadata.load_per_second = load);
         replica.env.sleep_until(replica.env.now() + LOAD_INTERVAL).await;
     }
 }
 
-/// Describes this node to the system group whenever what is known of it is not what it is: when it
-/// joins, after a restart with other addresses, and when it has lost what its replicas promised.
-/// `joins` says whether it takes its place on the ring by itself.
-async fn describe(dispatcher: Arc<Dispatcher>, joins: bool) {
+/// Watches the system state and keeps this node registered in it.
+///
+/// Each new state is passed to the node's components. The node registers with the system group
+/// whenever its member entry is missing or out of date, which happens on first join, after a
+/// restart with different addresses, and after the node has lost its Raft state. `auto_join`
+/// specifies whether the node is added to the ring automatically.
+async fn keep_node_registered(dispatcher: Arc<Dispatcher>, auto_join: bool) {
     let Some(attached) = dispatcher.attached.get() else { return };
-    let mut decided = attached.groups.gateway.follow_system();
+    let mut system_states = attached.groups.gateway.subscribe_to_system_state();
     loop {
-        let state = decided.borrow_and_update().clone();
+        let state = system_states.borrow_and_update().clone();
         if let Some(state) = &state {
-            attached.members.on_state(state);
+            attached.members.on_system_state(state);
             attached.transfers.copier.wake();
-            // What is kept for a node that has gone may go to others by now.
-            attached.handoff.woken.notify_one();
+            // If the new state removed a node, the hints stored for it must be redirected to the
+            // new owners of their keys. Wake the hinted handoff task to do that.
+            attached.handoff.wakeup.notify_one();
         }
-        let member = attached.members.own_member();
-        let node = attached.gate.own;
-        let known = state.as_ref().is_some_and(|state| is_known(state, node, &member));
-        let describe = propose(attached, SystemCommand::Describe { node, member, joins });
+        let member = attached.members.local_member();
+        let node = attached.ownership.local_id;
+        let registered =
+            state.as_ref().is_some_and(|state| is_registration_up_to_date(state, node, &member));
+        let register = propose_registration(
+            attached,
+            SystemCommand::RegisterMember { node, member, auto_join },
+        );
         tokio::select! { biased;
-            changed = decided.changed() => if changed.is_err() { return },
-            () = describe, if !known => {}
+            changed = system_states.changed() => if changed.is_err() { return },
+            () = register, if !registered => {}
         }
     }
 }
 
-async fn propose(attached: &Attached, description: SystemCommand) {
-    match attached.groups.system.propose(description, DECISION_TIMEOUT).await {
-        Ok(SystemReply::Described { system_replica, .. }) => {
-            attached.groups.gateway.push(Event::HostSystem(system_replica));
+/// Proposes this node's registration to the system group, and then sleeps for `RETRY_INTERVAL` so
+/// that the caller's retries are spaced out.
+async fn propose_registration(attached: &ClusterComponents, command: SystemCommand) {
+    match attached.groups.system.propose(command, SYSTEM_PROPOSAL_TIMEOUT).await {
+        Ok(SystemReply::MemberRegistered { system_replica, .. }) => {
+            attached.groups.gateway.push_event(DriverEvent::StartSystemReplica(system_replica));
         }
-        Ok(other) => tracing::error!(?other, "the system group answers something else"),
+        Ok(other) => tracing::error!(
+            ?other,
+            "unexpected response from the system group to this node's registration; retrying"
+        ),
         Err(RequestError::Rejected { reason }) => {
-            tracing::warn!(%reason, "the cluster does not take this node as it is");
+            tracing::warn!(%reason,
+                "the cluster rejected this node's request to register as a member");
         }
-        Err(error) => tracing::debug!(%error, "the system group does not know this node yet"),
+        Err(error) => tracing::debug!(%error, "failed to register with the system group; retrying"),
     }
-    let env = &attached.gate.replica.env;
-    env.sleep_until(env.now() + RETRY).await;
+    let env = &attached.ownership.replica.env;
+    env.sleep_until(env.now() + RETRY_INTERVAL).await;
 }
 
-/// Whether the system group knows the node as it describes itself.
-fn is_known(state: &SystemState, own: NodeId, member: &Member) -> bool {
-    let known = state.members().get(&own).map(|known| &known.member);
-    known.is_some_and(|known| {
-        known.incarnation == member.incarnation && known.revision >= member.revision
+/// Returns whether the system group has an up-to-date entry for this node.
+fn is_registration_up_to_date(state: &SystemState, local_id: NodeId, member: &Member) -> bool {
+    let entry = state.members().get(&local_id).map(|entry| &entry.member);
+    entry.is_some_and(|entry| {
+        entry.incarnation == member.incarnation && entry.revision >= member.revision
     })
 }

@@ -1,4 +1,5 @@
-//! Puts a node together from its parts, and attaches it to its cluster.
+//! Builds a node from its components and attaches it to its cluster. Used by both production nodes
+//! and simulations.
 
 use std::path::PathBuf;
 use std::sync::atomic::AtomicBool;
@@ -9,83 +10,83 @@ use tokio::sync::Semaphore;
 
 use crate::config::{ClusterSettings, Config};
 use crate::net::budget::ByteBudget;
-use crate::net::connections::Connections;
-use crate::net::transport::{Discovery, Inbox, NodeFacts, Transport};
-use crate::node::backups::{Backups, PARTS_AT_ONCE};
+use crate::net::connections::PortConnections;
+use crate::net::transport::{Discovery, Inbox, NodeMetadata, Transport};
+use crate::node::backups::{BackupWorker, MAX_CONCURRENT_PARTS};
 use crate::node::context::audit::AuditLog;
-use crate::node::context::identity::Entry;
-use crate::node::context::pacing::PacedRate;
+use crate::node::context::identity::StartMode;
+use crate::node::context::pacing::PacedRateLimiter;
 use crate::node::context::start_error::StartError;
-use crate::node::context::tasks::Tasks;
-use crate::node::dispatcher::strangers::Strangers;
-use crate::node::dispatcher::{Attached, Dispatcher};
+use crate::node::context::tasks::NodeTasks;
+use crate::node::dispatcher::non_members::MemberFilter;
+use crate::node::dispatcher::{ClusterComponents, Dispatcher};
 use crate::node::hints::HintedHandoff;
 use crate::node::partitions::anti_entropy::AntiEntropy;
-use crate::node::partitions::copying::{Copier, Reason};
-use crate::node::partitions::scans::Scans;
+use crate::node::partitions::copying::{CopyReason, PartitionCopier};
+use crate::node::partitions::scans::ScanService;
 use crate::node::partitions::tombstone_gc::TombstoneGc;
-use crate::node::partitions::transfers::Transfers;
+use crate::node::partitions::transfers::TransferReceiver;
 use crate::node::peers::calls::PeerCalls;
 use crate::node::peers::deferred_requests::DeferredRequests;
-use crate::node::peers::pending::Pending;
-use crate::node::quorum::deadlines::Deadlines;
-use crate::node::quorum::lists::Lists;
+use crate::node::peers::pending::PendingOperations;
+use crate::node::quorum::deadlines::DeadlineQueue;
+use crate::node::quorum::lists::ListService;
 use crate::node::quorum::{Coordinator, ReplicaLatencies};
-use crate::node::raft::begin::{GroupHandles, begin};
-use crate::node::replica::Replica;
-use crate::node::replica::local::Parts;
-use crate::node::replica::ownership_check::OwnershipCheck;
-use crate::node::service::watch::Watches;
-use crate::node::service::{Close, Node};
+use crate::node::raft::startup::{GroupHandles, start_groups};
+use crate::node::replica::LocalNode;
+use crate::node::replica::local::NodeResources;
+use crate::node::replica::ownership_check::OwnershipCheckedReplica;
+use crate::node::service::watch::WatchRegistry;
+use crate::node::service::{Node, PeerShutdownFuture};
 use crate::node::topology::TopologyCell;
-use crate::node::topology::members::{MemberSeams, Members};
-use crate::protocol::access::{Access, Authorities};
+use crate::node::topology::members::{MembershipDependencies, MembershipTracker};
+use crate::protocol::access::{AccessControl, CaState};
 use crate::protocol::membership::MemberSet;
-use crate::protocol::system::{SystemRefusal, SystemState};
-use crate::storage::identity::Identity;
-use crate::tls::Tls;
-use crate::tls::key_folder::KeyFolder;
+use crate::protocol::system::{SystemRejection, SystemState};
+use crate::storage::identity::NodeIdentity;
+use crate::tls::NodeTls;
+use crate::tls::key_dir::KeyDir;
 use crate::types::{Epoch, Incarnation};
 
-/// The parts that attach a node to its cluster.
-pub struct Attachment {
-    /// Carries messages to peers.
+/// The network components and settings needed to attach a node to its cluster.
+pub struct ClusterAttachment {
+    /// Sends messages to peers.
     pub transport: Arc<dyn Transport>,
-    /// Reports who is there.
+    /// Reports which nodes are alive.
     pub discovery: Arc<dyn Discovery>,
     /// The cluster's settings.
     pub settings: ClusterSettings,
-    /// Members that a seed told of, for a node that joins.
-    pub introduced: MemberSet,
-    /// How the node comes to the cluster.
-    pub entry: Entry,
-    /// Closes the network; run once when the node stops.
-    pub close: Close,
+    /// The members reported by a seed, if the node is joining.
+    pub seed_members: MemberSet,
+    /// Whether the node is bootstrapping, joining or resuming.
+    pub start_mode: StartMode,
+    /// Shuts down the network. Awaited once when the node stops.
+    pub close: PeerShutdownFuture,
 }
 
 impl Node {
-    /// Opens a node's storage and recovers it. Blocks on the disk.
+    /// Opens and recovers a node's storage. Blocks on disk I/O.
     ///
     /// # Errors
-    /// [`StartError`] when the log, the hints or the identity cannot be used.
-    pub fn assemble(config: Config, parts: Parts) -> Result<Arc<Node>, StartError> {
-        let tls = Tls::open(config.tls.clone())
-            .map_err(|why| StartError::because("cannot use the certificates", why))?;
+    /// Returns [`StartError`] if the WAL, the hints or the identity file cannot be used.
+    pub fn assemble(config: Config, parts: NodeResources) -> Result<Arc<Node>, StartError> {
+        let tls = NodeTls::open(config.tls.clone())
+            .map_err(|error| StartError::with_message("cannot load the TLS certificates", error))?;
         let open = |path: &PathBuf| {
-            let what = format!("cannot write the audit log {} (--audit-log)", path.display());
+            let context = format!("cannot open the audit log {} (--audit-log)", path.display());
             let opened = AuditLog::open(path, &config.name, &parts.env);
-            opened.map_err(|error| StartError::new(&what, &error))
+            opened.map_err(|error| StartError::new(&context, &error))
         };
         let audit = config.audit.log.as_ref().map(open).transpose()?;
-        let local = Replica::open(&config, parts, tls.name().map(|name| name.node))?;
-        let pending = ByteBudget::new(config.limits.pending_bytes());
+        let local = LocalNode::open(&config, parts, tls.node_name().map(|name| name.node))?;
+        let pending = ByteBudget::new(config.limits.effective_max_pending_bytes());
         Ok(Arc::new(Node {
-            clients: Connections::new(config.limits.connections_max, pending),
-            watches: Watches::new(local.live.watches_max.clone()),
+            clients: PortConnections::new(config.limits.max_connections, pending),
+            watches: WatchRegistry::new(local.live.max_watches.clone()),
             config,
             settings: OnceLock::new(),
             local,
-            tasks: Arc::new(Tasks::new()),
+            tasks: Arc::new(NodeTasks::new()),
             dispatcher: Arc::new(Dispatcher::default()),
             tls,
             audit,
@@ -93,225 +94,269 @@ impl Node {
             samples: Mutex::default(),
             backup_runs: Mutex::default(),
             close: Mutex::default(),
-            waits_for: Mutex::new("it has not joined a cluster yet".to_owned()),
+            not_joined_reason: Mutex::new("node has not joined a cluster yet".to_owned()),
         }))
     }
 
-    /// Where the transport delivers what arrives.
+    /// Returns the inbox to which the transport delivers incoming messages.
     pub fn inbox(&self) -> Arc<dyn Inbox> {
         Arc::clone(&self.dispatcher) as Arc<dyn Inbox>
     }
 
-    /// The facts that the node first tells about itself.
-    pub fn facts(&self) -> NodeFacts {
+    /// Returns the initial metadata that the node gossips about itself.
+    pub fn initial_gossip_metadata(&self) -> NodeMetadata {
         let config = &self.config;
         let identity = &self.local.identity;
-        NodeFacts {
+        NodeMetadata {
             node_id: identity.node_id(),
             incarnation: identity.incarnation(),
-            revision: identity.generation(),
+            revision: identity.startup_count(),
             name: config.name.clone(),
             peer_address: config.peer_advertise.unwrap_or(config.peer_listen),
             client_address: config.advertise.unwrap_or(config.listen),
             zone: config.zone.clone(),
-            vnodes: scaled_vnodes(config.vnodes, config.capacity),
+            vnodes: vnode_count_for_capacity(config.vnodes, config.capacity),
             members_digest: 0,
             epoch: Epoch(0),
-            requests_since: Epoch(0),
+            oldest_request_epoch: Epoch(0),
             load_per_second: 0,
             complete: !self.local.health.is_rebuilding(),
-            speaks: config.protocol_version_max,
-            encrypts: self.tls.is_required(),
-            authorities: 0,
+            max_protocol_version: config.max_protocol_version,
+            requires_tls: self.tls.is_required(),
+            ca_version: 0,
             drained: false,
         }
     }
 
-    /// Attaches the node to its cluster and starts its activities. Must be called on a runtime.
+    /// Attaches the node to its cluster: persists the cluster settings, creates the components that
+    /// need a cluster, and spawns the background tasks. Must be called from within a Tokio runtime.
     ///
     /// # Errors
-    /// [`StartError`] when the settings make no ring or cannot be kept.
-    pub fn attach(self: &Arc<Self>, attachment: Attachment) -> Result<(), StartError> {
-        let Attachment { transport, discovery, settings, introduced, entry, close } = attachment;
-        let keep = |identity: &mut Identity| {
+    /// Returns [`StartError`] if the cluster settings are invalid or cannot be persisted.
+    pub fn attach_to_cluster(
+        self: &Arc<Self>,
+        attachment: ClusterAttachment,
+    ) -> Result<(), StartError> {
+        let ClusterAttachment { transport, discovery, settings, seed_members, start_mode, close } =
+            attachment;
+        // Persist the cluster settings before anything else, so that after a crash the node resumes
+        // this cluster instead of bootstrapping another one.
+        let set_cluster = |identity: &mut NodeIdentity| {
             identity.cluster = Some(settings.clone());
-            identity.founder |= entry == Entry::Founding;
-            if entry == Entry::Joining {
-                identity.members = introduced.clone();
+            identity.is_bootstrap_node |= start_mode == StartMode::Bootstrapping;
+            if start_mode == StartMode::Joining {
+                identity.members = seed_members.clone();
             }
         };
         self.local
             .identity
-            .change(keep)
-            .map_err(|error| StartError::new("cannot keep the node's cluster", &error))?;
-        let set = self.local.identity.get().members;
-        let seams = MemberSeams {
+            .update(set_cluster)
+            .map_err(|error| StartError::new("cannot persist the cluster settings", &error))?;
+        let known_members = self.local.identity.get().members;
+        let dependencies = MembershipDependencies {
             env: Arc::clone(&self.local.env),
             transport: Arc::clone(&transport),
             discovery,
             identity: Arc::clone(&self.local.identity),
             health: Arc::clone(&self.local.health),
         };
-        let (members, topology) = Members::new(&settings, set, self.facts(), seams)
-            .map_err(|error| StartError::new("the cluster's settings make no ring", &error))?;
-        let founding = self.founding(&settings, entry);
-        let own = self.local.identity.node_id();
+        let (members, topology) = MembershipTracker::new(
+            &settings,
+            known_members,
+            self.initial_gossip_metadata(),
+            dependencies,
+        )
+        .map_err(|error| {
+            StartError::new("cannot build a ring from the cluster settings", &error)
+        })?;
+        let bootstrap_state = self.system_state_for_bootstrap(&settings, start_mode);
+        let local_id = self.local.identity.node_id();
         let calls = PeerCalls::new(Arc::clone(&self.local.env), Arc::clone(&transport));
         let calls = Arc::new(calls);
-        let (drivers, groups) =
-            begin(&self.local, own, &calls, &topology, &self.tasks, self.config.groups, founding)?;
-        if let Some(state) = groups.gateway.system() {
-            members.on_state(&state);
+        let (drivers, groups) = start_groups(
+            &self.local,
+            local_id,
+            &calls,
+            &topology,
+            &self.tasks,
+            self.config.groups,
+            bootstrap_state,
+        )?;
+        // Apply the system state recovered from disk before any request is served.
+        if let Some(state) = groups.gateway.durable_system_state() {
+            members.on_system_state(&state);
         }
-        let attached = self.connect(calls, Arc::new(members), topology, groups, entry);
+        let attached =
+            self.build_cluster_components(calls, Arc::new(members), topology, groups, start_mode);
         *self.close.lock() = Some(close);
         let first = self.dispatcher.attached.set(attached).is_ok();
-        assert!(first, "invariant: a node is attached to its cluster once");
-        self.start(drivers);
+        assert!(first, "invariant: a node is attached to its cluster only once");
+        self.spawn_background_tasks(drivers);
         Ok(())
     }
 
-    fn connect(
+    /// Creates and connects the components that can only exist once the node belongs to a cluster.
+    fn build_cluster_components(
         &self,
         calls: Arc<PeerCalls>,
-        members: Arc<Members>,
+        members: Arc<MembershipTracker>,
         topology: Arc<TopologyCell>,
         groups: GroupHandles,
-        entry: Entry,
-    ) -> Attached {
+        start_mode: StartMode,
+    ) -> ClusterComponents {
         let local = &self.local;
         let transport = Arc::clone(&calls.transport);
         let reap_after = self.config.anti_entropy.reap_after;
-        let gate = Arc::new(OwnershipCheck::new(&topology, local, reap_after, &self.tasks));
-        let handoff = HintedHandoff::new(&transport, &members, &gate);
+        let ownership =
+            Arc::new(OwnershipCheckedReplica::new(&topology, local, reap_after, &self.tasks));
+        let handoff = HintedHandoff::new(&transport, &members, &ownership);
         let bytes_per_second = &local.live.transfer_bytes_per_second;
-        let copy_rate = || PacedRate::new(&local.admission.pacing, bytes_per_second);
-        let copier = |reason| Copier::new(&gate, &calls, copy_rate(), reason);
-        let anti_entropy = AntiEntropy::new(&calls, &gate, &handoff);
+        let copy_rate = || PacedRateLimiter::new(&local.admission.pacing, bytes_per_second);
+        let copier = |reason| PartitionCopier::new(&ownership, &calls, copy_rate(), reason);
+        let anti_entropy = AntiEntropy::new(&calls, &ownership, &handoff);
         let reaper = TombstoneGc {
-            gate: Arc::clone(&gate),
+            gate: Arc::clone(&ownership),
             anti_entropy: Arc::clone(&anti_entropy),
             groups: groups.clone(),
-            seen: Mutex::default(),
+            gc_state: Mutex::default(),
         };
-        let backups = Backups {
-            gate: Arc::clone(&gate),
-            coordinator: self.coordinator(&calls, &gate, &handoff),
-            lists: Arc::new(Lists::new(&gate, &calls)),
+        let backups = BackupWorker {
+            ownership: Arc::clone(&ownership),
+            coordinator: self.build_coordinator(&calls, &ownership, &handoff),
+            lists: Arc::new(ListService::new(&ownership, &calls)),
             groups: groups.clone(),
             rate: copy_rate(),
             config: self.config.clone(),
-            turns: Semaphore::new(PARTS_AT_ONCE),
+            permits: Semaphore::new(MAX_CONCURRENT_PARTS),
         };
-        Attached {
-            since: local.env.now(),
-            joins: AtomicBool::new(entry == Entry::Joining),
-            knows_rights: AtomicBool::new(entry == Entry::Founding),
-            strangers: Strangers::new(local.env.now()),
-            early: DeferredRequests::new(Arc::clone(&local.env), Arc::clone(&self.clients.pending)),
+        ClusterComponents {
+            attached_at: local.env.now(),
+            is_joining: AtomicBool::new(start_mode == StartMode::Joining),
+            permissions_current: AtomicBool::new(start_mode == StartMode::Bootstrapping),
+            member_filter: MemberFilter::new(local.env.now()),
+            deferred: DeferredRequests::new(
+                Arc::clone(&local.env),
+                Arc::clone(&self.clients.pending),
+            ),
             lists: Arc::clone(&backups.lists),
-            scans: Scans::new(&gate, &calls, copy_rate()),
+            scans: ScanService::new(&ownership, &calls, copy_rate()),
             coordinator: Arc::clone(&backups.coordinator),
-            refill: Arc::new(copier(Reason::Loss)),
+            refill: Arc::new(copier(CopyReason::Refill)),
             reaper: Arc::new(reaper),
-            transfers: Arc::new(Transfers {
+            transfers: Arc::new(TransferReceiver {
                 members: Arc::clone(&members),
                 groups: groups.clone(),
-                copier: copier(Reason::Move),
-                due: Mutex::default(),
+                copier: copier(CopyReason::Transfer),
+                incoming: Mutex::default(),
             }),
             backups: Arc::new(backups),
             anti_entropy,
             transport,
             topology,
             members,
-            gate,
+            ownership,
             calls,
             handoff,
             groups,
         }
     }
 
-    /// The state that the node founds its cluster with: on its first start, and again if it was
-    /// stopped while none of that was durable and no other node had joined.
-    fn founding(
+    /// Returns the initial system state if this node should bootstrap the cluster.
+    ///
+    /// A bootstrap node does so on its first start. It does so again after a restart if it had
+    /// stopped before the initial state was durable and no other node had joined.
+    fn system_state_for_bootstrap(
         &self,
         settings: &ClusterSettings,
-        entry: Entry,
-    ) -> Option<Result<SystemState, SystemRefusal>> {
+        start_mode: StartMode,
+    ) -> Option<Result<SystemState, SystemRejection>> {
         let identity = self.local.identity.get();
         let alone = identity.members.iter().all(|(node, _)| node == identity.node_id);
-        let founds = entry == Entry::Founding || (identity.founder && alone);
-        let member = crate::node::topology::members::member(&self.facts());
-        let version = self.config.protocol_version_max;
-        // A secure cluster has users from the first moment.
-        let access = match self.tls.name() {
+        let should_bootstrap =
+            start_mode == StartMode::Bootstrapping || (identity.is_bootstrap_node && alone);
+        let member = crate::node::topology::members::to_member(&self.initial_gossip_metadata());
+        let version = self.config.max_protocol_version;
+        // A secure cluster requires authentication from the start.
+        let access = match self.tls.node_name() {
             Some(name) => {
-                let authority = KeyFolder::of(&self.config.data_dir).trusted();
-                let access = Access::founded(Authorities::founded(authority, name.node));
-                access.with_node_key(name.node, self.tls.own().key)
+                let ca = KeyDir::new(&self.config.data_dir).trusted_cas();
+                let access = AccessControl::bootstrap(CaState::bootstrap(ca, name.node));
+                access.with_node_key(name.node, self.tls.local_certificate().key_hash)
             }
-            None if self.config.enrolment.secure => Access::founded(Authorities::default()),
-            None => Access::default(),
+            None if self.config.enrollment.secure => AccessControl::bootstrap(CaState::default()),
+            None => AccessControl::default(),
         };
-        let state = SystemState::found(settings, (identity.node_id, member), version);
-        founds.then(|| state.map(|state| state.with_access(access)))
+        let state = SystemState::bootstrap(settings, identity.node_id, member, version);
+        should_bootstrap.then(|| state.map(|state| state.with_access(access)))
     }
 
-    fn coordinator(
+    fn build_coordinator(
         &self,
         calls: &Arc<PeerCalls>,
-        gate: &Arc<OwnershipCheck>,
+        ownership: &Arc<OwnershipCheckedReplica>,
         handoff: &Arc<HintedHandoff>,
     ) -> Arc<Coordinator> {
         let local = &self.local;
-        Arc::new_cyclic(|me| Coordinator {
-            me: Weak::clone(me),
-            incarnation: minting(local.identity.incarnation(), local.identity.generation()),
-            request_timeout_max: self.config.limits.request_timeout_max,
+        Arc::new_cyclic(|weak_self| Coordinator {
+            weak_self: Weak::clone(weak_self),
+            incarnation: incarnation_for_process_run(
+                local.identity.incarnation(),
+                local.identity.startup_count(),
+            ),
+            max_request_timeout: self.config.limits.max_request_timeout,
             sloppy: self.config.sloppy,
-            gate: Arc::clone(gate),
+            gate: Arc::clone(ownership),
             handoff: Arc::clone(handoff),
             latencies: ReplicaLatencies::default(),
-            deadlines: Deadlines::new(),
-            writes: Pending::new(local.env.random()),
-            reads: Pending::new(local.env.random()),
+            deadlines: DeadlineQueue::new(),
+            writes: PendingOperations::new(local.env.random()),
+            reads: PendingOperations::new(local.env.random()),
             calls: Arc::clone(calls),
-            lingering: Mutex::default(),
+            awaiting_replicas: Mutex::default(),
         })
     }
 }
 
-/// The incarnation that this run of the node mints versions under. A coordinator that is no replica
-/// of a key leaves no trace of its stamps here: started anew with a clock set back, it could give
-/// one stamp twice, and only the run tells the two apart.
-fn minting(incarnation: Incarnation, generation: u64) -> Incarnation {
+/// Derives the incarnation number for this run of the process. The inputs are the node's stored
+/// `incarnation` and its start count, `generation`. Whenever this node coordinates a write, the
+/// number becomes part of the write's version.
+///
+/// If a coordinator does not replicate a key, it does not persist the timestamps that it issues for
+/// that key. After a restart with its clock set back, it can therefore issue the same timestamp
+/// twice. A distinct incarnation for each run keeps the two versions distinct.
+fn incarnation_for_process_run(incarnation: Incarnation, generation: u64) -> Incarnation {
     // Fibonacci hashing (Knuth, "The Art of Computer Programming", vol. 3, section 6.4) spreads
     // successive generations over all bits.
     Incarnation(incarnation.0 ^ generation.wrapping_mul(0x9e37_79b9_7f4a_7c15))
 }
 
-/// A node's virtual nodes: its capacity times those of a node of capacity 1, at least one.
-fn scaled_vnodes(vnodes: u32, capacity: f64) -> u32 {
+/// Returns a node's vnode count: `vnodes` scaled by `capacity`, and at least 1.
+fn vnode_count_for_capacity(vnodes: u32, capacity: f64) -> u32 {
     let scaled = (f64::from(vnodes) * capacity).round();
     (scaled as u32).max(1)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Incarnation, minting, scaled_vnodes};
+    use super::{Incarnation, incarnation_for_process_run, vnode_count_for_capacity};
 
     #[test]
-    fn each_run_mints_under_an_incarnation_of_its_own() {
-        let life = Incarnation(7);
-        assert_ne!(minting(life, 1), minting(life, 2));
-        assert_ne!(minting(life, 1), minting(Incarnation(8), 1));
+    fn each_process_run_has_a_distinct_incarnation_number() {
+        let incarnation = Incarnation(7);
+        assert_ne!(
+            incarnation_for_process_run(incarnation, 1),
+            incarnation_for_process_run(incarnation, 2)
+        );
+        assert_ne!(
+            incarnation_for_process_run(incarnation, 1),
+            incarnation_for_process_run(Incarnation(8), 1)
+        );
     }
 
     #[test]
-    fn capacity_scales_vnodes_and_leaves_at_least_one() {
-        assert_eq!(scaled_vnodes(128, 1.0), 128);
-        assert_eq!(scaled_vnodes(128, 2.5), 320);
-        assert_eq!(scaled_vnodes(128, 0.001), 1);
+    fn vnode_count_scales_with_capacity_and_is_at_least_one() {
+        assert_eq!(vnode_count_for_capacity(128, 1.0), 128);
+        assert_eq!(vnode_count_for_capacity(128, 2.5), 320);
+        assert_eq!(vnode_count_for_capacity(128, 0.001), 1);
     }
 }

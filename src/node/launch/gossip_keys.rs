@@ -1,84 +1,87 @@
-//! Keeps the keys that this node gossips with, and those by which it knows its peers, as its
-//! cluster has them.
+//! Keeps the node's gossip keys and its peers' public keys in sync with the system group.
 //!
-//! The system group has the keys, and its leader makes new ones. A node that was away for days has
-//! none that is good, and hears of them where it asks others about itself
-//! ([`crate::node::launch::removal_check`]).
+//! The system group stores the gossip keys, and its leader rotates them. A node that has been down
+//! for days has no valid key, and fetches the current ones during the [removal
+//! check](crate::node::launch::removal_check).
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::net::gossip::Sealer;
+use crate::net::gossip::GossipSealer;
 use crate::net::peer::PeerTransport;
-use crate::node::dispatcher::{Attached, Dispatcher};
+use crate::node::dispatcher::{ClusterComponents, Dispatcher};
 use crate::node::service::Node;
 use crate::protocol::access::{AccessCommand, GossipKey, GossipKeys};
 use crate::protocol::system::{SystemCommand, SystemState};
-use crate::tls::shown::MemberKeys;
+use crate::tls::peer_certificate::MemberKeys;
 use crate::types::{ClusterId, GroupId};
 
-/// How often it is looked whether a key is due.
-const INTERVAL: Duration = Duration::from_secs(2);
+/// How often to check whether the gossip key must be rotated.
+const ROTATION_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The keys of a node's gossip, as far as it has heard of them. A node that takes connections in
-/// clear may gossip at once: its cluster has no keys yet. Any other waits until it has heard.
-pub(super) fn sealer(node: &Node, cluster_id: ClusterId) -> Arc<Sealer> {
+/// Creates the `GossipSealer` that protects a node's gossip datagrams with the cluster's gossip
+/// keys.
+///
+/// A node that accepts plaintext connections can gossip immediately, because its cluster has no
+/// keys yet. Any other node waits until it has received the keys.
+pub(super) fn new_gossip_sealer(node: &Node, cluster_id: ClusterId) -> Arc<GossipSealer> {
     let random = [node.local.env.random(), node.local.env.random()];
-    let sealer = Sealer::new(cluster_id, random);
+    let sealer = GossipSealer::new(cluster_id, random);
     if !node.tls.is_required() {
-        sealer.hear(&GossipKeys::default());
+        sealer.update_keys(&GossipKeys::default());
     }
     Arc::new(sealer)
 }
 
-/// Follows the system group.
-pub(super) async fn follow(
+/// Applies key changes from the system group, and periodically rotates the gossip key.
+pub(super) async fn run_gossip_key_sync(
     dispatcher: Arc<Dispatcher>,
     transport: Arc<PeerTransport>,
-    sealer: Arc<Sealer>,
+    sealer: Arc<GossipSealer>,
 ) {
     let Some(attached) = dispatcher.attached.get() else { return };
-    let env = &attached.gate.replica.env;
-    let mut decided = attached.groups.gateway.follow_system();
-    let mut next_look = env.now();
+    let env = &attached.ownership.replica.env;
+    let mut system_states = attached.groups.gateway.subscribe_to_system_state();
+    let mut next_check = env.now();
     loop {
-        let state = decided.borrow_and_update().clone();
+        let state = system_states.borrow_and_update().clone();
         if let Some(state) = &state {
-            let newest = attached.strangers.newest(state);
+            let newest = attached.member_filter.newest_system_state(state);
             let access = newest.access();
-            sealer.hear(access.gossip_keys());
-            transport.set_members(MemberKeys {
+            sealer.update_keys(access.gossip_keys());
+            transport.set_member_keys(MemberKeys {
                 keys: access.node_keys().clone(),
-                authorities: access.authorities().shown(),
+                ca_certificates: access.ca_state().certificate_chain(),
             });
         }
         tokio::select! { biased;
-            changed = decided.changed() => if changed.is_err() { return },
-            () = env.sleep_until(next_look) => {
+            changed = system_states.changed() => if changed.is_err() { return },
+            () = env.sleep_until(next_check) => {
                 if let Some(state) = state {
-                    renew(attached, &state).await;
+                    rotate_gossip_key_if_due(attached, &state).await;
                 }
-                next_look = env.now() + INTERVAL;
+                next_check = env.now() + ROTATION_CHECK_INTERVAL;
             }
         }
     }
 }
 
-/// Has the system group take another key, if one is due and this node leads the group.
-async fn renew(attached: &Attached, state: &SystemState) {
-    let env = &attached.gate.replica.env;
+/// Proposes a new gossip key if rotation is due and this node leads the system group.
+async fn rotate_gossip_key_if_due(attached: &ClusterComponents, state: &SystemState) {
+    let env = &attached.ownership.replica.env;
     let keys = state.access().gossip_keys();
-    let made_ms = env.wall_ms();
-    let leads = attached.groups.gateway.leader(GroupId::SYSTEM) == Some(attached.gate.own);
-    let is_due = || keys.is_due(made_ms, state.members().len() == 1);
-    if !leads || !state.access().is_enforced() || !is_due() {
+    let created_ms = env.wall_ms();
+    let is_leader = attached.groups.gateway.known_leader_of(GroupId::SYSTEM)
+        == Some(attached.ownership.local_id);
+    let is_due = || keys.needs_rotation(created_ms, state.members().len() == 1);
+    if !is_leader || !state.access().is_enforced() || !is_due() {
         return;
     }
     let key = GossipKey(std::array::from_fn(|_| env.random()));
-    let command = AccessCommand::AddGossipKey { number: keys.made() + 1, key, made_ms };
+    let command = AccessCommand::AddGossipKey { number: keys.generation() + 1, key, created_ms };
     let command = SystemCommand::Access(command);
-    if let Err(error) = attached.groups.system.propose(command, INTERVAL).await {
-        tracing::debug!(%error, "a key for gossip was not taken; another is tried");
+    if let Err(error) = attached.groups.system.propose(command, ROTATION_CHECK_INTERVAL).await {
+        tracing::debug!(%error, "failed to add a gossip key; retrying");
     }
 }
 

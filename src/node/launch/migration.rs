@@ -1,4 +1,4 @@
-//! Copies the rows of a stopped node into a new storage engine, of the other kind or the same.
+//! Copies the rows of a stopped node into a new storage engine, of the same or a different kind.
 
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -7,48 +7,58 @@ use std::path::Path;
 use crate::config::{EngineKind, StorageOptions};
 use crate::node::context::start_error::StartError;
 use crate::storage::disk::DiskFiles;
-pub(crate) use crate::storage::engine_folder::Tally;
-use crate::storage::engine_folder::{self, EngineFolder};
+pub(crate) use crate::storage::engine_dir::RowTotals;
+use crate::storage::engine_dir::{self, EngineDir};
 
-/// Has a data directory use the engine `to`, and tells what was copied; `None` if it has that
-/// engine already. Without `to`, the rows go into new files of the engine that it has. `progress`
-/// hears what has been copied so far.
+/// Migrates a data directory to the storage engine `to`, and returns the amount of data copied.
+///
+/// Returns `None` if the directory already uses that engine. If `to` is `None`, compacts the
+/// current engine by copying its rows into new files. `progress` is called with the running totals.
 ///
 /// # Errors
-/// When a node runs on the directory, when it has no engine, or when an engine fails.
+/// Fails if a node is using the directory, if the directory has no engine, or on an engine error.
 pub(crate) fn migrate(
     data_dir: &Path,
     to: Option<EngineKind>,
-    progress: impl FnMut(Tally),
-) -> Result<Option<Tally>, StartError> {
-    let what = format!("cannot {} {}", to.map_or("compact", |_| "migrate"), data_dir.display());
-    let no_engine = || StartError::because(&what, "it is no data directory of a node".to_owned());
-    let folder = data_dir.join(engine_folder::NAME);
-    let found = [folder.clone(), folder.with_extension("migrated")].map(|it| it.try_exists());
-    if found.iter().all(|found| matches!(found, Ok(false))) {
+    progress: impl FnMut(RowTotals),
+) -> Result<Option<RowTotals>, StartError> {
+    let context = format!("cannot {} {}", to.map_or("compact", |_| "migrate"), data_dir.display());
+    let no_engine =
+        || StartError::with_message(&context, "not a Coterie data directory".to_owned());
+    let engine_dir = data_dir.join(engine_dir::DIR_NAME);
+    let exists =
+        [engine_dir.clone(), engine_dir.with_extension("migrated")].map(|path| path.try_exists());
+    if exists.iter().all(|exists| matches!(exists, Ok(false))) {
         return Err(no_engine());
     }
-    check_replaceable(data_dir, &folder).map_err(|error| StartError::new(&what, &error))?;
-    let _locked = DiskFiles::open(data_dir).map_err(|error| StartError::new(&what, &error))?;
-    let folder = EngineFolder::of(data_dir, StorageOptions::default());
-    let folder = folder.map_err(|error| StartError::new(&what, &error))?;
-    let from = folder.kind().ok_or_else(no_engine)?;
-    let copied = (Some(from) != to).then(|| folder.migrate((from, to.unwrap_or(from)), progress));
-    copied.transpose().map_err(|error| StartError::new(&what, &error))
+    check_engine_dir_replaceable(data_dir, &engine_dir)
+        .map_err(|error| StartError::new(&context, &error))?;
+    let _locked = DiskFiles::open(data_dir).map_err(|error| StartError::new(&context, &error))?;
+    let engine_dir = EngineDir::new(data_dir, StorageOptions::default());
+    let engine_dir = engine_dir.map_err(|error| StartError::new(&context, &error))?;
+    let from = engine_dir.detect_engine_kind().ok_or_else(no_engine)?;
+    let copied = (Some(from) != to).then(|| engine_dir.migrate(from, to.unwrap_or(from), progress));
+    copied.transpose().map_err(|error| StartError::new(&context, &error))
 }
 
-/// Checks that a new folder of this process can take the place of the engine's.
-#[allow(unsafe_code, reason = "the user of this process is asked through C")]
-fn check_replaceable(data_dir: &Path, folder: &Path) -> io::Result<()> {
+/// Checks that this process can replace the engine directory with a new one.
+#[allow(unsafe_code, reason = "std has no wrapper for geteuid")]
+fn check_engine_dir_replaceable(data_dir: &Path, engine_dir: &Path) -> io::Result<()> {
     let directory = data_dir.metadata()?;
-    // SAFETY: the call takes nothing, and cannot fail.
+    // SAFETY: `geteuid` takes no arguments and cannot fail.
     if directory.uid() != unsafe { libc::geteuid() } {
         let owner = directory.uid();
-        return Err(io::Error::other(format!("run this as its owner, the user with id {owner}")));
+        return Err(io::Error::other(format!(
+            "cannot migrate a data directory that belongs to another user; run this command as \
+             the directory's owner (uid {owner})"
+        )));
     }
-    match folder.symlink_metadata() {
-        Ok(folder) if folder.is_symlink() || folder.dev() != directory.dev() => {
-            Err(io::Error::other("its folder `engine` is a link or a mount; make it a plain one"))
+    match engine_dir.symlink_metadata() {
+        Ok(engine_dir) if engine_dir.is_symlink() || engine_dir.dev() != directory.dev() => {
+            Err(io::Error::other(
+                "the `engine` subdirectory is a symlink or a mount point; replace it with a \
+                 regular directory",
+            ))
         }
         _ => Ok(()),
     }
@@ -59,11 +69,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_folder_that_lies_elsewhere_is_refused() {
+    fn symlinked_engine_directory_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let elsewhere = tempfile::tempdir().unwrap();
         std::os::unix::fs::symlink(elsewhere.path(), dir.path().join("engine")).unwrap();
-        let error = migrate(dir.path(), Some(EngineKind::Fjall), |_| {}).unwrap_err();
-        assert!(error.to_string().contains("is a link or a mount"), "{error}");
+        let error = migrate(dir.path(), Some(EngineKind::Lsm), |_| {}).unwrap_err();
+        assert!(error.to_string().contains("is a symlink or a mount point"), "{error}");
     }
 }

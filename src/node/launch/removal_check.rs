@@ -1,21 +1,25 @@
-//! Finds out whether this node still is the member that its data directory says, where nobody could
-//! tell it over a stream.
+//! Detects that this node is no longer the member that its data directory claims it is.
 //!
-//! * Its cluster may have let it go while it was down, or while it was told that it may leave:
-//!   members close their connections to a node as soon as it is forgotten.
-//! * Another process may be the same member, one of the two with a copy of the data directory.
-//! * It may be alone by mistake, as a node is that was started once without seeds, or a founder
-//!   that has lost its disk. Then its seeds belong to another cluster, or another cluster has a
-//!   member at its address.
+//! Peers cannot report the following cases over a regular peer connection:
 //!
-//! So it asks, by a call that needs no stream, members that are not connected, and wherever others
-//! know this node itself. The only member of a cluster asks its seeds, too, and whoever asked it.
+//! * The node was removed while it was down, or just as it finished leaving. Members close their
+//!   connections to a node as soon as it is dropped from the member list.
+//! * Another process has the same node ID, because the data directory was copied.
+//! * The node formed a single-node cluster by mistake: it was once started without seeds, or it is
+//!   a bootstrap node that lost its disk. Its seeds then belong to another cluster, or another
+//!   cluster has a member at its address.
 //!
-//! The answers also have the keys of gossip. A node that was away for days has none that is good.
-//! If nodes have moved meanwhile, they cannot find each other without gossip, so it does not hear
-//! the system group either. So while a member is not connected, seeds and other members are asked
-//! for the keys, one after another. What they say of this node does not count then: a seed may be a
-//! node that was removed, and could have every member go.
+//! The check therefore uses the unary RPC that returns a node's cluster settings and member list
+//! (`ClusterInfo`). It queries every disconnected member, and every address at which other nodes
+//! list this node. If this node is the only member of its cluster, it also queries its seeds and
+//! the nodes that recently queried it.
+//!
+//! The same RPC is used to recover the gossip keys. A node that has been down for days has no valid
+//! gossip key. It would normally get the keys from the system group, but if the members' addresses
+//! have changed, it needs gossip to find them. So while any member is disconnected, the node
+//! fetches the keys from its seeds and the other members in turn. It ignores the member lists in
+//! those responses, because a seed could be a removed node that claims that every member was
+//! removed.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -25,97 +29,110 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 
-use crate::net::gossip::Sealer;
-use crate::net::peer::introduce::{Introduction, introduce};
-use crate::node::context::tasks::Stop;
-use crate::node::dispatcher::Attached;
+use crate::net::gossip::GossipSealer;
+use crate::net::peer::introduce::{ClusterInfo, fetch_cluster_info};
+use crate::node::context::tasks::StopSignal;
+use crate::node::dispatcher::ClusterComponents;
 use crate::node::service::Node;
-use crate::node::topology::members::REMOVED;
-use crate::tls::Tls;
+use crate::node::topology::members::REMOVED_FROM_CLUSTER_MESSAGE;
+use crate::tls::NodeTls;
 use crate::types::{ClusterId, NodeId};
 
-/// How often is asked.
-const INTERVAL: Duration = Duration::from_secs(1);
+/// How often the check runs.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long an answer is waited for.
-const ASK_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout of one request for another node's cluster information.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Where those are reached who lately asked this node for its cluster, and have one themselves.
-pub(crate) type Askers = Mutex<BTreeSet<SocketAddr>>;
+/// The addresses of nodes that recently requested cluster information from this node. Only nodes
+/// that already belong to a cluster are included.
+pub(crate) type RecentCallers = Mutex<BTreeSet<SocketAddr>>;
 
-/// Asks others about this node.
+/// Queries other nodes to verify this node's membership.
 pub(crate) struct RemovalCheck {
     pub(crate) node: NodeId,
-    /// The number of this start: another process that is this node has another.
+    /// The node's start count, which distinguishes this process from another with the same node ID.
     pub(crate) generation: u64,
     pub(crate) cluster: ClusterId,
-    /// Where peers reach this node.
+    /// This node's advertised peer address.
     pub(crate) address: SocketAddr,
     pub(crate) seeds: Vec<String>,
-    pub(crate) tls: Arc<Tls>,
-    pub(crate) askers: Arc<Askers>,
-    pub(crate) sealer: Arc<Sealer>,
+    pub(crate) tls: Arc<NodeTls>,
+    pub(crate) recent_callers: Arc<RecentCallers>,
+    pub(crate) sealer: Arc<GossipSealer>,
 }
 
-/// Why this node must not serve.
+/// A reason why this node must not serve.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Finding {
-    /// Its cluster has forgotten it.
-    LetGo,
-    /// Another process is this member.
-    Copied(String),
-    /// It is alone, and most likely ought to belong to another cluster.
-    Stray(String),
+pub(crate) enum MembershipProblem {
+    /// The node has been removed from its cluster.
+    Removed,
+    /// Another process has the same node ID.
+    DuplicateId(String),
+    /// This node is the only member of its cluster, which was probably bootstrapped by mistake: a
+    /// seed belongs to another cluster, or another cluster has a member at this node's address.
+    WrongCluster(String),
 }
 
 impl RemovalCheck {
-    /// Looks before the node comes to its cluster: it must not do so while another process is it.
-    /// False when it is to stay away.
-    pub(crate) async fn is_passed(&self, node: &Node) -> bool {
+    /// Runs the membership check once at startup. If the check finds a problem, disables the node
+    /// and returns false.
+    ///
+    /// The check runs before the node starts to gossip and connect to peers. The node must do
+    /// neither if another process is using its node ID.
+    pub(crate) async fn verify_at_startup(&self, node: &Node) -> bool {
         let known = node.local.identity.get().members;
         let is_alone = known.iter().all(|(member, _)| member == self.node);
         let addresses = known.iter().map(|(_, member)| member.peer_address.to_string()).collect();
-        match self.look(addresses, is_alone).await {
+        match self.check_addresses(addresses, is_alone).await {
             None => return true,
-            Some(Finding::LetGo) => node.local.health.bar(REMOVED),
-            Some(Finding::Copied(why) | Finding::Stray(why)) => node.local.health.bar(&why),
+            Some(MembershipProblem::Removed) => {
+                node.local.health.disable(REMOVED_FROM_CLUSTER_MESSAGE)
+            }
+            Some(
+                MembershipProblem::DuplicateId(reason) | MembershipProblem::WrongCluster(reason),
+            ) => node.local.health.disable(&reason),
         }
         false
     }
 
-    /// Looks again and again until something is found, or the node stops.
-    pub(crate) async fn run(self, node: Weak<Node>, mut stop: Stop) {
-        let finding = async {
-            if let Some(strange) = self.strange_seed().await {
-                node.upgrade()?.local.health.notice(strange);
+    /// Periodically checks that this node is still a valid member, until it finds a problem or the
+    /// node stops. A problem takes the node out of service.
+    pub(crate) async fn run(self, node: Weak<Node>, mut stop: StopSignal) {
+        let search = async {
+            if let Some(foreign) = self.foreign_seed_warning().await {
+                node.upgrade()?.local.health.add_operator_notice(foreign);
             }
-            let mut turn = 0;
+            let mut round = 0;
             loop {
-                tokio::time::sleep(INTERVAL).await;
+                tokio::time::sleep(CHECK_INTERVAL).await;
                 let node = node.upgrade()?;
                 let attached = node.dispatcher.attached.get()?;
-                let (addresses, is_alone) = self.unheard(attached);
-                let teller = self.teller(attached, turn);
+                let (addresses, is_alone) = self.addresses_to_check(attached);
+                let key_source = self.next_gossip_key_source(attached, round);
+                // Release the strong reference to the node, so that the network calls below do not
+                // keep it alive during shutdown.
                 drop(node);
-                turn += 1;
-                if let Some(finding) = self.look(addresses, is_alone).await {
-                    return Some(finding);
+                round += 1;
+                if let Some(problem) = self.check_addresses(addresses, is_alone).await {
+                    return Some(problem);
                 }
-                if let Some(teller) = teller {
-                    // Another one is asked the next time.
-                    let _silent = self.learn(&teller).await;
+                if let Some(key_source) = key_source {
+                    // If the request fails, the next iteration fetches the keys from another node.
+                    let _unreachable = self.fetch_gossip_keys(&key_source).await;
                 }
             }
         };
-        let found = stop.or(finding).await.flatten();
-        let Some((node, finding)) = node.upgrade().zip(found) else { return };
+        let found = stop.run_until_stopped(search).await.flatten();
+        let Some((node, problem)) = node.upgrade().zip(found) else { return };
         let Some(attached) = node.dispatcher.attached.get() else { return };
-        match finding {
-            Finding::LetGo => attached.members.on_let_go(),
-            Finding::Stray(why) => node.local.health.bar(&why),
-            Finding::Copied(why) => {
-                node.local.health.bar(&why);
-                // What this process says must not pass for what the other one does.
+        match problem {
+            MembershipProblem::Removed => attached.members.on_removed(),
+            MembershipProblem::WrongCluster(reason) => node.local.health.disable(&reason),
+            MembershipProblem::DuplicateId(reason) => {
+                node.local.health.disable(&reason);
+                // Another process has the same node ID. Shut down this node's networking, so that
+                // peers do not mistake this node's messages for those of the other process.
                 let close = node.close.lock().take();
                 if let Some(close) = close {
                     close.await;
@@ -124,119 +141,150 @@ impl RemovalCheck {
         }
     }
 
-    /// Members that nothing is heard of, and where the cluster knows this node; and whether it is
-    /// the only member.
-    fn unheard(&self, attached: &Attached) -> (BTreeSet<String>, bool) {
-        let others = attached.members.others();
+    /// Returns the peer addresses that the membership check should query, and whether this node is
+    /// the only member. They are the addresses of disconnected members, plus the address that the
+    /// cluster has on record for this node.
+    fn addresses_to_check(&self, attached: &ClusterComponents) -> (BTreeSet<String>, bool) {
+        let others = attached.members.other_members();
         let is_alone = others.is_empty();
-        let silent = others.into_iter().filter(|(peer, _)| !attached.transport.is_connected(*peer));
-        let own = attached.members.set().get(self.node).map(|member| member.peer_address);
-        let addresses = silent.map(|(_, address)| address).chain(own);
+        let disconnected =
+            others.into_iter().filter(|(peer, _)| !attached.transport.is_connected(*peer));
+        let local_address =
+            attached.members.member_set().get(self.node).map(|member| member.peer_address);
+        let addresses = disconnected.map(|(_, address)| address).chain(local_address);
         (addresses.map(|address| address.to_string()).collect(), is_alone)
     }
 
-    /// One of the seeds and the other members, in turn, unless all members are connected.
-    fn teller(&self, attached: &Attached, turn: usize) -> Option<String> {
-        let others = attached.members.others();
+    /// Picks a seed or member to fetch gossip keys from, round robin. Returns `None` if all members
+    /// are connected.
+    fn next_gossip_key_source(&self, attached: &ClusterComponents, round: usize) -> Option<String> {
+        let others = attached.members.other_members();
         if others.iter().all(|(peer, _)| attached.transport.is_connected(*peer)) {
             return None;
         }
         let others = others.iter().map(|(_, address)| address.to_string());
         let all: Vec<String> = self.seeds.iter().cloned().chain(others).collect();
-        all.get(turn % all.len()).cloned()
+        all.get(round % all.len()).cloned()
     }
 
-    async fn ask(&self, address: &str) -> Result<Introduction, String> {
-        introduce(&self.tls, address, Some(self.address), ASK_TIMEOUT).await
+    async fn request_cluster_info(&self, address: &str) -> Result<ClusterInfo, String> {
+        fetch_cluster_info(&self.tls, address, Some(self.address), REQUEST_TIMEOUT).await
     }
 
-    /// Asks a seed or a member, and takes over the keys of gossip that it has.
-    async fn learn(&self, address: &str) -> Result<Introduction, String> {
-        let told = self.ask(address).await?;
-        let keys = told.gossip_keys.as_ref().filter(|_| told.cluster.cluster_id == self.cluster);
-        keys.into_iter().for_each(|keys| self.sealer.hear(keys));
-        Ok(told)
+    /// Requests cluster information from the seed or member at `address`. If the response is from
+    /// this node's cluster, adopts the gossip keys in it.
+    async fn fetch_gossip_keys(&self, address: &str) -> Result<ClusterInfo, String> {
+        let response = self.request_cluster_info(address).await?;
+        let keys =
+            response.gossip_keys.as_ref().filter(|_| response.cluster.cluster_id == self.cluster);
+        keys.into_iter().for_each(|keys| self.sealer.update_keys(keys));
+        Ok(response)
     }
 
-    /// Asks at these addresses, and where those who answer know this node.
-    async fn look(&self, mut next: BTreeSet<String>, is_alone: bool) -> Option<Finding> {
+    /// Requests cluster information from each address in `next`, and returns the first membership
+    /// problem that a response reveals. If a response lists this node at another address, that
+    /// address is queried too.
+    async fn check_addresses(
+        &self,
+        mut next: BTreeSet<String>,
+        is_alone: bool,
+    ) -> Option<MembershipProblem> {
         let text = |address: SocketAddr| address.to_string();
-        let mut asked = BTreeSet::from([text(self.address)]);
+        let mut queried = BTreeSet::from([text(self.address)]);
         if is_alone {
             next.extend(self.seeds.iter().cloned());
-            next.extend(std::mem::take(&mut *self.askers.lock()).into_iter().map(text));
+            next.extend(std::mem::take(&mut *self.recent_callers.lock()).into_iter().map(text));
         }
         loop {
-            let now: Vec<String> = next.difference(&asked).cloned().collect();
-            if now.is_empty() {
+            let batch: Vec<String> = next.difference(&queried).cloned().collect();
+            if batch.is_empty() {
                 return None;
             }
-            let calls = now.iter().map(|it| self.ask(it));
-            let told = join_all(calls).await;
-            for (address, told) in now.iter().zip(&told) {
-                let Ok(told) = told else { continue };
-                if let Some(finding) = self.judge(address, told, is_alone) {
-                    return Some(finding);
+            let calls = batch.iter().map(|address| self.request_cluster_info(address));
+            let response = join_all(calls).await;
+            for (address, response) in batch.iter().zip(&response) {
+                let Ok(response) = response else { continue };
+                if let Some(problem) = self.find_membership_problem(address, response, is_alone) {
+                    return Some(problem);
                 }
-                if told.cluster.cluster_id == self.cluster {
-                    next.extend(told.members.get(self.node).map(|own| text(own.peer_address)));
+                // If the cluster knows this node at another address, a duplicate may be running
+                // there.
+                if response.cluster.cluster_id == self.cluster {
+                    next.extend(
+                        response.members.get(self.node).map(|member| text(member.peer_address)),
+                    );
                 }
             }
-            asked.extend(now);
+            queried.extend(batch);
         }
     }
 
-    /// Finds a seed that belongs to another cluster, and says so in words. A node that is alone
-    /// does not serve for that reason; one with other members goes on, and its status warns.
-    async fn strange_seed(&self) -> Option<String> {
-        let told = join_all(self.seeds.iter().map(|seed| self.learn(seed))).await;
-        let mut strange = (self.seeds.iter().zip(told))
-            .filter_map(|(seed, told)| Some((seed, told.ok()?.cluster.cluster_id)))
+    /// Returns a warning if a seed belongs to another cluster.
+    ///
+    /// A node whose cluster has other members keeps serving in that case, so a warning is enough.
+    /// If the node is the only member of its cluster, `find_membership_problem` reports the same
+    /// situation as a problem, which disables the node.
+    async fn foreign_seed_warning(&self) -> Option<String> {
+        let response = join_all(self.seeds.iter().map(|seed| self.fetch_gossip_keys(seed))).await;
+        let mut foreign = (self.seeds.iter().zip(response))
+            .filter_map(|(seed, response)| Some((seed, response.ok()?.cluster.cluster_id)))
             .filter(|(_, cluster)| *cluster != self.cluster);
-        let (seed, theirs) = strange.next()?;
+        let (seed, seed_cluster) = foreign.next()?;
         Some(format!(
-            "the seed {seed} belongs to cluster {theirs}, and this node to cluster {}: keys that \
-             are there are not here; if this node belongs there, start it with an empty data \
-             directory, else correct --seeds",
+            "seed {seed} belongs to cluster {seed_cluster}, but this node belongs to cluster {}, and \
+             the two do not share data; correct --seeds, or restart with an empty data directory \
+             to join the seed's cluster",
             self.cluster
         ))
     }
 
-    fn judge(&self, address: &str, told: &Introduction, is_alone: bool) -> Option<Finding> {
-        let Introduction { by: (node, generation), cluster, members, .. } = told;
+    /// Checks the cluster information received from the node at `address`. If this node must stop
+    /// serving, returns the reason.
+    fn find_membership_problem(
+        &self,
+        address: &str,
+        response: &ClusterInfo,
+        is_alone: bool,
+    ) -> Option<MembershipProblem> {
+        let ClusterInfo { responder: (node, generation), cluster, members, .. } = response;
         if (*node, *generation) == (self.node, self.generation) {
-            // This very process, by another of its addresses.
+            // The response came from this very process, which was reached through another of its
+            // addresses.
             return None;
         }
-        let ours = self.cluster;
-        let theirs = cluster.cluster_id;
-        if ours == theirs {
+        let local_cluster = self.cluster;
+        let remote_cluster = cluster.cluster_id;
+        if local_cluster == remote_cluster {
             let is_copied = *node == self.node;
-            return match members.is_forgotten(self.node) {
-                true => Some(Finding::LetGo),
+            return match members.is_removed(self.node) {
+                true => Some(MembershipProblem::Removed),
                 false => is_copied.then(|| {
-                    Finding::Copied(format!(
-                        "node {node} runs already, at {address}: one of the two has a copy of the \
-                         other's data directory; stop this one, and empty its data directory if it \
-                         is to join as a new node"
+                    MembershipProblem::DuplicateId(format!(
+                        "node {node} is already running at {address}, so one of the two data \
+                         directories is a copy; stop this node, and empty its data directory if \
+                         it should join as a new node"
                     ))
                 }),
             };
         }
-        let mut there = members.iter().filter(|(_, member)| member.peer_address == self.address);
-        match there.next() {
+        // The responding node belongs to another cluster. That is a problem only if this node is
+        // the sole member of its own cluster, which may then have been created by mistake.
+        let mut at_local_address =
+            members.iter().filter(|(_, member)| member.peer_address == self.address);
+        match at_local_address.next() {
             _ if !is_alone => None,
-            Some((member, known)) => Some(Finding::Stray(format!(
-                "this node is alone in cluster {ours}, but at its address cluster {theirs} has the \
-                 member {} ({member}): give it back the data directory of that member; or, if that \
-                 is lost, empty this one and start it with --seeds {address}",
+            Some((member, known)) => Some(MembershipProblem::WrongCluster(format!(
+                "this node is the only member of cluster {local_cluster}, but cluster {remote_cluster} has member \
+                 {} ({member}) at its address; restore that member's data directory, or, if it \
+                 is lost, empty this data directory and restart with --seeds {address}",
                 known.name
             ))),
             None => self.seeds.iter().any(|seed| seed == address).then(|| {
-                Finding::Stray(format!(
-                    "this node is alone in cluster {ours}, which it founded when it was started \
-                     without --seeds, but its seed {address} belongs to cluster {theirs}: empty \
-                     its data directory to have it join that one, or start it without --seeds"
+                MembershipProblem::WrongCluster(format!(
+                    "this node is the only member of cluster {local_cluster}, which it bootstrapped when \
+                     started without --seeds, but its seed {address} belongs to cluster \
+                     {remote_cluster}; empty the data directory to join that cluster, or restart without \
+                     --seeds"
                 ))
             }),
         }
@@ -251,28 +299,34 @@ mod tests {
     use crate::protocol::membership::{Member, MemberSet};
     use crate::types::Incarnation;
 
-    const OWN: NodeId = NodeId(1);
+    const LOCAL: NodeId = NodeId(1);
     const OTHER: NodeId = NodeId(2);
 
-    fn at(port: u16) -> SocketAddr {
+    fn localhost(port: u16) -> SocketAddr {
         SocketAddr::from(([127, 0, 0, 1], port))
     }
 
-    fn check() -> RemovalCheck {
+    fn new_removal_check() -> RemovalCheck {
         RemovalCheck {
-            node: OWN,
+            node: LOCAL,
             generation: 5,
             cluster: ClusterId(0xa),
-            address: at(1),
+            address: localhost(1),
             seeds: vec!["seed:9".to_owned()],
-            tls: Tls::open(TlsOptions::default()).expect("no files"),
-            askers: Arc::default(),
-            sealer: Arc::new(Sealer::new(ClusterId(0xa), [0, 0])),
+            tls: NodeTls::open(TlsOptions::default()).expect("TLS is disabled"),
+            recent_callers: Arc::default(),
+            sealer: Arc::new(GossipSealer::new(ClusterId(0xa), [0, 0])),
         }
     }
 
-    /// An introduction by a member of a cluster that has these members, by id and port.
-    fn told(by: (NodeId, u64), cluster: u64, members: &[(NodeId, u16)]) -> Introduction {
+    /// Builds a response to a cluster information request, from a cluster with these members, given
+    /// as (ID, port).
+    fn cluster_info_response(
+        responder_id: NodeId,
+        generation: u64,
+        cluster: u64,
+        members: &[(NodeId, u16)],
+    ) -> ClusterInfo {
         let mut set = MemberSet::default();
         for (node, port) in members {
             let member = Member {
@@ -281,8 +335,8 @@ mod tests {
                 name: format!("n{}", node.0),
                 zone: String::new(),
                 vnodes: 1,
-                peer_address: at(*port),
-                client_address: at(*port + 100),
+                peer_address: localhost(*port),
+                client_address: localhost(*port + 100),
             };
             set.members.insert(*node, member);
         }
@@ -290,40 +344,53 @@ mod tests {
         let cluster_id = ClusterId(cluster);
         let cluster = ClusterSettings { cluster_id, partitions: 8, replication };
         let version = ProtocolVersion::OLDEST;
-        Introduction { by, cluster, members: set, version, gossip_keys: None }
+        let responder = (responder_id, generation);
+        ClusterInfo { responder, cluster, members: set, version, gossip_keys: None }
     }
 
     #[test]
-    fn the_same_cluster_has_let_it_go_or_has_another_process_under_its_id() {
+    fn detects_removal_and_duplicate_node_id() {
         let ours = 0xa;
-        let pair = [(OWN, 1), (OTHER, 2)];
-        let judge = |told| check().judge("127.0.0.1:2", &told, false);
-        assert_eq!(judge(told((OTHER, 7), ours, &pair)), None);
-        assert_eq!(judge(told((OWN, 5), ours, &pair)), None, "this very process");
-        let found = judge(told((OWN, 6), ours, &pair));
-        assert!(matches!(&found, Some(Finding::Copied(why)) if why.contains("127.0.0.1:2")));
-        let mut without = told((OTHER, 7), ours, &pair);
-        without.members.forgotten.insert(OWN);
-        assert_eq!(judge(without), Some(Finding::LetGo));
+        let pair = [(LOCAL, 1), (OTHER, 2)];
+        let check_one =
+            |response| new_removal_check().find_membership_problem("127.0.0.1:2", &response, false);
+        assert_eq!(check_one(cluster_info_response(OTHER, 7, ours, &pair)), None);
+        assert_eq!(
+            check_one(cluster_info_response(LOCAL, 5, ours, &pair)),
+            None,
+            "response from this process"
+        );
+        let found = check_one(cluster_info_response(LOCAL, 6, ours, &pair));
+        assert!(
+            matches!(&found, Some(MembershipProblem::DuplicateId(reason)) if reason.contains("127.0.0.1:2"))
+        );
+        let mut without = cluster_info_response(OTHER, 7, ours, &pair);
+        without.members.removed.insert(LOCAL);
+        assert_eq!(check_one(without), Some(MembershipProblem::Removed));
     }
 
     #[test]
-    fn only_who_is_alone_doubts_that_its_cluster_is_the_right_one() {
-        let stranger = || told((OTHER, 7), 0xb, &[(OTHER, 2)]);
-        let heir = || told((OTHER, 7), 0xb, &[(OTHER, 2), (NodeId(3), 1)]);
+    fn only_single_node_cluster_reports_wrong_cluster() {
+        let other_cluster = || cluster_info_response(OTHER, 7, 0xb, &[(OTHER, 2)]);
+        let cluster_with_our_address =
+            || cluster_info_response(OTHER, 7, 0xb, &[(OTHER, 2), (NodeId(3), 1)]);
         let cases = [
-            ("127.0.0.1:2", stranger(), true, None),
-            ("seed:9", stranger(), true, Some("its seed seed:9 belongs to cluster 0000")),
-            ("127.0.0.1:2", heir(), true, Some("has the member n3 (0000000000000003)")),
-            ("seed:9", stranger(), false, None),
-            ("127.0.0.1:2", heir(), false, None),
+            ("127.0.0.1:2", other_cluster(), true, None),
+            ("seed:9", other_cluster(), true, Some("its seed seed:9 belongs to cluster 0000")),
+            (
+                "127.0.0.1:2",
+                cluster_with_our_address(),
+                true,
+                Some("has member n3 (0000000000000003)"),
+            ),
+            ("seed:9", other_cluster(), false, None),
+            ("127.0.0.1:2", cluster_with_our_address(), false, None),
         ];
-        for (address, told, is_alone, expected) in cases {
-            let found = check().judge(address, &told, is_alone);
-            let says =
-                |text: &str| matches!(&found, Some(Finding::Stray(why)) if why.contains(text));
+        for (address, response, is_alone, expected) in cases {
+            let found = new_removal_check().find_membership_problem(address, &response, is_alone);
+            let mentions = |text: &str| matches!(&found, Some(MembershipProblem::WrongCluster(reason)) if reason.contains(text));
             assert_eq!(found.is_some(), expected.is_some(), "{address} {is_alone}: {found:?}");
-            assert!(expected.is_none_or(says), "{found:?}");
+            assert!(expected.is_none_or(mentions), "{found:?}");
         }
     }
 }

@@ -1,16 +1,20 @@
-//! Compares this node's rows with those of other replicas, and has both end with the newest.
+//! Anti-entropy: compares local partitions with other replicas and copies the newer rows in both
+//! directions.
 //!
-//! A few exchanges at a time, as each may have to pause: [`crate::protocol::exchange`] says which
-//! partition is compared with whom, what is asked, and what is to be copied. Of two replicas the
-//! one with the lower id begins, once an interval; on demand, and when a hint for the other was
-//! lost, whoever is told to.
+//! The unit of work is an exchange, which compares one pair: a local partition and one other
+//! replica of it. [`crate::protocol::exchange`] decides which queries to send and which rows to
+//! copy, and [`crate::protocol::exchange::schedule`] decides which pairs to compare.
 //!
-//! Only owners are compared whose partition does not move and who have all their rows: a move, or a
-//! refill, copies what there is anyway.
+//! Several exchanges run concurrently, because an exchange may pause to confirm a difference. In
+//! each pair, the replica with the lower node ID starts an exchange once per interval. Either
+//! replica can start one on demand, or after losing a hint for the other.
+//!
+//! Partitions that are being transferred and replicas that are refilling are skipped, because those
+//! processes copy all rows anyway.
 
-pub(crate) mod answering;
-mod findings;
 mod runs;
+pub(crate) mod serving;
+mod status;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,70 +24,89 @@ use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore};
 
-use self::answering::{ANSWERS_AT_ONCE_MAX, Scrubs};
-use self::findings::Findings;
 pub use self::runs::RepairProgress;
-pub(crate) use self::runs::RepairWish;
-use self::runs::Runs;
-use crate::node::context::pacing::PacedRate;
+use self::runs::RepairRunTracker;
+pub(crate) use self::runs::RepairScope;
+use self::serving::{MAX_CONCURRENT_QUERIES, ScrubSchedule};
+use self::status::ComparisonResults;
+use crate::node::context::pacing::PacedRateLimiter;
 use crate::node::hints::HintedHandoff;
 use crate::node::peers::calls::PeerCalls;
-use crate::node::replica::Lookup;
-use crate::node::replica::ownership_check::{OwnershipCheck, Turned};
+use crate::node::replica::KeyLookup;
+use crate::node::replica::ownership_check::{OwnershipCheckedReplica, RejectReason};
 use crate::node::topology::Topology;
-use crate::protocol::exchange::{Effect, Exchange, Misfit, PAUSE, Pair, Schedule};
+use crate::protocol::exchange::schedule::{ExchangeSchedule, ReplicaPair};
+use crate::protocol::exchange::{CONFIRM_DELAY, Exchange, ExchangeEffect, UnexpectedResponse};
 use crate::protocol::message::{
-    Answer, Class, Found, Holding, Message, Question, Read, Refusal, TreeAsk, TreeReply, Want,
-    Write,
+    Message, Read, ReadMode, RecordOrVersion, ReplicaReadResult, ReplicaRejection, TrafficClass,
+    TreeQuery, TreeReply, TreeRequest, TreeResult, Write,
 };
-use crate::protocol::reaping::Share;
-use crate::protocol::version::merging::is_sound;
+use crate::protocol::reaping::SyncMark;
+use crate::protocol::version::merging::is_valid_record;
 use crate::types::{Epoch, Key, Moment, NodeId, Record, Row, Timestamp};
 
-/// Exchanges at once: most of the time of one that finds something is its pause.
-const EXCHANGES_AT_ONCE: usize = 16;
+/// The maximum number of concurrent anti-entropy exchanges. When an exchange finds a difference, it
+/// waits to rule out an in-flight write as the cause. That wait takes most of its time, so several
+/// exchanges run at once.
+const MAX_CONCURRENT_EXCHANGES: usize = 16;
 
-/// How long a peer may take to answer a question, for which it may have to go through a partition.
-const ANSWER_TIME: Duration = Duration::from_secs(30);
+/// The timeout for a hash tree query, which may require the peer to scan a partition.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Rows on their way at once.
-const ROWS_AT_ONCE: usize = 16;
+/// The maximum number of rows in flight per exchange.
+const MAX_ROWS_IN_FLIGHT: usize = 16;
 
-/// How long one of them may take.
-const COPY_TIME: Duration = Duration::from_secs(5);
+/// The timeout for copying one row.
+const COPY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How often it is looked whether a pair is due when nothing else wakes this up.
-const WATCH_INTERVAL: Duration = Duration::from_secs(1);
+/// How often the schedule is checked if nothing else wakes the task.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Why an exchange did not come to its end.
+/// The reason that an exchange failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Broken {
+pub(crate) enum ExchangeError {
     #[error("{0}")]
-    Refused(#[from] Refusal),
-    #[error("a replica has not got all its rows back yet")]
+    Rejected(#[from] ReplicaRejection),
+    #[error(
+        "a replica is still refilling after losing its data; repair again when the refill has \
+         finished"
+    )]
     Incomplete,
     #[error("{0}")]
-    Misfit(#[from] Misfit),
-    #[error("there is no connection to the other replica")]
-    Unconnected,
-    /// The partition is on its way to other owners, and is copied for that.
+    InvalidResponse(#[from] UnexpectedResponse),
     #[error(
-        "their partitions move; repair again once coterie cluster transfers says that all rest"
+        "the other replica is not connected; repair again when `coterie status` shows all \
+         members as up"
+    )]
+    NotConnected,
+    /// The partition is being transferred, which copies its rows anyway.
+    #[error(
+        "the partition is being transferred; repair again when `coterie cluster transfers` shows \
+         no moving partitions"
     )]
     Moving,
 }
 
-impl Broken {
-    /// Whether the next attempt may succeed without anybody's doing: the ring has changed meanwhile
-    /// (every reap floor that rises changes it), or one of the two has more urgent things to do.
-    fn passes(self) -> bool {
-        let passing = [Refusal::StaleRing, Refusal::NotServing, Refusal::Overloaded];
-        matches!(self, Broken::Refused(refusal) if passing.contains(&refusal))
+impl ExchangeError {
+    /// Returns true if the exchange failed only because of a ring change or a busy replica, so that
+    /// a retry may succeed without intervention.
+    ///
+    /// Such failures are common even when membership is stable, because the ring epoch also
+    /// advances whenever tombstone GC raises a reap floor (the timestamp up to which tombstones may
+    /// be purged).
+    fn is_transient(self) -> bool {
+        let transient = [
+            ReplicaRejection::StaleRing,
+            ReplicaRejection::NotServing,
+            ReplicaRejection::Overloaded,
+        ];
+        matches!(self, ExchangeError::Rejected(rejection) if transient.contains(&rejection))
     }
 }
 
+/// The row counts of a completed exchange.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Outcome {
+struct ExchangeStats {
     differing: u64,
     /// Rows that were copied to the peer.
     sent: u64,
@@ -91,263 +114,337 @@ struct Outcome {
     fetched: u64,
 }
 
+/// Runs anti-entropy exchanges and serves the queries of peers.
 pub(crate) struct AntiEntropy {
-    gate: Arc<OwnershipCheck>,
+    gate: Arc<OwnershipCheckedReplica>,
     calls: Arc<PeerCalls>,
-    /// Slots for questions of peers that are answered at once.
-    answers: Arc<Semaphore>,
+    /// Limits the number of peer queries that are served concurrently.
+    query_permits: Arc<Semaphore>,
     handoff: Arc<HintedHandoff>,
-    scrubs: Scrubs,
-    rate: PacedRate,
-    /// Partitions that exchanges found equal, until the system group is told.
-    pub(super) shares: Mutex<BTreeMap<Pair, Share>>,
-    schedule: Mutex<Schedule>,
-    findings: Mutex<Findings>,
-    runs: Mutex<Runs>,
-    woken: Notify,
+    scrubs: ScrubSchedule,
+    rate: PacedRateLimiter,
+    /// For each replica pair, the timestamp confirmed by its last successful exchange: at the end
+    /// of that exchange, both replicas had the same rows up to this timestamp. Tombstone GC reports
+    /// these timestamps to the system group, which uses them to decide which tombstones can be
+    /// purged.
+    pub(super) sync_marks: Mutex<BTreeMap<ReplicaPair, SyncMark>>,
+    schedule: Mutex<ExchangeSchedule>,
+    comparisons: Mutex<ComparisonResults>,
+    runs: Mutex<RepairRunTracker>,
+    wakeup: Notify,
 }
 
 impl AntiEntropy {
     pub(crate) fn new(
         calls: &Arc<PeerCalls>,
-        gate: &Arc<OwnershipCheck>,
+        gate: &Arc<OwnershipCheckedReplica>,
         handoff: &Arc<HintedHandoff>,
     ) -> Arc<AntiEntropy> {
         let live = &gate.replica.live;
         Arc::new(AntiEntropy {
             gate: Arc::clone(gate),
             calls: Arc::clone(calls),
-            answers: Arc::new(Semaphore::new(ANSWERS_AT_ONCE_MAX)),
+            query_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_QUERIES)),
             handoff: Arc::clone(handoff),
-            scrubs: Scrubs::new(live.scrub_interval.clone()),
-            rate: PacedRate::new(
+            scrubs: ScrubSchedule::new(live.scrub_interval.clone()),
+            rate: PacedRateLimiter::new(
                 &gate.replica.admission.pacing,
                 &live.anti_entropy_bytes_per_second,
             ),
-            shares: Mutex::default(),
-            schedule: Mutex::new(Schedule::new(gate.own, interval(gate))),
-            findings: Mutex::default(),
+            sync_marks: Mutex::default(),
+            schedule: Mutex::new(ExchangeSchedule::new(gate.local_id, anti_entropy_interval(gate))),
+            comparisons: Mutex::default(),
             runs: Mutex::default(),
-            woken: Notify::new(),
+            wakeup: Notify::new(),
         })
     }
 
+    /// Runs exchanges as the schedule makes them due.
     pub(crate) async fn run(self: Arc<Self>) {
-        let mut seen = None;
+        let mut last_topology = None;
         loop {
-            self.schedule.lock().set_interval(interval(&self.gate), self.gate.env.now());
-            self.look_at_ring(&mut seen);
-            let lost = std::mem::take(&mut *self.handoff.lost.lock());
+            self.schedule
+                .lock()
+                .set_interval(anti_entropy_interval(&self.gate), self.gate.env.now());
+            self.refresh_replica_pairs(&mut last_topology);
+            // If a hint for a peer was lost, that peer has missed a write. Compare the affected
+            // partitions with it now instead of waiting for their regular turn.
+            let lost = std::mem::take(&mut *self.handoff.lost_hint_pairs.lock());
             if !lost.is_empty() {
-                self.schedule.lock().hurry(|pair| lost.contains(pair), self.gate.env.now());
+                self.schedule.lock().mark_urgent(|pair| lost.contains(pair), self.gate.env.now());
             }
-            let due = match self.gate.replica.is_complete() {
-                true => self.schedule.lock().due(EXCHANGES_AT_ONCE, self.gate.env.now()),
+            let due = match self.gate.replica.has_all_data() {
+                true => {
+                    self.schedule.lock().ready_pairs(MAX_CONCURRENT_EXCHANGES, self.gate.env.now())
+                }
                 false => Vec::new(),
             };
             if !due.is_empty() {
-                self.attend_all(due).await;
+                self.compare_replica_pairs(due).await;
                 continue;
             }
-            let wake_at = self.wake_at();
+            let wake_at = self.next_wakeup_time();
             tokio::select! { biased;
-                () = self.woken.notified() => {}
-                () = self.handoff.lost_noted.notified() => {}
+                () = self.wakeup.notified() => {}
+                () = self.handoff.hint_lost.notified() => {}
                 () = self.gate.env.sleep_until(wake_at) => {}
             }
         }
     }
 
-    /// Compares what is wished for before anything else, and counts how far it is.
-    pub(crate) fn begin_run(&self, wish: &RepairWish) -> RepairProgress {
+    /// Starts an on-demand repair, whose replica pairs are compared before all others. Returns the
+    /// repair's initial progress.
+    pub(crate) fn start_repair(&self, scope: &RepairScope) -> RepairProgress {
         let now = self.gate.env.now();
         let mut schedule = self.schedule.lock();
         let topology = self.gate.topology.load();
-        schedule.set_pairs(&pairs(&topology, self.gate.own, false), now);
-        let at_rest = schedule.hurry(|pair| wish.names(pair), now);
-        let moving = pairs(&topology, self.gate.own, true);
-        let moving = moving.into_iter().filter(|pair| wish.names(pair)).collect();
-        let progress = self.runs.lock().begin(at_rest, moving);
+        schedule.set_pairs(&replica_pairs(&topology, self.gate.local_id, false), now);
+        let stable = schedule.mark_urgent(|pair| scope.contains(pair), now);
+        let moving = replica_pairs(&topology, self.gate.local_id, true);
+        let moving = moving.into_iter().filter(|pair| scope.contains(pair)).collect();
+        let progress = self.runs.lock().start(stable, moving);
         drop(schedule);
-        self.woken.notify_one();
+        self.wakeup.notify_one();
         progress
     }
 
-    /// How far a run is; `None` if there is none of that number any more.
-    pub(crate) fn progress(&self, run: u64) -> Option<RepairProgress> {
+    /// Returns the progress of a repair, or `None` if the run is no longer tracked.
+    pub(crate) fn repair_progress(&self, run: u64) -> Option<RepairProgress> {
         self.runs.lock().progress(run)
     }
 
-    /// The comparisons that the repairs under way have left, and all of theirs.
-    pub(crate) fn repairs_left(&self) -> (u64, u64) {
-        self.runs.lock().left()
+    /// Returns the remaining and the total number of comparisons of the repairs in progress.
+    pub(crate) fn repair_comparisons_left(&self) -> (u64, u64) {
+        self.runs.lock().remaining_and_total_pairs()
     }
 
-    /// When to look again, if nothing is due: what is due waits until this node is whole.
-    fn wake_at(&self) -> Moment {
-        let latest = self.gate.env.now() + WATCH_INTERVAL;
-        let due = self.schedule.lock().next_deadline().filter(|due| *due > self.gate.env.now());
-        due.map_or(latest, |due| due.min(latest))
+    /// Returns the next time to check the exchange schedule.
+    ///
+    /// An exchange can be overdue because it is waiting for this node to finish refilling after
+    /// data loss. A deadline that has already passed is therefore ignored, since waking for it
+    /// would busy-loop.
+    fn next_wakeup_time(&self) -> Moment {
+        let latest = self.gate.env.now() + POLL_INTERVAL;
+        let deadline =
+            self.schedule.lock().next_deadline().filter(|deadline| *deadline > self.gate.env.now());
+        deadline.map_or(latest, |deadline| deadline.min(latest))
     }
 
-    /// Notes which partitions are to be compared with whom, if the ring has changed.
-    fn look_at_ring(&self, seen: &mut Option<Arc<Topology>>) {
+    /// Updates the set of pairs to compare if the topology has changed.
+    fn refresh_replica_pairs(&self, last_topology: &mut Option<Arc<Topology>>) {
         let mut schedule = self.schedule.lock();
         let topology = self.gate.topology.load();
-        if seen.as_ref().is_some_and(|seen| Arc::ptr_eq(seen, &topology)) {
+        if last_topology.as_ref().is_some_and(|last_topology| Arc::ptr_eq(last_topology, &topology))
+        {
             return;
         }
-        let pairs = pairs(&topology, self.gate.own, false);
-        *seen = Some(topology);
+        let pairs = replica_pairs(&topology, self.gate.local_id, false);
+        *last_topology = Some(topology);
         schedule.set_pairs(&pairs, self.gate.env.now());
-        self.runs.lock().retain(&pairs);
+        self.runs.lock().fail_pairs_not_in(&pairs);
         drop(schedule);
-        self.findings.lock().retain(&pairs);
+        self.comparisons.lock().retain(&pairs);
     }
 
-    /// Compares pairs at once, and has the schedule rest for the rows that were read meanwhile.
-    async fn attend_all(&self, pairs: Vec<Pair>) {
+    /// Runs an exchange for each of `pairs` concurrently. Afterward, the bytes read from storage
+    /// are charged to the anti-entropy read rate limit.
+    async fn compare_replica_pairs(&self, pairs: Vec<ReplicaPair>) {
         let replica = &self.gate.replica;
-        let began = self.gate.env.now();
-        let before = replica.store.compared_bytes();
-        join_all(pairs.iter().map(|pair| self.attend(*pair))).await;
-        let read = replica.store.compared_bytes() - before;
+        let started = self.gate.env.now();
+        let before = replica.store.anti_entropy_bytes_read();
+        join_all(pairs.iter().map(|pair| self.compare_replica_pair(*pair))).await;
+        let read = replica.store.anti_entropy_bytes_read() - before;
         let rate = replica.live.anti_entropy_read_bytes_per_second.get().max(1);
         let cost = Duration::from_millis(read.saturating_mul(1000) / rate);
-        self.schedule.lock().on_read(pairs.len(), began, cost);
+        self.schedule.lock().on_batch_read(pairs.len(), started, cost);
     }
 
-    /// Compares a pair and takes down what came of it.
-    async fn attend(&self, pair: Pair) {
-        let outcome = self.exchange(pair).await;
+    /// Runs an exchange for a pair and records its outcome.
+    async fn compare_replica_pair(&self, pair: ReplicaPair) {
+        let outcome = self.run_exchange(pair).await;
         let metrics = &self.gate.replica.metrics;
         let now = self.gate.env.now();
         let keyspace = pair.keyspace.0;
         let partition = pair.partition.0;
-        self.runs.lock().on_attended(pair, outcome);
+        self.runs.lock().on_exchange_finished(pair, outcome);
         match outcome {
-            Ok(Outcome { differing, sent, fetched }) => {
+            Ok(ExchangeStats { differing, sent, fetched }) => {
                 metrics.anti_entropy_exchanges.inc();
-                self.schedule.lock().on_compared(pair, now);
-                let differ = self.findings.lock().note(pair, differing, now);
-                metrics.note_divergence(pair.partition, differ);
+                self.schedule.lock().on_exchange_completed(pair, now);
+                let partition_total = self.comparisons.lock().record(pair, differing, now);
+                metrics.record_divergence(pair.partition, partition_total);
                 if differing > 0 {
                     tracing::info!(keyspace, partition, peer = %pair.peer, differing, sent, fetched,
-                        "replicas differed and were repaired");
+                        "repaired differences between replicas");
                 }
             }
-            Err(broken) => {
+            Err(error) => {
                 metrics.anti_entropy_failures.inc();
-                self.schedule.lock().on_failed(pair, now);
-                tracing::debug!(keyspace, partition, peer = %pair.peer, %broken, "exchange");
+                self.schedule.lock().on_exchange_failed(pair, now);
+                tracing::debug!(keyspace, partition, peer = %pair.peer, %error, "anti-entropy exchange failed");
             }
         }
     }
 
-    async fn exchange(&self, pair: Pair) -> Result<Outcome, Broken> {
+    /// Runs one exchange: compares the hash trees of a pair and copies the rows that differ.
+    async fn run_exchange(&self, pair: ReplicaPair) -> Result<ExchangeStats, ExchangeError> {
         if !self.calls.transport.is_connected(pair.peer) {
-            return Err(Broken::Unconnected);
+            return Err(ExchangeError::NotConnected);
         }
+        // Use the same ring epoch for the whole exchange. The reap floor (the timestamp up to which
+        // tombstones may be purged) can rise during the exchange. If a row was read before the
+        // floor rose, copying it could resurrect a deleted value. Raising the floor also advances
+        // the ring epoch, so such a copy carries an outdated epoch and is rejected.
         let epoch = self.gate.topology.load().epoch;
-        let time_ms = self.gate.replica.clock.time_ms();
-        let arrived = Timestamp::from_wall_ms(time_ms.saturating_sub(PAUSE.as_millis() as u64));
-        let mut exchange = Exchange::new(pair.keyspace.merge(), arrived);
-        let mut outcome = Outcome::default();
+        let time_ms = self.gate.replica.clock.corrected_wall_ms();
+        // Writes with a timestamp after `delivered_before` may still be in flight to one of the
+        // replicas, so a difference in them may be temporary.
+        let delivered_before =
+            Timestamp::from_wall_ms(time_ms.saturating_sub(CONFIRM_DELAY.as_millis() as u64));
+        let mut exchange = Exchange::new(pair.keyspace.merge_strategy(), delivered_before);
+        let mut outcome = ExchangeStats::default();
         let mut fence = Timestamp::default();
         loop {
             match exchange.poll(self.gate.env.now()) {
-                Effect::Ask(question) => {
-                    self.gate.replica.admission.wait(Class::AntiEntropy).await;
-                    let (here, there, fences) = self.ask_both(pair, epoch, question).await?;
-                    // Only the first question raises them.
+                ExchangeEffect::Request(query) => {
+                    self.gate
+                        .replica
+                        .admission
+                        .wait_until_admitted(TrafficClass::AntiEntropy)
+                        .await;
+                    let (local, remote, fences) =
+                        self.query_local_and_peer_trees(pair, epoch, query).await?;
+                    // Each replica reports its reap fence (the timestamp at or below which it
+                    // rejects new writes) only in response to the first query. Later queries return
+                    // zero, so keep the maximum.
                     fence = fence.max(fences);
-                    exchange.on_answers(here, there, self.gate.env.now())?;
+                    exchange.on_responses(local, remote, self.gate.env.now())?;
                 }
-                Effect::Wait(until) => self.gate.env.sleep_until(until).await,
-                // What one that fails leaves undone, the next exchange finds.
-                Effect::Repair(repairs) => {
-                    for keys in repairs.send.chunks(ROWS_AT_ONCE) {
+                ExchangeEffect::Wait(until) => self.gate.env.sleep_until(until).await,
+                // If a copy fails, the next exchange finds the remaining differences.
+                ExchangeEffect::Repair(repairs) => {
+                    for keys in repairs.send.chunks(MAX_ROWS_IN_FLIGHT) {
                         outcome.sent += self.send_rows(pair, epoch, keys).await?;
                     }
-                    for keys in repairs.fetch.chunks(ROWS_AT_ONCE) {
+                    for keys in repairs.fetch.chunks(MAX_ROWS_IN_FLIGHT) {
                         outcome.fetched += self.fetch_rows(pair, epoch, keys).await?;
                     }
                     exchange.on_repaired();
                 }
-                Effect::Done(summary) => {
+                ExchangeEffect::Done(summary) => {
+                    // If every difference was resolved, both replicas now have the same rows up to
+                    // the timestamp `fence`, and neither accepts new writes at or below it. Record
+                    // that, so that tombstones up to this timestamp can eventually be purged.
                     if summary.unconfirmed == 0 {
-                        self.shares.lock().insert(pair, Share { at: fence, epoch });
+                        self.sync_marks.lock().insert(pair, SyncMark { at: fence, epoch });
                     }
-                    return Ok(Outcome { differing: summary.differing, ..outcome });
+                    return Ok(ExchangeStats { differing: summary.differing, ..outcome });
                 }
             }
         }
     }
 
-    /// Puts a question to the peer and to this node; up to where both take nothing new, too, if it
-    /// is the first.
-    async fn ask_both(
+    /// Runs a hash tree query on the local replica and on the peer.
+    ///
+    /// Returns the local response, the peer's response, and the lower of the two replicas' reap
+    /// fences. A reap fence is the timestamp at or below which a replica rejects new writes. The
+    /// returned fence is zero unless `query` is the root query.
+    async fn query_local_and_peer_trees(
         &self,
-        pair: Pair,
+        pair: ReplicaPair,
         epoch: Epoch,
-        question: Question,
-    ) -> Result<(Answer, Answer, Timestamp), Broken> {
-        let Pair { keyspace, partition, peer } = pair;
-        let own = self.fence(&question).await?;
-        let wording = question.clone();
-        let call = self.calls.send(peer, Class::AntiEntropy, |request| {
-            Message::TreeAsk(TreeAsk { request, keyspace, partition, epoch, question: wording })
+        query: TreeQuery,
+    ) -> Result<(TreeResult, TreeResult, Timestamp), ExchangeError> {
+        let ReplicaPair { keyspace, partition, peer } = pair;
+        // Raise the reap fence, which rejects new writes at or below its timestamp, before reading
+        // the hash tree. The tree then contains every write up to that timestamp.
+        let local_fence = self.raise_reap_fence_if_root_query(&query).await?;
+        let peer_query = query.clone();
+        // Send the query to the peer before running it locally, so that both replicas compute their
+        // responses in parallel.
+        let call = self.calls.send(peer, TrafficClass::AntiEntropy, |request| {
+            Message::TreeRequest(TreeRequest {
+                request,
+                keyspace,
+                partition,
+                epoch,
+                query: peer_query,
+            })
         })?;
-        let here = self.answer((keyspace, partition), question).await?;
-        let (there, theirs) = match self.calls.reply(call, ANSWER_TIME).await? {
+        let local = self.query_local_tree((keyspace, partition), query).await?;
+        let (remote, remote_fence) = match self.calls.wait_for_reply(call, QUERY_TIMEOUT).await? {
             Message::TreeReply(TreeReply { complete: false, outcome: Ok(_), .. }) => {
-                return Err(Broken::Incomplete);
+                return Err(ExchangeError::Incomplete);
             }
             Message::TreeReply(TreeReply { outcome, fence, .. }) => (outcome?, fence),
-            _ => return Err(Broken::Misfit(Misfit)),
+            _ => return Err(ExchangeError::InvalidResponse(UnexpectedResponse)),
         };
-        let bytes = cost_bytes(&here) + cost_bytes(&there);
+        let bytes = approximate_response_bytes(&local) + approximate_response_bytes(&remote);
         self.gate.replica.metrics.anti_entropy_tree_bytes.inc_by(bytes);
-        Ok((here, there, own.min(theirs)))
+        Ok((local, remote, local_fence.min(remote_fence)))
     }
 
-    /// Waits until clients and the rate allow more rows.
-    async fn make_way(&self) {
-        self.gate.replica.admission.wait(Class::AntiEntropy).await;
-        self.rate.ready().await;
+    /// Waits until admission control and the rate limit allow more rows.
+    async fn wait_for_capacity(&self) {
+        self.gate.replica.admission.wait_until_admitted(TrafficClass::AntiEntropy).await;
+        self.rate.wait_until_ready().await;
     }
 
-    async fn own_row(&self, pair: Pair, epoch: Epoch, key: &Key) -> Result<Option<Row>, Refusal> {
-        let Pair { keyspace, partition, .. } = pair;
-        let want = Want::Value;
-        let deadline = self.gate.env.now() + COPY_TIME;
-        let lookup = Lookup { keyspace, partition, key: key.clone(), want, epoch, deadline };
-        let found = self.gate.read_aside(lookup).await.map_err(Turned::refusal)?;
-        Ok(record(found).map(|record| Row { keyspace, key: key.clone(), record }))
+    /// Reads the local row for `key` on the blocking thread pool. Returns `None` if there is no
+    /// such row.
+    async fn read_local_row(
+        &self,
+        pair: ReplicaPair,
+        epoch: Epoch,
+        key: &Key,
+    ) -> Result<Option<Row>, ReplicaRejection> {
+        let ReplicaPair { keyspace, partition, .. } = pair;
+        let want = ReadMode::Value;
+        let deadline = self.gate.env.now() + COPY_TIMEOUT;
+        let lookup = KeyLookup { keyspace, partition, key: key.clone(), want, epoch, deadline };
+        let found =
+            self.gate.read_on_blocking_pool(lookup).await.map_err(RejectReason::into_rejection)?;
+        Ok(into_record(found).map(|record| Row { keyspace, key: key.clone(), record }))
     }
 
-    /// Resolves once the peer has the rows durably, with their number. Each is on its way while the
-    /// next is read, and has its time from when the one before was taken: large ones share a slow
-    /// stream.
-    async fn send_rows(&self, pair: Pair, epoch: Epoch, keys: &[Key]) -> Result<u64, Broken> {
-        self.make_way().await;
-        let class = Class::AntiEntropy;
-        let time_left = COPY_TIME;
+    /// Sends the local rows for `keys` to the peer, and returns how many were sent once the peer
+    /// has made them durable.
+    ///
+    /// Each row is sent as soon as it has been read. Its timeout starts only when the previous row
+    /// is acknowledged, because large rows may queue behind each other on a slow connection.
+    async fn send_rows(
+        &self,
+        pair: ReplicaPair,
+        epoch: Epoch,
+        keys: &[Key],
+    ) -> Result<u64, ExchangeError> {
+        self.wait_for_capacity().await;
+        let class = TrafficClass::AntiEntropy;
+        let time_left = COPY_TIMEOUT;
         let mut calls = Vec::with_capacity(keys.len());
         for key in keys {
-            let Some(row) = self.own_row(pair, epoch, key).await? else { continue };
-            self.pay_for(&row);
+            let Some(row) = self.read_local_row(pair, epoch, key).await? else { continue };
+            self.charge_row_to_rate_limit(&row);
             let call = self.calls.send(pair.peer, class, |request| {
                 let hint_for = None;
-                let seen = None;
-                Message::Write(Write { request, row, epoch, hint_for, seen, class, time_left })
+                let no_context = None;
+                Message::Write(Write {
+                    request,
+                    row,
+                    epoch,
+                    hint_for,
+                    seen: no_context,
+                    class,
+                    time_left,
+                })
             })?;
             calls.push(call);
         }
         let sent = calls.len() as u64;
         for call in calls {
-            let Message::WriteReply(reply) = self.calls.reply(call, COPY_TIME).await? else {
-                return Err(Broken::Misfit(Misfit));
+            let Message::WriteReply(reply) = self.calls.wait_for_reply(call, COPY_TIMEOUT).await?
+            else {
+                return Err(ExchangeError::InvalidResponse(UnexpectedResponse));
             };
             reply.outcome?;
             self.gate.replica.metrics.anti_entropy_rows_sent.inc();
@@ -355,78 +452,91 @@ impl AntiEntropy {
         Ok(sent)
     }
 
-    fn pay_for(&self, row: &Row) {
-        self.rate.pay(row.cost_bytes() as u64);
+    fn charge_row_to_rate_limit(&self, row: &Row) {
+        self.rate.charge(row.cost_bytes() as u64);
         self.gate.replica.metrics.anti_entropy_row_bytes.inc_by(row.cost_bytes() as u64);
     }
 
-    /// Resolves once this node has the peer's rows durably, as far as there are any to be had, with
-    /// their number.
-    async fn fetch_rows(&self, pair: Pair, epoch: Epoch, keys: &[Key]) -> Result<u64, Broken> {
-        self.make_way().await;
-        let Pair { keyspace, partition, peer } = pair;
-        let class = Class::AntiEntropy;
-        let want = Want::Value;
-        let time_left = COPY_TIME;
+    /// Fetches the rows that the peer has for `keys`, and returns their number once they are
+    /// durable locally.
+    async fn fetch_rows(
+        &self,
+        pair: ReplicaPair,
+        epoch: Epoch,
+        keys: &[Key],
+    ) -> Result<u64, ExchangeError> {
+        self.wait_for_capacity().await;
+        let ReplicaPair { keyspace, partition, peer } = pair;
+        let class = TrafficClass::AntiEntropy;
+        let mode = ReadMode::Value;
+        let time_left = COPY_TIMEOUT;
         let mut calls = Vec::with_capacity(keys.len());
         for key in keys {
             let call = self.calls.send(peer, class, |request| {
                 let key = key.clone();
-                Message::Read(Read { request, keyspace, key, want, epoch, time_left })
+                Message::Read(Read { request, keyspace, key, mode, epoch, time_left })
             })?;
             calls.push((key, call));
         }
         let mut copies = Vec::with_capacity(calls.len());
         for (key, call) in calls {
-            let Message::ReadReply(reply) = self.calls.reply(call, COPY_TIME).await? else {
-                return Err(Broken::Misfit(Misfit));
+            let Message::ReadReply(reply) = self.calls.wait_for_reply(call, COPY_TIMEOUT).await?
+            else {
+                return Err(ExchangeError::InvalidResponse(UnexpectedResponse));
             };
-            // One that no sound node has is left to reads, which see the other copies as well.
-            let sound = |record: &Record| is_sound(keyspace.merge(), record);
-            let Some(record) = record(reply.outcome?).filter(sound) else { continue };
+            // Skip a record from the peer that is invalid for this keyspace. Read repair fixes such
+            // a record later, because it also sees the other replicas.
+            let is_valid = |record: &Record| is_valid_record(keyspace.merge_strategy(), record);
+            let Some(record) = into_record(reply.outcome?).filter(is_valid) else { continue };
             let row = Row { keyspace, key: key.clone(), record };
-            self.pay_for(&row);
-            copies.push(self.gate.copy(row, partition, epoch, (class, COPY_TIME))?);
+            self.charge_row_to_rate_limit(&row);
+            copies.push(self.gate.write_with_ack(row, partition, epoch, class, COPY_TIMEOUT)?);
         }
         let fetched = copies.len() as u64;
         for durable in copies {
-            durable.await.unwrap_or(Err(Refusal::NotServing))?;
+            durable.await.unwrap_or(Err(ReplicaRejection::NotServing))?;
             self.gate.replica.metrics.anti_entropy_rows_fetched.inc();
         }
         Ok(fetched)
     }
 }
 
-/// How often each pair is compared; `None` for on demand only.
-fn interval(gate: &OwnershipCheck) -> Option<Duration> {
+/// Returns the anti-entropy interval, or `None` if it runs only on demand.
+fn anti_entropy_interval(gate: &OwnershipCheckedReplica) -> Option<Duration> {
     Some(gate.replica.live.anti_entropy_interval.get()).filter(|interval| !interval.is_zero())
 }
 
-/// The partitions that this node owns, each paired with every other owner: either all that move, or
-/// all that do not.
-pub(super) fn pairs(topology: &Topology, own: NodeId, moving: bool) -> BTreeSet<Pair> {
-    let places = topology.places_of(own).filter(|(.., moves)| *moves == moving);
-    let pairs = places.flat_map(|((keyspace, partition), owners, _)| {
-        let peers = owners.iter().copied().filter(move |node| *node != own);
-        peers.map(move |peer| Pair { keyspace, partition, peer })
+/// Returns the replica pairs of the partitions that this node owns: one `ReplicaPair` for each
+/// other owner of each partition. If `moving` is true, only partitions that are being transferred
+/// are included. If it is false, only the remaining partitions are included.
+pub(super) fn replica_pairs(
+    topology: &Topology,
+    local_id: NodeId,
+    moving: bool,
+) -> BTreeSet<ReplicaPair> {
+    let partitions = topology.partitions_owned_by(local_id).filter(|(.., moves)| *moves == moving);
+    let pairs = partitions.flat_map(|((keyspace, partition), owners, _)| {
+        let peers = owners.iter().copied().filter(move |node| *node != local_id);
+        peers.map(move |peer| ReplicaPair { keyspace, partition, peer })
     });
     pairs.collect()
 }
 
-/// The approximate size of an answer on the wire, in bytes.
-fn cost_bytes(answer: &Answer) -> u64 {
+/// Returns the approximate wire size of a response in bytes.
+fn approximate_response_bytes(response: &TreeResult) -> u64 {
     const VERSION_BYTES: usize = 24;
-    match answer {
-        Answer::Hashes(hashes) => 8 * hashes.len() as u64,
-        Answer::Rows(list) => {
+    match response {
+        TreeResult::Hashes(hashes) => 8 * hashes.len() as u64,
+        TreeResult::Rows(list) => {
             list.rows.iter().map(|(key, _)| (key.0.len() + VERSION_BYTES) as u64).sum()
         }
     }
 }
 
-fn record(found: Found) -> Option<Record> {
-    match found.holding {
-        Some(Holding::Record(record)) => Some(record),
+/// Returns the full record of a read result, or `None` if the result has only a version or no row.
+fn into_record(found: ReplicaReadResult) -> Option<Record> {
+    match found.record {
+        Some(RecordOrVersion::Record(record)) => Some(record),
         _ => None,
     }
 }

@@ -1,66 +1,81 @@
-//! Drops the rows of partitions that have moved away from this node.
+//! Drops the rows of partitions that this node no longer owns.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use crate::node::context::env::run_blocking;
 use crate::node::replica::committer::ReplyTo;
-use crate::node::replica::ownership_check::OwnershipCheck;
+use crate::node::replica::ownership_check::OwnershipCheckedReplica;
 use crate::node::topology::Placement;
-use crate::protocol::planted::{Planted, planted};
-use crate::storage::wal::LogRecord;
-use crate::types::{Epoch, NodeId, PartitionId, Place};
+use crate::protocol::planted::{PlantedBug, planted};
+use crate::storage::wal::WalRecord;
+use crate::types::{Epoch, KeyspacePartition, NodeId, PartitionId};
 
-/// How long it is waited after a change of the ring: a partition that has just moved is not looked
-/// for at once by everybody.
-const REST: Duration = Duration::from_secs(2);
+/// The delay between a ring change and the deletion of partitions that this node no longer owns. It
+/// keeps nodes from all scanning their storage immediately after a transfer.
+const CLEANUP_DELAY: Duration = Duration::from_secs(2);
 
-/// Looks after each change of the ring.
-pub(crate) async fn run(gate: Arc<OwnershipCheck>) {
-    let mut seen = Epoch(0);
+/// After each ring change, deletes the rows of partitions that this node no longer owns.
+pub(crate) async fn run(gate: Arc<OwnershipCheckedReplica>) {
+    let mut last_epoch = Epoch(0);
     let env = &gate.env;
     loop {
-        gate.topology.until(|it| it.is_admitted && it.epoch != seen).await;
-        seen = gate.topology.load().epoch;
-        env.sleep_until(env.now() + REST).await;
-        sweep(&gate).await;
+        gate.topology
+            .wait_until(|topology| topology.is_registered && topology.epoch != last_epoch)
+            .await;
+        last_epoch = gate.topology.load().epoch;
+        env.sleep_until(env.now() + CLEANUP_DELAY).await;
+        drop_unowned_partitions(&gate).await;
     }
 }
 
-async fn sweep(gate: &OwnershipCheck) {
+/// Drops every partition that this node does not own and that still has rows.
+async fn drop_unowned_partitions(gate: &OwnershipCheckedReplica) {
     let topology = gate.topology.load();
-    let vacant = topology.places().filter(|(it, placed)| !owns(placed, gate.own, it.1));
-    let vacant: Vec<Place> = vacant.map(|(place, _)| place).collect();
-    for place in vacant {
+    let unowned = topology.keyspace_partitions().filter(|(partition_key, placement)| {
+        !owns_partition(placement, gate.local_id, partition_key.1)
+    });
+    let unowned: Vec<KeyspacePartition> = unowned.map(|(partition_key, _)| partition_key).collect();
+    for partition_key in unowned {
         let store = Arc::clone(&gate.replica.store);
-        let first = move || store.scan(place, None, 1);
-        match run_blocking(&*gate.env, first).await {
+        let scan_first = move || store.scan(partition_key, None, 1);
+        match run_blocking(&*gate.env, scan_first).await {
             Ok(page) if page.rows.is_empty() => {}
-            Ok(_) => drop_rows(gate, place),
-            Err(error) => tracing::warn!(%error, "rows of a former partition stay"),
+            Ok(_) => queue_partition_drop(gate, partition_key),
+            Err(error) => {
+                tracing::warn!(%error, "cannot scan a partition that this node no longer owns; keeping its rows")
+            }
         }
     }
 }
 
-/// Has the log say that the rows are gone, unless the ring has changed its mind: no write of a
-/// partition is taken before the ring says that it is this node's, so none can come in between.
-fn drop_rows(gate: &OwnershipCheck, (keyspace, partition): Place) {
-    gate.topology.with(|topology| {
-        let owns = |placement: &Placement| owns(placement, gate.own, partition);
+/// Queues a WAL record that drops the partition, unless this node owns the partition again.
+///
+/// No ring change can happen between the ownership check and the queuing of the record. Writes are
+/// accepted only for owned partitions. So if the partition later returns to this node, any new
+/// write comes after the drop and is not discarded.
+fn queue_partition_drop(gate: &OwnershipCheckedReplica, partition_key: KeyspacePartition) {
+    let (keyspace, partition) = partition_key;
+    gate.topology.with_current(|topology| {
+        let owns = |placement: &Placement| owns_partition(placement, gate.local_id, partition);
         if topology.placement(keyspace).is_none_or(owns) {
             return;
         }
-        let record = LogRecord::DropPartition(keyspace, partition);
-        match gate.replica.committer.submit_group(vec![record], ReplyTo::Nobody) {
+        let record = WalRecord::DropPartition(keyspace, partition);
+        match gate.replica.committer.submit_raft_records(vec![record], ReplyTo::Discard) {
             Ok(()) => drop(gate.replica.metrics.partitions_dropped.inc()),
-            Err(error) => tracing::debug!(%error, "rows of a former partition stay for now"),
+            Err(error) => tracing::debug!(%error, "cannot drop a partition that this node no longer owns; keeping its rows"),
         }
     });
 }
 
-fn owns(placement: &Placement, own: NodeId, partition: PartitionId) -> bool {
-    if planted(Planted::DroppedWhileMoving) {
-        return placement.write_rings(partition).present.primaries(partition).contains(&own);
+fn owns_partition(placement: &Placement, local_id: NodeId, partition: PartitionId) -> bool {
+    if planted(PlantedBug::DroppedWhileMoving) {
+        return placement
+            .rings_for_writes(partition)
+            .current
+            .primaries(partition)
+            .contains(&local_id);
     }
-    placement.owns(own, partition)
+    placement.is_partition_owner(local_id, partition)
 }

@@ -1,11 +1,11 @@
-//! Copies rows of partitions from other nodes, for either of two reasons: this node has lost its
-//! engine ([`crate::node::partitions::refill`]), or a partition moves to it
+//! Copies partitions from other nodes, to refill after data loss
+//! ([`crate::node::partitions::refill`]) or to receive a transfer
 //! ([`crate::node::partitions::transfers`]).
 //!
-//! A partition is copied from one source after another. It is complete when so many of them have
-//! been gone through that every write acknowledged by the keyspace's default write quorum must be
-//! among what they had. A source that is still refilling, or whose rows are damaged, does not count
-//! towards that, unless all sources have been heard: then nobody knows more.
+//! A partition is copied from one source at a time. The copy is complete when the finished sources
+//! overlap every default write quorum of the keyspace, so that they include every acknowledged
+//! write. A source that is refilling or has corrupt rows does not count toward that. If all sources
+//! have been copied, the copy is complete regardless, because no other node has more data.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,317 +15,420 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 
 use crate::node::context::env::run_blocking;
-use crate::node::context::pacing::PacedRate;
+use crate::node::context::pacing::PacedRateLimiter;
 use crate::node::peers::calls::PeerCalls;
-use crate::node::replica::committer::{ReplyTo, Submission};
-use crate::node::replica::ownership_check::OwnershipCheck;
+use crate::node::replica::committer::{ReplyTo, RowSubmission};
+use crate::node::replica::ownership_check::OwnershipCheckedReplica;
 use crate::protocol::digest::Digest;
 use crate::protocol::message::{
-    Class, Compare, Message, Refusal, RequestId, Scan, ScanPage, ScanReply,
+    Message, RangeDigest, ReplicaRejection, RequestId, Scan, ScanPage, ScanReply, TrafficClass,
 };
-use crate::protocol::planted::{Planted, planted};
-use crate::protocol::reaping::{ReapFloor, burial};
-use crate::protocol::version::merging::is_sound;
-use crate::types::{Epoch, Key, Moment, NodeId, Place, Record, Row, Timestamp};
+use crate::protocol::planted::{PlantedBug, planted};
+use crate::protocol::reaping::{ReapFloor, masking_tombstone};
+use crate::protocol::version::merging::is_valid_record;
+use crate::types::{Epoch, Key, KeyspacePartition, Moment, NodeId, Record, Row, Timestamp};
 
-/// Bytes of one page.
+/// The maximum size of one page of rows requested from a source node.
 const PAGE_BYTES: u32 = 256 << 10;
 
-/// Bytes of a stretch that is compared: what one differing row costs at most.
-const STRETCH_BYTES: u32 = 64 << 10;
+/// The size of each key range whose digest is compared with the source node's. A mismatch makes the
+/// source send rows for the range, so smaller ranges waste less traffic when only one row differs.
+const COMPARE_RANGE_BYTES: u32 = 64 << 10;
 
-/// How long one page is waited for before it is asked for again.
+/// The timeout for one page request.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a source that has too much to do is asked again and again for the same page, rather
-/// than for the whole partition later.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// How long to retry a page on an overloaded source. After that, the whole partition is retried
+/// later.
+const OVERLOAD_RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long to wait before that.
-const PAUSE: Duration = Duration::from_millis(100);
+/// The delay before a page is requested again from a source node that reported being overloaded.
+const OVERLOAD_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// A byte that is read and compared counts for so much less than one that is listed.
-pub(super) const LISTED_PER_READ: u64 = 4;
+/// Discount for reads that only compute a digest. Bytes that are read but not sent over the network
+/// are divided by this number before they are charged to the transfer rate limit.
+pub(super) const READ_COST_DIVISOR: u64 = 4;
 
+/// The reason for copying partitions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Reason {
-    /// This node lost its engine: it takes all rows that there are.
-    Loss,
-    /// Partitions move here. The digest of what is here already is sent along, stretch by stretch,
-    /// and only what differs comes back. So the first source sends the rows, the others next to
-    /// nothing, and a copy that was interrupted goes on where it was.
-    Move,
+pub(crate) enum CopyReason {
+    /// This node lost its data and is refilling: copying all rows of its partitions back from the
+    /// other replicas.
+    Refill,
+    /// The partition is being transferred to this node.
+    ///
+    /// Each request includes a digest of the local rows in a range, and the source returns rows
+    /// only if its digest differs. The first source thus sends the data, later sources send almost
+    /// nothing, and an interrupted copy effectively resumes.
+    Transfer,
 }
 
-/// The state of a source whose rows were copied to the end.
+/// The result of copying all rows from one source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Heard {
-    /// It could not tell what there is of some keys.
+pub(super) enum SourceCopyResult {
+    /// The copy may lack some rows, because the source node has corrupt rows or is itself still
+    /// refilling.
     Partial,
-    /// It told all that it has acknowledged.
-    Sound,
+    /// The source returned every write that it has acknowledged.
+    Complete,
 }
 
-pub(crate) struct Copier {
-    pub(crate) gate: Arc<OwnershipCheck>,
+/// Copies partitions from other nodes at a limited rate.
+pub(crate) struct PartitionCopier {
+    pub(crate) gate: Arc<OwnershipCheckedReplica>,
     calls: Arc<PeerCalls>,
-    rate: PacedRate,
-    reason: Reason,
-    /// The sources that were gone through, and need not be again.
-    pub(super) heard: Mutex<BTreeMap<(Place, NodeId), Heard>>,
-    /// Told when more can be copied than before.
-    pub(super) woken: Notify,
+    rate: PacedRateLimiter,
+    reason: CopyReason,
+    /// The result of each finished copy, by partition and source node.
+    pub(super) copied: Mutex<BTreeMap<(KeyspacePartition, NodeId), SourceCopyResult>>,
+    /// Wakes the copy task when something has changed that may let a waiting copy proceed.
+    pub(super) wakeup: Notify,
 }
 
-impl Copier {
+impl PartitionCopier {
     pub(crate) fn new(
-        gate: &Arc<OwnershipCheck>,
+        gate: &Arc<OwnershipCheckedReplica>,
         calls: &Arc<PeerCalls>,
-        rate: PacedRate,
-        reason: Reason,
-    ) -> Copier {
+        rate: PacedRateLimiter,
+        reason: CopyReason,
+    ) -> PartitionCopier {
         let gate = Arc::clone(gate);
         let calls = Arc::clone(calls);
-        Copier { gate, calls, rate, reason, heard: Mutex::default(), woken: Notify::new() }
-    }
-
-    /// Looks at once whether more can be copied.
-    pub(crate) fn wake(&self) {
-        if self.reason == Reason::Loss {
-            // A source that was not complete may be so by now.
-            self.heard.lock().retain(|_, heard| *heard == Heard::Sound);
+        PartitionCopier {
+            gate,
+            calls,
+            rate,
+            reason,
+            copied: Mutex::default(),
+            wakeup: Notify::new(),
         }
-        self.woken.notify_one();
     }
 
-    /// Copies a partition from those of these sources that can be reached and are not over. One
-    /// that refuses is left alone from then on.
-    pub(super) async fn copy(
+    /// Wakes the copy task to check for progress.
+    pub(crate) fn wake(&self) {
+        if self.reason == CopyReason::Refill {
+            // A copy is partial if, for example, its source was itself refilling. Forget the
+            // partial copies so that they are repeated, because those sources may have all their
+            // rows by now.
+            self.copied.lock().retain(|_, result| *result == SourceCopyResult::Complete);
+        }
+        self.wakeup.notify_one();
+    }
+
+    /// Copies a partition from each connected source that has not been copied yet. A source that
+    /// fails is added to `failed_sources` and skipped from then on.
+    pub(super) async fn copy_from_sources(
         &self,
-        place: Place,
+        partition_key: KeyspacePartition,
         sources: impl IntoIterator<Item = NodeId>,
         epoch: Epoch,
-        refusing: &mut BTreeSet<NodeId>,
+        failed_sources: &mut BTreeSet<NodeId>,
     ) {
-        let keyspace = place.0.0;
-        let partition = place.1.0;
+        let keyspace = partition_key.0.0;
+        let partition = partition_key.1.0;
         for source in sources {
-            let is_over = self.heard(place, source).is_some();
-            if is_over || refusing.contains(&source) || !self.calls.transport.is_connected(source) {
+            let is_copied = self.copy_result_for_source(partition_key, source).is_some();
+            if is_copied
+                || failed_sources.contains(&source)
+                || !self.calls.transport.is_connected(source)
+            {
                 continue;
             }
-            let heard = match self.go_through(place, source, epoch).await {
-                Ok(heard) => heard,
-                // More of its rows are damaged than a page names.
-                Err(Refusal::Corrupt) => Some(Heard::Partial),
-                Err(refusal) => {
-                    let copy = if self.reason == Reason::Loss { "refill" } else { "transfer" };
-                    tracing::debug!(keyspace, partition, %source, %refusal, "{copy}");
-                    refusing.insert(source);
+            let result = match self.copy_partition_from_source(partition_key, source, epoch).await {
+                Ok(result) => result,
+                // The source node rejects the scan if it has more corrupt rows than one page can
+                // report. Treat the copy from it as partial.
+                Err(ReplicaRejection::Corrupt) => Some(SourceCopyResult::Partial),
+                Err(rejection) => {
+                    let operation =
+                        if self.reason == CopyReason::Refill { "refill" } else { "transfer" };
+                    tracing::debug!(keyspace, partition, %source, %rejection, "{operation} from source failed");
+                    failed_sources.insert(source);
                     continue;
                 }
             };
-            if heard == Some(Heard::Partial) && self.reason == Reason::Move {
+            if result == Some(SourceCopyResult::Partial) && self.reason == CopyReason::Transfer {
                 tracing::error!(keyspace, partition, %source,
-                    "rows of a partition that moves are damaged at this source; others are asked");
+                    "the source node has corrupt rows in a partition that is being transferred; \
+                     copying it from the other owners instead");
             }
-            self.heard.lock().extend(heard.map(|heard| ((place, source), heard)));
+            self.copied.lock().extend(result.map(|result| ((partition_key, source), result)));
         }
     }
 
-    fn heard(&self, place: Place, source: NodeId) -> Option<Heard> {
-        self.heard.lock().get(&(place, source)).copied()
-    }
-
-    /// Whether enough was heard of a partition.
-    pub(super) fn is_satisfied(&self, place: Place, wanted: &Wanted) -> bool {
-        let is_connected = |source| self.calls.transport.is_connected(source);
-        wanted.is_satisfied(|source| self.heard(place, source), is_connected)
-    }
-
-    /// Takes what a source has and this node has not; says what the source was all along, or
-    /// nothing if it refills itself and is to be gone through again. The source must have heard of
-    /// the ring of that epoch.
-    async fn go_through(
+    /// Returns the result of copying the partition from `source`, or `None` if that copy has not
+    /// finished.
+    fn copy_result_for_source(
         &self,
-        place: Place,
+        partition_key: KeyspacePartition,
+        source: NodeId,
+    ) -> Option<SourceCopyResult> {
+        self.copied.lock().get(&(partition_key, source)).copied()
+    }
+
+    /// Returns true if the partition has been copied from enough of `sources` for the local copy to
+    /// be complete.
+    pub(super) fn has_copied_enough_sources(
+        &self,
+        partition_key: KeyspacePartition,
+        sources: &CopySources,
+    ) -> bool {
+        let is_connected = |source| self.calls.transport.is_connected(source);
+        sources.is_copy_complete(
+            |source| self.copy_result_for_source(partition_key, source),
+            is_connected,
+        )
+    }
+
+    /// Copies a partition from one source node, page by page. The source rejects the requests until
+    /// its ring epoch (the version of its ring) has reached `epoch`.
+    ///
+    /// Returns `None` if this is a transfer and the source is still refilling after data loss. The
+    /// caller must then copy from that source again later.
+    async fn copy_partition_from_source(
+        &self,
+        partition_key: KeyspacePartition,
         source: NodeId,
         epoch: Epoch,
-    ) -> Result<Option<Heard>, Refusal> {
+    ) -> Result<Option<SourceCopyResult>, ReplicaRejection> {
         let mut after = None;
         let mut complete = true;
-        let mut damaged = 0;
-        let floor = self.burying_floor(place);
+        let mut corrupt = 0;
+        let floor = self.reap_floor_for_leftover_rows(partition_key);
         loop {
-            self.gate.replica.admission.wait(Class::Transfer).await;
-            self.rate.ready().await;
-            let mut scan = scan(place, after.clone(), epoch);
-            if self.reason == Reason::Move {
-                scan.compare = self.compare(&scan).await?;
+            // Before each page, wait until admission control (which gives client traffic priority)
+            // and the rate limit allow more transfer work.
+            self.gate.replica.admission.wait_until_admitted(TrafficClass::Transfer).await;
+            self.rate.wait_until_ready().await;
+            let mut scan = build_scan_request(partition_key, after.clone(), epoch);
+            // Send a digest of the local rows, so that the source can skip a range that is
+            // identical.
+            if self.reason == CopyReason::Transfer {
+                scan.compare = self.local_range_digest(&scan).await?;
             }
             let has_rows = scan.compare.is_some();
-            let up_to = scan.compare.as_ref().and_then(|here| here.up_to.clone());
-            let reply = self.ask(source, scan).await?;
+            let up_to = scan.compare.as_ref().and_then(|local| local.up_to.clone());
+            let reply = self.request_page(source, scan).await?;
+            // The copy from this source counts as complete only if the source reported on every
+            // page that it is not refilling.
             complete &= reply.complete;
             let mut page = reply.outcome?;
-            // Rows that no sound node has are as good as damaged there; they are not kept.
-            let unsound = page.rows.iter().filter(|(_, record)| !is_sound(place.0.merge(), record));
-            page.damaged.extend(unsound.map(|(key, _)| key.clone()));
-            if !planted(Planted::DamageOverlooked) {
-                damaged += page.damaged.len() as u64;
+            // Count rows that are invalid for this keyspace as corrupt rows of the source node.
+            // They will be rejected when the page is stored locally.
+            let invalid = page
+                .rows
+                .iter()
+                .filter(|(_, record)| !is_valid_record(partition_key.0.merge_strategy(), record));
+            page.corrupt_keys.extend(invalid.map(|(key, _)| key.clone()));
+            if !planted(PlantedBug::CorruptSourceCounted) {
+                corrupt += page.corrupt_keys.len() as u64;
             }
+            // If the digests matched, continue after the end of the compared key range. Otherwise
+            // continue after the last row that the source returned.
             let (last, done) = match page.same {
                 true => (up_to.clone(), up_to.is_none()),
                 false => (page.rows.last().map(|(key, _)| key.clone()), page.done),
             };
+            // If this node owned the partition in the past, it may still have rows that have since
+            // been deleted. The source may already have purged their tombstones, if those are at or
+            // below the reap floor (a timestamp). The deleted rows would then reappear. Therefore,
+            // delete a local row if it is at or below the floor and the source does not have it.
+            // Skip this if the source is refilling, because the source may then lack rows that were
+            // never deleted.
             if !page.same && reply.complete && has_rows && floor.at > Timestamp::default() {
-                self.bury(place, floor, after.clone(), &page).await?;
+                self.delete_leftover_rows(partition_key, floor, after.clone(), &page).await?;
             }
             after = last.or(after);
-            self.take(place, page).await?;
+            self.store_page(partition_key, page).await?;
             if !done {
                 continue;
             }
-            if self.reason == Reason::Move {
-                self.gate.replica.metrics.damaged_rows_missed.inc_by(damaged);
+            if self.reason == CopyReason::Transfer {
+                self.gate.replica.metrics.corrupt_rows_skipped.inc_by(corrupt);
             }
-            return Ok(match (complete, damaged) {
-                (true, 0) => Some(Heard::Sound),
-                (false, _) if self.reason == Reason::Move => None,
-                // Of two nodes that refill neither waits for the other.
-                _ => Some(Heard::Partial),
+            return Ok(match (complete, corrupt) {
+                (true, 0) => Some(SourceCopyResult::Complete),
+                (false, _) if self.reason == CopyReason::Transfer => None,
+                // When this node is refilling, a copy from a source that is also refilling is
+                // accepted as partial. Otherwise two refilling nodes would wait for each other.
+                _ => Some(SourceCopyResult::Partial),
             });
         }
     }
 
-    /// The rows that are here already behind the key of a scan, for its source to compare.
-    async fn compare(&self, scan: &Scan) -> Result<Option<Compare>, Refusal> {
+    /// Returns a digest of the local rows after the scan's start key, for the source to compare.
+    async fn local_range_digest(
+        &self,
+        scan: &Scan,
+    ) -> Result<Option<RangeDigest>, ReplicaRejection> {
         let replica = Arc::clone(&self.gate.replica);
-        let here = Scan { page_bytes_max: STRETCH_BYTES, ..scan.clone() };
-        let here = match run_blocking(&*self.gate.env, move || replica.scan(&here)).await {
-            // More rows are damaged here than a page names: what the source has comes whole.
-            Err(Refusal::Corrupt) => return Ok(None),
-            here => here?,
+        let local = Scan { max_page_bytes: COMPARE_RANGE_BYTES, ..scan.clone() };
+        let local = match run_blocking(&*self.gate.env, move || replica.scan_partition_page(&local))
+            .await
+        {
+            // Too many local rows are corrupt to compare. Request the source's rows in full.
+            Err(ReplicaRejection::Corrupt) => return Ok(None),
+            local => local?,
         };
-        self.rate.pay(here.cost_bytes() / LISTED_PER_READ);
-        Ok(digested(&here))
+        self.rate.charge(local.cost_bytes() / READ_COST_DIVISOR);
+        Ok(page_digest(&local))
     }
 
-    /// Asks a source for a page; again for a while, if it has too much to do.
-    async fn ask(&self, source: NodeId, scan: Scan) -> Result<ScanReply, Refusal> {
+    /// Requests a page from a source, and retries for a while if the source is overloaded.
+    async fn request_page(
+        &self,
+        source: NodeId,
+        scan: Scan,
+    ) -> Result<ScanReply, ReplicaRejection> {
         let env = &self.gate.env;
-        let until = env.now() + PATIENCE;
+        let until = env.now() + OVERLOAD_RETRY_TIMEOUT;
         loop {
             let scan = scan.clone();
             let message = |request| Message::Scan(Scan { request, ..scan });
-            let call = self.calls.send(source, Class::Transfer, message)?;
-            let Message::ScanReply(reply) = self.calls.reply(call, PAGE_TIMEOUT).await? else {
-                return Err(Refusal::NotServing);
+            let call = self.calls.send(source, TrafficClass::Transfer, message)?;
+            let Message::ScanReply(reply) = self.calls.wait_for_reply(call, PAGE_TIMEOUT).await?
+            else {
+                return Err(ReplicaRejection::NotServing);
             };
-            if reply.outcome != Err(Refusal::Overloaded) || env.now() >= until {
+            if reply.outcome != Err(ReplicaRejection::Overloaded) || env.now() >= until {
                 return Ok(reply);
             }
-            env.sleep_until(env.now() + PAUSE).await;
+            env.sleep_until(env.now() + OVERLOAD_RETRY_DELAY).await;
         }
     }
 
-    /// Counts the rows of a page, and makes them durable here.
-    async fn take(&self, place: Place, page: ScanPage) -> Result<(), Refusal> {
+    /// Stores a page durably, and updates the metrics and the rate limit.
+    async fn store_page(
+        &self,
+        partition_key: KeyspacePartition,
+        page: ScanPage,
+    ) -> Result<(), ReplicaRejection> {
         let metrics = &self.gate.replica.metrics;
         let rows = page.rows.len() as u64;
         let bytes = page.cost_bytes();
         match self.reason {
-            Reason::Loss => {
-                metrics.damaged_rows_missed.inc_by(page.damaged.len() as u64);
+            CopyReason::Refill => {
+                metrics.corrupt_rows_skipped.inc_by(page.corrupt_keys.len() as u64);
                 metrics.refill_rows.inc_by(rows);
                 metrics.refill_bytes.inc_by(bytes);
             }
-            Reason::Move => {
+            CopyReason::Transfer => {
                 metrics.transfer_rows.inc_by(rows);
                 metrics.transfer_bytes.inc_by(bytes);
             }
         }
-        self.rate.pay(bytes);
-        self.keep(place, page.rows).await
+        self.rate.charge(bytes);
+        self.store_rows(partition_key, page.rows).await
     }
 
-    /// Makes rows durable here.
-    async fn keep(
+    /// Stores rows and waits until they are durable.
+    async fn store_rows(
         &self,
-        (keyspace, partition): Place,
+        partition_key: KeyspacePartition,
         rows: Vec<(Key, Record)>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), ReplicaRejection> {
+        let (keyspace, partition) = partition_key;
         let Some(last) = rows.len().checked_sub(1) else { return Ok(()) };
         let mut waiting = Vec::new();
         let submissions = rows.into_iter().enumerate().map(|(index, (key, record))| {
-            // They become durable together, but of those that are joined each may be refused.
-            let reply_to = if index == last || keyspace.merge().joins() {
+            // The rows are committed together, so waiting for the last row is enough. In a CRDT
+            // keyspace each row can be rejected individually, so wait for every row there.
+            let reply_to = if index == last || keyspace.merge_strategy().is_crdt() {
                 let (sender, durable) = oneshot::channel();
                 waiting.push(durable);
                 ReplyTo::Waiter(sender)
             } else {
-                ReplyTo::Nobody
+                ReplyTo::Discard
             };
             let row = Row { keyspace, key, record };
-            Submission { row, mint: None, partition, expires: Moment(u64::MAX), reply_to }
+            RowSubmission { row, update: None, partition, deadline: Moment(u64::MAX), reply_to }
         });
         self.gate.replica.committer.submit(submissions)?;
         for durable in waiting {
-            match durable.await.unwrap_or(Err(Refusal::NotServing)) {
-                // It is none that a sound node has, and named as damaged.
-                Ok(()) | Err(Refusal::Corrupt) => {}
-                refused => return refused,
+            match durable.await.unwrap_or(Err(ReplicaRejection::NotServing)) {
+                // `Corrupt` means that the row was invalid. Ignore that here, because
+                // `copy_partition_from_source` has already counted the row as corrupt on the source
+                // node.
+                Ok(()) | Err(ReplicaRejection::Corrupt) => {}
+                rejected => return rejected,
             }
         }
         Ok(())
     }
 }
 
-/// Rows that a node still has of a partition from the time before it lost it, as it comes back.
+/// Removal of leftover rows when a partition returns to a previous owner.
 ///
-/// Rows whose delete was reaped meanwhile would come back to life with them. Below the
-/// partition's floor its present owners have everything that there is, so what they do not have is
-/// to go: it is buried, under a tombstone that the floor hides, or under a row without it.
-impl Copier {
-    /// The floor below which rows are to go that the present owners do not have; none where this
-    /// node is one of them.
-    fn burying_floor(&self, (keyspace, partition): Place) -> ReapFloor {
+/// A previous owner may still store rows that were deleted after it gave up the partition. If their
+/// tombstones have since been purged (reaped), nothing would overwrite those rows, and they would
+/// reappear.
+///
+/// Tombstones are purged only at or below the partition's reap floor, a timestamp up to which all
+/// current owners have the same rows. So if a local row at or below the floor is missing on a
+/// current owner, it has been deleted. Such a row is overwritten with a tombstone at or below the
+/// floor or, in a CRDT keyspace, with an empty row.
+impl PartitionCopier {
+    /// Returns the timestamp bound for deleting leftover rows from an earlier ownership of the
+    /// partition.
+    ///
+    /// The bound is the partition's reap floor, at or below which tombstones may have been purged.
+    /// If this node is a current owner of the partition, it has no leftovers, so this returns a
+    /// zero floor and nothing is deleted.
+    fn reap_floor_for_leftover_rows(&self, partition_key: KeyspacePartition) -> ReapFloor {
+        let (keyspace, partition) = partition_key;
         let topology = self.gate.topology.load();
         let owns = topology.placement(keyspace).is_some_and(|placement| {
-            placement.write_rings(partition).present.primaries(partition).contains(&self.gate.own)
+            placement
+                .rings_for_writes(partition)
+                .current
+                .primaries(partition)
+                .contains(&self.gate.local_id)
         });
-        match owns || planted(Planted::LeftoversKept) {
+        match owns || planted(PlantedBug::LeftoversKept) {
             true => ReapFloor::default(),
             false => topology.reap_floor(partition),
         }
     }
 
-    /// Buries what lies here behind a key, as far as a source's page goes, and is not in it.
-    async fn bury(
+    /// Deletes each local row that is missing from the source's `page`, if the row's timestamp is
+    /// at or below the reap floor `floor`. Covers the key range from `after` to the end of the
+    /// page.
+    async fn delete_leftover_rows(
         &self,
-        place: Place,
+        partition_key: KeyspacePartition,
         floor: ReapFloor,
         mut after: Option<Key>,
         page: &ScanPage,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), ReplicaRejection> {
         let listed = page.rows.iter().map(|(key, _)| key);
-        // Of a row that is damaged there the other owners say whether it is to go.
-        let theirs: BTreeSet<&Key> = listed.chain(&page.damaged).collect();
+        // Treat keys that are corrupt on this source as present, because their rows may exist. The
+        // copy from another owner decides whether they are deleted.
+        let source_keys: BTreeSet<&Key> = listed.chain(&page.corrupt_keys).collect();
+        // `end` is the last key that this page covers. It is `None` for the final page, which
+        // covers the rest of the partition.
         let end = page.rows.last().map(|(key, _)| key).filter(|_| !page.done);
         loop {
             let store = Arc::clone(&self.gate.replica.store);
             let from = after.take();
-            let scan = move || store.scan(place, from.as_ref(), STRETCH_BYTES as usize);
-            let here = run_blocking(&*self.gate.env, scan).await.map_err(|_| Refusal::Storage)?;
-            let last = here.rows.last().map(|(key, _)| key.clone());
-            let is_left = |(key, record): &(Key, _)| {
-                end.is_none_or(|end| key <= end) && floor.covers(record) && !theirs.contains(key)
+            let scan =
+                move || store.scan(partition_key, from.as_ref(), COMPARE_RANGE_BYTES as usize);
+            let local =
+                run_blocking(&*self.gate.env, scan).await.map_err(|_| ReplicaRejection::Storage)?;
+            let last = local.rows.last().map(|(key, _)| key.clone());
+            let is_leftover = |(key, record): &(Key, _)| {
+                end.is_none_or(|end| key <= end)
+                    && floor.is_at_or_above_record(record)
+                    && !source_keys.contains(key)
             };
-            let left = here.rows.into_iter().filter(is_left);
-            let rows = left.map(|(key, record)| (key, burial(place.0.merge(), &record))).collect();
-            self.keep(place, rows).await?;
-            let is_behind = last.as_ref().is_none_or(|last| end.is_some_and(|end| last >= end));
-            if here.done || is_behind {
+            let leftovers = local.rows.into_iter().filter(is_leftover);
+            let rows = leftovers
+                .map(|(key, record)| {
+                    (key, masking_tombstone(partition_key.0.merge_strategy(), &record))
+                })
+                .collect();
+            self.store_rows(partition_key, rows).await?;
+            let is_past_end = last.as_ref().is_none_or(|last| end.is_some_and(|end| last >= end));
+            if local.done || is_past_end {
                 return Ok(());
             }
             after = last;
@@ -333,53 +436,68 @@ impl Copier {
     }
 }
 
-/// The digest of the rows that are here; `None` where there are none. A source would go through all
-/// that it has left, for each page anew, only to find that this is something else.
-fn digested(here: &ScanPage) -> Option<Compare> {
-    let (last, _) = here.rows.last()?;
+/// Returns the digest of a local page, or `None` if it is empty. Comparing with an empty range
+/// would make the source scan all of its remaining rows for every page, only to find a mismatch.
+fn page_digest(local: &ScanPage) -> Option<RangeDigest> {
+    let (last, _) = local.rows.last()?;
     let mut digest = Digest::default();
-    here.rows.iter().for_each(|(key, record)| digest.add(key, record.version));
-    Some(Compare { up_to: (!here.done).then(|| last.clone()), digest: digest.value() })
+    local.rows.iter().for_each(|(key, record)| digest.toggle_row(key, record.version));
+    Some(RangeDigest { up_to: (!local.done).then(|| last.clone()), digest: digest.value() })
 }
 
-/// The request for the page behind a key.
-fn scan((keyspace, partition): Place, after: Option<Key>, epoch: Epoch) -> Scan {
+/// Builds the request for the page of rows that follows the key `after`, or for the first page if
+/// `after` is `None`.
+fn build_scan_request(partition_key: KeyspacePartition, after: Option<Key>, epoch: Epoch) -> Scan {
+    let (keyspace, partition) = partition_key;
     let request = RequestId(0);
     let compare = None;
-    let page_bytes_max = PAGE_BYTES;
-    Scan { request, keyspace, partition, after, epoch, compare, page_bytes_max }
+    let max_page_bytes = PAGE_BYTES;
+    Scan { request, keyspace, partition, after, epoch, compare, max_page_bytes }
 }
 
-/// The nodes to copy a partition's rows from.
+/// The nodes from which a partition can be copied, and the condition under which the copy is
+/// complete.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Wanted {
+pub(super) struct CopySources {
     pub(super) sources: BTreeSet<NodeId>,
-    /// Those among them on whom acknowledged writes must be found.
+    /// The source nodes that took part in the partition's write quorums, and therefore hold
+    /// acknowledged writes.
     pub(super) holders: BTreeSet<NodeId>,
-    /// How many of the holders must have told all that they have acknowledged.
-    pub(super) enough: usize,
-    /// Those that give the partition up, and its rows with it: none is left out, even if it has to
-    /// be waited for.
+    /// How many of `holders` must be copied completely so that the copy includes every acknowledged
+    /// write.
+    pub(super) required: usize,
+    /// The source nodes that will delete the partition after the transfer. Each must be copied,
+    /// even if it is down and the transfer has to wait for it.
     pub(super) leaving: BTreeSet<NodeId>,
 }
 
-impl Wanted {
-    pub(super) fn is_satisfied(
+impl CopySources {
+    /// Returns true if the copy is complete, given each source's result and connectivity.
+    pub(super) fn is_copy_complete(
         &self,
-        heard: impl Fn(NodeId) -> Option<Heard>,
+        result_of: impl Fn(NodeId) -> Option<SourceCopyResult>,
         connected: impl Fn(NodeId) -> bool,
     ) -> bool {
-        let is_over = |source: &NodeId| heard(*source).is_some();
-        if self.sources.iter().all(is_over) {
+        let is_copied = |source: &NodeId| result_of(*source).is_some();
+        // Once all sources are copied, no other node can have more data.
+        if self.sources.iter().all(is_copied) {
             return true;
         }
-        let is_sound = |source: &&NodeId| heard(**source) == Some(Heard::Sound);
-        let sound = self.holders.iter().filter(is_sound).count();
-        if planted(Planted::SyncedAfterOneSource) && sound > 0 {
+        let is_complete =
+            |source: &&NodeId| result_of(**source) == Some(SourceCopyResult::Complete);
+        let complete = self.holders.iter().filter(is_complete).count();
+        if planted(PlantedBug::SyncedAfterOneSource) && complete > 0 {
             return true;
         }
-        let missed = self.sources.iter().any(|source| !is_over(source) && connected(*source));
-        sound >= self.enough && !missed && self.leaving.iter().all(is_over)
+        // Some source nodes have not been copied. The copy is still complete if both of these
+        // conditions hold:
+        //
+        // 1. At least `required` of the `holders` were copied completely. The copy then includes
+        //    every acknowledged write.
+        // 2. Each source has been copied if it is connected or is giving up the partition. Such a
+        //    source may have writes that did not reach a quorum.
+        let missed = self.sources.iter().any(|source| !is_copied(source) && connected(*source));
+        complete >= self.required && !missed && self.leaving.iter().all(is_copied)
     }
 }
 
@@ -389,11 +507,11 @@ mod tests {
     use crate::types::Version;
 
     #[test]
-    fn a_source_compares_only_what_is_here() {
+    fn digest_covers_only_local_rows() {
         let row = (Key::from("k"), Record::new(Version::NONE, None));
-        let up_to = |rows, done| digested(&ScanPage { rows, done, ..ScanPage::default() });
-        assert_eq!(up_to(Vec::new(), true), None, "it would read all that it has");
-        let last = |done| up_to(vec![row.clone()], done).expect("there is a row").up_to;
+        let up_to = |rows, done| page_digest(&ScanPage { rows, done, ..ScanPage::default() });
+        assert_eq!(up_to(Vec::new(), true), None, "an empty range must not be compared");
+        let last = |done| up_to(vec![row.clone()], done).expect("page is not empty").up_to;
         assert_eq!([last(false), last(true)], [Some(Key::from("k")), None]);
     }
 }

@@ -1,155 +1,183 @@
-//! Orders the steps of moving partitions and the rise of the protocol version, and has this node go
-//! when it is to leave.
+//! Drives partition transfers and protocol upgrades, and retires this node when it leaves.
 //!
-//! Every node runs this; the leader of the system group orders the steps, so that there is one who
-//! does. Should two hold themselves for it, each order bears the epoch that it was thought of in,
-//! and the later one is refused.
+//! Every node runs this task, but only the leader of the system group proposes steps. Each proposal
+//! carries the epoch that it is based on, so if two nodes consider themselves leader, the later
+//! proposal is rejected.
 //!
-//! A node that leaves, and that nothing lies on any more, may still be asked by requests which
-//! began before: by an older ring, or by what was known of leaders then. It goes once all members
-//! that are up have told, by gossip, that they have heard of the ring in which it is not needed,
-//! and that no request is under way with them which began before that. A client may give its
-//! request `request_timeout_max`, a minute, and hardly any does: to wait for so long each time
-//! would make every leave slow, and to wait as long as requests usually take broke the few that
-//! take longer.
+//! A leaving node without replicas may still receive requests that were routed with an older ring
+//! or outdated leader information. It retires once all live members have reported, by gossip, that
+//! they have the ring without it and no earlier request in flight. A fixed wait does not work well:
+//! `max_request_timeout` (one minute) would make every leave slow, and the usual request timeout
+//! would break the few requests that take longer.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::config::{Config, Initiative};
+use crate::config::{Config, Trigger};
 use crate::node::hints::HintedHandoff;
-use crate::node::raft::begin::GroupHandles;
-use crate::node::replica::ownership_check::OwnershipCheck;
-use crate::node::topology::members::Members;
-use crate::protocol::planted::{Planted, planted};
-use crate::protocol::system::state::Standing;
-use crate::protocol::system::transfers::{due, next_version};
+use crate::node::raft::startup::GroupHandles;
+use crate::node::replica::ownership_check::OwnershipCheckedReplica;
+use crate::node::topology::members::MembershipTracker;
+use crate::protocol::planted::{PlantedBug, planted};
+use crate::protocol::system::state::RingState;
+use crate::protocol::system::transfers::next_advance_moves_command;
+use crate::protocol::system::upgrade::protocol_version_to_activate;
 use crate::protocol::system::{SystemCommand, SystemState};
 use crate::types::{Epoch, GroupId, Moment};
 
-/// How often it is looked whether a step is due while partitions move.
-const INTERVAL: Duration = Duration::from_millis(100);
+/// How often to check for the next step while a transfer, leave or upgrade is in progress.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How long the system group may take to take an order.
-const ORDER_TIME: Duration = Duration::from_secs(2);
+/// The timeout for a proposal to the system group.
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long a node that nothing lies on waits for members to hear of that which seem to be alive.
-const NEWS_MAX: Duration = Duration::from_secs(60);
+/// How long a leaving node waits for the new ring to propagate. In that ring the node holds no
+/// replicas, and all live members must report that they have received it.
+const RING_PROPAGATION_TIMEOUT: Duration = Duration::from_secs(60);
 
-pub(crate) struct Rebalance {
-    pub(crate) gate: Arc<OwnershipCheck>,
+/// The background task that advances partition transfers, node departures and protocol upgrades by
+/// proposing commands to the system group.
+pub(crate) struct Rebalancer {
+    pub(crate) gate: Arc<OwnershipCheckedReplica>,
     pub(crate) groups: GroupHandles,
-    pub(crate) members: Arc<Members>,
+    pub(crate) members: Arc<MembershipTracker>,
     pub(crate) handoff: Arc<HintedHandoff>,
     pub(crate) config: Config,
 }
 
-/// How far a node is that is not needed any more.
+/// The progress of a leaving node from the moment it holds no more replicas until its final removal
+/// from the member list.
 #[derive(Clone, Copy, Debug, Default)]
-struct Farewell {
-    /// The first epoch in which nothing lay on the node, and when it was seen.
+struct LeaveProgress {
+    /// The first ring epoch (ring version) in which this node held no replicas, and the time at
+    /// which this node received that ring.
     unneeded: Option<(Epoch, Moment)>,
-    /// When all members had heard of that.
-    heard_at: Option<Moment>,
+    /// The time at which the wait for ring propagation finished or timed out. The wait finishes
+    /// once every live member has reported a ring in which this node holds no replicas.
+    propagated_at: Option<Moment>,
 }
 
-impl Rebalance {
+impl Rebalancer {
     pub(crate) async fn run(self) {
-        let mut farewell = Farewell::default();
+        let mut progress = LeaveProgress::default();
         let env = &self.gate.env;
         loop {
             let topology = self.gate.topology.load();
-            let busy = self.is_busy(&topology.state);
+            let busy = self.has_pending_work(&topology.state);
             if busy {
-                self.look(&topology.state, &mut farewell).await;
+                self.poll(&topology.state, &mut progress).await;
             }
             tokio::select! { biased;
-                () = self.gate.topology.until(|it| !std::ptr::eq(it, &*topology)) => {}
-                () = env.sleep_until(env.now() + INTERVAL), if busy => {}
+                () = self.gate.topology.wait_until(|latest| !std::ptr::eq(latest, &*topology)) => {}
+                () = env.sleep_until(env.now() + POLL_INTERVAL), if busy => {}
             }
         }
     }
 
-    fn is_busy(&self, state: &SystemState) -> bool {
-        !state.placing().is_settled() || anybody_leaves(state) || self.awaits_version(state)
+    fn has_pending_work(&self, state: &SystemState) -> bool {
+        !state.partition_map().is_settled()
+            || any_member_leaving(state)
+            || self.awaits_protocol_upgrade(state)
     }
 
-    /// Whether this node speaks a newer protocol version, and orders it once all members do.
-    fn awaits_version(&self, state: &SystemState) -> bool {
-        let Config { finalize, protocol_version_max, .. } = self.config;
-        finalize == Initiative::Auto && protocol_version_max > state.version()
+    /// Returns true if this node supports a newer protocol version and is configured to activate it
+    /// once all members do.
+    fn awaits_protocol_upgrade(&self, state: &SystemState) -> bool {
+        let Config { finalize, max_protocol_version, .. } = self.config;
+        finalize == Trigger::Auto && max_protocol_version > state.version()
     }
 
-    async fn look(&self, state: &SystemState, farewell: &mut Farewell) {
-        if anybody_leaves(state) {
-            self.members.tell_of_requests();
+    /// Runs one iteration of the rebalancer. If this node leads the system group, proposes the next
+    /// step of a partition transfer or protocol upgrade. If this node is leaving the cluster and is
+    /// no longer needed, proposes its final removal from the member list.
+    async fn poll(&self, state: &SystemState, progress: &mut LeaveProgress) {
+        if any_member_leaving(state) {
+            self.members.gossip_oldest_request_epoch();
         }
-        if self.groups.gateway.leader(GroupId::SYSTEM) == Some(self.gate.own)
-            && let Some(command) = self.due(state)
+        if self.groups.gateway.known_leader_of(GroupId::SYSTEM) == Some(self.gate.local_id)
+            && let Some(command) = self.next_command(state)
         {
-            // It is ordered again after the next look, if it is still due then.
-            if let Err(error) = self.groups.system.propose(command, ORDER_TIME).await {
-                tracing::debug!(%error, "a step of the moves was not taken");
+            // If the proposal fails and is still needed, the next poll repeats it.
+            if let Err(error) = self.groups.system.propose(command, PROPOSAL_TIMEOUT).await {
+                tracing::debug!(%error, "cannot propose the next rebalancing step");
             }
         }
-        let own = state.members().get(&self.gate.own);
-        let leaves = own.is_some_and(|own| own.standing == Standing::Leaving);
-        let is_unneeded = leaves && state.needs(self.gate.own).is_none();
-        // Nobody may need anything any more that is here alone.
-        let is_empty = || self.handoff.is_empty() || planted(Planted::LeavesWithHints);
+        let local = state.members().get(&self.gate.local_id);
+        let is_leaving = local.is_some_and(|local| local.ring_state == RingState::Leaving);
+        let is_unneeded = is_leaving && state.reason_cannot_retire(self.gate.local_id).is_none();
+        // A leaving node must deliver all its hints before it retires, because a hint may be the
+        // only copy of a write.
+        let has_no_hints = || self.handoff.is_empty() || planted(PlantedBug::LeavesWithHints);
         if !is_unneeded {
-            *farewell = Farewell::default();
-        } else if self.is_asked_nothing(state, farewell) && is_empty() {
-            self.retire().await;
+            *progress = LeaveProgress::default();
+        } else if self.have_requests_drained(state, progress) && has_no_hints() {
+            self.propose_own_removal().await;
         }
     }
 
-    fn due(&self, state: &SystemState) -> Option<SystemCommand> {
-        let reports = self.members.reports();
-        let next = || next_version(state, &reports).filter(|_| self.awaits_version(state));
-        due(state, &reports).or_else(|| next().map(|version| SystemCommand::Activate { version }))
+    /// Returns the next command to propose. Transfer steps take priority over a protocol upgrade.
+    fn next_command(&self, state: &SystemState) -> Option<SystemCommand> {
+        let reports = self.members.member_reports();
+        let next = || {
+            protocol_version_to_activate(state, &reports)
+                .filter(|_| self.awaits_protocol_upgrade(state))
+        };
+        next_advance_moves_command(state, &reports)
+            .or_else(|| next().map(|version| SystemCommand::Activate { version }))
     }
 
-    /// Whether no member asks anything of this node any more: all have heard of a ring in which
-    /// nothing lies on it, and what they began before has ended.
-    fn is_asked_nothing(&self, state: &SystemState, progress: &mut Farewell) -> bool {
+    /// Returns true once no member can send requests to this node: all have the ring without it,
+    /// and their earlier requests have finished.
+    fn have_requests_drained(&self, state: &SystemState, progress: &mut LeaveProgress) -> bool {
         let now = self.gate.env.now();
         let (since, seen_at) = *progress.unneeded.get_or_insert((state.epoch(), now));
-        let have_heard = || self.members.reports().values().all(|it| !it.up || it.epoch >= since);
-        if progress.heard_at.is_none() && (now >= seen_at + NEWS_MAX || have_heard()) {
-            progress.heard_at = Some(now);
+        // First wait until all live members have the ring without this node. Then wait until the
+        // requests that they routed with an older ring have finished.
+        let is_propagated = || {
+            self.members.member_reports().values().all(|report| !report.up || report.epoch >= since)
+        };
+        if progress.propagated_at.is_none()
+            && (now >= seen_at + RING_PROPAGATION_TIMEOUT || is_propagated())
+        {
+            progress.propagated_at = Some(now);
         }
         let request_timeout = self.gate.replica.live.request_timeout.get();
-        let request_timeout_max = self.config.limits.request_timeout_max;
-        let is_over = |heard_at: Moment| {
-            let waited = now.since(heard_at);
-            let asked = || self.members.have_requests_before(since);
-            // Nobody is waited for longer whose requests do not end, or who does not tell. It is
-            // waited for the shorter time in any case: members that seem to be down may only not be
-            // heard, and requests that began a moment ago may still take the node for the leader of
-            // a group.
-            waited >= request_timeout_max
-                || (waited >= request_timeout && (planted(Planted::LeavesLongRequests) || !asked()))
+        let max_request_timeout = self.config.limits.max_request_timeout;
+        let is_drained = |propagated_at: Moment| {
+            let waited = now.since(propagated_at);
+            let has_old_requests = || self.members.has_requests_before_epoch(since);
+            // The wait has two bounds. It ends after `max_request_timeout`, even if a member has
+            // not reported that its old requests have finished. It lasts at least the default
+            // request timeout, for two reasons: a member that seems down may still be sending
+            // requests, and a recent request may still be routed to this node as a former Raft
+            // leader.
+            waited >= max_request_timeout
+                || (waited >= request_timeout
+                    && (planted(PlantedBug::LeaveAbandonsLongRequests) || !has_old_requests()))
         };
-        progress.heard_at.is_some_and(is_over) || planted(Planted::LeavesVoting)
+        progress.propagated_at.is_some_and(is_drained) || planted(PlantedBug::LeavesAsVoter)
     }
 
-    /// Leaves, unless the system group may need this node's vote: it takes that from it first, and
-    /// those who stay could not decide anything if several went with theirs.
-    async fn retire(&self) {
-        let groups = self.groups.gateway.report().await;
-        let votes = groups.iter().any(|it| it.group == GroupId::SYSTEM && it.may_vote());
-        if votes && !planted(Planted::LeavesVoting) {
+    /// Proposes this node's final removal from the cluster, unless it is still a voter in the
+    /// system group. It must stop being a voter first. Otherwise several nodes that leave together
+    /// could cost the group its majority.
+    async fn propose_own_removal(&self) {
+        let groups = self.groups.gateway.group_statuses().await;
+        let is_voter =
+            groups.iter().any(|group| group.group == GroupId::SYSTEM && group.may_vote());
+        if is_voter && !planted(PlantedBug::LeavesAsVoter) {
             return;
         }
-        let command = SystemCommand::Retire { node: self.gate.own };
-        match self.groups.system.propose(command, ORDER_TIME).await {
-            Ok(_) => self.members.has_left(),
-            Err(error) => tracing::debug!(%error, "this node cannot leave yet"),
+        let command = SystemCommand::Retire { node: self.gate.local_id };
+        match self.groups.system.propose(command, PROPOSAL_TIMEOUT).await {
+            Ok(_) => self.members.on_left(),
+            Err(error) => {
+                tracing::debug!(%error, "the proposal to remove this leaving node from the member list failed; retrying")
+            }
         }
     }
 }
 
-fn anybody_leaves(state: &SystemState) -> bool {
-    state.members().values().any(|known| known.standing == Standing::Leaving)
+fn any_member_leaving(state: &SystemState) -> bool {
+    state.members().values().any(|member| member.ring_state == RingState::Leaving)
 }

@@ -1,119 +1,145 @@
-//! Fills a node that has lost its engine.
+//! Refills a node that has lost its data.
 //!
-//! For each leaderless keyspace and each partition that the node is a primary of there, it lists
-//! the rows of the other primaries, and of those that would be primaries without this node. Until
-//! it has heard enough of them that every write acknowledged by the keyspace's default write quorum
-//! must be among what it heard, the node's answers do not count towards read quorums.
+//! The node refills each quorum keyspace partition for which it is a primary. It copies rows from
+//! the other primaries, and from the nodes that would be primaries without it. Its responses count
+//! toward read quorums only after it has copied enough sources. Together, those sources must hold
+//! every write that a default write quorum acknowledged.
 //!
-//! The node was itself among those who acknowledged, so each of its writes may lie on one replica
-//! less than its quorum had, and more of the other primaries must be heard.
+//! The node may have been part of those write quorums itself. A write may thus survive on only W -
+//! 1 replicas, so the node must copy one more primary than a quorum read would need.
 //!
-//! Which keyspaces there are, the node learns from the system group, so it is not complete before
-//! that knows it in its present life. A keyspace that is created later was never placed on a ring
-//! without this node. Partitions that move to the node are another matter:
+//! The node learns the keyspaces from the system group, so the refill cannot complete before the
+//! group has admitted the node's new incarnation. A keyspace created after that includes this node
+//! from the start. Partitions that move to the node are handled by
 //! [`crate::node::partitions::transfers`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::node::partitions::copying::{Copier, Wanted};
+use crate::node::partitions::copying::{CopySources, PartitionCopier};
 use crate::node::topology::Topology;
 use crate::protocol::ring::Ring;
-use crate::protocol::system::settings::LayoutId;
-use crate::types::{Epoch, NodeId, PartitionId, Place};
+use crate::protocol::system::replication::LayoutId;
+use crate::types::{Epoch, KeyspacePartition, NodeId, PartitionId};
 
-/// How long a source that cannot serve now is left alone.
+/// The delay before retrying sources that are unavailable.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
-impl Copier {
-    /// Fills the node and then calls `completed`.
-    pub(crate) async fn refill(self: Arc<Self>, completed: impl FnOnce()) {
+impl PartitionCopier {
+    /// Copies this node's partitions back from the other replicas after data loss, and then calls
+    /// `completed`.
+    pub(crate) async fn refill_partitions(self: Arc<Self>, completed: impl FnOnce()) {
         let gate = &self.gate;
-        while !gate.replica.is_complete() {
-            let plan = planned(&gate.topology.load(), gate.own);
-            self.pull(&plan).await;
-            if self.is_complete(&plan) {
+        while !gate.replica.has_all_data() {
+            let plan = plan_refill(&gate.topology.load(), gate.local_id);
+            self.copy_from_pending_sources(&plan).await;
+            if self.is_refill_complete(&plan) {
                 return completed();
             }
             let retry = gate.env.now() + RETRY_INTERVAL;
             tokio::select! { biased;
-                () = self.woken.notified() => {}
+                () = self.wakeup.notified() => {}
                 () = gate.env.sleep_until(retry) => {}
             }
         }
     }
 
-    /// Pieces heard and pieces in all, for status: a piece is one source of one partition.
-    pub(crate) fn progress(&self) -> (usize, usize) {
-        let plan = planned(&self.gate.topology.load(), self.gate.own);
-        let heard = self.heard.lock();
-        (pieces(&plan).filter(|piece| heard.contains_key(piece)).count(), pieces(&plan).count())
+    /// Returns the finished and the total number of copy tasks, for status output. A task is one
+    /// source of one partition.
+    pub(crate) fn refill_progress(&self) -> (usize, usize) {
+        let plan = plan_refill(&self.gate.topology.load(), self.gate.local_id);
+        let copied = self.copied.lock();
+        (
+            partition_source_pairs(&plan).filter(|task| copied.contains_key(task)).count(),
+            partition_source_pairs(&plan).count(),
+        )
     }
 
-    fn is_complete(&self, plan: &Plan) -> bool {
-        // A plan that no longer matches the rings is made anew.
+    fn is_refill_complete(&self, plan: &RefillPlan) -> bool {
+        // The refill is complete only if `plan` still matches the current rings. If the rings have
+        // changed, the caller computes a new plan.
         let topology = self.gate.topology.load();
-        topology.is_admitted
-            && planned(&topology, self.gate.own) == *plan
-            && plan.iter().all(|(place, wanted)| self.is_satisfied(*place, wanted))
+        topology.is_registered
+            && plan_refill(&topology, self.gate.local_id) == *plan
+            && plan.iter().all(|(partition_key, copy_sources)| {
+                self.has_copied_enough_sources(*partition_key, copy_sources)
+            })
     }
 
-    /// Copies every piece of the plan that can be reached and was not heard yet. A source that
-    /// refuses is left alone until the next time.
-    async fn pull(&self, plan: &Plan) {
-        let mut refusing = BTreeSet::new();
-        for (place, wanted) in plan {
-            let sources = wanted.sources.iter().copied();
-            self.copy(*place, sources, Epoch(0), &mut refusing).await;
+    /// Copies from every reachable source in the plan that has not been copied yet. A source that
+    /// fails is skipped until the next call.
+    async fn copy_from_pending_sources(&self, plan: &RefillPlan) {
+        let mut failed_sources = BTreeSet::new();
+        for (partition_key, copy_sources) in plan {
+            let sources = copy_sources.sources.iter().copied();
+            self.copy_from_sources(*partition_key, sources, Epoch(0), &mut failed_sources).await;
         }
     }
 }
 
-/// The nodes to copy each partition of each keyspace from.
-type Plan = BTreeMap<Place, Wanted>;
+/// The nodes to copy from during a refill, for each partition of each keyspace.
+type RefillPlan = BTreeMap<KeyspacePartition, CopySources>;
 
-fn planned(topology: &Topology, own: NodeId) -> Plan {
+/// Plans the refill of every partition that the local node is a primary of.
+fn plan_refill(topology: &Topology, local_id: NodeId) -> RefillPlan {
+    // Building the ring without this node is expensive, so cache the result. Keyspaces share a ring
+    // if they have the same `LayoutId` (which identifies a member list) and replication factor.
     let mut rings_before: BTreeMap<(LayoutId, u32), Ring> = BTreeMap::new();
-    let mut plan = Plan::new();
-    for (place, placement) in topology.places() {
-        let partition = place.1;
-        let ring = placement.read_ring(partition);
-        if ring.primaries(partition).contains(&own) {
-            let lies = (placement.read_layout(partition), ring.replication_factor());
-            let before = rings_before.entry(lies).or_insert_with(|| ring_without(ring, own));
-            let usual = placement.usual_write_quorum(ring);
-            plan.insert(place, wanted((ring, before), usual, partition, own));
+    let mut plan = RefillPlan::new();
+    for (partition_key, placement) in topology.keyspace_partitions() {
+        let partition = partition_key.1;
+        let ring = placement.ring_for_reads(partition);
+        if ring.primaries(partition).contains(&local_id) {
+            let cache_key = (placement.layout_for_reads(partition), ring.replication_factor());
+            let ring_before =
+                rings_before.entry(cache_key).or_insert_with(|| ring_without_node(ring, local_id));
+            let write_quorum = placement.default_write_quorum(ring);
+            plan.insert(
+                partition_key,
+                sources_for_refill(ring, ring_before, write_quorum, partition, local_id),
+            );
         }
     }
     plan
 }
 
-fn pieces(plan: &Plan) -> impl Iterator<Item = (Place, NodeId)> {
-    plan.iter()
-        .flat_map(|(place, wanted)| wanted.sources.iter().map(move |source| (*place, *source)))
+fn partition_source_pairs(plan: &RefillPlan) -> impl Iterator<Item = (KeyspacePartition, NodeId)> {
+    plan.iter().flat_map(|(partition_key, copy_sources)| {
+        copy_sources.sources.iter().map(move |source| (*partition_key, *source))
+    })
 }
 
-/// Any write quorum of the primaries that this node was in meets any set of `enough` among the
-/// others. (A write that this node alone acknowledged is lost, whoever is heard.)
-fn wanted(
-    (ring, before): (&Ring, &Ring),
+/// Returns the nodes from which to copy a partition during a refill, and how many of them must be
+/// copied. `ring_before` is the ring without this node.
+///
+/// A write that this node acknowledged before losing its data may survive on only W - 1 other
+/// primaries. To be sure of copying from at least one of them, this node may skip at most W - 2 of
+/// the other primaries. A write that only this node acknowledged is lost in any case.
+fn sources_for_refill(
+    ring: &Ring,
+    ring_before: &Ring,
     write_quorum: usize,
     partition: PartitionId,
-    own: NodeId,
-) -> Wanted {
-    let others = ring.primaries(partition).iter().copied().filter(|node| *node != own);
+    local_id: NodeId,
+) -> CopySources {
+    let others = ring.primaries(partition).iter().copied().filter(|node| *node != local_id);
     let holders: BTreeSet<NodeId> = others.collect();
-    let enough = holders.len().saturating_sub(write_quorum.saturating_sub(1)) + 1;
-    let sources = before.primaries(partition).iter().chain(&holders).copied().collect();
-    Wanted { sources, enough: enough.min(holders.len()), holders, leaving: BTreeSet::new() }
+    let required = holders.len().saturating_sub(write_quorum.saturating_sub(1)) + 1;
+    let sources = ring_before.primaries(partition).iter().chain(&holders).copied().collect();
+    CopySources {
+        sources,
+        required: required.min(holders.len()),
+        holders,
+        leaving: BTreeSet::new(),
+    }
 }
 
-fn ring_without(ring: &Ring, node: NodeId) -> Ring {
+fn ring_without_node(ring: &Ring, node: NodeId) -> Ring {
     let others: Vec<_> =
         ring.members().iter().filter(|member| member.node != node).cloned().collect();
-    Ring::new(ring.epoch(), ring.partitions(), ring.replication_factor(), &others)
-        .expect("invariant: a valid ring stays valid with one member less")
+    Ring::new(ring.epoch(), ring.partition_count(), ring.replication_factor(), &others)
+        .expect("invariant: a valid ring stays valid after removing a member")
 }
 
 #[cfg(test)]

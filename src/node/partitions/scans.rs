@@ -1,8 +1,9 @@
-//! Serves peers that list partitions of this node: off the message path, a few at a time.
+//! Serves partition scans to peers, outside the message dispatch path and with limited concurrency.
 //!
-//! A node that takes over a partition names the version of the ring by which the partition moves.
-//! This node lists no rows before it serves by that ring, and before all writes that it took in
-//! until then are visible. From then on it takes no write that the new owners do not get, too.
+//! In a transfer, the receiving node sends the ring epoch in which the partition started to move.
+//! This node returns no rows until two conditions hold: it has that ring, and all its previously
+//! accepted writes are visible. From then on, every write that this node accepts also goes to the
+//! new owners, so they miss nothing.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,131 +11,154 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 
 use crate::node::context::env::run_blocking;
-use crate::node::context::pacing::PacedRate;
-use crate::node::partitions::copying::LISTED_PER_READ;
+use crate::node::context::pacing::PacedRateLimiter;
+use crate::node::partitions::copying::READ_COST_DIVISOR;
 use crate::node::peers::calls::PeerCalls;
-use crate::node::replica::Replica;
-use crate::node::replica::ownership_check::OwnershipCheck;
+use crate::node::replica::LocalNode;
+use crate::node::replica::ownership_check::OwnershipCheckedReplica;
 use crate::protocol::digest::Digest;
-use crate::protocol::message::{Class, Message, Refusal, RequestId, Scan, ScanPage, ScanReply};
-use crate::protocol::planted::{Planted, planted};
+use crate::protocol::message::{
+    Message, ReplicaRejection, RequestId, Scan, ScanPage, ScanReply, TrafficClass,
+};
+use crate::protocol::planted::{PlantedBug, planted};
 use crate::types::{Epoch, Key, NodeId};
 
-/// Pages read at once for all peers.
-const SCANS_AT_ONCE_MAX: usize = 4;
+/// The maximum number of pages that are read concurrently, across all peers.
+const MAX_CONCURRENT_SCANS: usize = 4;
 
-/// Pages that wait for their turn; further ones are refused, and asked for again.
-const SCANS_WAITING_MAX: usize = 64;
+/// The maximum number of queued page requests. Further ones are rejected and retried.
+const MAX_QUEUED_SCANS: usize = 64;
 
-/// How long a page may wait for the rate: who asked waits longer than that, and asks for less often
-/// than it is answered.
-const WAIT_MAX: Duration = Duration::from_secs(2);
+/// The longest that a page request waits for the transfer rate limit before it is served anyway. It
+/// is shorter than the requesting peer's timeout, so the peer does not have to retry.
+const MAX_RATE_LIMIT_WAIT: Duration = Duration::from_secs(2);
 
-/// Bytes of a page when the node is slowest: a smaller one costs more to ask for than to read.
-const PAGE_BYTES_MIN: u32 = 32 << 10;
+/// The smallest size to which throttling may shrink a page. For smaller pages, the overhead of the
+/// request would exceed the cost of reading the rows.
+const MIN_PAGE_BYTES: u32 = 32 << 10;
 
-pub(crate) struct Scans {
-    gate: Arc<OwnershipCheck>,
+/// Serves pages of rows to peers that are copying a partition from this node.
+pub(crate) struct ScanService {
+    gate: Arc<OwnershipCheckedReplica>,
     calls: Arc<PeerCalls>,
     slots: Semaphore,
     queue: Arc<Semaphore>,
-    rate: PacedRate,
+    rate: PacedRateLimiter,
 }
 
-impl Scans {
+impl ScanService {
     pub(crate) fn new(
-        gate: &Arc<OwnershipCheck>,
+        gate: &Arc<OwnershipCheckedReplica>,
         calls: &Arc<PeerCalls>,
-        rate: PacedRate,
-    ) -> Arc<Scans> {
+        rate: PacedRateLimiter,
+    ) -> Arc<ScanService> {
         let gate = Arc::clone(gate);
         let calls = Arc::clone(calls);
-        let slots = Semaphore::new(SCANS_AT_ONCE_MAX);
-        let queue = Arc::new(Semaphore::new(SCANS_AT_ONCE_MAX + SCANS_WAITING_MAX));
-        Arc::new(Scans { gate, calls, slots, queue, rate })
+        let slots = Semaphore::new(MAX_CONCURRENT_SCANS);
+        let queue = Arc::new(Semaphore::new(MAX_CONCURRENT_SCANS + MAX_QUEUED_SCANS));
+        Arc::new(ScanService { gate, calls, slots, queue, rate })
     }
 
-    /// Reads one page and sends it, or refuses when too many are being read, or clients have more
-    /// than enough for this node to do.
-    pub(crate) fn serve(self: &Arc<Self>, from: NodeId, scan: Scan) {
-        let has_time = self.gate.replica.admission.admits(Class::Transfer);
-        let place = Arc::clone(&self.queue).try_acquire_owned().ok().filter(|_| has_time);
-        let Some(place) = place else {
-            return self.send(from, refused(scan.request, Refusal::Overloaded));
+    /// Reads a page in a background task and sends it to `from`. Rejects the request if the queue
+    /// is full or admission control defers transfers.
+    pub(crate) fn serve_scan_request(self: &Arc<Self>, from: NodeId, scan: Scan) {
+        let is_admitted = self.gate.replica.admission.may_start_work(TrafficClass::Transfer);
+        let permit = Arc::clone(&self.queue).try_acquire_owned().ok().filter(|_| is_admitted);
+        let Some(permit) = permit else {
+            return self.send_scan_reply(
+                from,
+                rejection_reply(scan.request, ReplicaRejection::Overloaded),
+            );
         };
-        if self.gate.topology.load().epoch < scan.epoch && !planted(Planted::UnfencedSource) {
-            return self.send(from, refused(scan.request, Refusal::NotServing));
+        // Reject the scan until this node has received the ring in which the transfer started. With
+        // an older ring, this node could still accept writes that are not sent to the new owners,
+        // and the scan might miss them.
+        if self.gate.topology.load().epoch < scan.epoch && !planted(PlantedBug::UnfencedSource) {
+            return self.send_scan_reply(
+                from,
+                rejection_reply(scan.request, ReplicaRejection::NotServing),
+            );
         }
-        let me = Arc::clone(self);
+        let this = Arc::clone(self);
         self.gate.tasks.spawn_until_stop(async move {
-            let reply = me.reply_to(scan).await;
-            me.send(from, reply);
-            drop(place);
+            let reply = this.build_reply(scan).await;
+            this.send_scan_reply(from, reply);
+            drop(permit);
         });
     }
 
-    /// The page, when its turn has come.
-    async fn reply_to(&self, scan: Scan) -> ScanReply {
+    /// Waits until fewer than `MAX_CONCURRENT_SCANS` pages are being read and the rate limit allows
+    /// another, and then reads the requested page.
+    async fn build_reply(&self, scan: Scan) -> ScanReply {
         let request = scan.request;
         let env = &self.gate.env;
-        let longest = env.now() + WAIT_MAX;
+        let wait_deadline = env.now() + MAX_RATE_LIMIT_WAIT;
         // The semaphore is never closed.
         let _slot = self.slots.acquire().await;
-        // In its slot, or all that wait would take the rate for theirs at once.
+        // Wait for the rate limit only after acquiring the concurrency permit. Otherwise all queued
+        // requests would pass the rate limiter together.
         tokio::select! { biased;
-            () = self.rate.ready() => {}
-            () = env.sleep_until(longest) => {}
+            () = self.rate.wait_until_ready() => {}
+            () = env.sleep_until(wait_deadline) => {}
         }
-        let page_bytes_max = self.rate.part_of(scan.page_bytes_max).max(PAGE_BYTES_MIN);
-        let scan = Scan { page_bytes_max: page_bytes_max.min(scan.page_bytes_max), ..scan };
-        let begins = scan.epoch > Epoch(0) && scan.after.is_none();
-        if begins && let Err(refusal) = self.gate.replica.settle().await {
-            return refused(request, refusal);
+        let max_page_bytes = self.rate.scale_batch_size(scan.max_page_bytes).max(MIN_PAGE_BYTES);
+        let scan = Scan { max_page_bytes: max_page_bytes.min(scan.max_page_bytes), ..scan };
+        // Before the first page of a transfer, wait until writes accepted under the old ring are
+        // visible.
+        let starts_transfer = scan.epoch > Epoch(0) && scan.after.is_none();
+        if starts_transfer && let Err(rejection) = self.gate.replica.wait_for_queued_commits().await
+        {
+            return rejection_reply(request, rejection);
         }
-        // Asked before the rows are read: what is complete then stays so.
-        let complete = self.gate.replica.is_complete();
+        // Record whether this replica has all its data first, and read the page afterward. A
+        // replica that is still copying data from its peers could otherwise finish during the read,
+        // and report an incomplete page as complete.
+        let complete = self.gate.replica.has_all_data();
         let replica = Arc::clone(&self.gate.replica);
-        let found = run_blocking(&**env, move || page(&replica, &scan)).await;
+        let found = run_blocking(&**env, move || read_page(&replica, &scan)).await;
         let outcome = found.map(|(page, read)| {
-            self.rate.pay(page.cost_bytes().max(read / LISTED_PER_READ));
+            self.rate.charge(page.cost_bytes().max(read / READ_COST_DIVISOR));
             page
         });
         ScanReply { request, outcome, complete }
     }
 
-    fn send(&self, to: NodeId, reply: ScanReply) {
-        self.calls.answer(to, Class::Transfer, Message::ScanReply(reply));
+    fn send_scan_reply(&self, to: NodeId, reply: ScanReply) {
+        self.calls.send_reply(to, TrafficClass::Transfer, Message::ScanReply(reply));
     }
 }
 
-pub(crate) fn refused(request: RequestId, refusal: Refusal) -> ScanReply {
-    ScanReply { request, outcome: Err(refusal), complete: false }
+pub(crate) fn rejection_reply(request: RequestId, rejection: ReplicaRejection) -> ScanReply {
+    ScanReply { request, outcome: Err(rejection), complete: false }
 }
 
-/// A page, or that the asker has the same; and how many bytes were read for it.
-fn page(replica: &Replica, scan: &Scan) -> Result<(ScanPage, u64), Refusal> {
-    let listed = replica.scan(scan)?;
-    let mut read = listed.cost_bytes();
-    let Some(theirs) = &scan.compare else { return Ok((listed, read)) };
-    let is_within = |key: &Key| theirs.up_to.as_ref().is_none_or(|last| key <= last);
+/// Reads a page, or returns an empty page marked `same` if the peer's digest matches. Also returns
+/// the number of bytes read.
+fn read_page(replica: &LocalNode, scan: &Scan) -> Result<(ScanPage, u64), ReplicaRejection> {
+    let first_page = replica.scan_partition_page(scan)?;
+    let mut read = first_page.cost_bytes();
+    let Some(peer_range) = &scan.compare else { return Ok((first_page, read)) };
+    let is_within = |key: &Key| peer_range.up_to.as_ref().is_none_or(|last| key <= last);
+    // Compute the digest over the whole key range that the peer's digest covers, which may span
+    // several local pages.
     let mut digest = Digest::default();
-    let mut damaged = listed.damaged.clone();
+    let mut corrupt = first_page.corrupt_keys.clone();
     let mut next = None;
     loop {
-        let page = next.as_ref().unwrap_or(&listed);
+        let page = next.as_ref().unwrap_or(&first_page);
         let within = page.rows.iter().take_while(|(key, _)| is_within(key));
-        within.for_each(|(key, record)| digest.add(key, record.version));
+        within.for_each(|(key, record)| digest.toggle_row(key, record.version));
         let after = page.rows.last().map(|(key, _)| key.clone());
         if page.done || after.as_ref().is_none_or(|last| !is_within(last)) {
             break;
         }
-        let page = replica.scan(&Scan { after, ..scan.clone() })?;
+        let page = replica.scan_partition_page(&Scan { after, ..scan.clone() })?;
         read += page.cost_bytes();
-        damaged.extend(page.damaged.iter().cloned());
+        corrupt.extend(page.corrupt_keys.iter().cloned());
         next = Some(page);
     }
-    match digest.value() == theirs.digest {
-        true => Ok((ScanPage { same: true, damaged, ..ScanPage::default() }, read)),
-        false => Ok((listed, read)),
+    match digest.value() == peer_range.digest {
+        true => Ok((ScanPage { same: true, corrupt_keys: corrupt, ..ScanPage::default() }, read)),
+        false => Ok((first_page, read)),
     }
 }

@@ -1,11 +1,13 @@
-//! Counts the keys and bytes that this node holds of each keyspace.
+//! Estimates the number of keys and bytes that this node stores for each keyspace.
 //!
-//! No engine knows these numbers: a write does not look whether its key is new. So a task reads the
-//! node's partitions, round after round, a slice at a time. One slice counts a small node exactly.
-//! On a large one a round may take hours. Keys are spread evenly, so the partitions that the round
-//! has not reached are taken to have grown as much as those that it has.
+//! The storage engines cannot provide these numbers, because a write does not check whether its key
+//! is new. A background task therefore scans all local partitions repeatedly. One full pass is
+//! called a round, and is split into slices of a few megabytes with pauses between them. On a small
+//! node a single slice covers all the data, while on a large node a round may take hours. Keys are
+//! evenly distributed, so partitions that the round has not reached are assumed to have grown as
+//! much as the others.
 //!
-//! The task takes about a hundredth of a core at most, and rests while nothing is written.
+//! The task uses at most about 1% of a core, and is mostly idle while there are no writes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,186 +16,224 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use crate::node::context::env::run_blocking;
-use crate::node::context::status::Activity;
-use crate::node::replica::ownership_check::OwnershipCheck;
+use crate::node::context::status::ActivityStatus;
+use crate::node::replica::ownership_check::OwnershipCheckedReplica;
 use crate::node::topology::Topology;
 use crate::protocol::system::keyspace::Mode;
-use crate::protocol::system::placing::partition_ids;
+use crate::protocol::system::partition_map::partition_ids;
 use crate::protocol::version::dvv::Siblings;
 use crate::storage::store::Store;
-use crate::types::{GroupId, Key, KeyspaceId, Merge, NodeId, Place, Record, cost_bytes};
+use crate::types::{
+    GroupId, Key, KeyspaceId, KeyspacePartition, MergeStrategy, NodeId, Record, cost_bytes,
+};
 
-/// Bytes of rows that one slice reads, and that it reads at once.
+/// The number of bytes that the size estimator reads in one burst of scanning (a slice) before it
+/// pauses.
 const SLICE_BYTES: usize = 4 << 20;
+/// The number of bytes read per scan call.
 const PAGE_BYTES: usize = 256 << 10;
 
-/// Looking at a page costs as much as reading so many bytes, even where it is empty.
-const LOOK_BYTES: usize = 512;
+/// The number of bytes that each scan call is charged in addition to its rows, so that scanning
+/// empty partitions also counts toward `SLICE_BYTES`.
+const SCAN_OVERHEAD_BYTES: usize = 512;
 
-/// The task rests this long after a slice, or so many times as long as the slice took.
-const REST: Duration = Duration::from_secs(2);
-const REST_TIMES: u32 = 100;
+/// The minimum pause between two bursts of scanning.
+const MIN_PAUSE: Duration = Duration::from_secs(2);
+/// The pause after a burst of scanning, as a multiple of the time that the burst took. A factor of
+/// 100 limits scanning to about 1% of a core.
+const PAUSE_FACTOR: u32 = 100;
 
-/// The longest rest after a slice: it may have waited for a busy machine, and not have worked.
-const REST_MAX: Duration = Duration::from_secs(10);
+/// The maximum pause after a burst of scanning. The cap is needed because on a busy machine the
+/// burst's measured duration includes time spent waiting to run.
+const MAX_PAUSE: Duration = Duration::from_secs(10);
 
-/// How often rows are counted while nothing is written: values expire all the same.
+/// How often to recount the keys when there have been no writes. The counts can still change,
+/// because values expire.
 const IDLE_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Keys that have a value, and the bytes of these keys and values.
+/// The number of live keys, and the total size of those keys and their values.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Size {
+pub(crate) struct DataSize {
     pub(crate) keys: u64,
     pub(crate) bytes: u64,
 }
 
-/// The sizes of a node's partitions, as they were last counted.
+/// The latest size estimates of the local partitions.
 #[derive(Default)]
-pub(crate) struct Sizes {
-    counts: Mutex<Counts>,
+pub(crate) struct SizeEstimator {
+    counts: Mutex<PartitionCounts>,
 }
 
+/// The measured size of each local partition, and the position of the current counting pass.
 #[derive(Default)]
-struct Counts {
-    by_place: BTreeMap<Place, Count>,
-    /// The partition that is being counted, the last key of it that was, and its size so far.
-    begun: Option<(Place, Key, Size)>,
+struct PartitionCounts {
+    by_partition: BTreeMap<KeyspacePartition, PartitionCount>,
+    /// The position at which counting resumes: the partition being counted, the last key that was
+    /// counted, and the partition's size up to that key.
+    cursor: Option<(KeyspacePartition, Key, DataSize)>,
 }
 
+/// The size of one partition in the previous and the current counting pass.
 #[derive(Clone, Copy, Default)]
-struct Count {
-    /// By the last round that has ended.
-    before: Size,
-    /// By the present round.
-    now: Option<Size>,
+struct PartitionCount {
+    /// The partition's size as of the last completed pass over all partitions.
+    previous: DataSize,
+    /// The partition's size in the current pass over all partitions, or `None` if the pass has not
+    /// reached it yet.
+    current: Option<DataSize>,
 }
 
-impl Sizes {
-    pub(crate) async fn run(self: Arc<Self>, gate: Arc<OwnershipCheck>) {
+impl SizeEstimator {
+    pub(crate) async fn run(self: Arc<Self>, gate: Arc<OwnershipCheckedReplica>) {
         let env = &gate.env;
         let replica = &gate.replica;
-        let mut began_by = None;
-        let mut began_at = env.now();
+        let mut changes_at_start = None;
+        let mut started_at = env.now();
         loop {
             let topology = gate.topology.load();
             let now = env.now();
-            let changes = Some((replica.metrics.wal_records.get(), replica.store.active_bytes()));
-            let is_due = changes != began_by || now.since(began_at) >= IDLE_INTERVAL;
-            if is_due && self.counts.lock().begin_round(&held(&topology, gate.own)) {
-                (began_by, began_at) = (changes, now);
+            // These counters change with every write. If they are unchanged, the partitions are not
+            // scanned again until `IDLE_INTERVAL` has passed.
+            let changes =
+                Some((replica.metrics.wal_records.get(), replica.store.active_memtable_bytes()));
+            let needs_round = changes != changes_at_start || now.since(started_at) >= IDLE_INTERVAL;
+            if needs_round
+                && self
+                    .counts
+                    .lock()
+                    .start_pass_if_all_counted(&local_partitions(&topology, gate.local_id))
+            {
+                changes_at_start = changes;
+                started_at = now;
             }
             let sizes = Arc::clone(&self);
             let store = Arc::clone(&replica.store);
-            let now_ms = replica.clock.time_ms();
-            run_blocking(&**env, move || sizes.count_slice(&store, now_ms)).await;
-            let rest = (env.now().since(now) * REST_TIMES).clamp(REST, REST_MAX);
-            env.sleep_until(env.now() + rest).await;
+            let now_ms = replica.clock.corrected_wall_ms();
+            run_blocking(&**env, move || sizes.count_next_rows(&store, now_ms)).await;
+            let pause = (env.now().since(now) * PAUSE_FACTOR).clamp(MIN_PAUSE, MAX_PAUSE);
+            env.sleep_until(env.now() + pause).await;
         }
     }
 
-    /// The partitions that this node holds of each keyspace, and their size in all.
-    pub(crate) fn by_keyspace(&self) -> BTreeMap<KeyspaceId, (u32, Size)> {
-        let mut grouped = BTreeMap::<KeyspaceId, Vec<Count>>::new();
-        for ((keyspace, _), count) in &self.counts.lock().by_place {
+    /// Returns the number of local partitions and their estimated total size for each keyspace.
+    pub(crate) fn sizes_by_keyspace(&self) -> BTreeMap<KeyspaceId, (u32, DataSize)> {
+        let mut grouped = BTreeMap::<KeyspaceId, Vec<PartitionCount>>::new();
+        for ((keyspace, _), count) in &self.counts.lock().by_partition {
             grouped.entry(*keyspace).or_default().push(*count);
         }
-        let size = |counts: &[Count]| Size {
-            keys: estimate(counts, |size| size.keys),
-            bytes: estimate(counts, |size| size.bytes),
+        let size = |counts: &[PartitionCount]| DataSize {
+            keys: estimate_total(counts, |size| size.keys),
+            bytes: estimate_total(counts, |size| size.bytes),
         };
         grouped.into_iter().map(|(id, counts)| (id, (counts.len() as u32, size(&counts)))).collect()
     }
 
-    pub(crate) fn activity(&self) -> Activity {
+    pub(crate) fn activity_status(&self) -> ActivityStatus {
         let counts = self.counts.lock();
-        let all = counts.by_place.len();
-        let counted = counts.by_place.values().filter(|count| count.now.is_some()).count();
-        let state = if counted < all { "busy" } else { "idle" };
-        let detail = format!("{counted} of {all} partitions counted in this round");
-        Activity { name: "sizes", state, detail }
+        let total = counts.by_partition.len();
+        let counted = counts.by_partition.values().filter(|count| count.current.is_some()).count();
+        let state = if counted < total { "busy" } else { "idle" };
+        let detail = format!("{counted} of {total} partitions counted in this round");
+        ActivityStatus { name: "sizes", state, detail }
     }
 
-    fn count_slice(&self, store: &Store, now_ms: u64) {
-        // Keyspaces take turns, so that each has an estimate soon.
+    /// Reads about `SLICE_BYTES` of rows from the partitions that the current pass has not counted
+    /// yet, and updates their counts.
+    fn count_next_rows(&self, store: &Store, now_ms: u64) {
+        // Interleave the keyspaces, so that each gets an estimate early.
         let counts = self.counts.lock();
-        let due = counts.by_place.iter().filter(|(_, count)| count.now.is_none());
-        let mut due: Vec<Place> = due.map(|(place, _)| *place).collect();
-        due.sort_by_key(|(keyspace, partition)| (*partition, *keyspace));
-        let mut begun = counts.begun.clone();
+        let pending = counts.by_partition.iter().filter(|(_, count)| count.current.is_none());
+        let mut pending: Vec<KeyspacePartition> =
+            pending.map(|(partition_key, _)| *partition_key).collect();
+        pending.sort_by_key(|(keyspace, partition)| (*partition, *keyspace));
+        let mut cursor = counts.cursor.clone();
         drop(counts);
         let mut bytes_left = SLICE_BYTES;
         let mut counted = Vec::new();
-        let mut due = due.into_iter().peekable();
-        while let Some(&place) = due.peek().filter(|_| bytes_left > 0) {
-            let (after, mut size) = match begun.take() {
-                Some((of, after, size)) if of == place => (Some(after), size),
-                _ => (None, Size::default()),
+        let mut pending = pending.into_iter().peekable();
+        while let Some(&partition_key) = pending.peek().filter(|_| bytes_left > 0) {
+            let (after, mut size) = match cursor.take() {
+                Some((cursor_partition, after, size)) if cursor_partition == partition_key => {
+                    (Some(after), size)
+                }
+                _ => (None, DataSize::default()),
             };
-            // Rows that cannot be read are not counted. Others report the damage.
-            let page = store.scan(place, after.as_ref(), PAGE_BYTES).unwrap_or_default();
-            bytes_left = bytes_left.saturating_sub(LOOK_BYTES);
+            // Unreadable rows are not counted. Other tasks report the corruption.
+            let page = store.scan(partition_key, after.as_ref(), PAGE_BYTES).unwrap_or_default();
+            bytes_left = bytes_left.saturating_sub(SCAN_OVERHEAD_BYTES);
             for (key, record) in &page.rows {
                 bytes_left = bytes_left.saturating_sub(cost_bytes(key, record));
-                if has_value(record, place.0.merge(), now_ms) {
+                if has_live_value(record, partition_key.0.merge_strategy(), now_ms) {
                     size.keys += 1;
                     size.bytes += (key.0.len() + record.value_len()) as u64;
                 }
             }
             match page.rows.last().filter(|_| !page.done) {
-                Some((last, _)) => begun = Some((place, last.clone(), size)),
-                None => counted.extend(due.next().map(|place| (place, size))),
+                Some((last, _)) => cursor = Some((partition_key, last.clone(), size)),
+                None => counted.extend(pending.next().map(|partition_key| (partition_key, size))),
             }
         }
         let mut counts = self.counts.lock();
-        counts.begun = begun;
-        for (place, size) in counted {
-            counts.by_place.entry(place).or_default().now = Some(size);
+        counts.cursor = cursor;
+        for (partition_key, size) in counted {
+            counts.by_partition.entry(partition_key).or_default().current = Some(size);
         }
     }
 }
 
-impl Counts {
-    /// Follows the partitions that the node holds. Begins another round unless one is under way.
-    fn begin_round(&mut self, held: &BTreeSet<Place>) -> bool {
-        self.by_place.retain(|place, _| held.contains(place));
-        let is_over = self.by_place.values().all(|count| count.now.is_some());
-        for place in held {
-            let count = self.by_place.entry(*place).or_default();
-            if is_over {
-                count.before = count.now.take().unwrap_or_default();
+impl PartitionCounts {
+    /// Updates the set of local partitions. If all of them have been counted, starts a new counting
+    /// pass and returns true.
+    fn start_pass_if_all_counted(
+        &mut self,
+        local_partitions: &BTreeSet<KeyspacePartition>,
+    ) -> bool {
+        self.by_partition.retain(|partition_key, _| local_partitions.contains(partition_key));
+        let is_complete = self.by_partition.values().all(|count| count.current.is_some());
+        for partition_key in local_partitions {
+            let count = self.by_partition.entry(*partition_key).or_default();
+            if is_complete {
+                count.previous = count.current.take().unwrap_or_default();
             }
         }
-        is_over
+        is_complete
     }
 }
 
-/// The sum of a figure over partitions, of which the present round has reached some.
-fn estimate(counts: &[Count], figure: fn(Size) -> u64) -> u64 {
-    let before: u64 = counts.iter().map(|count| figure(count.before)).sum();
-    let grown = |count: &Count| Some(figure(count.now?) as f64 - figure(count.before) as f64);
+/// Estimates the sum of `metric` over all partitions. The current pass may not have reached every
+/// partition yet. Each remaining partition is assumed to have grown since the previous pass by the
+/// mean growth of the partitions already counted.
+fn estimate_total(counts: &[PartitionCount], metric: fn(DataSize) -> u64) -> u64 {
+    let before: u64 = counts.iter().map(|count| metric(count.previous)).sum();
+    let grown = |count: &PartitionCount| {
+        Some(metric(count.current?) as f64 - metric(count.previous) as f64)
+    };
     let growths: Vec<f64> = counts.iter().filter_map(grown).collect();
     let mean = growths.iter().sum::<f64>() / growths.len().max(1) as f64;
     (before as f64 + mean * counts.len() as f64).round().max(0.0) as u64
 }
 
-/// The partitions of all keyspaces that a node has a replica of.
-fn held(topology: &Topology, node: NodeId) -> BTreeSet<Place> {
+/// Returns the partitions of all keyspaces that `node` has a replica of.
+fn local_partitions(topology: &Topology, node: NodeId) -> BTreeSet<KeyspacePartition> {
     let state = &topology.state;
-    let mut held: BTreeSet<Place> = topology.places_of(node).map(|(place, ..)| place).collect();
-    for partition in partition_ids(topology.ring.partitions()) {
-        let group = state.groups().get(&GroupId::of(partition));
-        if group.is_some_and(|group| group.replicas.values().any(|it| *it == node)) {
+    let mut local_partitions: BTreeSet<KeyspacePartition> =
+        topology.partitions_owned_by(node).map(|(partition_key, ..)| partition_key).collect();
+    for partition in partition_ids(topology.ring.partition_count()) {
+        let group = state.groups().get(&GroupId::from_partition(partition));
+        if group
+            .is_some_and(|group| group.replicas.values().any(|replica_node| *replica_node == node))
+        {
             let strong = state.keyspaces().filter(|keyspace| keyspace.mode == Mode::Strong);
-            held.extend(strong.map(|keyspace| (keyspace.id, partition)));
+            local_partitions.extend(strong.map(|keyspace| (keyspace.id, partition)));
         }
     }
-    held
+    local_partitions
 }
 
-fn has_value(record: &Record, merge: Merge, now_ms: u64) -> bool {
+fn has_live_value(record: &Record, merge: MergeStrategy, now_ms: u64) -> bool {
     match merge {
-        Merge::Lww => record.value.is_some() && !record.is_expired(now_ms),
-        _ => Siblings::of_record(record).is_ok_and(|row| row.values().next().is_some()),
+        MergeStrategy::Lww => record.value.is_some() && !record.is_expired(now_ms),
+        _ => Siblings::from_record(record).is_ok_and(|row| row.values().next().is_some()),
     }
 }
 
@@ -202,36 +242,58 @@ mod tests {
     use super::*;
     use crate::types::PartitionId;
 
-    fn keys(counts: &[(u64, Option<u64>)]) -> u64 {
-        let size = |keys| Size { keys, bytes: 0 };
-        let count = |&(before, now): &(u64, Option<u64>)| Count {
-            before: size(before),
-            now: now.map(size),
+    fn estimate_key_count(counts: &[(u64, Option<u64>)]) -> u64 {
+        let size = |keys| DataSize { keys, bytes: 0 };
+        let count = |&(before, now): &(u64, Option<u64>)| PartitionCount {
+            previous: size(before),
+            current: now.map(size),
         };
-        estimate(&counts.iter().map(count).collect::<Vec<_>>(), |size| size.keys)
+        estimate_total(&counts.iter().map(count).collect::<Vec<_>>(), |size| size.keys)
     }
 
     #[test]
-    fn partitions_that_are_not_counted_yet_have_grown_as_the_others() {
-        assert_eq!(keys(&[(0, None), (0, None)]), 0);
-        assert_eq!(keys(&[(0, Some(10)), (0, None), (0, None)]), 30, "the first round");
-        assert_eq!(keys(&[(10, None), (90, None)]), 100, "a round has just begun");
-        assert_eq!(keys(&[(10, Some(15)), (90, None)]), 110);
-        assert_eq!(keys(&[(10, Some(15)), (90, Some(2))]), 17, "exact at its end");
-        assert_eq!(keys(&[(90, Some(0)), (10, None)]), 0, "never below nothing");
+    fn size_of_uncounted_partitions_is_extrapolated() {
+        assert_eq!(estimate_key_count(&[(0, None), (0, None)]), 0);
+        assert_eq!(
+            estimate_key_count(&[(0, Some(10)), (0, None), (0, None)]),
+            30,
+            "the first round extrapolates from one partition"
+        );
+        assert_eq!(
+            estimate_key_count(&[(10, None), (90, None)]),
+            100,
+            "a new round starts from the previous total"
+        );
+        assert_eq!(estimate_key_count(&[(10, Some(15)), (90, None)]), 110);
+        assert_eq!(
+            estimate_key_count(&[(10, Some(15)), (90, Some(2))]),
+            17,
+            "a completed round is exact"
+        );
+        assert_eq!(
+            estimate_key_count(&[(90, Some(0)), (10, None)]),
+            0,
+            "the estimate is never negative"
+        );
     }
 
     #[test]
-    fn a_round_ends_before_the_next_begins_and_follows_the_partitions_that_are_held() {
-        let place = |number| (KeyspaceId::DEFAULT, PartitionId(number));
-        let mut counts = Counts::default();
-        assert!(counts.begin_round(&[place(1), place(2)].into()));
-        let counted = Some(Size { keys: 3, bytes: 9 });
-        counts.by_place.insert(place(1), Count { now: counted, ..Count::default() });
-        assert!(!counts.begin_round(&[place(1), place(2)].into()));
-        assert_eq!(counts.by_place[&place(1)].now, counted);
-        assert!(counts.begin_round(&[place(1)].into()), "the other one has moved away");
-        let Count { before, now } = counts.by_place[&place(1)];
-        assert_eq!((Some(before), now, counts.by_place.len()), (counted, None, 1));
+    fn new_pass_starts_after_all_local_partitions_are_counted() {
+        let partition_key = |number| (KeyspaceId::DEFAULT, PartitionId(number));
+        let mut counts = PartitionCounts::default();
+        assert!(counts.start_pass_if_all_counted(&[partition_key(1), partition_key(2)].into()));
+        let counted = Some(DataSize { keys: 3, bytes: 9 });
+        counts.by_partition.insert(
+            partition_key(1),
+            PartitionCount { current: counted, ..PartitionCount::default() },
+        );
+        assert!(!counts.start_pass_if_all_counted(&[partition_key(1), partition_key(2)].into()));
+        assert_eq!(counts.by_partition[&partition_key(1)].current, counted);
+        assert!(
+            counts.start_pass_if_all_counted(&[partition_key(1)].into()),
+            "the round ends when its last uncounted partition moves away"
+        );
+        let PartitionCount { previous, current } = counts.by_partition[&partition_key(1)];
+        assert_eq!((Some(previous), current, counts.by_partition.len()), (counted, None, 1));
     }
 }

@@ -1,15 +1,27 @@
-//! Has reap floors rise, holds to them, and frees what they have reaped.
+//! Tombstone garbage collection (reaping) for quorum keyspaces.
 //!
-//! [`crate::protocol::reaping`] says what a floor is and what makes one. Here the parts of one node
-//! in it come together: its promise ([`crate::node::replica::fence`]), what exchanges have shown
-//! ([`AntiEntropy`]), the telling of it to the system group, and the floors that come back.
+//! A partition's reap floor is the timestamp up to which all its owners are known to have the same
+//! rows, so tombstones at or below it can be deleted. [`crate::protocol::reaping`] defines the
+//! protocol that raises the floor. This task runs one node's part of that protocol:
 //!
-//! A data directory that was put back to an earlier state has rows that were deleted since, and a
-//! promise that is older than floors it took part in. Such a node must neither answer nor compare:
-//! it gives all its rows up and stops, and its next start takes them from the others anew. So no
-//! promise is made before the node has heard all that was decided before it started.
+//! 1. The node raises its reap fence ([`crate::node::replica::fence`]), the timestamp at or below
+//!    which it rejects new writes.
+//! 2. [`AntiEntropy`] confirms that the owners have the same rows up to their fences.
+//! 3. The node reports the confirmed timestamp to the system group (the Raft group that stores
+//!    cluster metadata), which commits a new floor.
+//! 4. The node hides the tombstones at or below the floor, and then deletes them.
 //!
-//! Strong keyspaces have no floors: what a row was is decided by their groups' logs.
+//! This task also detects a data directory that was rolled back, for example to an old disk image.
+//! Such a directory may contain deleted rows whose tombstones are gone, and serving them would
+//! resurrect them. The node therefore drops all rows and stops serving. At its next start, it
+//! copies its partitions from the other owners.
+//!
+//! A floor is committed only after every owner has raised its fence that far, so a stored fence
+//! below a committed floor indicates a rollback. This check needs the latest floors. At startup,
+//! the node's data therefore counts as unverified (the fence is "closed") until the node has seen
+//! everything that the system group committed before the node started.
+//!
+//! Strong keyspaces have no reap floors, because their Raft logs determine the state of each row.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,248 +29,344 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use crate::config::units::about_time;
+use crate::config::units::human_millis;
 use crate::node::context::env::run_blocking;
-use crate::node::context::status::Activity;
-use crate::node::context::tasks::Stop;
-use crate::node::partitions::anti_entropy::{AntiEntropy, pairs};
-use crate::node::raft::begin::GroupHandles;
-use crate::node::raft::system::DECISION_TIMEOUT;
+use crate::node::context::status::ActivityStatus;
+use crate::node::context::tasks::StopSignal;
+use crate::node::partitions::anti_entropy::{AntiEntropy, replica_pairs};
+use crate::node::raft::startup::GroupHandles;
+use crate::node::raft::system::SYSTEM_PROPOSAL_TIMEOUT;
 use crate::node::replica::committer::ReplyTo;
-use crate::node::replica::ownership_check::OwnershipCheck;
+use crate::node::replica::ownership_check::OwnershipCheckedReplica;
 use crate::node::topology::Topology;
-use crate::protocol::message::{Class, Refusal};
-use crate::protocol::pace::Throttle;
-use crate::protocol::planted::{Planted, planted};
-use crate::protocol::reaping::{FENCE_STEPS, ReapFloor, Share, shared_partitions};
+use crate::protocol::message::{ReplicaRejection, TrafficClass};
+use crate::protocol::planted::{PlantedBug, planted};
+use crate::protocol::reaping::{FENCE_STEPS, ReapFloor, SyncMark, partition_sync_marks};
 use crate::protocol::system::SystemCommand;
-use crate::protocol::system::placing::partition_ids;
+use crate::protocol::system::partition_map::partition_ids;
+use crate::protocol::throttle::Throttle;
 use crate::storage::store::StoreError;
-use crate::storage::wal::LogRecord;
-use crate::types::{Key, Moment, PartitionId, Place, Timestamp};
+use crate::storage::wal::WalRecord;
+use crate::types::{Key, KeyspacePartition, Moment, PartitionId, Timestamp};
 
-/// The least and the most time between two looks whether there is something to tell.
-const LOOK_INTERVALS: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(30));
+/// The minimum and maximum interval at which this node reports its synchronized partitions to the
+/// system group.
+const REPORT_INTERVAL_BOUNDS: (Duration, Duration) =
+    (Duration::from_millis(250), Duration::from_secs(30));
 
-/// Rows that are looked at in one turn of a blocking thread.
-const TURN_ROWS: usize = 1024;
+/// The number of rows that the tombstone sweep scans in one blocking task.
+const SWEEP_BATCH_ROWS: usize = 1024;
 
-/// The time whose rows may be read at once.
+/// The burst allowance of the tombstone sweep's rate limiter. The sweep may read at once as many
+/// bytes as its rate allows in this time.
 const SWEEP_BURST: Duration = Duration::from_millis(100);
 
-/// The failure that a node reports when its rows are of no use any more.
-const OUTDATED: &str = "this node's rows are older than deletes that were reaped since: its data \
-                        directory was put back to an earlier state. The rows are given up; start \
-                        the node again, and it takes them from the others anew";
+/// The error that a node reports when its data directory was rolled back to a state from before
+/// tombstones were reaped.
+const OUTDATED_DATA_MESSAGE: &str = "this node dropped its rows because its data directory was rolled back to an earlier state, \
+     which could bring deleted keys back; restart the node to refill it from the other replicas";
 
-/// State that the task remembers from one look to the next.
+/// The state that the GC task keeps between iterations.
 #[derive(Default)]
-pub(crate) struct Seen {
-    floors: BTreeMap<Place, ReapFloor>,
-    /// Floors by which places have been freed.
-    freed: BTreeMap<Place, ReapFloor>,
-    told: BTreeMap<PartitionId, Share>,
+pub(crate) struct GcState {
+    /// The current reap floor of each owned partition. Tombstones at or below this timestamp can be
+    /// deleted.
+    floors: BTreeMap<KeyspacePartition, ReapFloor>,
+    /// For each partition, the reap floor up to which its tombstones have already been deleted from
+    /// storage.
+    swept: BTreeMap<KeyspacePartition, ReapFloor>,
+    /// For each partition, the last report from this node that the system group accepted. A report
+    /// gives the timestamp up to which the partition's owners have the same rows.
+    reported: BTreeMap<PartitionId, SyncMark>,
 }
 
-/// The way through all rows. It begins anew at each start and whenever floors rise, so with much
-/// data and many deletes it never ends, and has to keep to a rate.
-struct Sweep {
+/// The background scan that deletes tombstones and expired rows from storage, up to each
+/// partition's reap floor (the timestamp up to which all owners have the same rows).
+///
+/// The scan restarts when the node starts and whenever reap floors rise. On a large data set with
+/// many deletes it runs continuously, so it is rate limited.
+struct TombstoneSweep {
     rate: Throttle,
-    /// The place at which the rate has stopped it, its floor when it was begun, and the last key.
-    begun: Option<(Place, ReapFloor, Option<Key>)>,
+    /// The position at which the rate limit paused the sweep. The fields are the partition being
+    /// scanned, that partition's reap floor when its scan started, and the last key scanned.
+    cursor: Option<(KeyspacePartition, ReapFloor, Option<Key>)>,
 }
 
+/// The tombstone GC task of a node.
 pub(crate) struct TombstoneGc {
-    pub(crate) gate: Arc<OwnershipCheck>,
+    pub(crate) gate: Arc<OwnershipCheckedReplica>,
     pub(crate) anti_entropy: Arc<AntiEntropy>,
     pub(crate) groups: GroupHandles,
-    pub(crate) seen: Mutex<Seen>,
+    pub(crate) gc_state: Mutex<GcState>,
 }
 
 impl TombstoneGc {
-    /// Follows the floors, tells and frees, until asked to stop.
-    pub(crate) async fn run(self: Arc<Self>, mut stop: Stop) {
-        let mut topologies = self.gate.topology.follow();
-        let mut next_look = self.gate.env.now();
+    /// Runs the tombstone GC loop until shutdown. Each iteration applies new reap floors, reports
+    /// synchronized partitions to the system group when a report is due, and deletes reaped rows.
+    pub(crate) async fn run(self: Arc<Self>, mut stop: StopSignal) {
+        let mut topologies = self.gate.topology.subscribe();
+        let mut next_report = self.gate.env.now();
         let reap_after = self.gate.fence.reap_after;
         let rate = self.gate.replica.live.anti_entropy_read_bytes_per_second.get();
-        let mut sweep = Sweep { rate: Throttle::new(rate, SWEEP_BURST), begun: None };
-        while !stop.is_requested() {
+        let mut sweep = TombstoneSweep { rate: Throttle::new(rate, SWEEP_BURST), cursor: None };
+        while !stop.is_stop_requested() {
+            // Apply the reap floors that the system group has committed, and compare them with this
+            // node's reap fence to detect a rolled-back data directory.
             let topology = self.gate.topology.load();
-            self.take_floors(&topology);
-            self.enter(&topology).await;
-            if self.gate.env.now() >= next_look {
-                let (least, most) = LOOK_INTERVALS;
-                let interval = (reap_after / FENCE_STEPS).clamp(least, most);
-                next_look = self.gate.env.now() + interval;
-                self.tell().await;
+            self.apply_reap_floors(&topology);
+            self.check_for_rollback(&topology).await;
+            // The reap fence advances in steps of `reap_after / FENCE_STEPS`. Report about once per
+            // step, because the fence does not move in between.
+            if self.gate.env.now() >= next_report {
+                let (min, max) = REPORT_INTERVAL_BOUNDS;
+                let interval = (reap_after / FENCE_STEPS).clamp(min, max);
+                next_report = self.gate.env.now() + interval;
+                self.report_synced_partitions().await;
             }
-            let goes_on_at = stop.or(self.free(&mut sweep)).await.flatten();
-            let wake_at = goes_on_at.map_or(next_look, |at| at.min(next_look));
+            // Delete reaped rows until the rate limit is reached. Then sleep until the rate limit
+            // allows more work, the next report is due, or the topology changes.
+            let resume_at =
+                stop.run_until_stopped(self.sweep_pending_partitions(&mut sweep)).await.flatten();
+            let wake_at = resume_at.map_or(next_report, |at| at.min(next_report));
             tokio::select! { biased;
-                () = stop.requested() => {}
+                () = stop.wait_for_stop() => {}
                 changed = topologies.changed() => if changed.is_err() { return },
                 () = self.gate.env.sleep_until(wake_at) => {}
             }
         }
     }
 
-    pub(crate) fn activity(&self) -> Activity {
-        let seen = self.seen.lock();
-        let waiting = seen.floors.iter().filter(|it| seen.freed.get(it.0) != Some(it.1)).count();
-        let oldest = seen.floors.values().map(|floor| floor.at.wall_ms()).min().unwrap_or_default();
-        let ago = about_time(self.gate.env.wall_ms().saturating_sub(oldest));
+    pub(crate) fn activity_status(&self) -> ActivityStatus {
+        let gc_state = self.gc_state.lock();
+        let waiting = gc_state
+            .floors
+            .iter()
+            .filter(|entry| gc_state.swept.get(entry.0) != Some(entry.1))
+            .count();
+        let oldest =
+            gc_state.floors.values().map(|floor| floor.at.wall_ms()).min().unwrap_or_default();
+        let ago = human_millis(self.gate.env.wall_ms().saturating_sub(oldest));
         let reaped = self.gate.replica.metrics.rows_reaped.get();
-        let (state, detail) = match (self.gate.fence.reap_after.is_zero(), seen.floors.len()) {
-            (true, _) => ("off", "deletes are kept for ever (--reap-after 0s)".to_owned()),
-            (false, 0) => ("idle", "no partition is shared by all its owners yet".to_owned()),
-            (false, places) => (
+        let (state, detail) = match (self.gate.fence.reap_after.is_zero(), gc_state.floors.len()) {
+            (true, _) => ("off", "tombstones are never reaped (--reap-after 0s)".to_owned()),
+            (false, 0) => ("idle", "no partition has a reap floor yet".to_owned()),
+            (false, count) => (
                 if waiting > 0 { "busy" } else { "idle" },
                 format!(
-                    "deletes of {places} partitions and keyspaces are reaped, of all of them up \
-                     to {ago} ago; {waiting} are to be freed, {reaped} rows were"
+                    "{count} keyspace partitions have a reap floor, the oldest from {ago} ago; \
+                     {waiting} waiting to be swept, {reaped} rows reaped"
                 ),
             ),
         };
-        Activity { name: "reaping", state, detail }
+        ActivityStatus { name: "reaping", state, detail }
     }
 
-    /// Promises for everything that was taken over from those who share it. Blocks on the disk.
-    pub(crate) fn promise_for_all(&self) {
+    /// Raises this node's reap fence (the timestamp at or below which it rejects writes) to the
+    /// highest reap floor of any partition, and persists the fence. Blocks on the disk.
+    ///
+    /// Afterward, the node rejects any write that is older than an already purged tombstone. This
+    /// also holds for partitions that the node copied from other owners.
+    pub(crate) fn raise_fence_to_highest_floor(&self) {
         let topology = self.gate.topology.load();
-        let floors = partition_ids(topology.ring.partitions()).map(|it| topology.reap_floor(it).at);
+        let floors = partition_ids(topology.ring.partition_count())
+            .map(|partition| topology.reap_floor(partition).at);
         let highest = floors.max().unwrap_or_default();
-        self.gate.fence.heed(highest);
-        if let Err(error) = self.gate.replica.identity.keep_reap_fence(highest) {
-            tracing::error!(%error, "the reap fence could not be kept");
+        self.gate.fence.reject_writes_up_to(highest);
+        if let Err(error) = self.gate.replica.identity.raise_reap_fence(highest) {
+            tracing::error!(%error,
+                "cannot persist the progress of tombstone removal; check the disk that holds \
+                 the data directory");
         }
     }
 
-    /// Hides what has been reaped by now.
-    fn take_floors(&self, topology: &Topology) {
-        let owned = topology.places().filter(|(it, placed)| placed.owns(self.gate.own, it.1));
-        let of_owned = owned.map(|(place, _)| (place, topology.reap_floor(place.1)));
-        let floors: BTreeMap<Place, ReapFloor> =
-            of_owned.filter(|(_, floor)| floor.at > Timestamp::default()).collect();
-        let mut seen = self.seen.lock();
-        if seen.floors != floors {
-            self.gate.replica.store.set_floors(floors.clone());
-            seen.freed.retain(|place, _| floors.contains_key(place));
-            seen.floors = floors;
+    /// Passes the reap floors of the owned partitions to the store, which then hides the tombstones
+    /// at or below those floors.
+    fn apply_reap_floors(&self, topology: &Topology) {
+        let owned = topology.keyspace_partitions().filter(|(partition_key, placement)| {
+            placement.is_partition_owner(self.gate.local_id, partition_key.1)
+        });
+        let owned_floors =
+            owned.map(|(partition_key, _)| (partition_key, topology.reap_floor(partition_key.1)));
+        let floors: BTreeMap<KeyspacePartition, ReapFloor> =
+            owned_floors.filter(|(_, floor)| floor.at > Timestamp::default()).collect();
+        let mut gc_state = self.gc_state.lock();
+        if gc_state.floors != floors {
+            self.gate.replica.store.set_reap_floors(floors.clone());
+            gc_state.swept.retain(|partition_key, _| floors.contains_key(partition_key));
+            gc_state.floors = floors;
         }
     }
 
-    /// Begins to promise once everything is known that was decided before this start; gives up if
-    /// that shows rows from before a floor that this node has promised for.
-    async fn enter(&self, topology: &Topology) {
+    /// Detects a data directory that was rolled back to an earlier state.
+    ///
+    /// The check compares the committed reap floors (up to which tombstones may be purged) with
+    /// this node's reap fence (up to which it rejects writes). It runs at startup, once the node
+    /// has caught up with the system group. If a floor is above the fence, the data directory was
+    /// rolled back, and all rows are dropped. Otherwise `fence.open()` marks the data as verified.
+    async fn check_for_rollback(&self, topology: &Topology) {
         let fence = &self.gate.fence;
-        let owned = topology.places_of(self.gate.own);
+        let owned = topology.partitions_owned_by(self.gate.local_id);
         let highest = owned.map(|((_, partition), ..)| topology.reap_floor(partition).at).max();
-        let Some(highest) = highest.filter(|at| *at > fence.promised()) else {
-            if self.has_heard() {
-                fence.open();
+        let Some(highest) = highest.filter(|at| *at > fence.fence_timestamp()) else {
+            // There is no sign of a rollback: no known reap floor is above this node's reap fence.
+            // A node that is still catching up with the system group may yet learn of higher
+            // floors, so wait until it has caught up before marking the data as verified.
+            if self.is_caught_up_with_system_group() {
+                fence.allow_raising();
             }
             return;
         };
-        if fence.is_open() {
-            // Rows that came with what was decided since: they were taken over from those who share
-            // them.
-            let _tried_again_at_the_next_look = fence.promise(highest).await;
-        } else if self.has_heard() {
-            match self.gate.replica.is_complete() && !planted(Planted::OutdatedRowsKept) {
-                true => self.give_up(topology).await,
-                false => fence.open(),
+        if fence.may_be_raised() {
+            // The node has already passed the startup rollback check, so this higher reap floor
+            // belongs to a partition that it received since then. Raise the fence to that floor. If
+            // that fails, the next iteration retries.
+            let _retried_on_failure = fence.durably_reject_writes_up_to(highest).await;
+        } else if self.is_caught_up_with_system_group() {
+            // The system group commits a reap floor only after every owner has raised its reap
+            // fence that far. This node's fence is lower, so its data directory must have been
+            // rolled back. The exception is a node that lost its data and is still copying it from
+            // other replicas: it has no old rows that could be resurrected.
+            match self.gate.replica.has_all_data() && !planted(PlantedBug::OutdatedRowsKept) {
+                true => self.drop_all_rows(topology).await,
+                false => fence.allow_raising(),
             }
         }
     }
 
-    /// Whether the system group has told this node of everything up to its present start.
-    fn has_heard(&self) -> bool {
-        let Some(state) = self.groups.gateway.system() else { return false };
-        let known = state.members().get(&self.gate.own);
-        known.is_some_and(|known| {
-            known.member.incarnation == self.gate.replica.identity.incarnation()
-                && known.member.revision >= self.gate.replica.identity.generation()
+    /// Returns whether this node has seen everything that the system group committed before the
+    /// node started.
+    ///
+    /// That is the case once the node's own member entry in the system state reflects the current
+    /// startup.
+    fn is_caught_up_with_system_group(&self) -> bool {
+        let Some(state) = self.groups.gateway.durable_system_state() else { return false };
+        let record = state.members().get(&self.gate.local_id);
+        record.is_some_and(|record| {
+            record.member.incarnation == self.gate.replica.identity.incarnation()
+                && record.member.revision >= self.gate.replica.identity.startup_count()
         })
     }
 
-    /// Gives up all rows, and has the node serve no more: its next start takes them from others.
-    async fn give_up(&self, topology: &Topology) {
+    /// Drops all local rows and marks the node as failed, so that it copies its partitions from the
+    /// other owners at its next start.
+    async fn drop_all_rows(&self, topology: &Topology) {
         let dropped = topology
-            .places()
-            .map(|((keyspace, partition), _)| LogRecord::DropPartition(keyspace, partition));
-        let queued = self.gate.replica.committer.submit_group(dropped.collect(), ReplyTo::Nobody);
-        let is_settled = queued.is_ok() && self.gate.replica.settle().await.is_ok();
+            .keyspace_partitions()
+            .map(|((keyspace, partition), _)| WalRecord::DropPartition(keyspace, partition));
+        let queued =
+            self.gate.replica.committer.submit_raft_records(dropped.collect(), ReplyTo::Discard);
+        let is_dropped =
+            queued.is_ok() && self.gate.replica.wait_for_queued_commits().await.is_ok();
+        // Persist the `outdated` flag, so that at its next start the node treats its data as lost
+        // and copies it from the other replicas.
         let identity = Arc::clone(&self.gate.replica.identity);
-        let kept =
-            run_blocking(&*self.gate.env, move || identity.change(|it| it.outdated = true)).await;
-        if is_settled && kept.is_ok() {
-            self.gate.replica.health.fail(OUTDATED.to_owned());
+        let persisted =
+            run_blocking(&*self.gate.env, move || identity.update(|stored| stored.outdated = true))
+                .await;
+        // If dropping the rows or persisting the flag failed, the node's data remains unverified,
+        // and the next iteration of the GC loop retries both steps.
+        if is_dropped && persisted.is_ok() {
+            self.gate.replica.health.mark_failed(OUTDATED_DATA_MESSAGE.to_owned());
         }
     }
 
-    /// Tells the system group what is new.
-    async fn tell(&self) {
-        let news = match self.news().await {
-            Ok(news) if news.is_empty() => return,
-            Ok(news) => news,
-            Err(refusal) => return tracing::debug!(%refusal, "nothing can be promised now"),
+    /// Reports newly synchronized partitions to the system group.
+    async fn report_synced_partitions(&self) {
+        let reports = match self.collect_sync_reports().await {
+            Ok(reports) if reports.is_empty() => return,
+            Ok(reports) => reports,
+            Err(rejection) => {
+                return tracing::debug!(%rejection, "skipping a tombstone GC report: cannot raise the reap fence (the timestamp at \
+                 or below which this node rejects writes)");
+            }
         };
-        let node = self.gate.own;
+        let node = self.gate.local_id;
         let incarnation = self.gate.replica.identity.incarnation();
-        let command = SystemCommand::Shared { node, incarnation, partitions: news.clone() };
-        match self.groups.system.propose(command, DECISION_TIMEOUT).await {
-            Ok(_) => self.seen.lock().told.extend(news),
-            Err(error) => tracing::debug!(%error, "the system group was not told what is shared"),
+        let command =
+            SystemCommand::ReportSyncMarks { node, incarnation, partitions: reports.clone() };
+        match self.groups.system.propose(command, SYSTEM_PROPOSAL_TIMEOUT).await {
+            Ok(_) => self.gc_state.lock().reported.extend(reports),
+            Err(error) => {
+                tracing::debug!(%error, "cannot report synchronized partitions to the system group")
+            }
         }
     }
 
-    async fn news(&self) -> Result<BTreeMap<PartitionId, Share>, Refusal> {
+    /// Returns the partitions to report to the system group, each with a timestamp. Anti-entropy
+    /// has confirmed that the partition's owners agree up to that timestamp. A partition is
+    /// included only if the timestamp is above the partition's reap floor and has not been reported
+    /// yet.
+    async fn collect_sync_reports(
+        &self,
+    ) -> Result<BTreeMap<PartitionId, SyncMark>, ReplicaRejection> {
         let topology = self.gate.topology.load();
-        if !topology.is_admitted || !self.gate.fence.is_open() || !self.gate.replica.is_complete() {
+        // This node cannot confirm that a partition is synchronized if the node has not been
+        // admitted to the cluster, has not passed the startup rollback check, or is still copying
+        // lost data from other replicas.
+        if !topology.is_registered
+            || !self.gate.fence.may_be_raised()
+            || !self.gate.replica.has_all_data()
+        {
             return Ok(BTreeMap::new());
         }
-        let own = Share { at: self.gate.fence.raise().await?, epoch: topology.epoch };
-        let mut pairs = pairs(&topology, self.gate.own, false);
-        let at_rest = topology.places_of(self.gate.own).filter(|(.., moves)| !moves);
-        let at_rest = at_rest.map(|((_, partition), ..)| partition);
-        let mut shares = self.anti_entropy.shares.lock();
+        let local_share = SyncMark { at: self.gate.fence.raise().await?, epoch: topology.epoch };
+        // Only partitions that are not being transferred can get a new reap floor.
+        let mut pairs = replica_pairs(&topology, self.gate.local_id, false);
+        let stable = topology.partitions_owned_by(self.gate.local_id).filter(|(.., moves)| !moves);
+        let stable = stable.map(|((_, partition), ..)| partition);
+        let mut shares = self.anti_entropy.sync_marks.lock();
+        // Discard the anti-entropy results for pairs of replicas that no longer exist because
+        // partition ownership has changed.
         shares.retain(|pair, _| pairs.contains(pair));
-        if planted(Planted::ReapedUnshared) {
+        if planted(PlantedBug::ReapedBeforeSync) {
             pairs.clear();
         }
-        let compared = pairs.into_iter().filter(|pair| pair.peer > self.gate.own);
-        let mut news = shared_partitions(&shares, at_rest, compared, own);
+        // For each pair of replicas, the node with the lower ID reports the result of their
+        // comparison.
+        let compared = pairs.into_iter().filter(|pair| pair.peer > self.gate.local_id);
+        let mut reports = partition_sync_marks(&shares, stable, compared, local_share);
         drop(shares);
-        let seen = self.seen.lock();
-        news.retain(|partition, share| {
-            share.at > topology.reap_floor(*partition).at && seen.told.get(partition) != Some(share)
+        let gc_state = self.gc_state.lock();
+        reports.retain(|partition, share| {
+            share.at > topology.reap_floor(*partition).at
+                && gc_state.reported.get(partition) != Some(share)
         });
-        Ok(news)
+        Ok(reports)
     }
 
-    /// Frees what is reaped, the places first that have waited longest, as far as the rate allows.
-    /// Returns when it allows more, if anything is left.
-    async fn free(&self, sweep: &mut Sweep) -> Option<Moment> {
-        let waiting: Vec<(Place, ReapFloor)> = {
-            let seen = self.seen.lock();
-            let floors = seen.floors.iter().filter(|it| seen.freed.get(it.0) != Some(it.1));
-            let mut floors: Vec<_> = floors.map(|(place, floor)| (*place, *floor)).collect();
-            let begun = sweep.begun.as_ref().map(|(place, ..)| *place);
-            let freed_at = |place| seen.freed.get(&place).map(|floor| floor.at);
-            floors.sort_by_key(|(place, _)| (Some(*place) != begun, freed_at(*place)));
+    /// Deletes reaped rows as far as the rate limit allows, starting with the partitions that were
+    /// swept longest ago. If work remains, returns the time at which the rate limit allows the
+    /// sweep to continue.
+    async fn sweep_pending_partitions(&self, sweep: &mut TombstoneSweep) -> Option<Moment> {
+        let waiting: Vec<(KeyspacePartition, ReapFloor)> = {
+            let gc_state = self.gc_state.lock();
+            let floors =
+                gc_state.floors.iter().filter(|entry| gc_state.swept.get(entry.0) != Some(entry.1));
+            let mut floors: Vec<_> =
+                floors.map(|(partition_key, floor)| (*partition_key, *floor)).collect();
+            let cursor = sweep.cursor.as_ref().map(|(partition_key, ..)| *partition_key);
+            let swept_at = |partition_key| gc_state.swept.get(&partition_key).map(|floor| floor.at);
+            // Start with the partition whose sweep the rate limit interrupted.
+            floors.sort_by_key(|(partition_key, _)| {
+                (Some(*partition_key) != cursor, swept_at(*partition_key))
+            });
             floors
         };
-        // Rows that were accepted before their floor was known may lie below it.
-        if waiting.is_empty() || self.gate.replica.settle().await.is_err() {
+        // Before this node learned the new reap floor, it may have accepted writes with timestamps
+        // below that floor. Wait until such writes are committed, so that the sweep sees their
+        // tombstones too.
+        if waiting.is_empty() || self.gate.replica.wait_for_queued_commits().await.is_err() {
             return None;
         }
-        for (place, floor) in waiting {
-            match self.free_place(place, floor, sweep).await {
+        for (partition_key, floor) in waiting {
+            match self.sweep_partition(partition_key, floor, sweep).await {
                 Ok(true) => {}
                 Ok(false) => return Some(sweep.rate.ready_at() + SWEEP_BURST / 2),
                 Err(error) => {
-                    self.gate.replica.health.fail(format!("the storage engine failed: {error}"));
+                    self.gate
+                        .replica
+                        .health
+                        .mark_failed(format!("the storage engine failed: {error}"));
                     break;
                 }
             }
@@ -266,32 +374,38 @@ impl TombstoneGc {
         None
     }
 
-    /// Goes on through a place; false if the rate has stopped it before its end.
-    async fn free_place(
+    /// Deletes the reaped rows of one partition, resuming from the saved cursor if there is one.
+    /// Returns `true` if the partition is finished, and `false` if the rate limit interrupted the
+    /// scan.
+    async fn sweep_partition(
         &self,
-        place: Place,
+        partition_key: KeyspacePartition,
         floor: ReapFloor,
-        sweep: &mut Sweep,
+        sweep: &mut TombstoneSweep,
     ) -> Result<bool, StoreError> {
         let replica = &self.gate.replica;
         let env = &self.gate.env;
-        let begun = sweep.begun.take().filter(|(of, ..)| *of == place);
-        let (floor, mut after) = begun.map_or((floor, None), |(_, floor, after)| (floor, after));
+        // If the reap floor rose while the sweep was paused, keep using the old floor. The rows
+        // before the cursor were swept only up to the old floor, so the partition cannot be
+        // recorded as swept up to the new one.
+        let cursor =
+            sweep.cursor.take().filter(|(cursor_partition, ..)| *cursor_partition == partition_key);
+        let (floor, mut after) = cursor.map_or((floor, None), |(_, floor, after)| (floor, after));
         sweep.rate.set_rate(replica.live.anti_entropy_read_bytes_per_second.get(), env.now());
         while sweep.rate.is_ready(env.now()) {
-            replica.admission.wait(Class::AntiEntropy).await;
+            replica.admission.wait_until_admitted(TrafficClass::AntiEntropy).await;
             let store = Arc::clone(&replica.store);
-            let turn = move || store.reap(place, after.as_ref(), TURN_ROWS);
-            let reaped = run_blocking(&**env, turn).await?;
+            let reap_slice = move || store.reap(partition_key, after.as_ref(), SWEEP_BATCH_ROWS);
+            let reaped = run_blocking(&**env, reap_slice).await?;
             replica.metrics.rows_reaped.inc_by(reaped.rows);
-            sweep.rate.take(reaped.read_bytes, env.now());
+            sweep.rate.charge(reaped.read_bytes, env.now());
             after = reaped.after;
             if after.is_none() {
-                self.seen.lock().freed.insert(place, floor);
+                self.gc_state.lock().swept.insert(partition_key, floor);
                 return Ok(true);
             }
         }
-        sweep.begun = Some((place, floor, after));
+        sweep.cursor = Some((partition_key, floor, after));
         Ok(false)
     }
 }

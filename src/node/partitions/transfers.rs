@@ -1,14 +1,14 @@
-//! Takes over the rows of partitions that move to this node.
+//! Receives the partitions that are being transferred to this node.
 //!
-//! For each such partition and each leaderless keyspace it goes through the rows of the present
-//! owners ([`crate::node::partitions::copying`]). When enough of them have been gone through, and
-//! none that can be reached or that will drop its rows is left out, the system group is told that
-//! this node is synced. An owner that gives the partition up while it is down is waited for, until
-//! it is back or removed.
+//! For each such partition and each quorum keyspace, the node copies the rows of the current owners
+//! ([`crate::node::partitions::copying`]). It reports the partition as synced to the system group
+//! once it has copied from enough owners. These must include every reachable owner and every owner
+//! that will drop the partition. If an owner that will drop the partition is down, the transfer
+//! waits until that owner returns or is removed.
 //!
-//! A source serves only once it has heard that the partition moves. From then on it takes no write
-//! that goes to the old owners alone: what it shows is all that it will ever have without this
-//! node.
+//! An owner serves the copy only after it has learned about the transfer. From then on it rejects
+//! writes that go only to the old owners, so each write that it stores is either in the copy or
+//! also sent to this node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,114 +17,136 @@ use std::time::Duration;
 use futures_util::stream::{self, StreamExt};
 use parking_lot::Mutex;
 
-use crate::config::units::about_size;
-use crate::node::context::status::Activity;
-use crate::node::partitions::copying::{Copier, Wanted};
-use crate::node::raft::begin::GroupHandles;
-use crate::node::raft::system::DECISION_TIMEOUT;
-use crate::node::topology::members::Members;
+use crate::config::units::human_size;
+use crate::node::context::status::ActivityStatus;
+use crate::node::partitions::copying::{CopySources, PartitionCopier};
+use crate::node::raft::startup::GroupHandles;
+use crate::node::raft::system::SYSTEM_PROPOSAL_TIMEOUT;
+use crate::node::topology::members::MembershipTracker;
 use crate::node::topology::{Placement, Topology, WriteRings};
 use crate::protocol::ring::Ring;
-use crate::protocol::system::placing::Step;
+use crate::protocol::system::partition_map::MovePhase;
 use crate::protocol::system::{SystemCommand, SystemState};
-use crate::types::{Epoch, NodeId, PartitionId, Place};
+use crate::types::{Epoch, KeyspacePartition, NodeId, PartitionId};
 
-/// Partitions that are gone through at once.
-const COPIES_AT_ONCE: usize = 4;
+/// The maximum number of partitions that are copied concurrently.
+const MAX_CONCURRENT_COPIES: usize = 4;
 
-/// How long the present owners of a partition are given to hear that it moves; those who have not
-/// are asked all the same, and refuse until they have.
-const NEWS_TIME: Duration = Duration::from_millis(500);
+/// How long to wait for a partition's current owners to learn about its transfer. After this
+/// timeout the receiving node starts copying anyway, and the owners reject its requests until they
+/// have the new ring.
+const RING_PROPAGATION_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// How often it is looked whether more can be done.
+/// How often unfinished transfers are retried.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Partitions on their way to this node, each with the epoch in which its move was prepared.
-type Due = BTreeMap<PartitionId, Epoch>;
+/// The partitions being transferred to this node, each with the ring epoch in which its transfer
+/// was prepared.
+type IncomingPartitions = BTreeMap<PartitionId, Epoch>;
 
-pub(crate) struct Transfers {
-    pub(crate) members: Arc<Members>,
+/// The task that receives partition transfers.
+pub(crate) struct TransferReceiver {
+    pub(crate) members: Arc<MembershipTracker>,
     pub(crate) groups: GroupHandles,
-    pub(crate) copier: Copier,
-    /// The partitions that were due at the last look.
-    pub(crate) due: Mutex<Due>,
+    pub(crate) copier: PartitionCopier,
+    /// The partitions that were being transferred to this node when the task last checked the
+    /// topology.
+    pub(crate) incoming: Mutex<IncomingPartitions>,
 }
 
-impl Transfers {
+impl TransferReceiver {
     pub(crate) async fn run(self: Arc<Self>) {
         let env = &self.copier.gate.env;
         loop {
-            let due = self.look();
-            let any = !due.is_empty();
-            self.take_over(due).await;
+            let incoming = self.refresh_incoming_partitions();
+            let has_incoming = !incoming.is_empty();
+            self.receive_incoming_partitions(incoming).await;
             tokio::select! { biased;
-                () = self.copier.woken.notified() => {}
-                () = env.sleep_until(env.now() + RETRY_INTERVAL), if any => {}
+                () = self.copier.wakeup.notified() => {}
+                () = env.sleep_until(env.now() + RETRY_INTERVAL), if has_incoming => {}
             }
         }
     }
 
-    pub(crate) fn activity(&self) -> Activity {
-        let copies = self.due.lock().len();
+    pub(crate) fn activity_status(&self) -> ActivityStatus {
+        let copies = self.incoming.lock().len();
         let metrics = &self.copier.gate.replica.metrics;
         let rows = metrics.transfer_rows.get();
-        let bytes = about_size(metrics.transfer_bytes.get());
+        let bytes = human_size(metrics.transfer_bytes.get());
         let state = if copies > 0 { "busy" } else { "idle" };
-        let detail =
-            format!("{copies} partitions on their way here; {rows} rows ({bytes}) taken over");
-        Activity { name: "transfers", state, detail }
+        let detail = format!("{copies} incoming partitions; {rows} rows ({bytes}) received");
+        ActivityStatus { name: "transfers", state, detail }
     }
 
-    /// The partitions that wait for this node, as far as it serves by a ring that says so.
-    fn look(&self) -> Due {
+    /// Reloads and returns the partitions that this node still has to copy, according to its
+    /// current topology.
+    fn refresh_incoming_partitions(&self) -> IncomingPartitions {
         let gate = &self.copier.gate;
-        let due = waiting_for(&gate.topology.load().state, gate.own);
-        let mut before = self.due.lock();
-        // What was heard for another move of a partition does not count for this one.
-        let goes_on = |partition: &PartitionId| due.get(partition) == before.get(partition);
-        self.copier.heard.lock().retain(|((_, partition), _), _| goes_on(partition));
-        before.clone_from(&due);
-        due
+        let incoming = incoming_partitions(&gate.topology.load().state, gate.local_id);
+        let mut previous = self.incoming.lock();
+        // Discard the copy progress of each transfer that has ended or restarted. Rows copied for
+        // an earlier transfer cannot be reused, because this node has missed the writes made since
+        // that transfer ended.
+        let is_same_transfer =
+            |partition: &PartitionId| incoming.get(partition) == previous.get(partition);
+        self.copier.copied.lock().retain(|((_, partition), _), _| is_same_transfer(partition));
+        previous.clone_from(&incoming);
+        incoming
     }
 
-    async fn take_over(&self, due: Due) {
-        self.let_news_travel(&due).await;
-        let copies = due.into_iter().map(|(partition, since)| async move {
-            self.take_over_one(partition, since).await.then_some((partition, since))
+    /// Copies the incoming partitions and reports the complete ones to the system group.
+    async fn receive_incoming_partitions(&self, incoming: IncomingPartitions) {
+        self.wait_for_ring_propagation(&incoming).await;
+        let copies = incoming.into_iter().map(|(partition, since)| async move {
+            self.receive_partition(partition, since).await.then_some((partition, since))
         });
-        let copies = stream::iter(copies).buffer_unordered(COPIES_AT_ONCE);
-        let synced: Due = copies.filter_map(std::future::ready).collect().await;
+        let copies = stream::iter(copies).buffer_unordered(MAX_CONCURRENT_COPIES);
+        let synced: IncomingPartitions = copies.filter_map(std::future::ready).collect().await;
         if !synced.is_empty() {
-            self.tell(synced).await;
+            self.report_copied_partitions(synced).await;
         }
     }
 
-    async fn tell(&self, partitions: Due) {
+    /// Reports to the system group that this node has finished copying `partitions`, so that their
+    /// transfers can proceed.
+    async fn report_copied_partitions(&self, partitions: IncomingPartitions) {
         let gate = &self.copier.gate;
-        if !gate.fence.is_open() {
+        // Do not report until the startup check in tombstone GC has verified that the data
+        // directory was not rolled back to an earlier state.
+        if !gate.fence.may_be_raised() {
             return;
         }
+        // Before becoming an owner, durably raise this node's reap fence to the highest reap floor
+        // of the partitions. The node rejects writes at or below its fence, and tombstones up to
+        // the floor may have been purged.
+        //
+        // With a lower fence, the node could accept a write even though a purged tombstone had
+        // deleted it. After a restart, a fence below the floor would also be mistaken for a
+        // rolled-back data directory.
         let topology = gate.topology.load();
         let floors = partitions.keys().map(|partition| topology.reap_floor(*partition).at);
-        if let Err(refusal) = gate.fence.promise(floors.max().unwrap_or_default()).await {
-            return tracing::debug!(%refusal, "rows are taken over, but not promised for");
+        if let Err(rejection) =
+            gate.fence.durably_reject_writes_up_to(floors.max().unwrap_or_default()).await
+        {
+            return tracing::debug!(%rejection, "partitions are copied, but the reap fence cannot be raised; will retry");
         }
-        let node = gate.own;
+        let node = gate.local_id;
         let incarnation = gate.replica.identity.incarnation();
-        let command = SystemCommand::Synced { node, incarnation, partitions };
-        if let Err(error) = self.groups.system.propose(command, DECISION_TIMEOUT).await {
-            tracing::debug!(%error, "the system group is told after the next look");
+        let command = SystemCommand::ReportCopied { node, incarnation, partitions };
+        if let Err(error) = self.groups.system.propose(command, SYSTEM_PROPOSAL_TIMEOUT).await {
+            tracing::debug!(%error, "cannot report synced partitions to the system group; will retry");
         }
     }
 
-    /// Waits a little until everybody alive serves by a ring by which these partitions move: then
-    /// hardly a request is turned away when their present owners begin to refuse the old one.
-    async fn let_news_travel(&self, due: &Due) {
-        let Some(newest) = due.values().max() else { return };
+    /// Waits briefly until all live members have a ring that includes the `incoming` transfers.
+    /// This reduces the number of requests that are rejected for using the old ring once the copy
+    /// starts.
+    async fn wait_for_ring_propagation(&self, incoming: &IncomingPartitions) {
+        let Some(newest) = incoming.values().max() else { return };
         let env = &self.copier.gate.env;
-        let until = env.now() + NEWS_TIME;
+        let until = env.now() + RING_PROPAGATION_TIMEOUT;
         while env.now() < until {
-            let reports = self.members.reports();
+            let reports = self.members.member_reports();
             if reports.values().all(|report| !report.up || report.epoch >= *newest) {
                 return;
             }
@@ -132,67 +154,92 @@ impl Transfers {
         }
     }
 
-    /// Whether the rows of a partition are all here.
-    async fn take_over_one(&self, partition: PartitionId, since: Epoch) -> bool {
+    /// Copies a partition for all keyspaces. Returns true if the copy is complete.
+    async fn receive_partition(&self, partition: PartitionId, since: Epoch) -> bool {
         let gate = &self.copier.gate;
-        for (place, wanted) in self.wanted(&gate.topology.load(), partition) {
-            // Not all nodes that take partitions over begin with the same source.
-            let mut sources: Vec<NodeId> = wanted.sources.into_iter().collect();
+        for (partition_key, copy_sources) in
+            self.copy_sources_by_keyspace(&gate.topology.load(), partition)
+        {
+            // Rotate the list of source nodes by the partition number. The first source sends most
+            // of the rows, so this spreads the load over the sources.
+            let mut sources: Vec<NodeId> = copy_sources.sources.into_iter().collect();
             let first = usize::from(partition.0) % sources.len().max(1);
             sources.rotate_left(first);
-            self.copier.copy(place, sources, since, &mut BTreeSet::new()).await;
+            self.copier
+                .copy_from_sources(partition_key, sources, since, &mut BTreeSet::new())
+                .await;
         }
-        // A keyspace may have come meanwhile.
-        let wanted = self.wanted(&gate.topology.load(), partition);
-        wanted.iter().all(|(place, wanted)| self.copier.is_satisfied(*place, wanted))
+        // Reload the topology, because a keyspace may have been created during the copy.
+        let copy_sources = self.copy_sources_by_keyspace(&gate.topology.load(), partition);
+        copy_sources.iter().all(|(partition_key, copy_sources)| {
+            self.copier.has_copied_enough_sources(*partition_key, copy_sources)
+        })
     }
 
-    fn wanted(&self, topology: &Topology, partition: PartitionId) -> Vec<(Place, Wanted)> {
+    /// Returns, for each quorum keyspace, the nodes from which this node must copy `partition`.
+    fn copy_sources_by_keyspace(
+        &self,
+        topology: &Topology,
+        partition: PartitionId,
+    ) -> Vec<(KeyspacePartition, CopySources)> {
         let is_member = |node: &NodeId| self.members.is_member(*node);
-        let wanted = |placement| wanted(placement, partition, self.copier.gate.own, is_member);
-        topology.placements().map(|(id, placement)| ((id, partition), wanted(placement))).collect()
+        let copy_sources = |placement| {
+            sources_for_transfer(placement, partition, self.copier.gate.local_id, is_member)
+        };
+        topology
+            .placements()
+            .map(|(id, placement)| ((id, partition), copy_sources(placement)))
+            .collect()
     }
 }
 
-/// The partitions that are copied to a node.
-fn waiting_for(state: &SystemState, own: NodeId) -> Due {
-    let waits = |step: &Step| matches!(step, Step::Copying { waiting } if waiting.contains(&own));
-    let moving = state.placing().moving().filter(|(.., moving)| waits(&moving.step));
-    moving.map(|(partition, _, it)| (partition, it.since)).collect()
+/// Returns the partitions whose transfer is waiting for `local_id` to copy them.
+fn incoming_partitions(state: &SystemState, local_id: NodeId) -> IncomingPartitions {
+    let waits = |step: &MovePhase| matches!(step, MovePhase::Copying { waiting } if waiting.contains(&local_id));
+    let moving = state.partition_map().active_moves().filter(|(.., moving)| waits(&moving.phase));
+    moving.map(|(partition, _, transfer)| (partition, transfer.since)).collect()
 }
 
-/// The present owners but this node. Any default write quorum of all of them meets any set of
-/// `enough`. Owners that were removed from the cluster have nothing to say any more. Nobody is
-/// asked for rows of a keyspace that stay where they are, or go to others than this node.
-fn wanted(
+/// Returns the nodes from which this node copies a transferred partition: the current owners other
+/// than this node.
+///
+/// The result's `required` field is the number of sources that must be copied so that at least one
+/// of them belongs to every default write quorum. Owners that were removed from the cluster are
+/// excluded. There are no sources if the keyspace's owners do not change or do not include this
+/// node.
+fn sources_for_transfer(
     placement: &Placement,
     partition: PartitionId,
-    own: NodeId,
+    local_id: NodeId,
     is_member: impl Fn(&NodeId) -> bool,
-) -> Wanted {
-    let WriteRings { present, coming } = placement.write_rings(partition);
-    let Some(coming) = coming.filter(|it| changes(present, it, partition, own)) else {
-        return Wanted::default();
+) -> CopySources {
+    let WriteRings { current, next } = placement.rings_for_writes(partition);
+    let Some(next) = next.filter(|ring| needs_copy(current, ring, partition, local_id)) else {
+        return CopySources::default();
     };
-    let owners = present.primaries(partition);
-    let others = owners.iter().copied().filter(|node| *node != own);
+    let owners = current.primaries(partition);
+    let others = owners.iter().copied().filter(|node| *node != local_id);
     let sources: BTreeSet<NodeId> = others.filter(is_member).collect();
-    let unneeded = placement.usual_write_quorum(present).saturating_sub(1);
-    // What this node has as an owner itself, it needs not hear from itself.
-    let own_counts = usize::from(owners.contains(&own));
-    let enough = owners.len().saturating_sub(unneeded + own_counts).min(sources.len());
-    let stays = |node: &NodeId| coming.primaries(partition).contains(node);
+    // Each acknowledged write is on at least W owners, so the copy still sees every such write if
+    // it skips W - 1 owners.
+    let skippable = placement.default_write_quorum(current).saturating_sub(1);
+    // If this node is already an owner, its own rows count as one source.
+    let local_count = usize::from(owners.contains(&local_id));
+    let required = owners.len().saturating_sub(skippable + local_count).min(sources.len());
+    let stays = |node: &NodeId| next.primaries(partition).contains(node);
     let leaving = sources.iter().copied().filter(|node| !stays(node)).collect();
-    Wanted { holders: sources.clone(), sources, enough, leaving }
+    CopySources { holders: sources.clone(), sources, required, leaving }
 }
 
-/// Whether a node is to own a partition that changes its owners, or how many of them answer.
-fn changes(present: &Ring, coming: &Ring, partition: PartitionId, own: NodeId) -> bool {
-    let of = |ring: &Ring| ring.primaries(partition).iter().copied().collect::<BTreeSet<NodeId>>();
-    let other_factor = present.replication_factor() != coming.replication_factor();
-    let present = of(present);
-    let coming = of(coming);
-    coming.contains(&own) && (coming != present || other_factor)
+/// Returns whether `local_id` must copy the partition. It must if it owns the partition in the
+/// `next` ring, and the two rings differ in the partition's owners or replication factor.
+fn needs_copy(current: &Ring, next: &Ring, partition: PartitionId, local_id: NodeId) -> bool {
+    let owners_of =
+        |ring: &Ring| ring.primaries(partition).iter().copied().collect::<BTreeSet<NodeId>>();
+    let factor_changes = current.replication_factor() != next.replication_factor();
+    let current = owners_of(current);
+    let next = owners_of(next);
+    next.contains(&local_id) && (next != current || factor_changes)
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Calls to peers, and the tasks that wait for their answers.
+//! Request-response calls to peers. Routes each reply to the task that waits for it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,112 +7,122 @@ use tokio::sync::oneshot;
 
 use crate::net::transport::Transport;
 use crate::node::context::env::Env;
-use crate::node::peers::pending::{Owner, Pending};
-use crate::protocol::message::{Class, Message, Refusal, RequestId};
+use crate::node::peers::pending::{PendingOperations, RequestKind};
+use crate::protocol::message::{Message, ReplicaRejection, RequestId, TrafficClass};
 use crate::types::NodeId;
 
-struct Waiting {
+/// The entry for a request in flight, through which the peer's reply reaches the waiting task.
+struct PendingCall {
     from: NodeId,
-    /// Until the answer has come.
+    /// The channel that delivers the peer's reply to the waiting task. `None` once the reply has
+    /// been delivered.
     reply: Option<oneshot::Sender<Message>>,
 }
 
-/// Something that a peer was asked for. Whoever drops it does not want the answer any more.
+/// A request to a peer that is waiting for its reply. Dropping it discards the reply.
 pub(crate) struct PeerCall<'c> {
-    waiting: &'c Pending<Waiting>,
-    number: u64,
+    calls: &'c PendingOperations<PendingCall>,
+    call_id: u64,
     reply: oneshot::Receiver<Message>,
 }
 
 impl PeerCall<'_> {
-    /// Waits for the answer; `None` when the peer's stream is gone.
-    pub(crate) async fn reply(&mut self) -> Option<Message> {
+    /// Waits for the reply. Returns `None` if the connection to the peer is lost.
+    pub(crate) async fn recv_reply(&mut self) -> Option<Message> {
         (&mut self.reply).await.ok()
     }
 }
 
 impl Drop for PeerCall<'_> {
     fn drop(&mut self) {
-        self.waiting.step(self.number, |_| ((), true));
+        self.calls.with_operation(self.call_id, |_| ((), true));
     }
 }
 
-/// Everything that the tasks of this node have asked of peers and wait for.
+/// The peer calls that this node has in flight.
 pub(crate) struct PeerCalls {
     env: Arc<dyn Env>,
     pub(crate) transport: Arc<dyn Transport>,
-    waiting: Pending<Waiting>,
+    calls: PendingOperations<PendingCall>,
 }
 
 impl PeerCalls {
     pub(crate) fn new(env: Arc<dyn Env>, transport: Arc<dyn Transport>) -> PeerCalls {
-        let waiting = Pending::new(env.random());
-        PeerCalls { env, transport, waiting }
+        let calls = PendingOperations::new(env.random());
+        PeerCalls { env, transport, calls }
     }
 
-    /// Asks a peer for something.
+    /// Sends a request to a peer. The closure `message` builds the request from the request ID
+    /// assigned to it.
     ///
     /// # Errors
-    /// [`Refusal::NotServing`] when the message cannot be sent.
+    /// Returns [`ReplicaRejection::NotServing`] if the message cannot be sent.
     pub(crate) fn send(
         &self,
         peer: NodeId,
-        class: Class,
+        class: TrafficClass,
         message: impl FnOnce(RequestId) -> Message,
-    ) -> Result<PeerCall<'_>, Refusal> {
-        let (request, call) = self.expect(peer);
+    ) -> Result<PeerCall<'_>, ReplicaRejection> {
+        let (request, call) = self.register_call(peer);
         let sent = self.transport.send(peer, class, message(request));
-        sent.map(|()| call).map_err(|_| Refusal::NotServing)
+        sent.map(|()| call).map_err(|_| ReplicaRejection::NotServing)
     }
 
-    /// Answers a peer. If that cannot be sent, the peer asks again, or runs into its deadline.
-    pub(crate) fn answer(&self, peer: NodeId, class: Class, reply: Message) {
+    /// Sends a reply to a peer. Send errors are ignored, because the peer retries or times out.
+    pub(crate) fn send_reply(&self, peer: NodeId, class: TrafficClass, reply: Message) {
         if let Err(error) = self.transport.send(peer, class, reply) {
-            tracing::debug!(%error, "an answer was not sent");
+            tracing::debug!(%error, "cannot send reply to a peer's request; the peer will retry or time out");
         }
     }
 
-    /// Expects an answer to a request that the caller sends.
-    pub(crate) fn expect(&self, from: NodeId) -> (RequestId, PeerCall<'_>) {
+    /// Registers a call to `peer`, and returns the request ID and a handle for awaiting the reply.
+    /// This method sends nothing: the caller must send the request with that ID.
+    pub(crate) fn register_call(&self, peer: NodeId) -> (RequestId, PeerCall<'_>) {
         let (sender, reply) = oneshot::channel();
-        let number = self.waiting.insert(Waiting { from, reply: Some(sender) });
-        (Owner::Call.request(number), PeerCall { waiting: &self.waiting, number, reply })
+        let call_id = self.calls.insert(PendingCall { from: peer, reply: Some(sender) });
+        (RequestKind::Call.request_id(call_id), PeerCall { calls: &self.calls, call_id, reply })
     }
 
-    /// Waits for the answer.
+    /// Waits up to `timeout` for the reply.
     ///
     /// # Errors
-    /// [`Refusal`] when there is none in time, or the peer's stream is gone.
-    pub(crate) async fn reply(
+    /// Returns [`ReplicaRejection::Expired`] on timeout, or [`ReplicaRejection::NotServing`] if the
+    /// connection is lost.
+    pub(crate) async fn wait_for_reply(
         &self,
         mut call: PeerCall<'_>,
-        at_most: Duration,
-    ) -> Result<Message, Refusal> {
+        timeout: Duration,
+    ) -> Result<Message, ReplicaRejection> {
         tokio::select! { biased;
-            reply = call.reply() => reply.ok_or(Refusal::NotServing),
-            () = self.env.sleep_until(self.env.now() + at_most) => Err(Refusal::Expired),
+            reply = call.recv_reply() => reply.ok_or(ReplicaRejection::NotServing),
+            () = self.env.sleep_until(self.env.now() + timeout) => Err(ReplicaRejection::Expired),
         }
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.waiting.len()
+        self.calls.len()
     }
 
     pub(crate) fn on_reply(&self, from: NodeId, reply: Message) {
-        let Some((Owner::Call, number)) = reply.answers().and_then(Owner::of) else { return };
-        let waiter = self.waiting.step(number, |waiting| {
-            let is_asked = waiting.from == from;
-            (waiting.reply.take_if(|_| is_asked), is_asked)
+        let Some((RequestKind::Call, call_id)) =
+            reply.replied_request_id().and_then(RequestKind::split_request_id)
+        else {
+            return;
+        };
+        let waiter = self.calls.with_operation(call_id, |call| {
+            let is_from_callee = call.from == from;
+            (call.reply.take_if(|_| is_from_callee), is_from_callee)
         });
         if let Some(Some(waiter)) = waiter {
-            // Who gave up on it does not need it.
-            let _gave_up = waiter.send(reply);
+            // The caller may have stopped waiting.
+            let _caller_gone = waiter.send(reply);
         }
     }
 
+    /// Fails all calls that are waiting for a reply from `peer`.
     pub(crate) fn on_disconnected(&self, peer: NodeId) {
-        for number in self.waiting.numbers() {
-            self.waiting.step(number, |waiting| ((), waiting.from == peer));
+        for call_id in self.calls.op_ids() {
+            self.calls.with_operation(call_id, |call| ((), call.from == peer));
         }
     }
 }

@@ -1,7 +1,10 @@
-//! Requests of peers for keyspaces that this node has not heard of yet. A node that answered the
-//! creation of one knows it up to a heartbeat sooner than the others: so such requests wait for the
-//! news a little, and whoever has just made a keyspace can write to it at once. They wait no longer
-//! than their asker does, nor than its stream stands, and their bytes count as pending.
+//! Defers peer requests for keyspaces that this node does not know yet.
+//!
+//! The node that created a keyspace learns about it up to one heartbeat before the other nodes, and
+//! may already send them requests for it. The other nodes defer those requests briefly instead of
+//! rejecting them, so that a client can write to a new keyspace immediately. A request is deferred
+//! only until its deadline or until its connection closes, and its size counts toward the pending
+//! bytes budget.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -9,27 +12,28 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use crate::net::budget::{ByteBudget, ByteShare};
-use crate::net::outbox::cost::cost_bytes;
+use crate::net::budget::{ByteBudget, ByteReservation};
+use crate::net::outbox::cost::estimated_message_bytes;
 use crate::node::context::env::Env;
-use crate::protocol::message::{Message, Mint, Read, Write};
+use crate::protocol::message::{CrdtUpdate, Message, Read, Write};
 use crate::types::{Moment, NodeId};
 
-/// Requests that may wait; further ones are refused.
-const EARLY_MAX: usize = 1024;
+/// The maximum number of deferred requests. Further ones are rejected.
+const MAX_DEFERRED_REQUESTS: usize = 1024;
 
-/// A request, by whom it was sent, and when nobody waits for it any more.
-struct Waiting {
+/// A deferred request with its sender and deadline.
+struct DeferredRequest {
     from: NodeId,
     message: Message,
-    expires: Moment,
-    _share: ByteShare,
+    deadline: Moment,
+    _share: ByteReservation,
 }
 
+/// A bounded queue of peer requests that this node cannot handle yet.
 pub(crate) struct DeferredRequests {
     env: Arc<dyn Env>,
     pending: Arc<ByteBudget>,
-    waiting: Mutex<VecDeque<Waiting>>,
+    waiting: Mutex<VecDeque<DeferredRequest>>,
 }
 
 impl DeferredRequests {
@@ -37,56 +41,61 @@ impl DeferredRequests {
         DeferredRequests { env, pending, waiting: Mutex::default() }
     }
 
-    /// Lets a request wait; gives it back when too many do.
-    pub(crate) fn keep(&self, from: NodeId, mut message: Message) -> Result<(), Box<Message>> {
-        let left = time_left(&mut message).copied().unwrap_or_default();
-        let expires = self.env.now() + left;
-        let mut share = self.pending.share();
+    /// Defers a request from a peer. If the limit on the number or total size of deferred requests
+    /// is reached, returns the request in `Err` instead.
+    pub(crate) fn defer(&self, from: NodeId, mut message: Message) -> Result<(), Box<Message>> {
+        let left = time_left_mut(&mut message).copied().unwrap_or_default();
+        let deadline = self.env.now() + left;
+        let mut share = self.pending.new_reservation();
         let mut waiting = self.waiting.lock();
-        if waiting.len() == EARLY_MAX || !share.grow(cost_bytes(&message)) {
+        if waiting.len() == MAX_DEFERRED_REQUESTS
+            || !share.try_grow(estimated_message_bytes(&message))
+        {
             return Err(Box::new(message));
         }
-        waiting.push_back(Waiting { from, message, expires, _share: share });
+        waiting.push_back(DeferredRequest { from, message, deadline, _share: share });
         Ok(())
     }
 
-    /// Takes the requests whose time is up. They are to be refused: a change may still be made at
-    /// another owner if its sender knows that it did not begin here.
+    /// Removes and returns the expired requests. The caller must reject them, so that the sender
+    /// knows that an update was not applied and can try another owner.
     pub(crate) fn take_expired(&self) -> Vec<(NodeId, Message)> {
         let now = self.env.now();
         let mut waiting = self.waiting.lock();
         let all = std::mem::take(&mut *waiting).into_iter();
         let (expired, rest): (VecDeque<_>, VecDeque<_>) =
-            all.partition(|request| request.expires <= now);
+            all.partition(|request| request.deadline <= now);
         *waiting = rest;
-        expired.into_iter().map(|Waiting { from, message, .. }| (from, message)).collect()
+        expired.into_iter().map(|DeferredRequest { from, message, .. }| (from, message)).collect()
     }
 
-    /// Forgets the requests of a peer whose stream has ended: it counts them as lost.
+    /// Drops the deferred requests of a disconnected peer. No reply is needed, because the peer
+    /// treats all its requests on a closed connection as lost.
     pub(crate) fn on_disconnected(&self, peer: NodeId) {
         self.waiting.lock().retain(|request| request.from != peer);
     }
 
-    /// Takes all requests in the order in which they came, each with the time that it has left.
-    /// One that has none left is refused like any other that comes too late.
-    pub(crate) fn take(&self) -> Vec<(NodeId, Message)> {
+    /// Removes and returns all requests in arrival order, with their remaining time updated. A
+    /// request with no time left is later rejected like any other expired request.
+    pub(crate) fn take_all(&self) -> Vec<(NodeId, Message)> {
         let waiting = std::mem::take(&mut *self.waiting.lock());
         let now = self.env.now();
-        let with_rest = |Waiting { from, mut message, expires, .. }| {
-            if let Some(left) = time_left(&mut message) {
-                *left = expires.since(now);
+        let with_time_left = |DeferredRequest { from, mut message, deadline, .. }| {
+            if let Some(left) = time_left_mut(&mut message) {
+                *left = deadline.since(now);
             }
             (from, message)
         };
-        waiting.into_iter().map(with_rest).collect()
+        waiting.into_iter().map(with_time_left).collect()
     }
 }
 
-/// How long the asker of a request still waits; `None` of any other message.
-fn time_left(message: &mut Message) -> Option<&mut Duration> {
+/// Returns a reference to the time left until a request's deadline, or `None` if the message is not
+/// a read, write or CRDT update.
+fn time_left_mut(message: &mut Message) -> Option<&mut Duration> {
     match message {
         Message::Write(Write { time_left, .. })
-        | Message::Mint(Mint { time_left, .. })
+        | Message::CrdtUpdate(CrdtUpdate { time_left, .. })
         | Message::Read(Read { time_left, .. }) => Some(time_left),
         _ => None,
     }
@@ -95,75 +104,79 @@ fn time_left(message: &mut Message) -> Option<&mut Duration> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node::context::env::Machine;
-    use crate::protocol::message::{RequestId, Want};
+    use crate::node::context::env::SystemEnv;
+    use crate::protocol::message::{ReadMode, RequestId};
     use crate::types::{Key, KeyspaceId};
 
-    fn read(number: u64, time_left: Duration) -> Message {
+    fn new_read_request(number: u64, time_left: Duration) -> Message {
         Message::Read(Read {
             request: RequestId(number),
             keyspace: KeyspaceId(7),
             key: Key::from("k"),
             epoch: crate::types::Epoch(0),
-            want: Want::Value,
+            mode: ReadMode::Value,
             time_left,
         })
     }
 
-    fn early() -> DeferredRequests {
-        DeferredRequests::new(Arc::new(Machine::new()), ByteBudget::new(1 << 20))
+    fn empty_deferred_requests() -> DeferredRequests {
+        DeferredRequests::new(Arc::new(SystemEnv::new()), ByteBudget::new(1 << 20))
     }
 
     #[test]
-    fn what_nobody_waits_for_gives_its_bytes_back() {
-        let early = early();
+    fn removed_requests_release_their_byte_budget() {
+        let deferred = empty_deferred_requests();
         let long = Duration::from_secs(1000);
         for (from, time_left) in [(1, long), (2, long), (3, Duration::ZERO)] {
-            early.keep(NodeId(from), read(from, time_left)).expect("there is room");
+            deferred
+                .defer(NodeId(from), new_read_request(from, time_left))
+                .expect("within the limits");
         }
-        let each = early.pending.used() / 3;
+        let each = deferred.pending.used_bytes() / 3;
         assert!(each > 0);
-        early.on_disconnected(NodeId(1));
-        assert_eq!(early.pending.used(), 2 * each);
-        let expired: Vec<NodeId> = early.take_expired().iter().map(|(from, _)| *from).collect();
-        assert_eq!(expired, [NodeId(3)], "its sender is to hear that it did not begin");
-        assert_eq!(early.pending.used(), each);
-        assert_eq!(early.take().len(), 1);
-        assert_eq!(early.pending.used(), 0);
+        deferred.on_disconnected(NodeId(1));
+        assert_eq!(deferred.pending.used_bytes(), 2 * each);
+        let expired: Vec<NodeId> = deferred.take_expired().iter().map(|(from, _)| *from).collect();
+        assert_eq!(expired, [NodeId(3)], "the expired request must be returned for rejection");
+        assert_eq!(deferred.pending.used_bytes(), each);
+        assert_eq!(deferred.take_all().len(), 1);
+        assert_eq!(deferred.pending.used_bytes(), 0);
     }
 
     #[test]
-    fn large_requests_are_given_back_before_there_are_many() {
-        let early = DeferredRequests::new(Arc::new(Machine::new()), ByteBudget::new(100));
-        let request = || read(1, Duration::from_secs(1));
-        early.keep(NodeId(1), request()).expect("there is room");
-        assert_eq!(early.keep(NodeId(1), request()), Err(Box::new(request())));
+    fn request_over_byte_limit_is_rejected() {
+        let deferred = DeferredRequests::new(Arc::new(SystemEnv::new()), ByteBudget::new(100));
+        let request = || new_read_request(1, Duration::from_secs(1));
+        deferred.defer(NodeId(1), request()).expect("within the limits");
+        assert_eq!(deferred.defer(NodeId(1), request()), Err(Box::new(request())));
     }
 
     #[test]
-    fn what_waits_comes_out_in_order_with_the_time_left() {
-        let early = early();
+    fn requests_are_returned_in_order_with_time_left() {
+        let deferred = empty_deferred_requests();
         let long = Duration::from_secs(1000);
         for (number, time_left) in [(1, long), (2, Duration::ZERO), (3, long)] {
-            early.keep(NodeId(number), read(number, time_left)).expect("there is room");
+            deferred
+                .defer(NodeId(number), new_read_request(number, time_left))
+                .expect("within the limits");
         }
-        let mut taken = early.take();
+        let mut taken = deferred.take_all();
         let from: Vec<NodeId> = taken.iter().map(|(from, _)| *from).collect();
         assert_eq!(from, [NodeId(1), NodeId(2), NodeId(3)]);
-        let left = taken.iter_mut().filter_map(|(_, message)| time_left(message).copied());
+        let left = taken.iter_mut().filter_map(|(_, message)| time_left_mut(message).copied());
         let left: Vec<Duration> = left.collect();
         assert!(left.iter().all(|left| *left <= long));
         assert_eq!(left[1], Duration::ZERO);
-        assert!(early.take().is_empty());
+        assert!(deferred.take_all().is_empty());
     }
 
     #[test]
-    fn a_request_too_many_is_given_back() {
-        let early = early();
-        let request = || read(1, Duration::from_secs(1));
-        for _ in 0..EARLY_MAX {
-            early.keep(NodeId(1), request()).expect("there is room");
+    fn request_over_count_limit_is_rejected() {
+        let deferred = empty_deferred_requests();
+        let request = || new_read_request(1, Duration::from_secs(1));
+        for _ in 0..MAX_DEFERRED_REQUESTS {
+            deferred.defer(NodeId(1), request()).expect("within the limits");
         }
-        assert_eq!(early.keep(NodeId(1), request()), Err(Box::new(request())));
+        assert_eq!(deferred.defer(NodeId(1), request()), Err(Box::new(request())));
     }
 }

@@ -1,5 +1,4 @@
-//! Requests to other nodes, the way of each answer to the task that waits for it, and requests from
-//! other nodes that came too early.
+//! Peer requests: outgoing calls, reply routing, and incoming requests that must be deferred.
 
 pub(crate) mod calls;
 pub(crate) mod deferred_requests;

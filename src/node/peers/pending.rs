@@ -1,4 +1,4 @@
-//! Operations in flight, found by the number that their messages carry.
+//! A table of operations in flight, indexed by the ID that their messages carry.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -7,107 +7,122 @@ use parking_lot::Mutex;
 
 use crate::protocol::message::RequestId;
 
-/// Lock stripes: enough that two cores seldom meet on one.
-const STRIPES: usize = 16;
+/// The number of lock stripes. Enough to make contention between cores rare.
+const LOCK_STRIPES: usize = 16;
 
-/// The owner of a request, kept in the top byte of its number, so that a reply finds the owner.
+/// The kind of operation that sent a request. It is stored in the top byte of the request ID and
+/// used to route the reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Owner {
+pub(crate) enum RequestKind {
     /// A write that this node coordinates.
     Write,
-    /// A read that this node coordinates, and the repairs that it sends.
+    /// A read that this node coordinates, including its repairs.
     Read,
-    /// A hint on its way.
+    /// A hint delivery.
     Hint,
-    /// A question of which one task awaits the answer.
+    /// A request to a peer, made through `PeerCalls`, whose reply a single task awaits.
     Call,
-    /// A write that this node coordinates, of a row from long ago: it keeps its version.
+    /// A write of a row restored from a backup, which keeps its original version.
     Restored,
 }
 
-/// All of them, in order.
-const OWNERS: [Owner; 5] = [Owner::Write, Owner::Read, Owner::Hint, Owner::Call, Owner::Restored];
+/// All request kinds, in declaration order.
+const ALL_REQUEST_KINDS: [RequestKind; 5] = [
+    RequestKind::Write,
+    RequestKind::Read,
+    RequestKind::Hint,
+    RequestKind::Call,
+    RequestKind::Restored,
+];
 
-const OWNER_SHIFT: u32 = 56;
+const KIND_SHIFT: u32 = 56;
 
-/// How many numbers a request id can carry besides its owner.
-pub(crate) const NUMBERS: u64 = 1 << OWNER_SHIFT;
+/// The number of operation IDs that fit in a request ID.
+pub(crate) const OP_ID_COUNT: u64 = 1 << KIND_SHIFT;
 
-impl Owner {
-    /// The request id for one of the owner's own numbers.
-    pub(crate) fn request(self, number: u64) -> RequestId {
-        RequestId(((self as u64) << OWNER_SHIFT) | (number & (NUMBERS - 1)))
+impl RequestKind {
+    /// Builds the request ID for an operation of this kind.
+    pub(crate) fn request_id(self, op_id: u64) -> RequestId {
+        RequestId(((self as u64) << KIND_SHIFT) | (op_id & (OP_ID_COUNT - 1)))
     }
 
-    /// The owner of a request and the owner's number for it; `None` for an id of another making.
-    pub(crate) fn of(request: RequestId) -> Option<(Owner, u64)> {
-        let number = request.0 & (NUMBERS - 1);
-        let owner = OWNERS.into_iter().find(|owner| *owner as u64 == request.0 >> OWNER_SHIFT)?;
-        Some((owner, number))
+    /// Splits a request ID into its kind and operation ID. Returns `None` if the kind is unknown.
+    pub(crate) fn split_request_id(request: RequestId) -> Option<(RequestKind, u64)> {
+        let op_id = request.0 & (OP_ID_COUNT - 1);
+        let kind =
+            ALL_REQUEST_KINDS.into_iter().find(|kind| *kind as u64 == request.0 >> KIND_SHIFT)?;
+        Some((kind, op_id))
     }
 }
 
-/// A table of operations; each is reached by one caller at a time.
-pub(crate) struct Pending<T> {
+/// A concurrent table of in-flight operations, indexed by operation ID. A lock gives one task at a
+/// time access to an operation.
+pub(crate) struct PendingOperations<T> {
     stripes: Vec<Mutex<HashMap<u64, T>>>,
     next: AtomicU64,
     count: AtomicUsize,
 }
 
-impl<T> Pending<T> {
-    /// An empty table whose numbers count up from a random one: a reply to what this node asked
-    /// in an earlier life must not be taken for one to what it asks now.
+impl<T> PendingOperations<T> {
+    /// Creates an empty table. IDs start at a random value, so that after a restart, a reply to an
+    /// old request is not mistaken for a reply to a new one.
     pub(crate) fn new(random: u64) -> Self {
-        Pending {
-            stripes: (0..STRIPES).map(|_| Mutex::new(HashMap::new())).collect(),
-            next: AtomicU64::new(first_number(random)),
+        PendingOperations {
+            stripes: (0..LOCK_STRIPES).map(|_| Mutex::new(HashMap::new())).collect(),
+            next: AtomicU64::new(first_op_id(random)),
             count: AtomicUsize::new(0),
         }
     }
 
     pub(crate) fn insert(&self, operation: T) -> u64 {
-        let number = self.next.fetch_add(1, Ordering::Relaxed);
+        let op_id = self.next.fetch_add(1, Ordering::Relaxed);
         self.count.fetch_add(1, Ordering::Relaxed);
-        self.stripe(number).lock().insert(number, operation);
-        number
+        self.lock_stripe_for(op_id).lock().insert(op_id, operation);
+        op_id
     }
 
-    /// Lets `step` change an operation; it is removed when `step` says that it is done.
-    /// `None` when there is no such operation (any more).
-    pub(crate) fn step<R>(&self, number: u64, step: impl FnOnce(&mut T) -> (R, bool)) -> Option<R> {
-        let mut stripe = self.stripe(number).lock();
-        let (result, done) = step(stripe.get_mut(&number)?);
+    /// Calls the given closure on the operation `op_id`, with exclusive access. The closure returns
+    /// a result and a flag that is true if the operation is finished and must be removed. Returns
+    /// the closure's result, or `None` if the operation does not exist.
+    pub(crate) fn with_operation<R>(
+        &self,
+        op_id: u64,
+        f: impl FnOnce(&mut T) -> (R, bool),
+    ) -> Option<R> {
+        let mut stripe = self.lock_stripe_for(op_id).lock();
+        let (result, done) = f(stripe.get_mut(&op_id)?);
         if done {
-            stripe.remove(&number);
+            stripe.remove(&op_id);
             self.count.fetch_sub(1, Ordering::Relaxed);
         }
         Some(result)
     }
 
-    /// The numbers of all operations, oldest first.
-    pub(crate) fn numbers(&self) -> Vec<u64> {
-        let mut numbers: Vec<u64> = Vec::with_capacity(self.len());
+    /// Returns the IDs of all operations, oldest first.
+    pub(crate) fn op_ids(&self) -> Vec<u64> {
+        let mut op_ids: Vec<u64> = Vec::with_capacity(self.len());
         for stripe in &self.stripes {
-            numbers.extend(stripe.lock().keys());
+            op_ids.extend(stripe.lock().keys());
         }
-        // Sorted, so that a simulation meets the same order every time.
-        numbers.sort_unstable();
-        numbers
+        // Sort by ID, which is the order of insertion. Sorting also removes the hash map's random
+        // order, which keeps simulations deterministic.
+        op_ids.sort_unstable();
+        op_ids
     }
 
     pub(crate) fn len(&self) -> usize {
         self.count.load(Ordering::Relaxed)
     }
 
-    fn stripe(&self, number: u64) -> &Mutex<HashMap<u64, T>> {
-        &self.stripes[number as usize % STRIPES]
+    fn lock_stripe_for(&self, op_id: u64) -> &Mutex<HashMap<u64, T>> {
+        &self.stripes[op_id as usize % LOCK_STRIPES]
     }
 }
 
-/// Where numbers of a life begin. Half of the numbers that a request id can carry lie above it, so
-/// that they never run out.
-pub(crate) fn first_number(random: u64) -> u64 {
-    random & (NUMBERS / 2 - 1)
+/// Returns the first operation ID for this process. It is in the lower half of the ID space, so
+/// that IDs never run out.
+pub(crate) fn first_op_id(random: u64) -> u64 {
+    random & (OP_ID_COUNT / 2 - 1)
 }
 
 #[cfg(test)]
@@ -115,34 +130,34 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_request_id_finds_its_owner_again() {
-        for owner in OWNERS {
-            assert_eq!(Owner::of(owner.request(77)), Some((owner, 77)));
+    fn request_id_round_trips() {
+        for kind in ALL_REQUEST_KINDS {
+            assert_eq!(RequestKind::split_request_id(kind.request_id(77)), Some((kind, 77)));
         }
-        assert_eq!(Owner::of(RequestId(u64::MAX)), None);
+        assert_eq!(RequestKind::split_request_id(RequestId(u64::MAX)), None);
     }
 
     #[test]
-    fn an_operation_is_there_until_its_step_says_done() {
-        let pending = Pending::new(7);
-        let number = pending.insert(5);
-        assert_eq!(pending.step(number, |value| (*value, false)), Some(5));
-        assert_eq!(pending.step(number, |value| (*value, true)), Some(5));
-        assert_eq!(pending.step(number, |value| (*value, true)), None);
+    fn operation_is_removed_when_closure_reports_done() {
+        let pending = PendingOperations::new(7);
+        let op_id = pending.insert(5);
+        assert_eq!(pending.with_operation(op_id, |value| (*value, false)), Some(5));
+        assert_eq!(pending.with_operation(op_id, |value| (*value, true)), Some(5));
+        assert_eq!(pending.with_operation(op_id, |value| (*value, true)), None);
         assert_eq!(pending.len(), 0);
     }
 
     #[test]
-    fn numbers_are_listed_oldest_first() {
-        let pending = Pending::new(u64::MAX);
+    fn operation_ids_are_listed_oldest_first() {
+        let pending = PendingOperations::new(u64::MAX);
         let inserted: Vec<u64> = (0..40).map(|value| pending.insert(value)).collect();
-        assert_eq!(pending.numbers(), inserted);
+        assert_eq!(pending.op_ids(), inserted);
     }
 
     #[test]
-    fn lives_do_not_share_numbers_and_none_outgrows_a_request_id() {
-        let first = |random| Pending::new(random).insert(());
+    fn first_operation_id_depends_on_seed_and_is_in_lower_half_of_range() {
+        let first = |random| PendingOperations::new(random).insert(());
         assert_ne!(first(1), first(2));
-        assert!(first(u64::MAX) < NUMBERS / 2);
+        assert!(first(u64::MAX) < OP_ID_COUNT / 2);
     }
 }

@@ -1,4 +1,4 @@
-//! When which operation wants to be told the time: one heap and one task for all of them.
+//! A timer queue for in-flight operations. One heap and one task serve all of them.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -9,60 +9,66 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::node::context::env::Env;
-use crate::node::context::tasks::Stop;
+use crate::node::context::tasks::StopSignal;
 use crate::types::Moment;
 
-/// Deadlines closer together than this are served in one go. Hedges and time-outs are tens of
-/// milliseconds and more; waking for each alone would cost more than it gains.
+/// The minimum sleep time, so that nearby deadlines fire together. Hedge delays and timeouts are
+/// tens of milliseconds or more, so a wakeup for each one is not worth its cost.
 const GRANULARITY: Duration = Duration::from_millis(2);
 
-/// Moments at which to wake, each with a tag that its owner understands.
-pub(crate) struct Deadlines<T> {
+/// A queue of deadlines, each with a caller-defined tag.
+pub(crate) struct DeadlineQueue<T> {
     heap: Mutex<BinaryHeap<Reverse<(Moment, T)>>>,
-    earlier: Notify,
+    /// Notified when a new deadline becomes the earliest one.
+    earliest_changed: Notify,
 }
 
-impl<T: Copy + Ord> Deadlines<T> {
+impl<T: Copy + Ord> DeadlineQueue<T> {
     pub(crate) fn new() -> Self {
-        Deadlines { heap: Mutex::new(BinaryHeap::new()), earlier: Notify::new() }
+        DeadlineQueue { heap: Mutex::new(BinaryHeap::new()), earliest_changed: Notify::new() }
     }
 
-    /// Asks for `tag` to be served at `moment`.
-    pub(crate) fn add(&self, moment: Moment, tag: T) {
+    /// Schedules `tag` to fire at `deadline`.
+    pub(crate) fn add(&self, deadline: Moment, tag: T) {
         let mut heap = self.heap.lock();
-        let is_first = heap.peek().is_none_or(|Reverse((first, _))| moment < *first);
-        heap.push(Reverse((moment, tag)));
+        let is_first = heap.peek().is_none_or(|Reverse((first, _))| deadline < *first);
+        heap.push(Reverse((deadline, tag)));
         drop(heap);
         if is_first {
-            self.earlier.notify_one();
+            self.earliest_changed.notify_one();
         }
     }
 
-    /// Serves tags as their moments come, until asked to stop.
-    pub(crate) async fn run(&self, env: Arc<dyn Env>, mut stop: Stop, serve: impl Fn(T)) {
+    /// Calls `on_expired` with each tag as its deadline passes, until shutdown.
+    pub(crate) async fn run(
+        &self,
+        env: Arc<dyn Env>,
+        mut stop: StopSignal,
+        on_expired: impl Fn(T),
+    ) {
         loop {
-            let next = self.heap.lock().peek().map(|Reverse((moment, _))| *moment);
+            let next = self.heap.lock().peek().map(|Reverse((deadline, _))| *deadline);
             let wait = async {
                 match next {
-                    Some(moment) => env.sleep_until(moment.max(env.now() + GRANULARITY)).await,
+                    Some(deadline) => env.sleep_until(deadline.max(env.now() + GRANULARITY)).await,
                     None => std::future::pending().await,
                 }
             };
             tokio::select! { biased;
-                () = stop.requested() => return,
-                () = self.earlier.notified() => {}
+                () = stop.wait_for_stop() => return,
+                () = self.earliest_changed.notified() => {}
                 () = wait => {
                     let now = env.now();
-                    std::iter::from_fn(|| self.pop_due(now)).for_each(&serve);
+                    std::iter::from_fn(|| self.pop_expired(now)).for_each(&on_expired);
                 }
             }
         }
     }
 
-    fn pop_due(&self, now: Moment) -> Option<T> {
+    fn pop_expired(&self, now: Moment) -> Option<T> {
         let mut heap = self.heap.lock();
-        let due = heap.peek().is_some_and(|Reverse((moment, _))| *moment <= now);
-        if due { heap.pop().map(|Reverse((_, tag))| tag) } else { None }
+        let is_expired = heap.peek().is_some_and(|Reverse((deadline, _))| *deadline <= now);
+        if is_expired { heap.pop().map(|Reverse((_, tag))| tag) } else { None }
     }
 }
 
@@ -71,14 +77,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tags_come_in_the_order_of_their_moments_and_not_before() {
-        let deadlines = Deadlines::new();
+    fn timers_fire_in_deadline_order_and_not_early() {
+        let deadlines = DeadlineQueue::new();
         deadlines.add(Moment(30), 'c');
         deadlines.add(Moment(10), 'a');
         deadlines.add(Moment(20), 'b');
-        assert_eq!(deadlines.pop_due(Moment(5)), None);
-        assert_eq!(deadlines.pop_due(Moment(20)), Some('a'));
-        assert_eq!(deadlines.pop_due(Moment(20)), Some('b'));
-        assert_eq!(deadlines.pop_due(Moment(20)), None);
+        assert_eq!(deadlines.pop_expired(Moment(5)), None);
+        assert_eq!(deadlines.pop_expired(Moment(20)), Some('a'));
+        assert_eq!(deadlines.pop_expired(Moment(20)), Some('b'));
+        assert_eq!(deadlines.pop_expired(Moment(20)), None);
     }
 }

@@ -1,9 +1,8 @@
-//! Pages of partitions for clients that list a keyspace: serves those that this node is asked for,
-//! by itself or by a peer, and gathers those of a quorum.
+//! Listing of quorum keyspaces: serves pages of local partitions and coordinates quorum page reads.
 //!
-//! A page is read off the message path, a few at a time; those that wait for their turn are bounded
-//! too. Whether this node answers for the partition is judged before the rows are read and again
-//! afterwards: what a change of the ring moved away meanwhile would be missing among them.
+//! Pages are read outside the message dispatch path, with limited concurrency and a bounded queue.
+//! Ownership of the partition is checked both before and after the read. A ring change during the
+//! read could move rows away, and those rows would be missing from the page.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,214 +14,240 @@ use tokio::sync::Semaphore;
 use crate::net::transport::SendError;
 use crate::node::context::env::run_blocking;
 use crate::node::peers::calls::PeerCalls;
-use crate::node::quorum::{Coordinator, placement};
-use crate::node::replica::ownership_check::{OwnershipCheck, Turned};
-use crate::node::topology::Access;
+use crate::node::quorum::{Coordinator, keyspace_placement};
+use crate::node::replica::ownership_check::{OwnershipCheckedReplica, RejectReason};
+use crate::node::topology::AccessKind;
 use crate::protocol::kv::{Operation, Request, RequestError, RequestOptions};
 use crate::protocol::message::{
-    Class, List, ListPage, ListRange, ListReply, Message, Refusal, RequestId,
+    List, ListPage, ListRange, ListReply, Message, ReplicaRejection, RequestId, TrafficClass,
 };
-use crate::protocol::quorum::is_refused_for;
-use crate::protocol::quorum::listing::{ListEffect, ListQuorum, ListSetup, Merged};
+use crate::protocol::quorum::has_rejection;
+use crate::protocol::quorum::listing::{ListEffect, ListParams, ListQuorum, MergedPage};
 use crate::types::{Key, KeyspaceId, Moment, NodeId, PartitionId};
 
-/// Pages that are read at once.
-const READ_AT_ONCE_MAX: usize = 4;
+/// The maximum number of pages that are read concurrently.
+const MAX_CONCURRENT_READS: usize = 4;
 
-/// Pages that are read or wait for it; further ones are refused.
-const SERVED_MAX: usize = 256;
+/// The maximum number of page requests that are running or queued. Further ones are rejected.
+const MAX_PENDING_PAGES: usize = 256;
 
-/// Pages of whole keyspaces that clients may be waiting for at once.
-const LISTINGS_MAX: usize = 64;
+/// The maximum number of concurrent client list requests.
+const MAX_LISTINGS: usize = 64;
 
-pub(crate) struct Lists {
-    gate: Arc<OwnershipCheck>,
+/// Handles the pages of list (scan) requests in quorum keyspaces. As a replica, it reads pages from
+/// the local store. As a coordinator, it requests pages from a read quorum and merges them.
+pub(crate) struct ListService {
+    gate: Arc<OwnershipCheckedReplica>,
     calls: Arc<PeerCalls>,
-    reads: Semaphore,
-    served: Arc<Semaphore>,
-    listings: Semaphore,
+    read_permits: Semaphore,
+    queue_permits: Arc<Semaphore>,
+    listing_permits: Semaphore,
 }
 
-impl Lists {
-    pub(crate) fn new(gate: &Arc<OwnershipCheck>, calls: &Arc<PeerCalls>) -> Lists {
-        Lists {
+impl ListService {
+    pub(crate) fn new(gate: &Arc<OwnershipCheckedReplica>, calls: &Arc<PeerCalls>) -> ListService {
+        ListService {
             gate: Arc::clone(gate),
             calls: Arc::clone(calls),
-            reads: Semaphore::new(READ_AT_ONCE_MAX),
-            served: Arc::new(Semaphore::new(SERVED_MAX)),
-            listings: Semaphore::new(LISTINGS_MAX),
+            read_permits: Semaphore::new(MAX_CONCURRENT_READS),
+            queue_permits: Arc::new(Semaphore::new(MAX_PENDING_PAGES)),
+            listing_permits: Semaphore::new(MAX_LISTINGS),
         }
     }
 
-    /// Lets a client's listing begin.
+    /// Admits a client list request.
     ///
     /// # Errors
-    /// [`RequestError::Overloaded`] naming `listings_max`.
-    pub(crate) fn admit(&self) -> Result<tokio::sync::SemaphorePermit<'_>, RequestError> {
-        let limit = "listings_max";
-        let max = LISTINGS_MAX;
-        self.listings.try_acquire().map_err(|_| RequestError::Overloaded { limit, max })
+    /// Returns [`RequestError::Overloaded`] if too many list requests are in flight.
+    pub(crate) fn acquire_list_permit(
+        &self,
+    ) -> Result<tokio::sync::SemaphorePermit<'_>, RequestError> {
+        let limit = "the limit on concurrent scans";
+        let max = MAX_LISTINGS;
+        self.listing_permits.try_acquire().map_err(|_| RequestError::Overloaded { limit, max })
     }
 
-    /// The pages of as many replicas as must answer, merged. `list` is what each of them is asked.
-    async fn gather(
+    /// Sends the page request `list` to a read quorum of replicas, and merges their pages into one.
+    async fn read_quorum_page(
         self: &Arc<Self>,
-        setup: ListSetup,
+        setup: ListParams,
         list: List,
-    ) -> Result<Merged, RequestError> {
+    ) -> Result<MergedPage, RequestError> {
         let env = &self.gate.env;
         let deadline = setup.deadline;
         let mut core = ListQuorum::new(setup, env.now());
-        let mut asked = FuturesUnordered::new();
+        let mut in_flight = FuturesUnordered::new();
         loop {
             while let Some(effect) = core.poll() {
                 match effect {
-                    ListEffect::Answer(answer) => return answer,
-                    ListEffect::Ask(node) => asked.push(self.ask(node, list.clone(), deadline)),
+                    ListEffect::Respond(result) => return result,
+                    ListEffect::SendRequest(node) => {
+                        in_flight.push(self.request_page(node, list.clone(), deadline))
+                    }
                 }
             }
             tokio::select! { biased;
-                Some((node, outcome)) = asked.next() => match outcome {
+                Some((node, outcome)) = in_flight.next() => match outcome {
                     Some(Ok(page)) => core.on_page(node, page, env.now()),
-                    Some(Err(refusal)) => core.on_refusal(node, refusal, env.now()),
-                    None => core.on_lost(node, env.now()),
+                    Some(Err(rejection)) => core.on_rejection(node, rejection, env.now()),
+                    None => core.on_request_lost(node, env.now()),
                 },
                 () = env.sleep_until(core.next_deadline()) => core.on_tick(env.now()),
             }
         }
     }
 
-    /// Asks a replica for a page; `None` when it cannot be reached, or was lost.
-    async fn ask(
+    /// Requests a page of rows from the replica `node`. Returns that node together with its
+    /// response. The response is `None` if the replica is unreachable or disconnects.
+    async fn request_page(
         self: &Arc<Self>,
         node: NodeId,
         mut list: List,
         deadline: Moment,
-    ) -> (NodeId, Option<Result<ListPage, Refusal>>) {
-        let (request, mut call) = self.calls.expect(node);
-        (list.request, list.time_left) = (request, deadline.since(self.gate.env.now()));
-        let sent = if node == self.gate.own {
-            self.serve(node, list);
+    ) -> (NodeId, Option<Result<ListPage, ReplicaRejection>>) {
+        let (request, mut call) = self.calls.register_call(node);
+        list.request = request;
+        list.time_left = deadline.since(self.gate.env.now());
+        let sent = if node == self.gate.local_id {
+            self.serve_page_request(node, list);
             Ok(())
         } else {
-            self.calls.transport.send(node, Class::Client, Message::List(list))
+            self.calls.transport.send(node, TrafficClass::Client, Message::List(list))
         };
         let outcome = match sent {
-            Ok(()) => match call.reply().await {
+            Ok(()) => match call.recv_reply().await {
                 Some(Message::ListReply(reply)) => Some(reply.outcome),
                 _ => None,
             },
             Err(SendError::NotConnected { .. }) => None,
-            Err(SendError::QueueFull { .. }) => Some(Err(Refusal::Overloaded)),
+            Err(SendError::QueueFull { .. }) => Some(Err(ReplicaRejection::Overloaded)),
         };
         (node, outcome)
     }
 
-    /// Reads a page and answers, or refuses when too many wait for theirs.
-    pub(crate) fn serve(self: &Arc<Self>, from: NodeId, list: List) {
-        let Ok(place) = Arc::clone(&self.served).try_acquire_owned() else {
-            return self.answer(from, list.request, Err(Refusal::Overloaded));
+    /// Reads a page in a background task and replies to `from`. Rejects the request if the queue is
+    /// full.
+    pub(crate) fn serve_page_request(self: &Arc<Self>, from: NodeId, list: List) {
+        let Ok(permit) = Arc::clone(&self.queue_permits).try_acquire_owned() else {
+            return self.send_reply(from, list.request, Err(ReplicaRejection::Overloaded));
         };
         let lists = Arc::clone(self);
         self.gate.tasks.spawn(async move {
             let request = list.request;
-            let outcome = lists.page(list).await;
-            drop(place);
-            lists.answer(from, request, outcome);
+            let outcome = lists.read_page(list).await;
+            drop(permit);
+            lists.send_reply(from, request, outcome);
         });
     }
 
-    async fn page(&self, list: List) -> Result<ListPage, Refusal> {
+    /// Reads a page from the local replica.
+    async fn read_page(&self, list: List) -> Result<ListPage, ReplicaRejection> {
         let deadline = self.gate.env.now() + list.time_left;
-        let turn = self.reads.acquire().await.map_err(|_| Refusal::NotServing)?;
+        let permit = self.read_permits.acquire().await.map_err(|_| ReplicaRejection::NotServing)?;
+        // The request may have expired while it was queued.
         if self.gate.env.now() >= deadline {
-            return Err(Refusal::Expired);
+            return Err(ReplicaRejection::Expired);
         }
-        self.gate.admits_list(&list).map_err(Turned::refusal)?;
+        self.gate.check_can_serve_list(&list).map_err(RejectReason::into_rejection)?;
         let replica = Arc::clone(&self.gate.replica);
-        let asked = list.clone();
-        let page = run_blocking(&*self.gate.env, move || replica.list(&asked)).await?;
-        drop(turn);
-        self.gate.admits_list(&list).map_err(Turned::refusal)?;
+        let request = list.clone();
+        let page =
+            run_blocking(&*self.gate.env, move || replica.list_partition_page(&request)).await?;
+        drop(permit);
+        // Check ownership again: the partition may have moved away during the read.
+        self.gate.check_can_serve_list(&list).map_err(RejectReason::into_rejection)?;
         Ok(page)
     }
 
-    fn answer(&self, to: NodeId, request: RequestId, outcome: Result<ListPage, Refusal>) {
+    fn send_reply(
+        &self,
+        to: NodeId,
+        request: RequestId,
+        outcome: Result<ListPage, ReplicaRejection>,
+    ) {
         let reply = Message::ListReply(ListReply { request, outcome });
-        match to == self.gate.own {
+        match to == self.gate.local_id {
             true => self.calls.on_reply(to, reply),
-            false => self.calls.answer(to, Class::Client, reply),
+            false => self.calls.send_reply(to, TrafficClass::Client, reply),
         }
     }
 }
 
-/// A page takes longer than the reads that latencies are measured by: another replica is not asked
-/// before this.
-const HEDGE_LEAST: Duration = Duration::from_millis(100);
+/// The minimum time to wait for a page before also requesting it from another replica (a hedged
+/// read). The usual hedge delay is derived from single-key reads, which are much faster than page
+/// reads.
+const MIN_HEDGE_DELAY: Duration = Duration::from_millis(100);
 
-/// How long is waited before replicas that do not serve yet are asked again.
-const BACK_OFF: Duration = Duration::from_millis(30);
+/// The delay before retrying replicas that are not serving yet.
+const RETRY_BACKOFF: Duration = Duration::from_millis(30);
 
-/// Keys of one page that are read once more because a replica is stale for them.
-const STALE_READ_MAX: usize = 32;
+/// The maximum number of read-repair reads per page. When a listing finds a stale replica of a key,
+/// the key is read again to trigger read repair.
+const MAX_REPAIR_READS: usize = 32;
 
 impl Coordinator {
-    /// A page of a partition, deleted rows included.
+    /// Lists one page of a partition at a read quorum, including tombstones.
     pub(crate) async fn list(
         &self,
-        lists: &Arc<Lists>,
-        (keyspace, partition): (KeyspaceId, PartitionId),
+        lists: &Arc<ListService>,
+        keyspace: KeyspaceId,
+        partition: PartitionId,
         range: ListRange,
-        (options, deadline): (&RequestOptions, Moment),
-    ) -> Result<Merged, RequestError> {
+        options: &RequestOptions,
+        deadline: Moment,
+    ) -> Result<MergedPage, RequestError> {
         let started = self.gate.env.now();
         loop {
             let topology = self.gate.topology.load();
-            let placement = placement(&topology, keyspace, options)?;
-            let ring = placement.read_ring(partition);
-            let required = placement.quorum(Access::Read, ring, options.guarantee.replicas())?;
+            let placement = keyspace_placement(&topology, keyspace, options)?;
+            let ring = placement.ring_for_reads(partition);
+            let required =
+                placement.quorum_size(AccessKind::Read, ring, options.guarantee.quorum_size())?;
             let mut primaries = Vec::new();
-            self.add_owners(&mut primaries, &topology.up, ring.primaries(partition));
-            let hedge_after = self.order(&mut primaries, required, started);
-            let hedge_after = hedge_after.map(|after| after.max(HEDGE_LEAST));
-            let merge = keyspace.merge();
-            let setup = ListSetup { primaries, required, merge, hedge_after, deadline };
+            self.append_missing_owners(&mut primaries, &topology.up, ring.primaries(partition));
+            let hedge_after = self.order_replicas(&mut primaries, required, started);
+            let hedge_after = hedge_after.map(|after| after.max(MIN_HEDGE_DELAY));
+            let merge = keyspace.merge_strategy();
+            let setup = ListParams { primaries, required, merge, hedge_after, deadline };
             let epoch = topology.epoch;
             let range = range.clone();
-            // Each replica is asked under a number of its own, with the time that is left then.
+            // `request_page` fills in the request ID and the remaining time for each replica.
             let request = RequestId(0);
             let time_left = Duration::ZERO;
             let list = List { request, keyspace, partition, range, epoch, time_left };
-            let error = match lists.gather(setup, list).await {
+            let error = match lists.read_quorum_page(setup, list).await {
                 Ok(merged) => return Ok(merged),
                 Err(error) => error,
             };
-            let back_off = self.gate.env.now() + BACK_OFF;
-            // Some may only not have heard of the keyspace or the ring yet.
-            if is_refused_for(&error, Refusal::NotServing) && back_off < deadline {
-                self.gate.env.sleep_until(back_off).await;
+            let retry_at = self.gate.env.now() + RETRY_BACKOFF;
+            // A replica rejects the request with `NotServing` if it has not learned about the
+            // keyspace or the ring yet, so retry after a short delay.
+            if has_rejection(&error, ReplicaRejection::NotServing) && retry_at < deadline {
+                self.gate.env.sleep_until(retry_at).await;
             } else {
-                self.await_news(error, epoch, (started, deadline)).await?;
+                let error = self.with_unreachable_replicas(error, keyspace, partition);
+                self.wait_for_newer_ring(error, epoch, started, deadline).await?;
             }
         }
     }
 
-    /// Reads keys once more that a replica was stale for, so that it is repaired; not all of many,
-    /// and none while there is more urgent work.
-    pub(crate) async fn read_again(
+    /// Reads `keys` so that read repair updates the stale replicas found by a listing. Reads at
+    /// most `MAX_REPAIR_READS` keys, and stops early if admission control is not admitting repair
+    /// traffic.
+    pub(crate) async fn repair_keys(
         &self,
         keyspace: KeyspaceId,
         keys: BTreeSet<Key>,
         options: &RequestOptions,
     ) {
-        for key in keys.into_iter().take(STALE_READ_MAX) {
-            if !self.gate.replica.admission.admits(Class::Repair) {
+        for key in keys.into_iter().take(MAX_REPAIR_READS) {
+            if !self.gate.replica.admission.may_start_work(TrafficClass::Repair) {
                 return;
             }
             let operation = Operation::Get { one: false };
             let options = options.clone();
-            // Whatever comes of it: the next listing, or read, finds the key again.
-            let _read = self.serve(keyspace, Request { key, operation, options }).await;
+            // Ignore errors. The next listing or read finds the stale key again.
+            let _read = self.serve_request(keyspace, Request { key, operation, options }).await;
         }
     }
 }

@@ -1,14 +1,15 @@
-//! Drives client requests: asks the quorum cores what to do and does it.
+//! The coordinator for quorum keyspaces. It drives the state machines in
+//! [`crate::protocol::quorum`].
 //!
-//! An operation lives in a table ([`Pending`]) under the number that its messages
-//! carry. Whoever has an event for it — a reply, a commit, a lost connection, a deadline —
-//! steps its core under a short lock and then carries out what the core wants. The client's
-//! task only waits for the answer; the operation may outlive it, to hear late replies, keep
-//! hints and repair.
+//! Each operation is stored in a [`PendingOperations`] table under the ID that its messages carry.
+//! The task that receives an event (a reply, a commit, a disconnect or a deadline) steps the state
+//! machine under a short lock, and executes the effects after releasing it. The client's task only
+//! waits for the result. The operation may keep running after that, to receive late replies, store
+//! hints and repair replicas.
 
+mod crdt_write;
 pub(crate) mod deadlines;
 pub(crate) mod lists;
-mod mint;
 mod read;
 mod write;
 
@@ -20,49 +21,56 @@ use parking_lot::Mutex;
 
 use self::read::ReadOperation;
 use self::write::WriteOperation;
-use crate::node::context::tasks::Stop;
+use crate::node::context::tasks::StopSignal;
 use crate::node::hints::HintedHandoff;
 use crate::node::peers::calls::PeerCalls;
-use crate::node::peers::pending::{Owner, Pending};
-use crate::node::quorum::deadlines::Deadlines;
-use crate::node::replica::ownership_check::OwnershipCheck;
+use crate::node::peers::pending::{PendingOperations, RequestKind};
+use crate::node::quorum::deadlines::DeadlineQueue;
+use crate::node::replica::ownership_check::OwnershipCheckedReplica;
 use crate::node::topology::{Placement, Topology};
+use crate::protocol::kv::error::{KeyspaceFeature, ReplicaOutage};
 use crate::protocol::kv::{Operation, Reply, Request, RequestError, RequestOptions, SetUpdate};
-use crate::protocol::latency::Latencies;
-use crate::protocol::message::{Refusal, RequestId, Stored};
+use crate::protocol::latency::LatencyTracker;
+use crate::protocol::message::{ReplicaRejection, RequestId, WriteAck};
 use crate::protocol::quorum::write::WriteQuorum;
-use crate::protocol::quorum::{Primary, is_refused_for};
-use crate::protocol::system::keyspace::Mode;
-use crate::protocol::version::merging::Change;
+use crate::protocol::quorum::{PrimaryReplica, has_rejection};
+use crate::protocol::version::merging::CrdtChange;
 use crate::protocol::version::{counter, set};
-use crate::types::{Epoch, Incarnation, Key, KeyspaceId, Merge, Moment, NodeId};
+use crate::types::{
+    Epoch, Incarnation, Key, KeyspaceId, MergeStrategy, Moment, NodeId, PartitionId,
+};
 
-/// How many times as many answered requests may wait for late replicas as may wait for their
-/// answers. One of them takes a place in a table, and its row, until the last replica has replied:
-/// with the default limit this is two seconds' worth of 8,000 requests a second of which one
-/// replica stays silent, and two seconds are the default deadline.
-const LINGERING_PER_REQUEST: usize = 4;
+/// Limits how many requests may keep waiting for slow replicas after the client has received its
+/// response. The limit is this factor times `max_requests_in_flight`.
+///
+/// Each such request keeps a table entry and its row until the last replica replies. Suppose that
+/// one replica is unresponsive, so each request waits for the default timeout of two seconds. The
+/// default limit is then enough for 8,000 requests per second.
+const AWAITING_REPLICAS_FACTOR: usize = 4;
 
+/// Coordinates reads and writes of quorum keyspaces.
 pub(crate) struct Coordinator {
-    /// For what comes back to it.
-    pub(crate) me: Weak<Coordinator>,
+    /// A weak reference to this coordinator, for callbacks.
+    pub(crate) weak_self: Weak<Coordinator>,
     pub(crate) incarnation: Incarnation,
-    pub(crate) request_timeout_max: Duration,
+    pub(crate) max_request_timeout: Duration,
     pub(crate) sloppy: bool,
-    pub(crate) gate: Arc<OwnershipCheck>,
+    pub(crate) gate: Arc<OwnershipCheckedReplica>,
     pub(crate) handoff: Arc<HintedHandoff>,
     pub(crate) latencies: ReplicaLatencies,
-    pub(crate) deadlines: Deadlines<RequestId>,
-    pub(crate) writes: Pending<WriteOperation>,
-    pub(crate) reads: Pending<ReadOperation>,
+    pub(crate) deadlines: DeadlineQueue<RequestId>,
+    pub(crate) writes: PendingOperations<WriteOperation>,
+    pub(crate) reads: PendingOperations<ReadOperation>,
     pub(crate) calls: Arc<PeerCalls>,
-    /// Requests that were answered before they were done, in this order; most of them are by now.
-    pub(crate) lingering: Mutex<VecDeque<RequestId>>,
+    /// The IDs of requests that were still waiting for some replicas when their client got its
+    /// response, oldest first. Entries are not removed when a request finishes, so most of them
+    /// refer to finished requests.
+    pub(crate) awaiting_replicas: Mutex<VecDeque<RequestId>>,
 }
 
-/// A request for a key, and its time.
+/// A client request for one key, with its start time and deadline.
 #[derive(Clone, Copy)]
-struct Asked<'r> {
+struct KeyRequest<'r> {
     keyspace: KeyspaceId,
     key: &'r Key,
     options: &'r RequestOptions,
@@ -71,206 +79,270 @@ struct Asked<'r> {
 }
 
 impl Coordinator {
-    /// Serves a request for a key of a leaderless keyspace.
+    /// Executes a request for a key in a quorum keyspace.
     ///
     /// # Errors
-    /// Any [`RequestError`]; its outcome tells what is known of the effect.
-    pub(crate) async fn serve(
+    /// Returns a [`RequestError`], whose outcome reports whether the request may have taken effect.
+    pub(crate) async fn serve_request(
         &self,
         keyspace: KeyspaceId,
         request: Request,
     ) -> Result<Reply, RequestError> {
         let Request { key, operation, options } = request;
-        // It counts as long as the client waits.
-        let _ticket = self.gate.replica.admission.enter()?;
-        let asked = self.asked(keyspace, &key, &options);
-        let merge = keyspace.merge();
+        // The request counts as in flight for as long as the client waits.
+        let _permit = self.gate.replica.admission.admit_request()?;
+        let key_request = self.new_key_request(keyspace, &key, &options);
+        self.execute_operation(&key_request, operation).await.map_err(|error| {
+            let partition = self.gate.topology.load().ring.partition_of(&key);
+            self.with_unreachable_replicas(error, keyspace, partition)
+        })
+    }
+
+    async fn execute_operation(
+        &self,
+        key_request: &KeyRequest<'_>,
+        operation: Operation,
+    ) -> Result<Reply, RequestError> {
+        let name = key_request.options.keyspace_name();
+        let merge = key_request.keyspace.merge_strategy();
         let change = match operation {
-            Operation::Get { one } => return self.read(&asked, one).await,
-            Operation::Exists => return self.read(&asked, false).await,
-            Operation::Put { value, ttl } if !merge.joins() => {
-                return self.write(&asked, Some(value), ttl).await;
+            Operation::Get { one } => return self.read(key_request, one).await,
+            Operation::Exists => return self.read(key_request, false).await,
+            Operation::Put { value, ttl } if !merge.is_crdt() => {
+                return self.write(key_request, Some(value), ttl).await;
             }
-            Operation::Delete if !merge.joins() => return self.write(&asked, None, None).await,
-            Operation::Put { ttl: Some(_), .. } if merge == Merge::Siblings => {
-                return Err(RequestError::no_ttl("what is joined with other values"));
+            Operation::Delete if !merge.is_crdt() => {
+                return self.write(key_request, None, None).await;
             }
-            Operation::Put { value, .. } => Change::Put(value),
-            Operation::Delete => Change::Delete,
-            Operation::Increment { by } => Change::Add(by),
+            Operation::Put { ttl: Some(_), .. } => {
+                return Err(RequestError::ttl_unsupported(name, merge));
+            }
+            Operation::Put { value, .. } => CrdtChange::Put(value),
+            Operation::Delete => CrdtChange::Delete,
+            Operation::Increment { by } => CrdtChange::Add(by),
             Operation::UpdateSet(SetUpdate { add: added, remove: removed, .. }) => {
-                Change::Elements { added, removed }
+                CrdtChange::Elements { added, removed }
             }
             Operation::Transact(_) => {
-                let name = options.keyspace_name();
-                return Err(RequestError::not_available("a transaction", name, Mode::Quorum));
+                let feature = KeyspaceFeature::StrongOnly("a transaction");
+                return Err(RequestError::feature_not_available(feature, name, merge));
             }
         };
-        let (row, receipt) = Box::pin(self.change(&asked, change)).await?;
+        let (row, receipt) = Box::pin(self.write_crdt(key_request, change)).await?;
         let count = match merge {
-            // An addition that left the range was refused.
-            Merge::Counter => i64::try_from(counter::total(&row)).unwrap_or(i64::MAX),
-            Merge::Set => set::count(&row) as i64,
-            Merge::Lww | Merge::Siblings => 0,
+            // Saturate as a precaution. The total normally fits in an `i64`, because increments
+            // that would overflow were already rejected.
+            MergeStrategy::Counter => i64::try_from(counter::total(&row)).unwrap_or(i64::MAX),
+            MergeStrategy::Set => set::element_count(&row) as i64,
+            MergeStrategy::Lww | MergeStrategy::Siblings => 0,
         };
         Ok(Reply { count, receipt, ..Reply::default() })
     }
 
-    /// A request that begins now.
-    fn asked<'r>(
+    /// Creates a [`KeyRequest`] that starts now.
+    fn new_key_request<'r>(
         &self,
         keyspace: KeyspaceId,
         key: &'r Key,
         options: &'r RequestOptions,
-    ) -> Asked<'r> {
+    ) -> KeyRequest<'r> {
         let started = self.gate.env.now();
-        let deadline = started + self.timeout(options.timeout);
-        Asked { keyspace, key, options, started, deadline }
+        let deadline = started + self.request_timeout(options.timeout);
+        KeyRequest { keyspace, key, options, started, deadline }
     }
 
-    /// Takes a replica's answer to a write, or to a repair.
+    /// Routes a replica's reply to the write, read repair or hint that it belongs to.
     pub(crate) fn on_write_reply(
         &self,
         from: NodeId,
         request: RequestId,
-        outcome: Result<Stored, Refusal>,
+        outcome: Result<WriteAck, ReplicaRejection>,
     ) {
-        match Owner::of(request) {
-            Some((Owner::Write | Owner::Restored, number)) => {
-                self.on_acknowledged(from, number, outcome);
+        match RequestKind::split_request_id(request) {
+            Some((RequestKind::Write | RequestKind::Restored, op_id)) => {
+                self.on_replica_write_result(from, op_id, outcome);
             }
-            Some((Owner::Read, number)) => self.on_repaired(from, number, outcome),
-            Some((Owner::Hint, number)) => self.handoff.on_reply(from, number, outcome.map(drop)),
-            Some((Owner::Call, _)) | None => {}
+            Some((RequestKind::Read, op_id)) => self.on_read_repair_reply(from, op_id, outcome),
+            Some((RequestKind::Hint, op_id)) => {
+                self.handoff.on_delivery_reply(from, op_id, outcome.map(drop))
+            }
+            Some((RequestKind::Call, _)) | None => {}
         }
     }
 
+    /// Notifies all operations in flight that the connection to `peer` was lost.
     pub(crate) fn on_disconnected(&self, peer: NodeId) {
-        for number in self.writes.numbers() {
-            self.step_write(number, |core, now| core.on_lost(peer, now));
+        for op_id in self.writes.op_ids() {
+            self.apply_write_event(op_id, |core, now| core.on_connection_lost(peer, now));
         }
-        for number in self.reads.numbers() {
-            self.step_read(number, |core, now| core.on_lost(peer, now));
+        for op_id in self.reads.op_ids() {
+            self.apply_read_event(op_id, |core, now| core.on_connection_lost(peer, now));
         }
     }
 
-    pub(crate) async fn run_deadlines(self: Arc<Self>, stop: Stop) {
-        let serve = |request| match Owner::of(request) {
-            Some((Owner::Write, number)) => drop(self.step_write(number, WriteQuorum::on_tick)),
-            Some((Owner::Read, number)) => self.on_read_deadline(number),
+    /// Fires the timers of reads and writes until shutdown.
+    pub(crate) async fn run_deadline_timers(self: Arc<Self>, stop: StopSignal) {
+        let on_expired = |request| match RequestKind::split_request_id(request) {
+            Some((RequestKind::Write, op_id)) => {
+                self.apply_write_event(op_id, WriteQuorum::on_tick);
+            }
+            Some((RequestKind::Read, op_id)) => self.on_read_deadline(op_id),
             _ => {}
         };
-        self.deadlines.run(Arc::clone(&self.gate.env), stop, serve).await;
+        self.deadlines.run(Arc::clone(&self.gate.env), stop, on_expired).await;
     }
 
-    /// Requests under way, answered ones with late replicas included.
-    pub(crate) fn operations(&self) -> usize {
+    /// Returns the number of operations in flight, including those that only wait for late
+    /// replicas.
+    pub(crate) fn operations_in_flight(&self) -> usize {
         self.writes.len() + self.reads.len()
     }
 
-    /// Notes that a request was answered and goes on for the sake of late replicas. Of too many
-    /// such requests the one that was answered first gives them up: a replica that is slow, and
-    /// not dead, would else make them gather until their deadlines.
-    fn note_lingering(&self, request: RequestId) {
-        let max = self.gate.replica.live.requests_in_flight_max.get();
-        let max = max.saturating_mul(LINGERING_PER_REQUEST);
-        let mut lingering = self.lingering.lock();
-        lingering.push_back(request);
-        let first = if lingering.len() > max { lingering.pop_front() } else { None };
-        drop(lingering);
-        // Most have ended already. The others end as at their deadlines.
-        let over = Moment(u64::MAX);
-        let cut_short = match first.and_then(Owner::of) {
-            Some((Owner::Write, number)) => {
-                self.step_write(number, |core, _| core.on_tick(over)).is_some()
+    /// Tracks a request that has responded to its client but still waits for replicas.
+    ///
+    /// If too many such requests are tracked, the oldest one stops waiting. Without this limit, a
+    /// slow replica would make requests pile up until their deadlines.
+    fn track_request_awaiting_replicas(&self, request: RequestId) {
+        let max = self.gate.replica.live.max_requests_in_flight.get();
+        let max = max.saturating_mul(AWAITING_REPLICAS_FACTOR);
+        let mut awaiting_replicas = self.awaiting_replicas.lock();
+        awaiting_replicas.push_back(request);
+        let oldest =
+            if awaiting_replicas.len() > max { awaiting_replicas.pop_front() } else { None };
+        drop(awaiting_replicas);
+        // The request that was just evicted from the queue has usually finished already. If it has
+        // not, end it as if its deadline had passed.
+        let end_of_time = Moment(u64::MAX);
+        let abandoned = match oldest.and_then(RequestKind::split_request_id) {
+            Some((RequestKind::Write, op_id)) => {
+                self.apply_write_event(op_id, |core, _| core.on_tick(end_of_time)).is_some()
             }
-            Some((Owner::Read, number)) => {
-                self.step_read(number, |core, _| core.on_tick(over)).is_some()
+            Some((RequestKind::Read, op_id)) => {
+                self.apply_read_event(op_id, |core, _| core.on_tick(end_of_time)).is_some()
             }
             _ => false,
         };
-        self.gate.replica.metrics.requests_cut_short.inc_by(u64::from(cut_short));
+        self.gate.replica.metrics.replica_waits_abandoned.inc_by(u64::from(abandoned));
     }
 
-    /// Adds the owners that are not among the primaries yet, in preference order, each with whether
-    /// it can be reached now.
-    fn add_owners(&self, primaries: &mut Vec<Primary>, up: &BTreeSet<NodeId>, owners: &[NodeId]) {
+    /// Appends the `owners` that are not yet in `primaries`, in preference order, with their
+    /// current reachability.
+    fn append_missing_owners(
+        &self,
+        primaries: &mut Vec<PrimaryReplica>,
+        up: &BTreeSet<NodeId>,
+        owners: &[NodeId],
+    ) {
         for node in owners.iter().copied() {
             if primaries.iter().all(|primary| primary.node != node) {
-                primaries.push(Primary { node, reachable: self.reach(up, node) });
+                primaries.push(PrimaryReplica { node, reachable: self.is_reachable(up, node) });
             }
         }
     }
 
-    /// Resolves when a request that failed is to be made again: it was refused for its ring, and
-    /// there is a newer one. Otherwise, and at the deadline, returns why it failed.
-    async fn await_news(
+    /// Waits for a ring newer than ring epoch `epoch`, if `error` shows that the request was routed
+    /// with an outdated ring.
+    ///
+    /// Returns `Ok` once such a ring arrives, so that the caller can retry. Returns `error` for any
+    /// other failure, or if no newer ring arrives before the deadline.
+    async fn wait_for_newer_ring(
         &self,
         error: RequestError,
         epoch: Epoch,
-        (started, deadline): (Moment, Moment),
+        started: Moment,
+        deadline: Moment,
     ) -> Result<(), RequestError> {
-        let is_stale = is_refused_for(&error, Refusal::StaleRing);
-        match is_stale && self.gate.topology.newer_than(epoch, &*self.gate.env, deadline).await {
+        let is_stale = has_rejection(&error, ReplicaRejection::StaleRing);
+        match is_stale
+            && self.gate.topology.wait_for_newer_epoch(epoch, &*self.gate.env, deadline).await
+        {
             true => Ok(()),
-            false => Err(self.fail(error, started)),
+            false => Err(self.record_error(error, started)),
         }
     }
 
-    fn reach(&self, up: &BTreeSet<NodeId>, node: NodeId) -> bool {
-        node == self.gate.own || (up.contains(&node) && self.calls.transport.is_connected(node))
+    fn is_reachable(&self, up: &BTreeSet<NodeId>, node: NodeId) -> bool {
+        node == self.gate.local_id
+            || (up.contains(&node) && self.calls.transport.is_connected(node))
     }
 
-    pub(crate) fn timeout(&self, asked: Option<Duration>) -> Duration {
-        let usual = || self.gate.replica.live.request_timeout.get();
-        asked.unwrap_or_else(usual).min(self.request_timeout_max)
+    /// Returns the requested or the default timeout, capped at `max_request_timeout`.
+    pub(crate) fn request_timeout(&self, requested: Option<Duration>) -> Duration {
+        let default = || self.gate.replica.live.request_timeout.get();
+        requested.unwrap_or_else(default).min(self.max_request_timeout)
     }
 
-    /// Counts an error, and says in it how long was waited.
-    fn fail(&self, mut error: RequestError, started: Moment) -> RequestError {
+    /// Adds the partition's unreachable replicas to a [`RequestError::QuorumUnavailable`].
+    fn with_unreachable_replicas(
+        &self,
+        mut error: RequestError,
+        keyspace: KeyspaceId,
+        partition: PartitionId,
+    ) -> RequestError {
+        let RequestError::QuorumUnavailable { outage, .. } = &mut error else { return error };
+        let topology = self.gate.topology.load();
+        let Some(placement) = topology.placement(keyspace) else { return error };
+        let mut owners = Vec::new();
+        for ring in
+            [Some(placement.ring_for_reads(partition)), placement.write_only_ring(partition)]
+                .into_iter()
+                .flatten()
+        {
+            self.append_missing_owners(&mut owners, &topology.up, ring.primaries(partition));
+        }
+        let down = owners.iter().filter(|owner| !owner.reachable);
+        let names = down.map(|owner| topology.state.node_name(owner.node));
+        *outage = ReplicaOutage::new(owners.len(), names);
+        error
+    }
+
+    /// Updates the error metrics. Fills in the elapsed time of a timeout, and the names of the
+    /// nodes that rejected the request.
+    fn record_error(&self, mut error: RequestError, started: Moment) -> RequestError {
         if let RequestError::Timeout { waited_ms, .. } = &mut error {
             self.gate.replica.metrics.quorum_timeouts.inc();
             let waited = self.gate.env.now().since(started).as_millis();
             *waited_ms = u64::try_from(waited).unwrap_or(u64::MAX);
         } else if let RequestError::ContextNotReached { .. } = error {
-            self.gate.replica.metrics.contexts_not_reached.inc();
+            self.gate.replica.metrics.context_read_failures.inc();
         }
-        error
+        error.with_node_names(|node| self.gate.topology.load().state.node_name(node))
     }
 }
 
-/// How long replicas take to answer this node: reads and writes apart, since a write waits for a
-/// disk.
+/// Replica latencies as measured by this node. Reads and writes are tracked separately, because
+/// writes wait for the disk.
 #[derive(Default)]
 pub(crate) struct ReplicaLatencies {
-    pub(crate) reads: Mutex<Latencies>,
-    pub(crate) writes: Mutex<Latencies>,
+    pub(crate) reads: Mutex<LatencyTracker>,
+    pub(crate) writes: Mutex<LatencyTracker>,
 }
 
-/// How a replica answers this node.
+/// The latency of one replica, as measured by this node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Pace {
-    /// How long a read takes on average, if any was measured lately.
+pub(crate) struct LatencySummary {
+    /// The replica's mean read latency, or `None` if there are no recent samples.
     pub(crate) read: Option<Duration>,
-    /// How long it takes to acknowledge a write.
+    /// The mean time that the replica takes to acknowledge a write.
     pub(crate) write: Option<Duration>,
-    /// Whether either takes much longer than another replica's.
+    /// Whether this replica serves reads or writes much more slowly than another replica.
     pub(crate) slow: bool,
 }
 
 impl ReplicaLatencies {
-    pub(crate) fn pace(&self, node: NodeId, now: Moment) -> Pace {
+    pub(crate) fn summary(&self, node: NodeId, now: Moment) -> LatencySummary {
         let reads = self.reads.lock();
         let writes = self.writes.lock();
-        Pace {
-            read: reads.mean(node, now),
-            write: writes.mean(node, now),
+        LatencySummary {
+            read: reads.mean_latency(node, now),
+            write: writes.mean_latency(node, now),
             slow: reads.is_slow(node, now) || writes.is_slow(node, now),
         }
     }
 }
 
-fn placement<'t>(
+/// Returns the replica placement of `keyspace`, or an error if the keyspace does not exist.
+fn keyspace_placement<'t>(
     topology: &'t Topology,
     keyspace: KeyspaceId,
     options: &RequestOptions,

@@ -1,4 +1,5 @@
-//! One read: ask R replicas, merge, repair the stale, hedge the slow.
+//! Coordinates quorum reads: selects replicas, sends the requests and read repairs, and hedges slow
+//! replicas.
 
 use std::sync::Weak;
 use std::time::Duration;
@@ -6,75 +7,95 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 
 use crate::net::transport::SendError;
-use crate::node::context::traces::{READ, Span};
-use crate::node::quorum::{Asked, Coordinator, Owner, placement};
-use crate::node::replica::Lookup;
+use crate::node::context::traces::{READ_SPAN, Span};
+use crate::node::quorum::{Coordinator, KeyRequest, RequestKind, keyspace_placement};
+use crate::node::replica::KeyLookup;
 use crate::node::replica::committer::ReplyTo;
-use crate::node::replica::ownership_check::Turned;
-use crate::node::topology::{Access, Placement, Topology};
+use crate::node::replica::ownership_check::RejectReason;
+use crate::node::topology::{AccessKind, Placement, Topology};
 use crate::protocol::kv::{Receipt, Reply, RequestError};
 use crate::protocol::message::{
-    Class, Found, Message, Read, ReadReply, Refusal, Stored, Want, Write,
+    Message, Read, ReadMode, ReadReply, ReplicaReadResult, ReplicaRejection, TrafficClass, Write,
+    WriteAck,
 };
-use crate::protocol::planted::{Planted, planted};
-use crate::protocol::quorum::level::{Outcome, Primary, SecondOwners, majority};
-use crate::protocol::quorum::read::{ReadEffect, ReadQuorum, ReadSetup, ReadSuccess};
-use crate::protocol::quorum::timed_out;
+use crate::protocol::planted::{PlantedBug, planted};
+use crate::protocol::quorum::level::{Outcome, PrimaryReplica, TransferOwnerSet, majority_size};
+use crate::protocol::quorum::read::{ReadEffect, ReadParams, ReadQuorum, ReadSuccess};
+use crate::protocol::quorum::timeout_error;
 use crate::protocol::version::dvv::{Context, Siblings};
-use crate::protocol::version::merging::Reading;
-use crate::types::{Merge, Moment, NodeId, PartitionId, Record, Row};
+use crate::protocol::version::merging::CrdtContent;
+use crate::types::{MergeStrategy, Moment, NodeId, PartitionId, Record, Row};
 
-type Answer = Result<ReadSuccess, RequestError>;
+/// The result of one attempt of a quorum read.
+type ReadResult = Result<ReadSuccess, RequestError>;
 
+/// A quorum read in flight.
 pub(crate) struct ReadOperation {
     core: ReadQuorum,
-    /// The question to the replicas, apart from how much they are to tell.
-    lookup: Lookup,
-    client: Option<oneshot::Sender<Answer>>,
+    /// The key lookup to send to replicas. Its `want` field, which selects what a replica returns,
+    /// is set separately for each request.
+    lookup: KeyLookup,
+    client: Option<oneshot::Sender<ReadResult>>,
 }
 
 impl Coordinator {
-    /// Reads a key and waits for its read quorum.
-    pub(super) async fn read(&self, asked: &Asked<'_>, one: bool) -> Result<Reply, RequestError> {
-        let seen = match asked.keyspace.merge().joins() {
-            false => asked.options.version_seen().map(|_| None)?,
-            true => asked.options.context_seen((asked.keyspace, asked.key))?,
+    /// Reads a key at a read quorum. If `one` is set, a key with several siblings is an error.
+    pub(super) async fn read(
+        &self,
+        key_request: &KeyRequest<'_>,
+        one: bool,
+    ) -> Result<Reply, RequestError> {
+        // Validate the client's causal context. Only a CRDT keyspace needs the parsed context here.
+        // In a last-write-wins keyspace the context is a single version, which `plan_read` later
+        // uses as the minimum version to return.
+        let seen = match key_request.keyspace.merge_strategy().is_crdt() {
+            false => key_request.options.last_seen_version().map(|_| None)?,
+            true => key_request.options.causal_context(key_request.keyspace, key_request.key)?,
         };
-        let read = self.read_row(asked, seen).await?;
-        let answer = read_answer(read, asked, self.gate.replica.clock.time_ms());
-        match answer.siblings.len() {
+        let (record, receipt) = self.read_row(key_request, seen).await?;
+        let reply =
+            build_reply(record, receipt, key_request, self.gate.replica.clock.corrected_wall_ms());
+        match reply.siblings.len() {
             siblings if one && siblings > 1 => Err(RequestError::SeveralSiblings { siblings }),
-            _ => Ok(answer),
+            _ => Ok(reply),
         }
     }
 
-    /// Reads the record of a key from a read quorum.
+    /// Reads the record of a key at a read quorum, and retries if the ring changes.
     pub(super) async fn read_row(
         &self,
-        asked: &Asked<'_>,
+        key_request: &KeyRequest<'_>,
         seen: Option<Context>,
     ) -> Result<(Option<Record>, Receipt), RequestError> {
-        let Asked { keyspace, options, started, deadline, .. } = *asked;
+        let KeyRequest { keyspace, options, started, deadline, .. } = *key_request;
         loop {
             let topology = self.gate.topology.load();
-            let placement = placement(&topology, keyspace, options)?;
-            let partition = placement.ring.partition_of(asked.key);
-            let ring = placement.read_ring(partition);
-            let required = placement.quorum(Access::Read, ring, options.guarantee.replicas())?;
-            let key = asked.key.clone();
-            let want = Want::Value;
+            let placement = keyspace_placement(&topology, keyspace, options)?;
+            let partition = placement.ring.partition_of(key_request.key);
+            let ring = placement.ring_for_reads(partition);
+            let required =
+                placement.quorum_size(AccessKind::Read, ring, options.guarantee.quorum_size())?;
+            let key = key_request.key.clone();
+            let want = ReadMode::Value;
             let epoch = topology.epoch;
-            let lookup = Lookup { keyspace, partition, key, want, epoch, deadline };
-            let setup = self.read_setup(&topology, placement, partition, required, asked);
-            let seen = seen.clone().map(|seen| seen.above(topology.reap_floor(partition).at));
-            let seen = seen.filter(|it| !it.is_nothing() && !planted(Planted::ContextIgnored));
-            let setup = ReadSetup { seen, ..setup };
-            let error = match self.begin_read(setup, lookup, started).await {
-                Ok(ReadSuccess { record, answered: acknowledged, repaired }) => {
+            let lookup = KeyLookup { keyspace, partition, key, want, epoch, deadline };
+            let setup = self.plan_read(&topology, placement, partition, required, key_request);
+            // The read waits until replicas have the writes named in the client's causal context.
+            // Exclude writes at or below the reap floor (the timestamp up to which tombstones may
+            // have been purged). All owners have already received them, and if their rows were
+            // purged, the wait would never succeed.
+            let seen = seen
+                .clone()
+                .map(|seen| seen.retain_entries_later_than(topology.reap_floor(partition).at));
+            let seen =
+                seen.filter(|context| !context.is_empty() && !planted(PlantedBug::ContextIgnored));
+            let setup = ReadParams { seen, ..setup };
+            let error = match self.run_read_attempt(setup, lookup, started).await {
+                Ok(ReadSuccess { record, responded: acknowledged, repaired }) => {
                     let receipt = Receipt {
                         version: record.as_ref().map(|record| record.version),
                         required,
-                        replicas: ring.replicas_in_effect(),
+                        replicas: ring.replicas_per_partition(),
                         acknowledged,
                         repaired,
                         under_replicated: placement.is_under_replicated(),
@@ -84,343 +105,427 @@ impl Coordinator {
                 }
                 Err(error) => error,
             };
-            self.await_news(error, epoch, (started, deadline)).await?;
+            self.wait_for_newer_ring(error, epoch, started, deadline).await?;
         }
     }
 
-    fn read_setup(
+    /// Selects the replicas and the repair mode for a read.
+    fn plan_read(
         &self,
         topology: &Topology,
         placement: &Placement,
         partition: PartitionId,
         required: u32,
-        asked: &Asked<'_>,
-    ) -> ReadSetup {
-        let Asked { keyspace, options, started, deadline, .. } = *asked;
-        let ring = placement.read_ring(partition);
+        key_request: &KeyRequest<'_>,
+    ) -> ReadParams {
+        let KeyRequest { keyspace, options, started, deadline, .. } = *key_request;
+        let ring = placement.ring_for_reads(partition);
         let mut primaries = Vec::new();
-        self.add_owners(&mut primaries, &topology.up, ring.primaries(partition));
-        let hedge_after = self.order(&mut primaries, required, started);
-        let is_majority = required >= majority(ring.replicas_in_effect());
-        let other = placement.other_ring(partition).filter(|_| is_majority);
-        let alongside = other.map(|other| {
-            let first = primaries.len();
+        self.append_missing_owners(&mut primaries, &topology.up, ring.primaries(partition));
+        let hedge_after = self.order_replicas(&mut primaries, required, started);
+        // During a transfer, the partition has an old and a new set of owners. This read queries
+        // one set, but a later read may query the other. A majority read must therefore also make
+        // sure that its result is stored on a quorum of the other set. Otherwise majority reads
+        // could go back in time.
+        let is_majority = required >= majority_size(ring.replicas_per_partition());
+        let other = placement.write_only_ring(partition).filter(|_| is_majority);
+        let second_owners = other.map(|other| {
+            let first_set_len = primaries.len();
             let owners = other.primaries(partition).to_vec();
-            self.add_owners(&mut primaries, &topology.up, &owners);
-            // A number that the other owners cannot give is all of them.
-            let required = placement.quorum(Access::Read, other, options.guarantee.replicas());
-            let required = required.unwrap_or(other.replicas_in_effect());
-            SecondOwners { first, owners, required }
+            self.append_missing_owners(&mut primaries, &topology.up, &owners);
+            // If the other owner set has fewer replicas than the requested quorum, require all of
+            // its replicas.
+            let required =
+                placement.quorum_size(AccessKind::Read, other, options.guarantee.quorum_size());
+            let required = required.unwrap_or(other.replicas_per_partition());
+            TransferOwnerSet { first_set_len, owners, required }
         });
-        let blocking_repair = required > 1 || alongside.is_some();
-        let version_seen = options.version_seen().unwrap_or_default();
+        let blocking_repair = required > 1 || second_owners.is_some();
+        let version_seen = options.last_seen_version().unwrap_or_default();
         let at_least = version_seen.filter(|seen| {
-            // What all owners share needs no looking for, and may have been reaped.
-            seen.timestamp > topology.reap_floor(partition).at && !planted(Planted::ContextIgnored)
+            // Do not wait for a version at or below the reap floor (the timestamp up to which
+            // tombstones may have been purged). All owners have already received that version, and
+            // if its row was purged, the wait would never succeed.
+            seen.timestamp > topology.reap_floor(partition).at
+                && !planted(PlantedBug::ContextIgnored)
         });
-        ReadSetup {
+        ReadParams {
             primaries,
             required,
-            merge: keyspace.merge(),
+            merge: keyspace.merge_strategy(),
             at_least,
             seen: None,
             blocking_repair,
-            alongside,
+            second_owners,
             hedge_after,
             deadline,
         }
     }
 
-    /// Puts replicas in the order in which they should be asked; how long one may keep silent
-    /// before another is asked, where there is another.
-    pub(super) fn order(
+    /// Sorts replicas into the order in which to contact them. Returns how long to wait before also
+    /// sending the read to an additional replica (the hedge delay), or `None` if there are no more
+    /// replicas than `required`.
+    pub(super) fn order_replicas(
         &self,
-        primaries: &mut [Primary],
+        primaries: &mut [PrimaryReplica],
         required: u32,
         now: Moment,
     ) -> Option<Duration> {
-        // This node itself first: its answer costs no message.
-        primaries.sort_by_key(|primary| primary.node != self.gate.own);
-        let own_first = usize::from(primaries.first().is_some_and(|p| p.node == self.gate.own));
-        let remote = &mut primaries[own_first..];
+        // The local replica comes first, because reading it needs no message.
+        primaries.sort_by_key(|primary| primary.node != self.gate.local_id);
+        let local_count =
+            usize::from(primaries.first().is_some_and(|p| p.node == self.gate.local_id));
+        let remote = &mut primaries[local_count..];
         let mut latencies = self.latencies.reads.lock();
-        latencies.sort(remote, |primary| primary.node, now);
-        (remote.len() + own_first > required as usize)
-            .then(|| latencies.hedge_after(remote.iter().map(|p| p.node), now))
+        latencies.sort_by_latency(remote, |primary| primary.node, now);
+        (remote.len() + local_count > required as usize)
+            .then(|| latencies.hedge_delay(remote.iter().map(|p| p.node), now))
     }
 
-    /// Serves what this node itself can answer before anything is queued or sent: a read at ONE on
-    /// a replica ends right here.
-    async fn begin_read(&self, setup: ReadSetup, lookup: Lookup, started: Moment) -> Answer {
+    /// Runs one attempt of a read.
+    ///
+    /// The local replica is read inline before anything is registered or sent. If this node is a
+    /// replica, a read at level `one` therefore normally completes here.
+    async fn run_read_attempt(
+        &self,
+        setup: ReadParams,
+        lookup: KeyLookup,
+        started: Moment,
+    ) -> ReadResult {
         let required = setup.required;
         let mut core = ReadQuorum::new(setup, started);
-        let mut orders = Vec::new();
-        let mut answered = None;
+        let mut effects = Vec::new();
+        let mut decided = None;
         while let Some(effect) = core.poll() {
             match effect {
-                ReadEffect::Ask { to, want } if to == self.gate.own => {
-                    match self.read_here(&lookup, want) {
-                        Some(outcome) => hear(&mut core, to, outcome, started),
-                        None => orders.push(effect),
+                ReadEffect::SendRequest { to, want } if to == self.gate.local_id => {
+                    match self.read_local(&lookup, want) {
+                        // `None` means that the local read may block on the disk. Postpone it until
+                        // the operation is registered.
+                        Some(outcome) => apply_replica_response(&mut core, to, outcome, started),
+                        None => effects.push(effect),
                     }
                 }
-                ReadEffect::Answer(answer) => answered = Some(answer),
-                order => orders.push(order),
+                ReadEffect::Respond(result) => decided = Some(result),
+                effect => effects.push(effect),
             }
         }
-        match answered {
-            Some(answer) if core.is_done() && orders.is_empty() => answer,
-            Some(answer) => {
-                let number = self.keep_read(core, lookup, orders, None);
-                self.note_lingering(Owner::Read.request(number));
-                answer
+        match decided {
+            // Fast path: the local replica completed the read, so it never has to be registered in
+            // the table of pending reads.
+            Some(result) if core.is_done() && effects.is_empty() => result,
+            // The client's result is ready, but requests to replicas or read repairs are still
+            // outstanding. Register the read so that they can finish in the background.
+            Some(result) => {
+                let op_id = self.register_read(core, lookup, effects, None);
+                self.track_request_awaiting_replicas(RequestKind::Read.request_id(op_id));
+                result
             }
             None => {
-                let (client, answer) = oneshot::channel();
-                self.keep_read(core, lookup, orders, Some(client));
-                // The sender goes without an answer only when the node stops under the request.
-                answer.await.unwrap_or_else(|_| Err(timed_out((required, 0), Outcome::Unknown)))
+                let (client, result) = oneshot::channel();
+                self.register_read(core, lookup, effects, Some(client));
+                // The sender is dropped without a result only if the node shuts down.
+                result.await.unwrap_or_else(|_| Err(timeout_error(required, 0, Outcome::Unknown)))
             }
         }
     }
 
-    /// Keeps a read until it is done, and begins what its core wants done; its number.
-    fn keep_read(
+    /// Registers a read and executes its initial effects. Returns the operation ID.
+    fn register_read(
         &self,
         core: ReadQuorum,
-        lookup: Lookup,
-        orders: Vec<ReadEffect>,
-        client: Option<oneshot::Sender<Answer>>,
+        lookup: KeyLookup,
+        effects: Vec<ReadEffect>,
+        client: Option<oneshot::Sender<ReadResult>>,
     ) -> u64 {
         let next = core.next_deadline();
-        let number = self.reads.insert(ReadOperation { core, lookup: lookup.clone(), client });
+        // Register the read before sending, so that replies can find it.
+        let op_id = self.reads.insert(ReadOperation { core, lookup: lookup.clone(), client });
         if let Some(moment) = next {
-            self.deadlines.add(moment, Owner::Read.request(number));
+            self.deadlines.add(moment, RequestKind::Read.request_id(op_id));
         }
-        for order in orders {
-            self.carry_out_read(number, &lookup, order);
+        for effect in effects {
+            self.execute_read_effect(op_id, &lookup, effect);
         }
-        number
+        op_id
     }
 
     pub(crate) fn on_read_reply(&self, from: NodeId, reply: ReadReply) {
         let ReadReply { request, outcome } = reply;
-        let Some((Owner::Read, number)) = Owner::of(request) else { return };
-        let mut asked_at = None;
-        self.step_read(number, |core, now| {
-            asked_at = core.awaited().find(|(node, _)| *node == from).map(|(_, at)| at);
-            hear(core, from, outcome, now);
+        let Some((RequestKind::Read, op_id)) = RequestKind::split_request_id(request) else {
+            return;
+        };
+        let mut sent_at = None;
+        self.apply_read_event(op_id, |core, now| {
+            sent_at = core.in_flight_requests().find(|(node, _)| *node == from).map(|(_, at)| at);
+            apply_replica_response(core, from, outcome, now);
         });
-        if let Some(asked_at) = asked_at {
+        if let Some(sent_at) = sent_at {
             let now = self.gate.env.now();
-            self.latencies.reads.lock().on_answer(from, now.since(asked_at), now);
+            self.latencies.reads.lock().on_response(from, now.since(sent_at), now);
         }
     }
 
-    pub(super) fn on_repaired(&self, from: NodeId, number: u64, outcome: Result<Stored, Refusal>) {
-        self.step_read(number, |core, now| match outcome {
-            Ok(Stored { rank, .. }) => core.on_repaired(from, rank, now),
-            Err(refusal) => core.on_repair_refused(from, refusal, now),
+    pub(super) fn on_read_repair_reply(
+        &self,
+        from: NodeId,
+        op_id: u64,
+        outcome: Result<WriteAck, ReplicaRejection>,
+    ) {
+        self.apply_read_event(op_id, |core, now| match outcome {
+            Ok(WriteAck { rank, .. }) => core.on_repair_ack(from, rank, now),
+            Err(rejection) => core.on_repair_rejected(from, rejection, now),
         });
     }
 
-    pub(super) fn on_read_deadline(&self, number: u64) {
-        let next = self.reads.step(number, |operation| {
+    /// Handles an expired timer of a read, and schedules the read's next timer. The timer is either
+    /// the read's deadline, or the time to send a hedged request to another replica.
+    pub(super) fn on_read_deadline(&self, op_id: u64) {
+        let next = self.reads.with_operation(op_id, |operation| {
             let hedges = operation.core.next_deadline() < Some(operation.lookup.deadline);
             (hedges, false)
         });
         if next == Some(true) {
             self.gate.replica.metrics.reads_hedged.inc();
         }
-        let mut silent = Vec::new();
-        self.step_read(number, |core, now| {
-            silent.extend(core.awaited());
+        let mut unresponsive = Vec::new();
+        self.apply_read_event(op_id, |core, now| {
+            unresponsive.extend(core.in_flight_requests());
             core.on_tick(now);
         });
-        self.note_silence(silent);
-        let next = self.reads.step(number, |operation| (operation.core.next_deadline(), false));
+        self.record_unresponsive_replicas(unresponsive);
+        let next =
+            self.reads.with_operation(op_id, |operation| (operation.core.next_deadline(), false));
         if let Some(Some(moment)) = next {
-            self.deadlines.add(moment, Owner::Read.request(number));
+            self.deadlines.add(moment, RequestKind::Read.request_id(op_id));
         }
     }
 
-    fn note_silence(&self, silent: Vec<(NodeId, Moment)>) {
+    /// Records how long each unresponsive replica has kept this read waiting as a latency sample,
+    /// so that later reads prefer faster replicas.
+    fn record_unresponsive_replicas(&self, unresponsive: Vec<(NodeId, Moment)>) {
         let now = self.gate.env.now();
         let mut latencies = self.latencies.reads.lock();
-        // Nobody is asked before this node itself, however long it takes.
-        let others = silent.into_iter().filter(|(node, _)| *node != self.gate.own);
-        for (node, asked_at) in others {
-            latencies.on_silence(node, now.since(asked_at), now);
+        // The local replica is always read first, so its latency is not tracked.
+        let others = unresponsive.into_iter().filter(|(node, _)| *node != self.gate.local_id);
+        for (node, sent_at) in others {
+            latencies.on_no_response(node, now.since(sent_at), now);
         }
     }
 
-    /// Gives one event to a read's core and does what it then wants; `None` when there is no such
-    /// read any more.
-    pub(super) fn step_read(
+    /// Applies an event to a read and executes the resulting effects. Returns `None` if the read no
+    /// longer exists.
+    pub(super) fn apply_read_event(
         &self,
-        number: u64,
+        op_id: u64,
         event: impl FnOnce(&mut ReadQuorum, Moment),
     ) -> Option<()> {
         let now = self.gate.env.now();
-        let (orders, lookup, lingers) = self.reads.step(number, |operation| {
-            let waited = operation.client.is_some();
+        let (effects, lookup, awaits_replicas) = self.reads.with_operation(op_id, |operation| {
+            let was_waiting = operation.client.is_some();
             event(&mut operation.core, now);
-            let orders = operation.drain();
+            let effects = operation.drain_effects();
             let done = operation.core.is_done();
-            let lingers = waited && operation.client.is_none() && !done;
-            ((orders, operation.lookup.clone(), lingers), done)
+            let awaits_replicas = was_waiting && operation.client.is_none() && !done;
+            ((effects, operation.lookup.clone(), awaits_replicas), done)
         })?;
-        for order in orders {
-            self.carry_out_read(number, &lookup, order);
+        // Execute the effects after releasing the lock, because an effect may call
+        // `apply_read_event` for this same read, which would deadlock.
+        for effect in effects {
+            self.execute_read_effect(op_id, &lookup, effect);
         }
-        if lingers {
-            self.note_lingering(Owner::Read.request(number));
+        if awaits_replicas {
+            self.track_request_awaiting_replicas(RequestKind::Read.request_id(op_id));
         }
         Some(())
     }
 
-    fn carry_out_read(&self, number: u64, lookup: &Lookup, order: ReadEffect) {
-        match order {
-            ReadEffect::Ask { to, want } if to == self.gate.own => {
-                match self.read_here(lookup, want) {
-                    Some(outcome) => self.on_found_here(number, outcome),
-                    None => self.read_behind(number, lookup, want),
+    fn execute_read_effect(&self, op_id: u64, lookup: &KeyLookup, effect: ReadEffect) {
+        match effect {
+            ReadEffect::SendRequest { to, want } if to == self.gate.local_id => {
+                match self.read_local(lookup, want) {
+                    Some(outcome) => self.on_local_read_result(op_id, outcome),
+                    None => self.read_local_on_blocking_pool(op_id, lookup, want),
                 }
             }
-            ReadEffect::Ask { to, want } => self.ask(number, lookup, to, want),
-            ReadEffect::Repair { to, record, awaited } => {
-                self.repair(number, lookup, to, record, awaited);
+            ReadEffect::SendRequest { to, want } => self.send_read(op_id, lookup, to, want),
+            ReadEffect::Repair { to, record, blocking } => {
+                self.send_read_repair(op_id, lookup, to, record, blocking);
             }
-            // Whoever polled the core has given it to the client.
-            ReadEffect::Answer(_) => {}
+            // Nothing to do: the code that polled the state machine has already delivered this
+            // response to the client.
+            ReadEffect::Respond(_) => {}
         }
     }
 
-    /// Reads this node's own copy of a key; `None` where that may have to wait for the disk.
-    fn read_here(&self, lookup: &Lookup, want: Want) -> Option<Result<Found, Refusal>> {
-        let lookup = Lookup { want, ..lookup.clone() };
-        let span = Span::here(READ);
-        let found = self.gate.read(&lookup).map_err(Turned::refusal).transpose();
+    /// Reads the local replica. Returns `None` if the read may block on the disk.
+    fn read_local(
+        &self,
+        lookup: &KeyLookup,
+        want: ReadMode,
+    ) -> Option<Result<ReplicaReadResult, ReplicaRejection>> {
+        let lookup = KeyLookup { want, ..lookup.clone() };
+        let span = Span::start_for_local_replica(READ_SPAN);
+        let found = self.gate.read(&lookup).map_err(RejectReason::into_rejection).transpose();
         match (span, &found) {
-            (span, Some(outcome)) => Span::end_with(span, outcome),
+            (span, Some(outcome)) => Span::end_with_result(span, outcome),
             (Some(span), None) => span.discard(),
             (None, None) => {}
         }
         found
     }
 
-    fn read_behind(&self, number: u64, lookup: &Lookup, want: Want) {
-        let me = Weak::clone(&self.me);
-        let span = Span::here(READ);
+    /// Reads the local replica on the blocking thread pool, and passes the result to the pending
+    /// quorum read `op_id`.
+    fn read_local_on_blocking_pool(&self, op_id: u64, lookup: &KeyLookup, want: ReadMode) {
+        let coordinator = Weak::clone(&self.weak_self);
+        let span = Span::start_for_local_replica(READ_SPAN);
         if let Some(tracer) = &self.gate.replica.tracer {
-            // If the disk is slow, another task asks the first peer.
-            tracer.parent_of(Owner::Read.request(number), lookup.deadline);
+            // Record the read's parent trace span now. If the disk is slow, the first request to a
+            // peer is sent from another task, which does not know the current span.
+            tracer.trace_parent_for_request(RequestKind::Read.request_id(op_id), lookup.deadline);
         }
-        self.gate.read_behind(Lookup { want, ..lookup.clone() }, move |outcome| {
-            let outcome = outcome.map_err(Turned::refusal);
-            Span::end_with(span, &outcome);
-            if let Some(me) = me.upgrade() {
-                me.on_found_here(number, outcome);
+        self.gate.queue_read(KeyLookup { want, ..lookup.clone() }, move |outcome| {
+            let outcome = outcome.map_err(RejectReason::into_rejection);
+            Span::end_with_result(span, &outcome);
+            if let Some(coordinator) = coordinator.upgrade() {
+                coordinator.on_local_read_result(op_id, outcome);
             }
         });
     }
 
-    fn on_found_here(&self, number: u64, outcome: Result<Found, Refusal>) {
-        self.step_read(number, |core, now| hear(core, self.gate.own, outcome, now));
+    fn on_local_read_result(
+        &self,
+        op_id: u64,
+        outcome: Result<ReplicaReadResult, ReplicaRejection>,
+    ) {
+        self.apply_read_event(op_id, |core, now| {
+            apply_replica_response(core, self.gate.local_id, outcome, now)
+        });
     }
 
-    fn ask(&self, number: u64, lookup: &Lookup, to: NodeId, want: Want) {
+    fn send_read(&self, op_id: u64, lookup: &KeyLookup, to: NodeId, mode: ReadMode) {
         let read = Read {
-            request: Owner::Read.request(number),
+            request: RequestKind::Read.request_id(op_id),
             keyspace: lookup.keyspace,
             key: lookup.key.clone(),
-            want,
+            mode,
             epoch: lookup.epoch,
             time_left: lookup.deadline.since(self.gate.env.now()),
         };
-        let sent = self.calls.transport.send(to, Class::Client, Message::Read(read));
+        let sent = self.calls.transport.send(to, TrafficClass::Client, Message::Read(read));
         if let Err(error) = sent {
-            self.step_read(number, |core, now| match error {
-                SendError::NotConnected { .. } => core.on_unsent(to, now),
-                SendError::QueueFull { .. } => core.on_refusal(to, Refusal::Overloaded, now),
+            self.apply_read_event(op_id, |core, now| match error {
+                SendError::NotConnected { .. } => core.on_send_failed(to, now),
+                SendError::QueueFull { .. } => {
+                    core.on_rejection(to, ReplicaRejection::Overloaded, now)
+                }
             });
         }
     }
 
-    fn repair(&self, number: u64, lookup: &Lookup, to: NodeId, record: Record, awaited: bool) {
+    /// Sends a read repair. A blocking repair has client priority, because the client waits for it.
+    fn send_read_repair(
+        &self,
+        op_id: u64,
+        lookup: &KeyLookup,
+        to: NodeId,
+        record: Record,
+        blocking: bool,
+    ) {
         self.gate.replica.metrics.read_repairs.inc();
-        let request = Owner::Read.request(number);
+        let request = RequestKind::Read.request_id(op_id);
         let row = Row { keyspace: lookup.keyspace, key: lookup.key.clone(), record };
         let epoch = lookup.epoch;
         let time_left = lookup.deadline.since(self.gate.env.now());
-        let class = if awaited { Class::Client } else { Class::Repair };
-        let refused = if to == self.gate.own {
-            let reply_to = ReplyTo::Own(request, None);
-            let urgency = (class, time_left);
-            let taken = self.gate.write(row, lookup.partition, epoch, urgency, reply_to);
-            taken.map_err(Turned::refusal).err()
-        } else if !self.gate.replica.admission.admits(class) {
-            Some(Refusal::Overloaded)
+        let class = if blocking { TrafficClass::Client } else { TrafficClass::Repair };
+        let rejected = if to == self.gate.local_id {
+            let reply_to = ReplyTo::Local(request, None);
+            let queued = self.gate.write(row, lookup.partition, epoch, class, time_left, reply_to);
+            queued.map_err(RejectReason::into_rejection).err()
+        } else if !self.gate.replica.admission.may_start_work(class) {
+            Some(ReplicaRejection::Overloaded)
         } else {
             let write = Write { request, row, epoch, hint_for: None, seen: None, class, time_left };
-            // What could not be sent is as good as refused: nothing was changed.
+            // Treat a failed send as a rejection, since the repair had no effect.
             self.calls
                 .transport
                 .send(to, class, Message::Write(write))
                 .err()
-                .map(|_| Refusal::NotServing)
+                .map(|_| ReplicaRejection::NotServing)
         };
-        if let Some(refusal) = refused {
-            self.step_read(number, |core, now| core.on_repair_refused(to, refusal, now));
+        if let Some(rejection) = rejected {
+            self.apply_read_event(op_id, |core, now| core.on_repair_rejected(to, rejection, now));
         }
     }
 }
 
 impl ReadOperation {
-    /// Hears the core out: answers the client here, returns what must be done outside the lock.
-    fn drain(&mut self) -> Vec<ReadEffect> {
-        let mut orders = Vec::new();
+    /// Polls all effects. Sends the response to the client, and returns the other effects to be
+    /// executed outside the lock.
+    fn drain_effects(&mut self) -> Vec<ReadEffect> {
+        let mut effects = Vec::new();
         while let Some(effect) = self.core.poll() {
-            let ReadEffect::Answer(answer) = effect else {
-                orders.push(effect);
+            let ReadEffect::Respond(result) = effect else {
+                effects.push(effect);
                 continue;
             };
             if let Some(client) = self.client.take() {
-                // A client that went away does not end its read: repairs go on.
-                let _client_gone = client.send(answer);
+                // Repairs continue even if the client has disconnected.
+                let _client_gone = client.send(result);
             }
         }
-        orders
+        effects
     }
 }
 
-fn hear(core: &mut ReadQuorum, from: NodeId, outcome: Result<Found, Refusal>, now: Moment) {
+/// Passes a replica's response to the state machine. An invalid record is treated as corruption.
+fn apply_replica_response(
+    core: &mut ReadQuorum,
+    from: NodeId,
+    outcome: Result<ReplicaReadResult, ReplicaRejection>,
+    now: Moment,
+) {
     match outcome {
-        Ok(found) if !core.is_sound(&found) => core.on_refusal(from, Refusal::Corrupt, now),
-        Ok(found) => core.on_found(from, found, now),
-        Err(refusal) => core.on_refusal(from, refusal, now),
+        Ok(found) if !core.is_valid_response(&found) => {
+            core.on_rejection(from, ReplicaRejection::Corrupt, now)
+        }
+        Ok(found) => core.on_response(from, found, now),
+        Err(rejection) => core.on_rejection(from, rejection, now),
     }
 }
 
-/// The reply to the reader when the wall clock shows `wall_ms`. For an expired record it has the
-/// version, as for a tombstone, and no value.
-fn read_answer(read: (Option<Record>, Receipt), asked: &Asked<'_>, wall_ms: u64) -> Reply {
-    let (record, receipt) = read;
-    let merge = asked.keyspace.merge();
-    let joined = record.as_ref().filter(|_| merge.joins()).map(Siblings::of_record);
-    // What a replica holds for such a row and is none, which nobody writes, is shown as it is.
-    if let Some(Ok(row)) = joined {
-        let Reading { value, mut siblings } = Reading::of(&row, merge);
-        let context = Some(row.context().to_text((asked.keyspace, asked.key)));
-        let count = (merge == Merge::Siblings).then_some(siblings.len() as u32);
+/// Builds the client's reply as of `wall_ms`. An expired record is returned like a tombstone, with
+/// a version and no value.
+fn build_reply(
+    record: Option<Record>,
+    receipt: Receipt,
+    key_request: &KeyRequest<'_>,
+    wall_ms: u64,
+) -> Reply {
+    let merge = key_request.keyspace.merge_strategy();
+    let siblings_row = record.as_ref().filter(|_| merge.is_crdt()).map(Siblings::from_record);
+    // If a CRDT row cannot be decoded, skip this branch and return the row as a plain value. No
+    // node is expected to write such a row.
+    if let Some(Ok(row)) = siblings_row {
+        let CrdtContent { value, mut siblings } = CrdtContent::from_row(&row, merge);
+        let context = Some(row.context().to_text(key_request.keyspace, key_request.key));
+        let count = (merge == MergeStrategy::Siblings).then_some(siblings.len() as u32);
         let receipt = Receipt { siblings: count, context, ..receipt };
+        // A single sibling is already returned in `value`.
         if siblings.len() == 1 {
             siblings.clear();
         }
-        return Reply { value, siblings, is_set: merge == Merge::Set, receipt, ..Reply::default() };
+        return Reply {
+            value,
+            siblings,
+            is_set: merge == MergeStrategy::Set,
+            receipt,
+            ..Reply::default()
+        };
     }
     let expires_at = record.as_ref().and_then(|record| record.expires_at);
-    let living = record.filter(|record| !record.is_expired(wall_ms));
-    let value = living.and_then(|record| record.value);
+    let unexpired = record.filter(|record| !record.is_expired(wall_ms));
+    let value = unexpired.and_then(|record| record.value);
     Reply { value, receipt: Receipt { expires_at, ..receipt }, ..Reply::default() }
 }

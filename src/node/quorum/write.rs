@@ -1,4 +1,5 @@
-//! One write: stamp it, send it to all replicas, answer at W acknowledgements, hint the absent.
+//! Coordinates quorum writes: assigns a version, sends the row to all replicas, responds after W
+//! acknowledgments, and stores hints for replicas that miss it.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -7,366 +8,428 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 
 use crate::net::transport::SendError;
-use crate::node::quorum::{Asked, Coordinator, Owner, placement};
+use crate::node::quorum::{Coordinator, KeyRequest, RequestKind, keyspace_placement};
 use crate::node::replica::committer::ReplyTo;
-use crate::node::replica::ownership_check::Turned;
-use crate::node::topology::{Access, Topology, WriteRings};
+use crate::node::replica::ownership_check::RejectReason;
+use crate::node::topology::{AccessKind, Topology, WriteRings};
 use crate::protocol::kv::{Receipt, Reply, RequestError, RequestOptions};
-use crate::protocol::message::{Class, Message, Rank, Refusal, RequestId, Stored, Write};
-use crate::protocol::planted::{Planted, planted};
-use crate::protocol::quorum::level::{Outcome, SecondOwners};
-use crate::protocol::quorum::timed_out;
-use crate::protocol::quorum::write::{
-    RANKING_TIME, WriteEffect, WriteError, WriteQuorum, WriteSetup, WriteSuccess,
+use crate::protocol::message::{
+    Message, ReplicaRejection, RequestId, TrafficClass, VersionRank, Write, WriteAck,
 };
-use crate::protocol::reaping::expiry;
+use crate::protocol::planted::{PlantedBug, planted};
+use crate::protocol::quorum::level::{Outcome, TransferOwnerSet};
+use crate::protocol::quorum::timeout_error;
+use crate::protocol::quorum::write::{
+    SUPERSEDED_GRACE_PERIOD, WriteEffect, WriteError, WriteParams, WriteQuorum, WriteSuccess,
+};
+use crate::protocol::ttl::expiry_from_ttl;
 use crate::protocol::version::dvv::Context;
 use crate::types::{Epoch, Moment, NodeId, PartitionId, Record, Row, Timestamp, Version};
 
-/// With the versions that the write met and its writer had not seen.
-type Answer = Result<(WriteSuccess, Vec<Version>), WriteError>;
+/// The result of a write, with the concurrent versions that replicas reported.
+type WriteResult = Result<(WriteSuccess, Vec<Version>), WriteError>;
 
-/// The nodes that a write is sent to, and the version of the ring that names them.
-pub(super) struct Aimed {
-    pub(super) setup: WriteSetup,
+/// The replicas that a write is sent to, and the ring epoch they were taken from.
+pub(super) struct WritePlan {
+    pub(super) setup: WriteParams,
     pub(super) partition: PartitionId,
     pub(super) epoch: Epoch,
-    /// As far as it is known before anybody has answered.
+    /// The fields of the receipt (the report to the client of how the write was served) that are
+    /// known before any replica replies.
     receipt: Receipt,
 }
 
+/// A quorum write in flight.
 pub(crate) struct WriteOperation {
     core: WriteQuorum,
-    /// By what number the replicas know it, and so whether it is a new write.
-    owner: Owner,
-    /// The message to the replicas, apart from the time that is left.
+    /// The kind that is encoded in the request IDs sent to replicas. It distinguishes new writes
+    /// from rows restored from a backup.
+    kind: RequestKind,
+    /// The template of the write message for the replicas. The request ID, the remaining time and
+    /// the hint target (the primary that a fallback replica replaces) are filled in for each
+    /// replica.
     write: Write,
-    /// Versions that replicas held and its writer had not seen.
-    unseen: BTreeSet<Version>,
+    /// The versions of concurrent writes to the key: versions that replicas had stored and that the
+    /// client had not seen.
+    conflicts: BTreeSet<Version>,
     partition: PartitionId,
     started: Moment,
     deadline: Moment,
-    client: Option<oneshot::Sender<Answer>>,
-    /// Primaries whose hint was not admitted; the receipt must not name them as hinted.
-    unhinted: Vec<NodeId>,
+    client: Option<oneshot::Sender<WriteResult>>,
+    /// The primaries for which no hint could be stored. The write's receipt must not list them as
+    /// hinted.
+    rejected_hints: Vec<NodeId>,
 }
 
-/// A step that the quorum core wants done, with the data that it takes.
-enum Order {
+/// An effect of the state machine, with the data needed to execute it outside the lock.
+enum WriteAction {
     Send { to: NodeId, write: Write, partition: PartitionId },
     Hint { target: NodeId, row: Row, waited: Duration },
 }
 
 impl Coordinator {
-    /// Writes a record (a tombstone when there is no value) and waits for its write quorum.
+    /// Writes a value, or a tombstone if `value` is `None`, and waits for the write quorum.
     pub(super) async fn write(
         &self,
-        asked: &Asked<'_>,
+        key_request: &KeyRequest<'_>,
         value: Option<Bytes>,
         ttl: Option<Duration>,
     ) -> Result<Reply, RequestError> {
-        let seen = asked.options.version_seen()?.map(|context| context.timestamp);
-        // Counted once, here, so that all replicas have the same end.
-        let expires_at = ttl.map(|ttl| expiry(self.gate.replica.clock.time_ms(), ttl)).transpose();
-        let expires_at = expires_at.map_err(|error| RequestError::invalid("ttl", error))?;
-        self.vouch(asked, seen, None).await?;
-        let record = Record::new(self.version_above(seen), value).expiring(expires_at);
-        let receipt = self.replicate(asked, record, Owner::Write, false).await?;
+        let seen = key_request.options.last_seen_version()?.map(|context| context.timestamp);
+        // Compute the expiry once on the coordinator, so that all replicas agree on it.
+        let expires_at = ttl
+            .map(|ttl| expiry_from_ttl(self.gate.replica.clock.corrected_wall_ms(), ttl))
+            .transpose();
+        let expires_at = expires_at.map_err(|error| RequestError::invalid_field("ttl", error))?;
+        self.verify_context(key_request, seen, None).await?;
+        // The new version must be higher than the one that the client has seen.
+        let record = Record::new(self.new_version_after(seen), value).with_expiry(expires_at);
+        let receipt = self.replicate_record(key_request, record, RequestKind::Write, false).await?;
         Ok(Reply { receipt: Receipt { expires_at, ..receipt }, ..Reply::default() })
     }
 
-    /// Sends a key's record to all its owners and waits for its write quorum. `may_exist` says that
-    /// some node has it already.
-    pub(super) async fn replicate(
+    /// Sends a record to all owners of its key and waits for the write quorum.
+    ///
+    /// Retries if replicas already have a newer version of the key, or if the ring changes.
+    /// `may_exist` is true if some node has already stored the record, in which case every failure
+    /// is reported with an unknown outcome.
+    pub(super) async fn replicate_record(
         &self,
-        asked: &Asked<'_>,
+        key_request: &KeyRequest<'_>,
         record: Record,
-        owner: Owner,
+        kind: RequestKind,
         mut may_exist: bool,
     ) -> Result<Receipt, RequestError> {
-        let Asked { keyspace, options, started, deadline, .. } = *asked;
-        let mut row = Row { keyspace, key: asked.key.clone(), record };
-        let seen = options.version_seen().unwrap_or_default();
-        let told = |error, may_exist| if may_exist { doubted(error) } else { error };
+        let KeyRequest { keyspace, options, started, deadline, .. } = *key_request;
+        let mut row = Row { keyspace, key: key_request.key.clone(), record };
+        let seen = options.last_seen_version().unwrap_or_default();
+        let adjust_outcome =
+            |error, may_exist| if may_exist { with_unknown_outcome(error) } else { error };
         loop {
+            // Plan each attempt with the latest ring.
             let topology = self.gate.topology.load();
-            let aimed = self.aim(&topology, asked).map_err(|error| told(error, may_exist))?;
-            let written = self.begin_write(aimed, row.clone(), (owner, seen), started).await;
+            let plan = self
+                .plan_write(&topology, key_request)
+                .map_err(|error| adjust_outcome(error, may_exist))?;
+            let written = self.run_write_attempt(plan, row.clone(), kind, seen, started).await;
             let (error, newer) = match written {
                 Ok(receipt) => return Ok(receipt),
                 Err(error) => error,
             };
+            // Once an attempt may have been applied, no later attempt can report a definite
+            // failure.
             may_exist |= error.outcome() == Outcome::Unknown;
-            if let Some(newer) = newer.filter(|_| owner == Owner::Write)
+            // Replicas have a newer version, for example from a node whose clock is ahead. Retry
+            // with a timestamp above it. Restored rows keep their version and are not retried.
+            if let Some(newer) = newer.filter(|_| kind == RequestKind::Write)
                 && self.gate.env.now() < deadline
             {
-                self.gate.replica.metrics.writes_outranked.inc();
-                row.record.version = self.version_above(Some(newer.timestamp));
+                self.gate.replica.metrics.writes_superseded.inc();
+                row.record.version = self.new_version_after(Some(newer.timestamp));
                 continue;
             }
-            let error = told(error, may_exist);
-            self.await_news(error, topology.epoch, (started, deadline)).await?;
+            let error = adjust_outcome(error, may_exist);
+            self.wait_for_newer_ring(error, topology.epoch, started, deadline).await?;
         }
     }
 
-    /// Sends a row to all its owners that was written long ago, and waits for its write quorum. It
-    /// keeps its version, and gives way to what is newer. Where this fails, some may have the row.
-    pub(crate) async fn restore(
+    /// Writes a row from a backup to all owners and waits for the write quorum.
+    ///
+    /// The row keeps its original version, so it does not replace newer data. After an error, some
+    /// replicas may have the row.
+    pub(crate) async fn restore_row(
         &self,
         row: Row,
         options: &RequestOptions,
     ) -> Result<(), RequestError> {
-        let asked = self.asked(row.keyspace, &row.key, options);
-        self.replicate(&asked, row.record, Owner::Restored, false).await.map(drop)
+        let key_request = self.new_key_request(row.keyspace, &row.key, options);
+        self.replicate_record(&key_request, row.record, RequestKind::Restored, false)
+            .await
+            .map(drop)
     }
 
-    /// Finds the nodes that a row is sent to by this topology, and how many of them must have it.
-    pub(super) fn aim(
+    /// Selects the replicas and quorum sizes for a write under `topology`.
+    pub(super) fn plan_write(
         &self,
         topology: &Topology,
-        asked: &Asked<'_>,
-    ) -> Result<Aimed, RequestError> {
-        let Asked { keyspace, key, options, deadline, .. } = *asked;
-        let placement = placement(topology, keyspace, options)?;
+        key_request: &KeyRequest<'_>,
+    ) -> Result<WritePlan, RequestError> {
+        let KeyRequest { keyspace, key, options, deadline, .. } = *key_request;
+        let placement = keyspace_placement(topology, keyspace, options)?;
         let partition = placement.ring.partition_of(key);
-        let WriteRings { present, coming } = placement.write_rings(partition);
-        let coming = coming.filter(|_| !planted(Planted::WritesToOldOwnersOnly));
-        let wanted = options.guarantee.replicas();
-        let required = placement.quorum(Access::Write, present, wanted)?;
-        let sloppy = options.guarantee.sloppy().unwrap_or(self.sloppy);
+        let WriteRings { current, next: next_owners } = placement.rings_for_writes(partition);
+        let next_owners = next_owners.filter(|_| !planted(PlantedBug::WritesToOldOwnersOnly));
+        let requested = options.guarantee.quorum_size();
+        let required = placement.quorum_size(AccessKind::Write, current, requested)?;
+        let sloppy = options.guarantee.sloppy_override().unwrap_or(self.sloppy);
         let mut primaries = Vec::new();
-        self.add_owners(&mut primaries, &topology.up, present.primaries(partition));
-        let coming = coming.map(|ring| {
-            let first = primaries.len();
+        self.append_missing_owners(&mut primaries, &topology.up, current.primaries(partition));
+        // While the partition is being transferred, its future owners also receive the write and
+        // must reach their own quorum. If there are fewer future owners than the requested quorum,
+        // all of them are required.
+        let next_owners = next_owners.map(|ring| {
+            let first_set_len = primaries.len();
             let owners = ring.primaries(partition).to_vec();
-            self.add_owners(&mut primaries, &topology.up, &owners);
-            let required = placement.quorum(Access::Write, ring, wanted);
-            let required = required.unwrap_or(ring.replicas_in_effect());
-            SecondOwners { first, owners, required }
+            self.append_missing_owners(&mut primaries, &topology.up, &owners);
+            let required = placement.quorum_size(AccessKind::Write, ring, requested);
+            let required = required.unwrap_or(ring.replicas_per_partition());
+            TransferOwnerSet { first_set_len, owners, required }
         });
-        let fallbacks = present.fallbacks(partition).filter(|node| {
+        // The fallbacks of a sloppy quorum are the reachable nodes in the preference list that are
+        // neither current nor future owners.
+        let fallbacks = current.fallback_nodes(partition).filter(|node| {
             sloppy
-                && self.reach(&topology.up, *node)
+                && self.is_reachable(&topology.up, *node)
                 && primaries.iter().all(|primary| primary.node != *node)
         });
         let fallbacks = fallbacks.collect();
-        let setup = WriteSetup { primaries, fallbacks, required, coming, sloppy, deadline };
-        let replicas = present.replicas_in_effect();
+        let setup = WriteParams { primaries, fallbacks, required, next_owners, sloppy, deadline };
+        let replicas = current.replicas_per_partition();
         let under_replicated = placement.is_under_replicated();
         let receipt = Receipt { required, replicas, under_replicated, ..Receipt::default() };
-        Ok(Aimed { setup, partition, epoch: topology.epoch, receipt })
+        Ok(WritePlan { setup, partition, epoch: topology.epoch, receipt })
     }
 
-    async fn begin_write(
+    /// Runs one attempt of a write.
+    async fn run_write_attempt(
         &self,
-        aimed: Aimed,
+        plan: WritePlan,
         row: Row,
-        (owner, seen): (Owner, Option<Version>),
+        kind: RequestKind,
+        seen: Option<Version>,
         started: Moment,
     ) -> Result<Receipt, WriteError> {
-        let Aimed { setup, partition, epoch, receipt } = aimed;
+        let WritePlan { setup, partition, epoch, receipt } = plan;
         let deadline = setup.deadline;
         let version = Some(row.record.version);
         let core = WriteQuorum::new(setup, started);
-        let (client, answer) = oneshot::channel();
+        let (client, result) = oneshot::channel();
         let request = RequestId(0);
-        let class = Class::Client;
+        let class = TrafficClass::Client;
         let time_left = Duration::ZERO;
-        let number = self.writes.insert(WriteOperation {
+        let op_id = self.writes.insert(WriteOperation {
             core,
-            owner,
+            kind,
             write: Write { request, row, epoch, hint_for: None, seen, class, time_left },
-            unseen: BTreeSet::new(),
+            conflicts: BTreeSet::new(),
             partition,
             started,
             deadline,
             client: Some(client),
-            unhinted: Vec::new(),
+            rejected_hints: Vec::new(),
         });
-        self.deadlines.add(deadline, Owner::Write.request(number));
-        self.step_write(number, |_, _| {});
-        // The sender goes without an answer only when the node stops under the request.
-        let lost = (timed_out((receipt.required, 0), Outcome::Unknown), None);
-        let (success, unseen) = answer.await.unwrap_or(Err(lost))?;
+        self.deadlines.add(deadline, RequestKind::Write.request_id(op_id));
+        // Poll the write's state machine once, with no event, so that it sends the initial
+        // requests. The operation is already registered, so replies can find it.
+        self.apply_write_event(op_id, |_, _| {});
+        // The sender is dropped without a result only if the node shuts down.
+        let lost = (timeout_error(receipt.required, 0, Outcome::Unknown), None);
+        let (success, conflicts) = result.await.unwrap_or(Err(lost))?;
         let WriteSuccess { acknowledged, hinted, fallbacks } = success;
-        Ok(Receipt { version, acknowledged, hinted, fallbacks, unseen, ..receipt })
+        Ok(Receipt { version, acknowledged, hinted, fallbacks, unseen: conflicts, ..receipt })
     }
 
-    pub(super) fn on_acknowledged(
+    /// Handles a replica's acknowledgment or rejection of a write.
+    pub(super) fn on_replica_write_result(
         &self,
         from: NodeId,
-        number: u64,
-        outcome: Result<Stored, Refusal>,
+        op_id: u64,
+        outcome: Result<WriteAck, ReplicaRejection>,
     ) {
-        if let Ok(Stored { met: Some(unseen), .. }) = outcome {
-            // One of the two is discarded: that is counted once for each version that is met.
-            let is_new = self.writes.step(number, |write| (write.unseen.insert(unseen), false));
+        if let Ok(WriteAck { conflict: Some(conflict), .. }) = outcome {
+            // This write conflicts with a concurrent write, and last-write-wins discards one of the
+            // two. Count each conflicting version once. Record the conflict before processing the
+            // acknowledgment, which may complete the write.
+            let is_new = self
+                .writes
+                .with_operation(op_id, |write| (write.conflicts.insert(conflict), false));
             if is_new == Some(true) {
                 self.gate.replica.metrics.concurrent_writes_discarded.inc();
             }
         }
-        let started = self.step_write(number, |core, now| match outcome {
-            Ok(Stored { rank, .. }) => core.on_ack(from, rank, now),
-            Err(refusal) => core.on_refusal(from, refusal, now),
+        let started = self.apply_write_event(op_id, |core, now| match outcome {
+            Ok(WriteAck { rank, .. }) => core.on_ack(from, rank, now),
+            Err(rejection) => core.on_rejection(from, rejection, now),
         });
-        if let Ok(Stored { rank: Rank::Below(_), .. }) = outcome {
-            let until = self.gate.env.now() + RANKING_TIME;
-            self.deadlines.add(until, Owner::Write.request(number));
+        // The replica already has a newer version of the key. The write waits a short grace period
+        // for the other replicas, and only then is retried with a higher version. Set a timer for
+        // the end of that period.
+        if let Ok(WriteAck { rank: VersionRank::SupersededBy(_), .. }) = outcome {
+            let until = self.gate.env.now() + SUPERSEDED_GRACE_PERIOD;
+            self.deadlines.add(until, RequestKind::Write.request_id(op_id));
         }
         if let (Some(started), Ok(_)) = (started, outcome) {
             let now = self.gate.env.now();
-            self.latencies.writes.lock().on_answer(from, now.since(started), now);
+            self.latencies.writes.lock().on_response(from, now.since(started), now);
         }
     }
 
-    /// Gives one event to a write's core and does what it then wants.
-    /// When the write began; `None` when there is no such write any more.
-    pub(super) fn step_write(
+    /// Applies an event to a write and executes the resulting effects. Returns the write's start
+    /// time, or `None` if the write no longer exists.
+    pub(super) fn apply_write_event(
         &self,
-        number: u64,
+        op_id: u64,
         event: impl FnOnce(&mut WriteQuorum, Moment),
     ) -> Option<Moment> {
         let now = self.gate.env.now();
-        let stepped = self.writes.step(number, |operation| {
-            let waited = operation.client.is_some();
+        let stepped = self.writes.with_operation(op_id, |operation| {
+            let was_waiting = operation.client.is_some();
             event(&mut operation.core, now);
-            let orders = operation.drain(number, now);
+            let actions = operation.drain_effects(op_id, now);
             let done = operation.core.is_done();
-            let lingers = waited && operation.client.is_none() && !done;
-            ((orders, lingers, operation.started), done)
+            let awaits_replicas = was_waiting && operation.client.is_none() && !done;
+            ((actions, awaits_replicas, operation.started), done)
         });
-        let (orders, lingers, started) = stepped?;
-        for order in orders {
-            self.carry_out_write(number, order);
+        let (actions, awaits_replicas, started) = stepped?;
+        // Execute the effects after releasing the lock, because an effect may call
+        // `apply_write_event` for this same write, which would deadlock.
+        for action in actions {
+            self.execute_write_action(op_id, action);
         }
-        if lingers {
-            self.note_lingering(Owner::Write.request(number));
+        if awaits_replicas {
+            self.track_request_awaiting_replicas(RequestKind::Write.request_id(op_id));
         }
         Some(started)
     }
 
-    fn carry_out_write(&self, number: u64, order: Order) {
-        match order {
-            Order::Send { to, write, partition } if to == self.gate.own => {
+    fn execute_write_action(&self, op_id: u64, action: WriteAction) {
+        match action {
+            WriteAction::Send { to, write, partition } if to == self.gate.local_id => {
                 let tracer = self.gate.replica.tracer.as_ref();
                 let request = write.request;
-                tracer.inspect(|tracer| tracer.on_write_here(&write));
-                if let Err(refusal) = self.write_here(write, partition) {
-                    tracer.inspect(|tracer| tracer.on_written_here(request, Some(refusal)));
-                    self.step_write(number, |core, now| core.on_refusal(to, refusal, now));
+                tracer.inspect(|tracer| tracer.on_local_write(&write));
+                if let Err(rejection) = self.write_local(write, partition) {
+                    tracer.inspect(|tracer| tracer.on_local_write_done(request, Some(rejection)));
+                    self.apply_write_event(op_id, |core, now| {
+                        core.on_rejection(to, rejection, now)
+                    });
                 }
             }
-            Order::Send { to, write, .. } => {
-                let sent = self.calls.transport.send(to, Class::Client, Message::Write(write));
+            WriteAction::Send { to, write, .. } => {
+                let sent =
+                    self.calls.transport.send(to, TrafficClass::Client, Message::Write(write));
                 if let Err(error) = sent {
-                    self.step_write(number, |core, now| match error {
-                        SendError::NotConnected { .. } => core.on_unsent(to, now),
-                        // A full queue is overload, and overload is never hinted.
+                    self.apply_write_event(op_id, |core, now| match error {
+                        SendError::NotConnected { .. } => core.on_send_failed(to, now),
+                        // Report a full send queue as an overloaded replica. No hint is stored for
+                        // an overloaded replica.
                         SendError::QueueFull { .. } => {
-                            core.on_refusal(to, Refusal::Overloaded, now);
+                            core.on_rejection(to, ReplicaRejection::Overloaded, now);
                         }
                     });
                 }
             }
-            Order::Hint { target, row, waited } => {
+            WriteAction::Hint { target, row, waited } => {
                 if self.calls.transport.is_connected(target) {
-                    // It is there and does not answer; one that refused has answered by then.
+                    // The target is connected but has not acknowledged the write, so record the
+                    // wait as a latency sample.
                     let now = self.gate.env.now();
-                    self.latencies.writes.lock().on_silence(target, waited, now);
+                    self.latencies.writes.lock().on_no_response(target, waited, now);
                 }
-                // No stream leads to this node itself: a hint for it would never be delivered. Its
-                // own copy, refused or late, is mended by the next read.
-                if target == self.gate.own || !self.handoff.keep(target, row) {
-                    self.writes.step(number, |write| (write.unhinted.push(target), false));
+                // A hint for the local node could never be delivered, because a node has no
+                // connection to itself. Read repair fixes the local replica instead.
+                if target == self.gate.local_id || !self.handoff.try_store_hint(target, row) {
+                    self.writes
+                        .with_operation(op_id, |write| (write.rejected_hints.push(target), false));
                 }
             }
         }
     }
 
-    /// Writes this node's own copy, or as a fallback the hint for the primary that it stands in
-    /// for: a row in its own table would never reach that one.
-    fn write_here(&self, write: Write, partition: PartitionId) -> Result<(), Refusal> {
-        let reply_to = ReplyTo::Own(write.request, write.seen);
+    /// Applies a write on this node. If this node is a fallback for an unavailable primary, the
+    /// write is stored as a hint, because a row in the fallback's own store would never reach the
+    /// primary.
+    fn write_local(&self, write: Write, partition: PartitionId) -> Result<(), ReplicaRejection> {
+        let reply_to = ReplyTo::Local(write.request, write.seen);
         match write.hint_for {
-            Some(target) => self.handoff.keep_durably(target, write.row, reply_to),
+            Some(target) => self.handoff.store_hint_durably(target, write.row, reply_to),
             None => {
                 let Write { row, epoch, class, time_left, .. } = write;
-                let taken = self.gate.write(row, partition, epoch, (class, time_left), reply_to);
-                taken.map_err(Turned::refusal)
+                let queued = self.gate.write(row, partition, epoch, class, time_left, reply_to);
+                queued.map_err(RejectReason::into_rejection)
             }
         }
     }
 
-    fn version_above(&self, above: Option<Timestamp>) -> Version {
+    /// Returns a new version with a timestamp later than `above`.
+    fn new_version_after(&self, above: Option<Timestamp>) -> Version {
         Version {
-            timestamp: self.gate.replica.clock.stamp_write(above),
+            timestamp: self.gate.replica.clock.timestamp_for_client_write(above),
             incarnation: self.incarnation,
         }
     }
 
-    /// Lets a context that lies ahead of all clocks pass only where some owner of the key holds
-    /// what it names: a write above a forged one would be the newest for as long.
-    pub(super) async fn vouch(
+    /// Verifies a client's causal context if the context's latest timestamp is too far ahead of the
+    /// cluster's clocks.
+    ///
+    /// Such a context is accepted only if an owner of the key has the version named in the context.
+    /// Without this check, a forged context would give the write a far-future timestamp. That write
+    /// would remain the newest version until the clocks caught up.
+    pub(super) async fn verify_context(
         &self,
-        asked: &Asked<'_>,
+        key_request: &KeyRequest<'_>,
         latest: Option<Timestamp>,
         seen: Option<Context>,
     ) -> Result<(), RequestError> {
-        if latest.is_none_or(|latest| !self.gate.replica.clock.is_beyond(latest)) {
+        if latest.is_none_or(|latest| !self.gate.replica.clock.is_too_far_ahead(latest)) {
             return Ok(());
         }
         let options = RequestOptions {
-            keyspace: asked.options.keyspace.clone(),
-            seen: asked.options.seen.clone(),
+            keyspace: key_request.options.keyspace.clone(),
+            causal_token: key_request.options.causal_token.clone(),
             ..RequestOptions::default()
         };
-        match Box::pin(self.read_row(&Asked { options: &options, ..*asked }, seen)).await {
+        match Box::pin(self.read_row(&KeyRequest { options: &options, ..*key_request }, seen)).await
+        {
             Ok(_) => Ok(()),
-            Err(RequestError::ContextNotReached { .. }) => Err(RequestError::not_that_context(
-                "it lies ahead of the cluster's clocks, and no replica of the key knows it",
+            Err(RequestError::ContextNotReached { .. }) => Err(RequestError::invalid_context(
+                "the causal context is ahead of the cluster's clocks and unknown to every \
+                 replica of the key; read the key again",
             )),
-            Err(error) => Err(error.without_effect()),
+            Err(error) => Err(error.marked_as_having_no_effect()),
         }
     }
 }
 
 impl WriteOperation {
-    /// Hears the core out: answers the client here, returns what must be done outside the lock.
-    fn drain(&mut self, number: u64, now: Moment) -> Vec<Order> {
-        let mut orders = Vec::new();
+    /// Polls all effects. Sends the response to the client, and returns the other effects to be
+    /// executed outside the lock.
+    fn drain_effects(&mut self, op_id: u64, now: Moment) -> Vec<WriteAction> {
+        let mut actions = Vec::new();
         while let Some(effect) = self.core.poll() {
             match effect {
                 WriteEffect::Send { to, hint_for } => {
-                    let request = self.owner.request(number);
+                    let request = self.kind.request_id(op_id);
                     let time_left = self.deadline.since(now);
                     let write = Write { request, hint_for, time_left, ..self.write.clone() };
-                    orders.push(Order::Send { to, write, partition: self.partition });
+                    actions.push(WriteAction::Send { to, write, partition: self.partition });
                 }
                 WriteEffect::Hint { target } => {
                     let row = self.write.row.clone();
                     let waited = now.since(self.started);
-                    orders.push(Order::Hint { target, row, waited });
+                    actions.push(WriteAction::Hint { target, row, waited });
                 }
-                WriteEffect::Answer(answer) => self.answer(answer),
+                WriteEffect::Respond(result) => self.respond_to_client(result),
             }
         }
-        orders
+        actions
     }
 
-    fn answer(&mut self, answer: Result<WriteSuccess, WriteError>) {
-        let answer = answer.map(|mut success| {
-            success.hinted.retain(|target| !self.unhinted.contains(target));
-            (success, self.unseen.iter().copied().collect())
+    fn respond_to_client(&mut self, result: Result<WriteSuccess, WriteError>) {
+        let result = result.map(|mut success| {
+            success.hinted.retain(|target| !self.rejected_hints.contains(target));
+            (success, self.conflicts.iter().copied().collect())
         });
         if let Some(client) = self.client.take() {
-            // A client that went away does not end its write.
-            let _client_gone = client.send(answer);
+            // The write continues even if the client has disconnected.
+            let _client_gone = client.send(result);
         }
     }
 }
 
-/// The error of a write that was tried before, in a way that may have had an effect.
-fn doubted(mut error: RequestError) -> RequestError {
+/// Converts an error into one with an unknown outcome, for a write that an earlier attempt may have
+/// applied.
+fn with_unknown_outcome(mut error: RequestError) -> RequestError {
     if let RequestError::Timeout { outcome, .. } | RequestError::QuorumFailed { outcome, .. } =
         &mut error
     {
@@ -378,7 +441,7 @@ fn doubted(mut error: RequestError) -> RequestError {
         _ => 1,
     };
     let received = 0;
-    let refusals = Vec::new();
+    let rejections = Vec::new();
     let outcome = Outcome::Unknown;
-    RequestError::QuorumFailed { required, received, refusals, outcome }
+    RequestError::quorum_failed(required, received, rejections, outcome)
 }

@@ -1,192 +1,223 @@
-//! The records of many groups that become durable by one sync.
+//! A WAL batch: records from many Raft groups that are made durable by a single sync.
 //!
-//! Somebody waits for entries, votes and chunks of snapshots, but nobody for the outcome of applied
-//! entries. So an outcome alone begins no sync, behind which the next entries would queue: it goes
-//! with them, or once a tick has passed. A crash before that loses nothing, as the entries are
-//! durable and are applied again.
+//! Raft cannot make progress until log entries, votes and snapshot chunks are durable. It does not
+//! wait for the row changes that result from applied entries. These changes therefore do not
+//! trigger a sync right away, which would delay the next log entries. They are written together
+//! with the next log entries, or after one tick. A crash before then loses nothing, because the
+//! applied entries are durable and are applied again at startup.
 //!
-//! Invariant: the outcomes of a batch stand before its other records. They may, since an entry is
-//! applied only once an earlier batch has made it durable. They must, since the others may give up
-//! the group's rows, or begin its log behind what was applied.
+//! Invariant: the row changes of applied entries precede all other records in a batch. This order
+//! is safe, because an entry is applied only after an earlier batch has made it durable. The order
+//! is necessary, because the other records may drop the group's rows or truncate its log up to the
+//! applied index.
 
 use std::collections::BTreeMap;
 
-use crate::protocol::group::stored::Pass;
+use crate::protocol::group::apply_batch::ApplyBatch;
 use crate::protocol::message::SnapshotChunk;
-use crate::storage::wal::LogRecord;
+use crate::storage::wal::WalRecord;
 use crate::types::{GroupId, LogIndex, NodeId, ReplicaId, Revision, Row};
 
-/// Outcomes of so many bytes wait no longer: groups keep their rows in memory meanwhile.
-const OUTCOME_BYTES_ENOUGH: usize = 1 << 20;
+/// Size of the applied row changes at which a batch is written immediately. The limit bounds
+/// memory, because groups hold the changed rows in memory until the batch is written.
+const CHANGES_FLUSH_BYTES: usize = 1 << 20;
 
+/// The WAL records that one Raft driver task submits together.
 #[derive(Debug, Default)]
-pub(crate) struct Batch {
-    /// In the order in which they must be replayed.
-    pub(crate) records: Vec<LogRecord>,
-    /// Groups whose hard state or entries are among them: they wait for it.
+pub(crate) struct WalBatch {
+    /// The records, in replay order.
+    pub(crate) records: Vec<WalRecord>,
+    /// The Raft replicas that have hard state or log entries in this batch. Each is notified once
+    /// the batch is durable, so that it can continue.
     pub(crate) writers: Vec<(GroupId, ReplicaId)>,
-    /// Changes by applied entries, by group and in the order of its log: durable and published
-    /// once the batch is.
-    pub(crate) outcomes: BTreeMap<(GroupId, LogIndex), Outcome>,
-    pub(super) outcome_bytes: usize,
-    /// Chunks of snapshots whose rows are among them, without these, and the nodes that sent them.
+    /// Row changes from applied entries, by group and in log order. They become visible in the
+    /// store once the batch is durable.
+    pub(crate) applied_changes: BTreeMap<(GroupId, LogIndex), AppliedChanges>,
+    pub(super) applied_bytes: usize,
+    /// The snapshot chunks in this batch, each with its sender. The chunks no longer contain their
+    /// rows, which have been moved into `records`.
     pub(crate) chunks: Vec<(NodeId, SnapshotChunk)>,
 }
 
-/// The rows that a group's entries have changed, and how far it was applied then.
+/// The rows changed by a sequence of consecutive applied Raft entries, and the applied index after
+/// the last of them.
 #[derive(Debug)]
-pub(crate) struct Outcome {
+pub(crate) struct AppliedChanges {
     pub(crate) group: GroupId,
     pub(crate) applied: LogIndex,
-    /// The revision of that entry: no row of the outcome is newer.
+    /// The revision (the version that a strong keyspace assigns to a write) of the last applied
+    /// entry. No changed row has a higher revision.
     pub(crate) revision: Revision,
-    pub(crate) changes: Pass,
-    /// Bytes of the changes, those of a row that changed twice counted twice.
+    pub(crate) changes: ApplyBatch,
+    /// Size of the changes in bytes. A row that changed twice is counted twice.
     pub(crate) bytes: usize,
-    /// The row that says how far the group was applied.
+    /// The metadata row that records the group's last applied log position and its Raft membership
+    /// at that position.
     pub(crate) applied_row: Row,
 }
 
-impl Batch {
-    /// Adds the outcome of a group's next entries. It shares a record with the one before, and the
-    /// row that says how far the group was applied, unless the record grew too large.
-    pub(crate) fn add_outcome(&mut self, outcome: Outcome, record_bytes_max: usize) {
-        self.outcome_bytes += outcome.bytes;
-        let of_group = (outcome.group, LogIndex(0))..=(outcome.group, LogIndex(u64::MAX));
-        let last = self.outcomes.range_mut(of_group).next_back().map(|(_, last)| last);
-        let fits = |last: &&mut Outcome| last.bytes + outcome.bytes <= record_bytes_max / 2;
+impl WalBatch {
+    /// Adds the changes from a group's next applied entries.
+    ///
+    /// The new changes are merged with the group's previous changes, so that both share one WAL
+    /// record and one applied-state row. They are not merged if the record would become too large.
+    pub(crate) fn add_applied_changes(
+        &mut self,
+        incoming: AppliedChanges,
+        max_record_bytes: usize,
+    ) {
+        self.applied_bytes += incoming.bytes;
+        let group_range = (incoming.group, LogIndex(0))..=(incoming.group, LogIndex(u64::MAX));
+        let last = self.applied_changes.range_mut(group_range).next_back().map(|(_, last)| last);
+        let fits = |last: &&mut AppliedChanges| last.bytes + incoming.bytes <= max_record_bytes / 2;
         match last.filter(fits) {
             Some(last) => {
                 let mut changes = std::mem::take(&mut last.changes);
-                changes.append(outcome.changes);
-                let bytes = last.bytes + outcome.bytes;
-                *last = Outcome { changes, bytes, ..outcome };
+                changes.append(incoming.changes);
+                let bytes = last.bytes + incoming.bytes;
+                *last = AppliedChanges { changes, bytes, ..incoming };
             }
             None => {
-                self.outcomes.insert((outcome.group, outcome.applied), outcome);
+                self.applied_changes.insert((incoming.group, incoming.applied), incoming);
             }
         }
     }
 
-    /// Whether somebody waits for the batch. A chunk of a snapshot may have no rows, and its sender
-    /// waits all the same. What the system group has decided is shown once it is durable.
-    pub(crate) fn is_awaited(&self) -> bool {
-        // It has the highest number of all groups.
-        let last = self.outcomes.last_key_value().map(|((group, _), _)| *group);
+    /// Returns whether anything is waiting for this batch, so that it should be written without
+    /// delay.
+    ///
+    /// That is the case if the batch contains Raft records, a snapshot chunk, changes to the system
+    /// state, or a large amount of applied changes. The sender of a snapshot chunk waits for an
+    /// acknowledgment even if the chunk has no rows. Changes to the system state are published only
+    /// once they are durable.
+    pub(crate) fn has_waiters(&self) -> bool {
+        // The system group has the highest ID, so it sorts last.
+        let last = self.applied_changes.last_key_value().map(|((group, _), _)| *group);
         !self.records.is_empty()
             || !self.chunks.is_empty()
             || last == Some(GroupId::SYSTEM)
-            || self.outcome_bytes >= OUTCOME_BYTES_ENOUGH
+            || self.applied_bytes >= CHANGES_FLUSH_BYTES
     }
 
-    /// Whether rows of a group are among it, whichever replica or snapshot they came from.
+    /// Returns whether the batch contains rows of `group`, from any replica or snapshot.
     pub(crate) fn has_rows_of(&self, group: GroupId) -> bool {
-        let is_of = |record: &LogRecord| match record {
-            LogRecord::Rows(rows) => rows.iter().any(|(place, _)| *place == group.partition()),
+        let belongs_to_group = |record: &WalRecord| match record {
+            WalRecord::Rows(rows) => {
+                rows.iter().any(|(partition, _)| *partition == group.partition())
+            }
             _ => false,
         };
-        self.outcomes.keys().any(|(of, _)| *of == group) || self.records.iter().any(is_of)
+        self.applied_changes.keys().any(|(id, _)| *id == group)
+            || self.records.iter().any(belongs_to_group)
     }
 
-    /// Makes the outcomes records, before all others. Nothing may be added after that.
-    pub(crate) fn close(&mut self) {
-        let outcomes = self.outcomes.values_mut().map(Outcome::take_record);
-        drop(self.records.splice(..0, outcomes));
+    /// Converts the applied row changes to WAL records and inserts them before all other records.
+    /// Nothing may be added to the batch afterward.
+    pub(crate) fn finalize(&mut self) {
+        let applied_changes =
+            self.applied_changes.values_mut().map(AppliedChanges::take_wal_record);
+        drop(self.records.splice(..0, applied_changes));
     }
 }
 
-impl Outcome {
-    fn take_record(&mut self) -> LogRecord {
+impl AppliedChanges {
+    fn take_wal_record(&mut self) -> WalRecord {
         let partition = self.group.partition();
-        let rows = std::mem::take(&mut self.changes).finish(self.applied_row.clone());
-        LogRecord::Rows(rows.into_iter().map(|row| (partition, row)).collect())
+        let rows = std::mem::take(&mut self.changes).into_rows(self.applied_row.clone());
+        WalRecord::Rows(rows.into_iter().map(|row| (partition, row)).collect())
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::protocol::group::stored::AppliedState;
+    use crate::protocol::group::applied_state::AppliedState;
+    use crate::protocol::message::ChunkRoute;
     use crate::storage::wal::GroupRecord;
     use crate::types::{Key, KeyspaceId, Record};
 
-    fn outcome(group: GroupId, applied: u64, key: &str) -> Outcome {
+    fn new_applied_changes(group: GroupId, applied: u64, key: &str) -> AppliedChanges {
         let revision = Revision(applied);
         let applied_row = AppliedState { revision, ..AppliedState::default() }.to_row();
         let record = Record::new(revision.into(), None);
-        let mut changes = Pass::default();
-        changes.add([Row { keyspace: KeyspaceId(4), key: Key::from(key), record }]);
+        let mut changes = ApplyBatch::default();
+        changes.add_rows([Row { keyspace: KeyspaceId(4), key: Key::from(key), record }]);
         let applied = LogIndex(applied);
         let bytes = 10;
-        Outcome { group, applied, revision, changes, bytes, applied_row }
+        AppliedChanges { group, applied, revision, changes, bytes, applied_row }
     }
 
-    /// The revisions of the rows of each record; none for a record of another kind.
-    fn revisions(batch: &Batch) -> Vec<Vec<u64>> {
-        let of = |record: &LogRecord| match record {
-            LogRecord::Rows(rows) => {
+    /// Returns the revisions of the rows in each record. Records without rows yield an empty list.
+    fn row_revisions_per_record(batch: &WalBatch) -> Vec<Vec<u64>> {
+        let row_revisions = |record: &WalRecord| match record {
+            WalRecord::Rows(rows) => {
                 rows.iter().map(|(_, row)| row.record.version.timestamp.0).collect()
             }
             _ => Vec::new(),
         };
-        batch.records.iter().map(of).collect()
+        batch.records.iter().map(row_revisions).collect()
     }
 
     #[test]
-    fn a_chunk_without_rows_is_waited_for() {
-        let ids = (GroupId(1), ReplicaId(1), ReplicaId(2));
-        let chunk = SnapshotChunk::new(ids, (7, 1, LogIndex(0)), Vec::new(), None);
-        let mut batch = Batch::default();
-        assert!(!batch.is_awaited());
+    fn empty_snapshot_chunk_triggers_wal_write() {
+        let route = ChunkRoute { group: GroupId(1), from: ReplicaId(1), to: ReplicaId(2) };
+        let chunk = SnapshotChunk::new(route, 7, 1, LogIndex(0), Vec::new(), None);
+        let mut batch = WalBatch::default();
+        assert!(!batch.has_waiters());
         batch.chunks.push((NodeId(1), chunk));
-        assert!(batch.is_awaited());
+        assert!(batch.has_waiters());
     }
 
     #[test]
-    fn outcomes_are_waited_for_only_if_the_system_group_is_among_them_or_they_are_large() {
-        let mut batch = Batch::default();
-        batch.add_outcome(outcome(GroupId(1), 1, "a"), 1000);
-        assert!(!batch.is_awaited());
-        batch.add_outcome(outcome(GroupId::SYSTEM, 1, "a"), 1000);
-        assert!(batch.is_awaited());
-        let mut batch = Batch::default();
-        let large = Outcome { bytes: OUTCOME_BYTES_ENOUGH, ..outcome(GroupId(1), 1, "a") };
-        batch.add_outcome(large, 1000);
-        assert!(batch.is_awaited());
+    fn only_system_group_or_large_applied_changes_trigger_wal_write() {
+        let mut batch = WalBatch::default();
+        batch.add_applied_changes(new_applied_changes(GroupId(1), 1, "a"), 1000);
+        assert!(!batch.has_waiters());
+        batch.add_applied_changes(new_applied_changes(GroupId::SYSTEM, 1, "a"), 1000);
+        assert!(batch.has_waiters());
+        let mut batch = WalBatch::default();
+        let large = AppliedChanges {
+            bytes: CHANGES_FLUSH_BYTES,
+            ..new_applied_changes(GroupId(1), 1, "a")
+        };
+        batch.add_applied_changes(large, 1000);
+        assert!(batch.has_waiters());
     }
 
     #[test]
-    fn rows_of_a_group_are_found_in_its_outcomes_and_in_snapshots() {
+    fn batch_detects_group_rows_in_applied_changes_and_snapshots() {
         let one = GroupId(1);
         let two = GroupId(2);
-        let mut batch = Batch::default();
-        batch.records.push(LogRecord::Group(GroupRecord::removed(one, ReplicaId(1))));
+        let mut batch = WalBatch::default();
+        batch.records.push(WalRecord::Group(GroupRecord::for_removed_replica(one, ReplicaId(1))));
         assert!(!batch.has_rows_of(one));
-        batch.add_outcome(outcome(one, 1, "a"), 1000);
+        batch.add_applied_changes(new_applied_changes(one, 1, "a"), 1000);
         assert!(batch.has_rows_of(one) && !batch.has_rows_of(two));
         let row = AppliedState::default().to_row();
-        batch.records.push(LogRecord::Rows(vec![(two.partition(), row)]));
+        batch.records.push(WalRecord::Rows(vec![(two.partition(), row)]));
         assert!(batch.has_rows_of(one) && batch.has_rows_of(two));
     }
 
     #[test]
-    fn a_group_has_one_record_before_all_others_unless_it_would_be_too_large() {
+    fn applied_changes_are_merged_per_group_and_precede_other_wal_records() {
         let one = GroupId(1);
         let two = GroupId(2);
-        let removed = GroupRecord::removed(one, ReplicaId(1));
-        // Half of the most is for what a record has besides keys and values.
-        for (record_bytes_max, expected) in [
+        let removed = GroupRecord::for_removed_replica(one, ReplicaId(1));
+        // Merged changes may fill only half of `max_record_bytes`, because the other half is
+        // reserved for overhead. Group one's three changes of 10 bytes each therefore fit in one
+        // record with a limit of 60, but not with 59.
+        for (max_record_bytes, expected) in [
             (60, vec![vec![5, 1, 5], vec![3, 3], vec![]]),
             (59, vec![vec![2, 1, 2], vec![5, 5], vec![3, 3], vec![]]),
         ] {
-            let mut batch = Batch::default();
-            batch.add_outcome(outcome(one, 1, "b"), record_bytes_max);
-            batch.records.push(LogRecord::Group(removed.clone()));
-            batch.add_outcome(outcome(two, 3, "a"), record_bytes_max);
-            batch.add_outcome(outcome(one, 2, "a"), record_bytes_max);
-            batch.add_outcome(outcome(one, 5, "a"), record_bytes_max);
-            batch.close();
-            assert_eq!(revisions(&batch), expected, "{record_bytes_max}");
+            let mut batch = WalBatch::default();
+            batch.add_applied_changes(new_applied_changes(one, 1, "b"), max_record_bytes);
+            batch.records.push(WalRecord::Group(removed.clone()));
+            batch.add_applied_changes(new_applied_changes(two, 3, "a"), max_record_bytes);
+            batch.add_applied_changes(new_applied_changes(one, 2, "a"), max_record_bytes);
+            batch.add_applied_changes(new_applied_changes(one, 5, "a"), max_record_bytes);
+            batch.finalize();
+            assert_eq!(row_revisions_per_record(&batch), expected, "{max_record_bytes}");
         }
     }
 }

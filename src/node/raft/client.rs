@@ -1,208 +1,270 @@
-//! Asks a group, wherever its leader is: here, one hop away, or, where this node has no connection
-//! with the leader, by way of another node that hands the request on, once.
+//! Routes requests to the leader of a Raft group.
 //!
-//! A node that does not lead says who does, and is asked no more. What was certainly not begun is
-//! asked again, elsewhere or a little later, until the deadline; what may have been begun only if
-//! that does no harm: a read, or a command that its session tells from its own repetition.
+//! The leader is either local or one hop away. If this node has no connection to the leader,
+//! another node relays the request, at most once.
+//!
+//! A node that is not the leader responds with a leader hint, which the client follows. A request
+//! that was certainly not started is retried until the deadline. A request that may have been
+//! started is retried only if it is idempotent: a read, or a command with a session that detects
+//! duplicates.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use crate::node::context::env::Env;
-use crate::node::context::tasks::Tasks;
-use crate::node::context::traces::{RAFT, Span};
+use crate::node::context::tasks::NodeTasks;
+use crate::node::context::traces::{RAFT_SPAN, Span};
 use crate::node::peers::calls::PeerCalls;
-use crate::node::raft::gateway::{Event, Gateway, QUESTIONS_MAX};
-use crate::node::raft::group::UNCOMMITTED_BYTES_MAX;
-use crate::node::raft::waiting::{Answer, Asker};
+use crate::node::raft::gateway::{DriverEvent, MAX_QUEUED_REQUESTS, RaftGateway};
+use crate::node::raft::group::MAX_UNCOMMITTED_BYTES;
+use crate::node::raft::pending::{GroupResult, Requester};
 use crate::node::topology::TopologyCell;
 use crate::protocol::consistency::Consistency;
 use crate::protocol::kv::RequestError;
-use crate::protocol::message::{Ask, Class, Forward, ForwardRefusal, ForwardReply, Message, Told};
+use crate::protocol::kv::error::ReplicaOutage;
+use crate::protocol::message::{
+    Forward, ForwardRejection, ForwardReply, GroupRequest, GroupResponse, Message, TrafficClass,
+};
 use crate::types::{GroupId, Moment, NodeId};
 
-/// How long is waited before a group without a known leader is asked again, unless this node hears
-/// of one.
-const BACK_OFF: Duration = Duration::from_millis(30);
+/// Delay before retrying a group without a known leader. Learning of a new leader ends the wait
+/// early.
+const RETRY_BACKOFF: Duration = Duration::from_millis(30);
 
+/// The response to a group request, and what is known about earlier attempts.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Answered {
-    /// The answer to the last attempt.
-    pub(crate) told: Told,
-    /// Whether an earlier attempt may have been begun, too: then a refusal of the last does not say
-    /// that nothing was done.
-    pub(crate) may_have_begun_before: bool,
+pub(crate) struct GroupCallResult {
+    /// The response to the last attempt.
+    pub(crate) response: GroupResponse,
+    /// Whether an earlier attempt may have been started. If so, a rejection of the last attempt
+    /// does not prove that the request had no effect.
+    pub(crate) earlier_attempt_in_doubt: bool,
     pub(crate) waited_ms: u64,
 }
 
+/// Sends requests to Raft groups, and serves those that peers forward to this node.
 pub(crate) struct GroupClient {
-    pub(crate) own: NodeId,
+    pub(crate) local_id: NodeId,
     pub(crate) env: Arc<dyn Env>,
-    pub(crate) gateway: Arc<Gateway>,
+    pub(crate) gateway: Arc<RaftGateway>,
     pub(crate) calls: Arc<PeerCalls>,
     pub(crate) topology: Arc<TopologyCell>,
-    pub(crate) tasks: Arc<Tasks>,
+    pub(crate) tasks: Arc<NodeTasks>,
 }
 
-/// The node to ask, and whether it hands the request on to the leader.
+/// The node to send a Raft group request to, and whether that node should relay it.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Way {
+pub(crate) struct GroupRoute {
     pub(crate) node: NodeId,
-    /// Whether the node is to ask the leader in this one's stead.
-    pub(crate) hand_on: bool,
+    /// Whether the node should relay the request to the leader.
+    pub(crate) relay: bool,
 }
 
-/// The search for the node that can answer a request.
-struct Quest {
+/// The state of the search for a group's leader across the attempts of one request.
+struct LeaderSearch {
     group: GroupId,
-    /// Nodes that have no replica of the group.
-    strangers: BTreeSet<NodeId>,
-    /// The node that leads, if somebody named one.
-    named: Option<NodeId>,
-    asked: usize,
+    /// Nodes that reported having no replica of the group.
+    non_replicas: BTreeSet<NodeId>,
+    /// The presumed leader, if any.
+    leader_hint: Option<NodeId>,
+    attempts: usize,
 }
 
 impl GroupClient {
-    /// Asks the group's leader. What is `repeatable` may be asked again although it may have been
-    /// begun.
+    /// Sends a request to the group's leader, retrying until the deadline. An `idempotent` request
+    /// is retried even if an attempt may have been started.
     ///
     /// # Errors
-    /// [`RequestError::OutcomeUnknown`] when the time ran out, or whoever was asked was lost: it
-    /// may have been done, or may yet be. After any other error nothing was begun.
-    pub(crate) async fn ask(
+    /// [`RequestError::OutcomeUnknown`] if an attempt timed out or its target was lost: the request
+    /// may have taken effect, or may still do so. After any other error, the request was not
+    /// started.
+    pub(crate) async fn send(
         &self,
         group: GroupId,
-        ask: Ask,
+        request: GroupRequest,
         deadline: Moment,
-        repeatable: bool,
-    ) -> Result<Answered, RequestError> {
-        let began = self.env.now();
-        let answer = self.seek(group, ask, deadline, repeatable).await;
-        let waited_ms = self.env.now().since(began).as_millis() as u64;
-        match answer {
-            Ok((told, begun)) => Ok(Answered { told, may_have_begun_before: begun, waited_ms }),
-            Err(ForwardRefusal::Unknown) => Err(RequestError::OutcomeUnknown { group, waited_ms }),
-            Err(ForwardRefusal::Overloaded) => Err(RequestError::GroupOverloaded {
+        idempotent: bool,
+    ) -> Result<GroupCallResult, RequestError> {
+        let started = self.env.now();
+        let result = self.send_with_retries(group, request, deadline, idempotent).await;
+        let waited_ms = self.env.now().since(started).as_millis() as u64;
+        match result {
+            Ok((response, in_doubt)) => {
+                Ok(GroupCallResult { response, earlier_attempt_in_doubt: in_doubt, waited_ms })
+            }
+            Err(ForwardRejection::Unknown) => {
+                Err(RequestError::OutcomeUnknown { group, waited_ms })
+            }
+            Err(ForwardRejection::Overloaded) => Err(RequestError::GroupOverloaded {
                 group,
-                uncommitted_bytes_max: UNCOMMITTED_BYTES_MAX,
-                questions_max: QUESTIONS_MAX,
+                max_uncommitted_bytes: MAX_UNCOMMITTED_BYTES,
+                max_queued_requests: MAX_QUEUED_REQUESTS,
             }),
-            Err(refusal) => Err(RequestError::NoLeader { group, reason: refusal.to_string() }),
+            Err(rejection) => Err(RequestError::NoLeader {
+                group,
+                reason: self.no_leader_reason(group, rejection),
+            }),
         }
     }
 
-    /// Asks until somebody answers. Tells the answer, and whether an earlier attempt may have been
-    /// begun; or the last refusal, which is [`ForwardRefusal::Unknown`] if any attempt may have
-    /// been.
-    async fn seek(
+    /// Explains why no leader was found, given the rejection of the last attempt.
+    fn no_leader_reason(&self, group: GroupId, rejection: ForwardRejection) -> String {
+        let topology = self.topology.load();
+        let replicas = self.candidate_nodes(group);
+        let down = replicas.iter().filter(|node| !self.is_reachable(**node));
+        let names = down.map(|node| topology.state.node_name(*node));
+        match (ReplicaOutage::new(replicas.len(), names), rejection) {
+            (Some(outage), _) => outage.to_string(),
+            (None, ForwardRejection::NotLeader { .. }) => {
+                "an election or leadership transfer did not finish in time".to_owned()
+            }
+            (None, rejection) => rejection.to_string(),
+        }
+    }
+
+    /// Sends a request to the group's leader, retrying until the deadline. Returns the response,
+    /// and whether an earlier attempt may have been started.
+    ///
+    /// On failure, returns the last rejection, or [`ForwardRejection::Unknown`] if any attempt may
+    /// have been started.
+    async fn send_with_retries(
         &self,
         group: GroupId,
-        ask: Ask,
+        request: GroupRequest,
         deadline: Moment,
-        repeatable: bool,
-    ) -> Result<(Told, bool), ForwardRefusal> {
-        // Another replica than the leader may answer.
-        let anyone = matches!(
-            ask,
-            Ask::Read { consistency: Consistency::Stale { .. }, .. }
-                | Ask::List { consistency: Consistency::Stale { .. }, .. }
+        idempotent: bool,
+    ) -> Result<(GroupResponse, bool), ForwardRejection> {
+        // Any replica can serve a stale read.
+        let is_stale_read = matches!(
+            request,
+            GroupRequest::Read { consistency: Consistency::Stale { .. }, .. }
+                | GroupRequest::List { consistency: Consistency::Stale { .. }, .. }
         );
-        // One that is down leads no more. Whoever hands a request on does not say who does.
-        let up = |node: &NodeId| self.can_be_asked(*node) || self.topology.load().up.contains(node);
-        let named = self.gateway.leader(group).filter(|leader| !anyone && up(leader));
-        let mut quest = Quest { group, strangers: BTreeSet::new(), named, asked: 0 };
-        let mut last_refusal = ForwardRefusal::NotLeader { leader: None };
-        let mut may_have_begun = false;
+        // Ignore the cached leader if that node is down. A request for an unreachable leader is
+        // relayed through another node, and relayed responses do not name the real leader. The
+        // stale cache entry would therefore never be corrected, and every request would take the
+        // extra hop.
+        let is_up =
+            |node: &NodeId| self.is_reachable(*node) || self.topology.load().up.contains(node);
+        let leader_hint =
+            self.gateway.known_leader_of(group).filter(|leader| !is_stale_read && is_up(leader));
+        let mut search =
+            LeaderSearch { group, non_replicas: BTreeSet::new(), leader_hint, attempts: 0 };
+        let mut last_rejection = ForwardRejection::NotLeader { leader: None };
+        let mut any_in_doubt = false;
         loop {
-            let knew = self.gateway.leader(group);
-            let way = self.choose(&quest);
-            if let Some(way) = way {
-                quest.asked += 1;
-                quest.named = if way.hand_on { quest.named } else { Some(way.node) };
-                match self.ask_once(way, group, ask.clone(), deadline).await {
-                    Ok(told) => {
-                        if !anyone {
-                            self.gateway.note_leader(group, quest.named);
+            let known_leader = self.gateway.known_leader_of(group);
+            let route = self.next_route(&search);
+            if let Some(route) = route {
+                search.attempts += 1;
+                search.leader_hint =
+                    if route.relay { search.leader_hint } else { Some(route.node) };
+                match self.send_once(route, group, request.clone(), deadline).await {
+                    Ok(response) => {
+                        if !is_stale_read {
+                            self.gateway.record_leader_hint(group, search.leader_hint);
                         }
-                        return Ok((told, may_have_begun));
+                        return Ok((response, any_in_doubt));
                     }
-                    Err(refusal) => last_refusal = refusal,
+                    Err(rejection) => last_rejection = rejection,
                 }
             }
-            let in_doubt = last_refusal == ForwardRefusal::Unknown;
-            may_have_begun |= in_doubt;
-            let refused = if may_have_begun { ForwardRefusal::Unknown } else { last_refusal };
-            if last_refusal == ForwardRefusal::Overloaded || in_doubt && !repeatable {
-                return Err(refused);
+            // Once any attempt has an unknown outcome, the request may have taken effect, so every
+            // later failure must also be reported as unknown.
+            let in_doubt = last_rejection == ForwardRejection::Unknown;
+            any_in_doubt |= in_doubt;
+            let failure = if any_in_doubt { ForwardRejection::Unknown } else { last_rejection };
+            if last_rejection == ForwardRejection::Overloaded || in_doubt && !idempotent {
+                return Err(failure);
             }
-            if !self.learn(&mut quest, way.map(|way| way.node), last_refusal) {
-                quest.named = self.rest(group, knew, deadline).await.or(quest.named);
+            if !self.on_rejection(&mut search, route.map(|route| route.node), last_rejection) {
+                search.leader_hint =
+                    self.back_off(group, known_leader, deadline).await.or(search.leader_hint);
             }
-            // A node that stops waits for no leader.
-            if self.env.now() >= deadline || self.tasks.stop_signal().is_requested() {
-                return Err(refused);
+            // Stop waiting for a leader when the node shuts down.
+            if self.env.now() >= deadline || self.tasks.stop_signal().is_stop_requested() {
+                return Err(failure);
             }
         }
     }
 
-    /// Rests until this node hears of another leader than it `knew`, and names that one; or until
-    /// it is time to ask again.
-    async fn rest(&self, group: GroupId, knew: Option<NodeId>, deadline: Moment) -> Option<NodeId> {
+    /// Waits for the retry delay. Returns early, with the new leader, if the leader changes from
+    /// `known_leader`.
+    async fn back_off(
+        &self,
+        group: GroupId,
+        known_leader: Option<NodeId>,
+        deadline: Moment,
+    ) -> Option<NodeId> {
         tokio::select! { biased;
-            leader = self.gateway.next_leader(group, knew) => Some(leader),
-            () = self.env.sleep_until((self.env.now() + BACK_OFF).min(deadline)) => None,
+            leader = self.gateway.wait_for_new_leader(group, known_leader) => Some(leader),
+            () = self.env.sleep_until((self.env.now() + RETRY_BACKOFF).min(deadline)) => None,
         }
     }
 
-    /// Learns from a refusal whom to ask next; whether to do so at once.
-    fn learn(&self, quest: &mut Quest, asked: Option<NodeId>, refusal: ForwardRefusal) -> bool {
-        quest.named = None;
-        match (refusal, asked) {
-            (ForwardRefusal::NotLeader { leader: Some(leader) }, Some(asked))
-                if asked != leader =>
+    /// Updates the search for the group's leader after an attempt was rejected. Returns whether to
+    /// retry immediately instead of backing off.
+    fn on_rejection(
+        &self,
+        search: &mut LeaderSearch,
+        target: Option<NodeId>,
+        rejection: ForwardRejection,
+    ) -> bool {
+        search.leader_hint = None;
+        match (rejection, target) {
+            (ForwardRejection::NotLeader { leader: Some(leader) }, Some(target))
+                if target != leader =>
             {
-                quest.named = Some(leader);
-                // Two nodes that each take the other for the leader must not keep us running.
-                !quest.asked.is_multiple_of(4)
+                search.leader_hint = Some(leader);
+                // Back off every fourth attempt, so that two nodes that name each other as the
+                // leader cannot cause a busy loop.
+                !search.attempts.is_multiple_of(4)
             }
-            (ForwardRefusal::NotReplica, Some(asked)) if asked != self.own => {
-                quest.strangers.insert(asked);
+            (ForwardRejection::NotReplica, Some(target)) if target != self.local_id => {
+                search.non_replicas.insert(target);
                 false
             }
             _ => false,
         }
     }
 
-    /// Takes a peer's request: for this node's replica or, where the peer wants it handed on, for
-    /// the leader. It is handed on once and asked once, so that it neither goes round nor is done
-    /// twice. What is refused was not begun.
-    pub(crate) fn serve(
+    /// Handles a Raft group request that a peer has forwarded. The request is passed to the local
+    /// replica, or relayed to the group's leader if the peer set the `relay` flag.
+    ///
+    /// A request is relayed at most once and never retried here, so it can neither loop nor execute
+    /// twice. An error means that the request was not started.
+    pub(crate) fn serve_forwarded_request(
         self: &Arc<Self>,
         from: NodeId,
         forward: Forward,
-    ) -> Result<(), ForwardRefusal> {
-        let Forward { request, group, ask, time_left, hand_on } = forward;
-        let asker = Asker::Peer(from, request);
-        let leader = self.gateway.leader(group).filter(|it| ![self.own, from].contains(it));
-        match leader.filter(|_| hand_on) {
-            _ if time_left.is_zero() => Err(ForwardRefusal::Expired),
-            None => self.gateway.offer(Event::Ask(group, ask, asker)),
-            Some(node) if !self.can_be_asked(node) => Err(ForwardRefusal::NotLeader { leader }),
-            Some(_) if self.calls.len() >= QUESTIONS_MAX => Err(ForwardRefusal::Overloaded),
+    ) -> Result<(), ForwardRejection> {
+        let Forward { request, group, operation: group_request, time_left, relay } = forward;
+        let requester = Requester::Peer(from, request);
+        let leader = self
+            .gateway
+            .known_leader_of(group)
+            .filter(|node| ![self.local_id, from].contains(node));
+        match leader.filter(|_| relay) {
+            _ if time_left.is_zero() => Err(ForwardRejection::Expired),
+            None => {
+                self.gateway.try_push_event(DriverEvent::Request(group, group_request, requester))
+            }
+            Some(node) if !self.is_reachable(node) => Err(ForwardRejection::NotLeader { leader }),
+            Some(_) if self.calls.len() >= MAX_QUEUED_REQUESTS => Err(ForwardRejection::Overloaded),
             Some(node) => {
                 let client = Arc::clone(self);
-                let until = self.env.now() + time_left;
+                let deadline = self.env.now() + time_left;
                 self.tasks.spawn(async move {
                     let mut stop = client.tasks.stop_signal();
-                    let way = Way { node, hand_on: false };
+                    let route = GroupRoute { node, relay: false };
                     let outcome = tokio::select! { biased;
-                        () = stop.requested() => Err(ForwardRefusal::Unknown),
-                        outcome = client.ask_once(way, group, ask, until) => outcome,
+                        () = stop.wait_for_stop() => Err(ForwardRejection::Unknown),
+                        outcome = client.send_once(route, group, group_request, deadline) => outcome,
                     };
                     let reply = Message::ForwardReply(ForwardReply { request, outcome });
-                    if let Err(error) = client.calls.transport.send(from, Class::Client, reply) {
-                        tracing::debug!(%error, "an answer was not handed on");
+                    if let Err(error) = client.calls.transport.send(from, TrafficClass::Client, reply) {
+                        tracing::debug!(%error, "failed to relay a group response");
                     }
                 });
                 Ok(())
@@ -210,65 +272,69 @@ impl GroupClient {
         }
     }
 
-    /// The node to ask next: the one that is said to lead, else this node, else any other in turn.
-    /// If this node cannot reach the leader, it asks by way of the others.
-    fn choose(&self, quest: &Quest) -> Option<Way> {
-        let usable = |node: &NodeId| !quest.strangers.contains(node) && self.can_be_asked(*node);
-        if let Some(node) = quest.named.filter(usable) {
-            return Some(Way { node, hand_on: false });
+    /// Chooses the target of the next attempt: the presumed leader, or otherwise each candidate in
+    /// turn, starting with this node. If the leader is unreachable, the other nodes are asked to
+    /// relay.
+    fn next_route(&self, search: &LeaderSearch) -> Option<GroupRoute> {
+        let usable =
+            |node: &NodeId| !search.non_replicas.contains(node) && self.is_reachable(*node);
+        if let Some(node) = search.leader_hint.filter(usable) {
+            return Some(GroupRoute { node, relay: false });
         }
-        let hand_on = quest.named.is_some_and(|leader| !self.can_be_asked(leader));
-        let candidates = self.candidates(quest.group);
-        let start = quest.asked % candidates.len().max(1);
-        let mut in_turn = candidates.iter().cycle().skip(start).take(candidates.len()).copied();
-        let node = in_turn.find(|node| usable(node) && !(hand_on && *node == self.own))?;
-        Some(Way { node, hand_on })
+        let relay = search.leader_hint.is_some_and(|leader| !self.is_reachable(leader));
+        let candidates = self.candidate_nodes(search.group);
+        let start = search.attempts % candidates.len().max(1);
+        let mut rotation = candidates.iter().cycle().skip(start).take(candidates.len()).copied();
+        let node = rotation.find(|node| usable(node) && !(relay && *node == self.local_id))?;
+        Some(GroupRoute { node, relay })
     }
 
-    pub(crate) fn can_be_asked(&self, node: NodeId) -> bool {
+    pub(crate) fn is_reachable(&self, node: NodeId) -> bool {
         let transport = &self.calls.transport;
-        node == self.own || transport.is_connected(node) && transport.is_known(node)
+        node == self.local_id || transport.is_connected(node) && transport.has_registered_key(node)
     }
 
-    /// Nodes that may have a replica of the group, this one first.
-    pub(crate) fn candidates(&self, group: GroupId) -> Vec<NodeId> {
-        let state = self.gateway.system();
+    /// Returns the nodes that may have a replica of the group, with this node first.
+    pub(crate) fn candidate_nodes(&self, group: GroupId) -> Vec<NodeId> {
+        let state = self.gateway.durable_system_state();
         let placement = state.as_ref().and_then(|state| state.groups().get(&group));
         let mut nodes: Vec<NodeId> = match placement {
             Some(placement) => placement.nodes().into_iter().collect(),
             None => self.topology.load().members.iter().copied().collect(),
         };
-        nodes.sort_by_key(|node| (*node != self.own, *node));
+        nodes.sort_by_key(|node| (*node != self.local_id, *node));
         nodes
     }
 
-    /// Asks this very node once; [`ForwardRefusal::Unknown`] when no answer came.
-    pub(crate) async fn ask_once(
+    /// Sends a single attempt along `route`. Fails with [`ForwardRejection::Unknown`] if no
+    /// response arrives.
+    pub(crate) async fn send_once(
         &self,
-        way: Way,
+        route: GroupRoute,
         group: GroupId,
-        ask: Ask,
+        group_request: GroupRequest,
         deadline: Moment,
-    ) -> Answer {
-        let Way { node, hand_on } = way;
-        if node == self.own {
-            let span = Span::here(RAFT);
-            let answer = tokio::select! { biased;
-                answer = self.gateway.ask(group, ask) => answer,
-                () = self.env.sleep_until(deadline) => Err(ForwardRefusal::Unknown),
+    ) -> GroupResult {
+        let GroupRoute { node, relay } = route;
+        if node == self.local_id {
+            let span = Span::start_for_local_replica(RAFT_SPAN);
+            let result = tokio::select! { biased;
+                result = self.gateway.request_local_replica(group, group_request) => result,
+                () = self.env.sleep_until(deadline) => Err(ForwardRejection::Unknown),
             };
-            Span::end_with(span, &answer);
-            return answer;
+            Span::end_with_result(span, &result);
+            return result;
         }
         let time_left = deadline.since(self.env.now());
-        let forward =
-            |request| Message::Forward(Forward { request, group, time_left, ask, hand_on });
-        let call = self.calls.send(node, Class::Client, forward);
-        let call = call.map_err(|_| ForwardRefusal::NotServing)?;
-        match self.calls.reply(call, time_left).await {
+        let forward = |request| {
+            Message::Forward(Forward { request, group, time_left, operation: group_request, relay })
+        };
+        let call = self.calls.send(node, TrafficClass::Client, forward);
+        let call = call.map_err(|_| ForwardRejection::NotServing)?;
+        match self.calls.wait_for_reply(call, time_left).await {
             Ok(Message::ForwardReply(reply)) => reply.outcome,
-            // It may or may not have been done.
-            _ => Err(ForwardRefusal::Unknown),
+            // The request may or may not have taken effect.
+            _ => Err(ForwardRejection::Unknown),
         }
     }
 }

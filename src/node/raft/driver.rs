@@ -1,10 +1,15 @@
-//! A task that owns some of a node's groups: takes what has come in, lets the cores step, carries
-//! out what they want, and has one batch at a time made durable.
+//! The task that runs a shard of the node's Raft groups.
 //!
-//! Batches of two drivers reach the log in any order. So a driver goes by decisions of the system
-//! group only once they are durable, unless it has that group itself: a replica that was begun by a
-//! decision that a crash undoes would be taken for one that is over, and then begin anew without
-//! its votes. The driver of the system group does what is to be done once for the whole node.
+//! Each iteration drains the inbox, steps the affected groups, sends the resulting messages, and
+//! submits at most one batch to the WAL.
+//!
+//! Batches from different drivers reach the WAL in any order. A driver therefore acts on a change
+//! of the system state only once that change is durable, unless it runs the system group itself.
+//! Otherwise a crash could lose the change that created a replica but keep the replica's own
+//! records. The replica would then be removed as obsolete, and later be recreated without the votes
+//! that it had cast.
+//!
+//! The driver of the system group also performs the work that is needed only once per node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,376 +19,440 @@ use futures_util::future::OptionFuture;
 use tokio::sync::oneshot;
 
 use crate::net::transport::Transport;
-use crate::node::context::blocking_reads::BlockingReads;
+use crate::node::context::blocking_reads::BlockingReadLimiter;
 use crate::node::context::env::run_blocking;
-use crate::node::context::tasks::Stop;
-use crate::node::raft::gateway::{Event, Gateway, driver_of};
-use crate::node::raft::group::{Effects, Group};
-use crate::node::raft::host::Host;
-use crate::node::raft::outgoing::{Noted, Outgoing};
-use crate::node::raft::report::{Census, Leaderless};
-use crate::node::raft::timers::{HELD, HandedOver, TICK_US, TRIED};
-use crate::node::raft::waiting::{Answer, Asker};
-use crate::node::replica::Replica;
+use crate::node::context::tasks::StopSignal;
+use crate::node::raft::cooldowns::{
+    AUTO_TRANSFER_COOLDOWN, MANUAL_TRANSFER_COOLDOWN, TransferCooldowns,
+};
+use crate::node::raft::gateway::{DriverEvent, RaftGateway, driver_index_of};
+use crate::node::raft::group::{GroupReplica, StepEffects};
+use crate::node::raft::host::GroupHost;
+use crate::node::raft::outgoing::{KeyspaceCopyTracker, OutgoingSnapshot};
+use crate::node::raft::pending::{GroupResult, Requester};
+use crate::node::raft::report::{GroupStats, LeaderlessTracker};
+use crate::node::raft::timers::TICK_US;
+use crate::node::replica::LocalNode;
 use crate::node::replica::committer::ReplyTo;
-use crate::node::replica::committer::gathering::{ENOUGH_WRITES, Gathering};
+use crate::node::replica::committer::batching::{BatchTimer, TARGET_BATCH_WRITES};
 use crate::node::topology::TopologyCell;
-use crate::protocol::message::{Class, Message, Refusal};
+use crate::protocol::message::{Message, ReplicaRejection, TrafficClass};
 use crate::protocol::raft::message::Body;
 use crate::protocol::system::SystemState;
 use crate::storage::store::Store;
 use crate::types::{Epoch, GroupId, Incarnation, KeyspaceId, Moment, NodeId, ReplicaId};
 
-/// How long the driver waits before it tries again what failed for want of room.
-const RETRY: Duration = Duration::from_millis(200);
+/// Delay before retrying a batch that failed because the disk was full.
+const RETRY_BACKOFF: Duration = Duration::from_millis(200);
 
-/// How often the driver looks at what nothing announces.
+/// Number of Raft timer ticks between two runs of the driver's periodic maintenance (housekeeping).
 const HOUSEKEEPING_TICKS: u64 = 10;
 
+/// The node components that a driver uses.
 #[derive(Clone)]
-pub(crate) struct Seams {
-    pub(crate) own: NodeId,
+pub(crate) struct RaftDriverDependencies {
+    pub(crate) local_id: NodeId,
     pub(crate) incarnation: Incarnation,
     pub(crate) topology: Arc<TopologyCell>,
-    pub(crate) local: Arc<Replica>,
+    pub(crate) local: Arc<LocalNode>,
     pub(crate) transport: Arc<dyn Transport>,
-    pub(crate) aside: Arc<BlockingReads>,
+    pub(crate) blocking_reads: Arc<BlockingReadLimiter>,
 }
 
-pub(crate) struct Driver {
-    pub(super) seams: Seams,
-    pub(super) gateway: Arc<Gateway>,
-    number: usize,
-    pub(super) host: Host,
-    pub(super) outgoing: BTreeMap<(GroupId, ReplicaId), Outgoing>,
-    /// Copies of rows that tasks of this node make, by their numbers.
-    pub(super) copies: BTreeMap<u64, Noted>,
-    /// The epoch of the ring by which all groups are known to be placed.
-    pub(super) ring_epoch_settled: Option<Epoch>,
-    /// The newest state that the system group has decided, until it is durable here.
-    pub(super) decided: Option<Arc<SystemState>>,
-    /// The state in `decided` when the batch on its way was taken.
-    pub(super) in_batch: Option<Arc<SystemState>>,
-    /// Keyspaces of which the log is being told that they are gone.
-    pub(super) dropping: BTreeSet<KeyspaceId>,
-    /// For how many rounds of housekeeping each node has been up.
-    pub(super) settled: BTreeMap<NodeId, u32>,
-    pub(super) handed_over: HandedOver,
-    pub(super) leaderless: Leaderless,
-    /// Whether the system group is to go on with what this node has.
-    pub(super) recovers_system: bool,
-    /// The amounts that this driver has added to the node's metrics.
-    counted: [u64; 7],
-    writing: Option<oneshot::Receiver<Result<(), Refusal>>>,
+/// Owns a shard of the node's Raft groups and performs their I/O.
+pub(crate) struct RaftDriver {
+    pub(super) deps: RaftDriverDependencies,
+    pub(super) gateway: Arc<RaftGateway>,
+    index: usize,
+    pub(super) host: GroupHost,
+    pub(super) outgoing_snapshots: BTreeMap<(GroupId, ReplicaId), OutgoingSnapshot>,
+    /// The keyspace copies in progress, by copy ID. In a keyspace copy, a task (a backup, for
+    /// example) copies a group's rows, and the driver tracks which rows change in the meantime.
+    pub(super) copies: BTreeMap<u64, KeyspaceCopyTracker>,
+    /// The latest ring epoch for which the driver found that no Raft group needs to move its
+    /// replicas.
+    pub(super) settled_ring_epoch: Option<Epoch>,
+    /// The latest applied system state, if it has not been made durable yet.
+    pub(super) pending_system: Option<Arc<SystemState>>,
+    /// The system state that the WAL batch in flight will make durable. It is taken from
+    /// `pending_system` when the batch is submitted.
+    pub(super) system_in_flight: Option<Arc<SystemState>>,
+    /// Keyspaces whose drop record has been queued for the WAL.
+    pub(super) dropping_keyspaces: BTreeSet<KeyspaceId>,
+    /// For each node, the number of consecutive runs of the driver's periodic housekeeping in which
+    /// the node was up.
+    pub(super) rounds_up: BTreeMap<NodeId, u32>,
+    pub(super) transfer_cooldowns: TransferCooldowns,
+    pub(super) leaderless: LeaderlessTracker,
+    /// Whether an operator has requested forced recovery of the system group from this node.
+    pub(super) system_recovery_requested: bool,
+    /// This driver's current contribution to each of the node-wide gauges.
+    gauge_contributions: [u64; 7],
+    /// Completes when the batch in flight is durable or has failed.
+    pending_wal_write: Option<oneshot::Receiver<Result<(), ReplicaRejection>>>,
     retry_at: Option<Moment>,
-    gathering: Gathering,
-    /// Until when the next batch waits for more entries.
-    gathers_until: Option<Moment>,
+    group_commit: BatchTimer,
+    /// The next WAL batch is held back until this time, so that more entries can join it.
+    batch_deadline: Option<Moment>,
     next_housekeeping: u64,
 }
 
-impl Driver {
-    pub(crate) fn new(seams: Seams, gateway: Arc<Gateway>, number: usize, host: Host) -> Driver {
-        Driver {
-            seams,
+impl RaftDriver {
+    pub(crate) fn new(
+        deps: RaftDriverDependencies,
+        gateway: Arc<RaftGateway>,
+        index: usize,
+        host: GroupHost,
+    ) -> RaftDriver {
+        RaftDriver {
+            deps,
             gateway,
-            number,
+            index,
             host,
-            outgoing: BTreeMap::new(),
+            outgoing_snapshots: BTreeMap::new(),
             copies: BTreeMap::new(),
-            ring_epoch_settled: None,
-            decided: None,
-            in_batch: None,
-            dropping: BTreeSet::new(),
-            settled: BTreeMap::new(),
-            handed_over: HandedOver::default(),
-            leaderless: Leaderless::default(),
-            recovers_system: false,
-            counted: [0; 7],
-            writing: None,
+            settled_ring_epoch: None,
+            pending_system: None,
+            system_in_flight: None,
+            dropping_keyspaces: BTreeSet::new(),
+            rounds_up: BTreeMap::new(),
+            transfer_cooldowns: TransferCooldowns::default(),
+            leaderless: LeaderlessTracker::default(),
+            system_recovery_requested: false,
+            gauge_contributions: [0; 7],
+            pending_wal_write: None,
             retry_at: None,
-            gathering: Gathering::default(),
-            gathers_until: None,
+            group_commit: BatchTimer::default(),
+            batch_deadline: None,
             next_housekeeping: 0,
         }
     }
 
-    /// Whether this driver is the one for a group, hosted or not.
-    pub(super) fn drives(&self, group: GroupId) -> bool {
-        driver_of(group, self.gateway.drivers()) == self.number
+    /// Returns whether `group` belongs to this driver's shard, whether or not it has a replica
+    /// here.
+    pub(super) fn owns_group(&self, group: GroupId) -> bool {
+        driver_index_of(group, self.gateway.driver_count()) == self.index
     }
 
-    /// This driver's share of what the whole node may do at once, at least one.
-    pub(super) fn share(&self, max: usize) -> usize {
-        max.div_ceil(self.gateway.drivers())
+    /// Returns this driver's share of a node-wide limit, rounded up.
+    pub(super) fn share_of_limit(&self, max: usize) -> usize {
+        max.div_ceil(self.gateway.driver_count())
     }
 
-    /// Drives until asked to stop, or until the log fails: a node that can promise nothing leaves
-    /// its groups to the others.
-    pub(crate) async fn run(mut self, mut stop: Stop) {
-        while !stop.is_requested() && !self.seams.local.health.is_failed() {
-            // What has come first, then the time: nothing may be dated before it came, however
-            // long the process stood still in between.
-            let events = self.gateway.inbox(self.number).take();
+    /// Runs the driver loop until the node stops or the WAL fails. The driver exits on a WAL
+    /// failure because a node that cannot persist anything must not take part in Raft.
+    pub(crate) async fn run(mut self, mut stop: StopSignal) {
+        while !stop.is_stop_requested() && !self.deps.local.health.is_failed() {
+            // Take the events before reading the clock. In the opposite order, the process could
+            // pause between the two steps, and the driver would then handle new events with an
+            // outdated time.
+            let events = self.gateway.inbox(self.index).take_events();
             self.tick();
-            self.host.backlog = self.seams.local.committer.group_backlog();
+            self.host.flush_backlog =
+                self.deps.local.committer.unflushed_bytes_utilization_for_raft();
             for event in events {
                 self.on_event(event);
             }
-            while self.host.is_touched() {
-                let effects = self.host.pass(&self.seams.local.store);
-                self.carry_out(effects);
+            while self.host.has_work() {
+                let effects = self.host.step_pending_groups(&self.deps.local.store);
+                self.execute_effects(effects);
             }
-            self.submit();
-            self.wait(&mut stop).await;
+            self.submit_wal_batch();
+            self.wait_for_work(&mut stop).await;
         }
     }
 
-    async fn wait(&mut self, stop: &mut Stop) {
-        // A batch that waits for more takes the outcomes along, however long they are due.
-        let outcomes_due = self.host.outcomes_due().filter(|_| self.gathers_until.is_none());
-        let next = [self.host.timers.next(), outcomes_due].into_iter().flatten();
+    /// Waits for an event, a timer or the completion of the batch in flight.
+    async fn wait_for_work(&mut self, stop: &mut StopSignal) {
+        // Applied row changes have their own write deadline. Ignore that deadline when a batch is
+        // being held back to collect entries, because the changes will be written with that batch.
+        let changes_deadline = self
+            .host
+            .deadline_for_writing_applied_changes()
+            .filter(|_| self.batch_deadline.is_none());
+        let next = [self.host.timers.earliest_deadline(), changes_deadline].into_iter().flatten();
         let next = next.fold(self.next_housekeeping, u64::min);
         let tick_at = Moment(next.saturating_mul(TICK_US));
-        let wake_at = [self.retry_at, self.gathers_until].into_iter().flatten();
+        let wake_at = [self.retry_at, self.batch_deadline].into_iter().flatten();
         let wake_at = wake_at.fold(tick_at, Moment::min);
         tokio::select! { biased;
-            () = stop.requested() => {}
-            Some(outcome) = OptionFuture::from(self.writing.as_mut()) => {
+            () = stop.wait_for_stop() => {}
+            Some(result) = OptionFuture::from(self.pending_wal_write.as_mut()) => {
                 self.tick();
-                // The committer goes without an answer only when the node stops.
-                self.on_written(outcome.unwrap_or(Err(Refusal::NotServing)));
+                // A closed channel means that the WAL committer dropped the sender, which happens
+                // only when the node stops.
+                self.on_wal_batch_written(result.unwrap_or(Err(ReplicaRejection::NotServing)));
             }
-            () = self.gateway.inbox(self.number).wake.notified() => {}
-            () = self.seams.local.env.sleep_until(wake_at) => {}
+            () = self.gateway.inbox(self.index).wake.notified() => {}
+            () = self.deps.local.env.sleep_until(wake_at) => {}
         }
     }
 
+    /// Advances the timers of this driver's Raft groups, and runs housekeeping when it is due.
     fn tick(&mut self) {
-        let now = self.seams.local.env.now().0 / TICK_US;
+        let now = self.deps.local.env.now().0 / TICK_US;
         self.host.tick(now);
         if now >= self.next_housekeeping {
             self.next_housekeeping = now + HOUSEKEEPING_TICKS;
-            self.keep_house();
+            self.run_housekeeping();
         }
     }
 
-    fn on_event(&mut self, event: Event) {
+    fn on_event(&mut self, event: DriverEvent) {
         match event {
-            Event::Message(from, message) => {
-                // Its leader hands the group to this node.
-                if let Body::TimeoutNow { ordered } = message.message.body {
-                    let held = if ordered { HELD } else { TRIED };
-                    self.handed_over.hold(message.group, self.host.now, held);
+            DriverEvent::Message(from, message) => {
+                // The leader is transferring leadership to this node. Start a cooldown, so that the
+                // leader balancer does not move the leadership again right away.
+                if let Body::TimeoutNow { manual } = message.message.body {
+                    let cooldown =
+                        if manual { MANUAL_TRANSFER_COOLDOWN } else { AUTO_TRANSFER_COOLDOWN };
+                    self.transfer_cooldowns.start(message.group, self.host.now, cooldown);
                 }
                 let group = message.group;
                 if !self.host.on_message(from, message) {
-                    let what = format!("a message of group {group}");
-                    self.seams.local.health.note_unsound(from, &what);
+                    let description = format!("a Raft message for group {group}");
+                    self.deps.local.health.record_protocol_violation(from, &description);
                 }
             }
-            Event::Snapshot(from, chunk) => self.on_chunk(from, chunk),
-            Event::SnapshotReply(reply) => self.on_chunk_reply(&reply),
-            Event::Ask(group, ask, asker) => {
-                let answer = self.host.ask(group, ask, asker);
-                self.answer(answer);
+            DriverEvent::Snapshot(from, chunk) => self.on_snapshot_chunk(from, chunk),
+            DriverEvent::SnapshotReply(reply) => self.on_chunk_reply(&reply),
+            DriverEvent::Request(group, request, requester) => {
+                let response = self.host.handle_request(group, request, requester);
+                self.send_responses(response);
             }
-            Event::Disconnected(node) => self.host.on_disconnected(node),
-            // Its rows come with a snapshot.
-            Event::HostSystem(replica) => self.begin(GroupId::SYSTEM, replica, &BTreeMap::new()),
-            Event::SystemDecided => {
-                if let Some(state) = self.newest_system() {
-                    self.follow_state(&state);
+            DriverEvent::Disconnected(node) => self.host.on_disconnected(node),
+            // The new replica of the system group starts empty and receives its state in a snapshot
+            // from the leader.
+            DriverEvent::StartSystemReplica(replica) => {
+                self.start_replica(GroupId::SYSTEM, replica, &BTreeMap::new())
+            }
+            DriverEvent::SystemStateChanged => {
+                if let Some(state) = self.latest_system_state() {
+                    self.create_keyspaces_and_start_replicas(&state);
                 }
             }
-            Event::Fetched(fetched) => {
-                let answer = self.host.on_fetched(*fetched);
-                self.answer(answer);
+            DriverEvent::Fetched(fetched) => {
+                let response = self.host.on_fetch_completed(*fetched);
+                self.send_responses(response);
             }
-            Event::Page(place, transfer, page) => self.on_page(place, transfer, page),
-            Event::RecoverSystem => self.recovers_system = true,
-            // Whoever asked may have gone.
-            Event::BeginCopy(group, keyspace, reply) => {
-                _ = reply.send(self.begin_copy(group, keyspace));
+            DriverEvent::SnapshotPage(key, transfer, page) => {
+                self.on_snapshot_page(key, transfer, page)
             }
-            Event::TakeChanges(group, copy, reply) => {
-                _ = reply.send(self.take_changes(group, copy));
+            DriverEvent::RecoverSystem => self.system_recovery_requested = true,
+            // Ignore send errors: the requester may be gone.
+            DriverEvent::StartCopy(group, keyspace, reply) => {
+                _ = reply.send(self.start_keyspace_copy(group, keyspace));
             }
-            Event::Transfer(group, to, reply) => _ = reply.send(self.transfer(group, to, true)),
-            Event::Drain(reply) => _ = reply.send(self.drain()),
-            Event::Ends(group, news) => {
+            DriverEvent::TakeChanges(group, copy, reply) => {
+                _ = reply.send(self.take_keyspace_copy_changes(group, copy));
+            }
+            DriverEvent::Transfer(group, to, reply) => {
+                _ = reply.send(self.transfer_leadership(group, to, true))
+            }
+            DriverEvent::Drain(reply) => _ = reply.send(self.drain_leadership()),
+            DriverEvent::ExpiryScan(group, search_event) => {
                 if let Some(group) = self.host.groups.get_mut(&group) {
-                    group.ends.learn(news);
+                    group.expiry_index.on_scan_event(search_event);
                 }
             }
-            Event::Report(reply) => _ = reply.send(self.report()),
+            DriverEvent::Report(reply) => _ = reply.send(self.group_statuses()),
         }
     }
 
-    fn carry_out(&mut self, effects: Effects) {
+    /// Performs the I/O that stepping the groups has requested.
+    fn execute_effects(&mut self, effects: StepEffects) {
         for (node, message) in effects.messages {
-            self.send(node, Class::Client, Message::Group(message));
+            self.send(node, TrafficClass::Client, Message::Group(message));
         }
-        self.answer(effects.answers);
+        self.send_responses(effects.responses);
         for (group, _, rows) in effects.applied {
-            self.note_changed(group, &rows);
+            self.record_changed_rows(group, &rows);
         }
-        for errand in effects.errands {
+        for row_fetch in effects.fetches {
             let values = effects.values.clone();
-            self.fetch(move |store| Event::Fetched(Box::new(errand.run(store, &values))));
+            self.spawn_disk_read(move |store| {
+                DriverEvent::Fetched(Box::new(row_fetch.run(store, &values)))
+            });
         }
         for (group, replica) in effects.snapshots {
-            self.begin_snapshot(group, replica);
+            self.start_outgoing_snapshot(group, replica);
         }
         for group in effects.leaders_changed {
             self.publish_leader(group);
         }
         for (group, reason) in effects.stopped {
             self.publish_leader(group);
-            self.seams.local.metrics.groups_stopped.inc();
-            self.seams.local.health.notice(format!(
-                "group {group} cannot go on here and has stopped: {reason}; the other groups serve \
-                 on, and so do its other replicas; start this node again, and if the group stops \
-                 again, with an empty data directory"
+            self.deps.local.metrics.groups_stopped.inc();
+            self.deps.local.health.add_operator_notice(format!(
+                "the replica of group {group} on this node has stopped: {reason}; other groups \
+                 and the group's other replicas are unaffected; restart this node, and if the \
+                 replica stops again, restart it with an empty data directory"
             ));
         }
-        self.note_system();
+        self.on_system_state_applied();
     }
 
-    /// Sends a message. One that is lost is sent again in time, as Raft is made for lost messages.
-    pub(super) fn send(&self, to: NodeId, class: Class, message: Message) {
-        if let Err(error) = self.seams.transport.send(to, class, message) {
-            tracing::trace!(%error, "a message of a group was not sent");
+    /// Sends a message on a best-effort basis. Raft retransmits lost messages.
+    pub(super) fn send(&self, to: NodeId, class: TrafficClass, message: Message) {
+        if let Err(error) = self.deps.transport.send(to, class, message) {
+            tracing::trace!(%error, "failed to send a Raft message");
         }
     }
 
-    pub(super) fn answer(&self, answers: impl IntoIterator<Item = (Asker, Answer)>) {
-        for (asker, outcome) in answers {
-            if let Err(error) = asker.answer(outcome, &*self.seams.transport) {
-                tracing::debug!(%error, "an answer was not sent");
+    pub(super) fn send_responses(
+        &self,
+        responses: impl IntoIterator<Item = (Requester, GroupResult)>,
+    ) {
+        for (requester, result) in responses {
+            if let Err(error) = requester.respond(result, &*self.deps.transport) {
+                tracing::debug!(%error, "failed to send a group response");
             }
         }
     }
 
-    /// Has another thread fetch what a group needs.
-    pub(super) fn fetch(&self, read: impl FnOnce(&Store) -> Event + Send + 'static) {
-        let local = Arc::clone(&self.seams.local);
+    /// Runs a disk read on the blocking pool and delivers its result as an event.
+    pub(super) fn spawn_disk_read(
+        &self,
+        read: impl FnOnce(&Store) -> DriverEvent + Send + 'static,
+    ) {
+        let local = Arc::clone(&self.deps.local);
         let gateway = Arc::clone(&self.gateway);
-        // There is one at most for each read that waits, group, and snapshot.
-        self.seams.aside.take_turn(None, async move {
+        // The queue of blocking reads needs no limit here, because it is already bounded: there is
+        // at most one disk read per pending client read, one per Raft group and one per outgoing
+        // snapshot.
+        self.deps.blocking_reads.spawn(None, async move {
             let store = Arc::clone(&local.store);
             let fetched = run_blocking(&*local.env, move || read(&store)).await;
-            // A driver that is gone has nobody who waits.
-            let _gone = gateway.offer(fetched);
+            // If the driver has exited, the result is no longer needed.
+            let _gone = gateway.try_push_event(fetched);
         });
     }
 
-    /// Hands the next batch to the log. While entries come in numbers, it first waits for more of
-    /// them here, where they can still join it.
-    fn submit(&mut self) {
-        self.gathers_until = None;
-        if self.writing.is_some() {
+    /// Submits the next batch to the WAL, unless a batch is already in flight.
+    ///
+    /// Under load, this method holds the batch back briefly, so that more entries can join it and
+    /// share one sync.
+    fn submit_wal_batch(&mut self) {
+        self.batch_deadline = None;
+        if self.pending_wal_write.is_some() {
             return;
         }
+        // A failed batch is retried before any newer one, which preserves the write order.
         let batch = match self.retry_at {
-            Some(retry_at) if self.seams.local.env.now() < retry_at => return,
+            Some(retry_at) if self.deps.local.env.now() < retry_at => return,
             Some(_) => self.host.in_flight.as_ref(),
             None => {
-                let next = &self.host.gathering;
-                if next.is_awaited() && next.writers.len() < ENOUGH_WRITES {
-                    self.gathers_until = self.seams.local.committer.gathers_until(&self.gathering);
+                let next = &self.host.next_batch;
+                if next.has_waiters() && next.writers.len() < TARGET_BATCH_WRITES {
+                    self.batch_deadline =
+                        self.deps.local.committer.batch_deadline(&self.group_commit);
                 }
-                if self.gathers_until.is_some() {
+                if self.batch_deadline.is_some() {
                     return;
                 }
-                self.in_batch = self.decided.clone();
-                self.host.take_batch()
+                self.system_in_flight = self.pending_system.clone();
+                self.host.take_wal_batch()
             }
         };
         let Some(batch) = batch else {
-            // What was decided was written before, with a snapshot.
-            return self.publish_system();
+            // There is no batch to write. Any pending system state must therefore have arrived in a
+            // snapshot, which is already durable. It is safe to make that state visible to the rest
+            // of the node.
+            return self.publish_system_state();
         };
-        self.gathering.note_commit(batch.writers.len(), self.seams.local.env.now());
+        self.group_commit.record_commit(batch.writers.len(), self.deps.local.env.now());
         let (sender, receiver) = oneshot::channel();
         let records = batch.records.clone();
-        match self.seams.local.committer.submit_group(records, ReplyTo::Waiter(sender)) {
+        match self.deps.local.committer.submit_raft_records(records, ReplyTo::Waiter(sender)) {
             Ok(()) => {
-                self.writing = Some(receiver);
+                self.pending_wal_write = Some(receiver);
                 self.retry_at = None;
             }
-            Err(refusal) => self.on_refused(refusal),
+            Err(rejection) => self.on_wal_batch_rejected(rejection),
         }
     }
 
-    fn on_written(&mut self, outcome: Result<(), Refusal>) {
-        self.writing = None;
-        match outcome {
+    fn on_wal_batch_written(&mut self, result: Result<(), ReplicaRejection>) {
+        self.pending_wal_write = None;
+        match result {
             Ok(()) => {
-                self.publish_system();
-                let chunks = self.host.on_written();
+                self.publish_system_state();
+                let chunks = self.host.on_wal_batch_written();
                 self.on_chunks_written(chunks);
             }
-            Err(refusal) => self.on_refused(refusal),
+            Err(rejection) => self.on_wal_batch_rejected(rejection),
         }
     }
 
-    /// Nothing of the batch was written. A full disk passes, and until then others lead the groups;
-    /// everything else ends the driver's loop, since the node's health has failed.
-    fn on_refused(&mut self, refusal: Refusal) {
-        if refusal == Refusal::DiskFull {
-            self.host.step_down();
+    /// Handles a batch that the WAL rejected without writing any of it.
+    ///
+    /// A full disk is temporary: the groups step down so that other nodes can lead, and the batch
+    /// is retried. Any other error has marked the node as failed, which ends the driver's loop.
+    fn on_wal_batch_rejected(&mut self, rejection: ReplicaRejection) {
+        if rejection == ReplicaRejection::DiskFull {
+            self.host.step_down_all_leaders();
         }
-        tracing::debug!(%refusal, "a batch of the groups was not written; it is tried again");
-        self.retry_at = Some(self.seams.local.env.now() + RETRY);
+        tracing::debug!(%rejection, "failed to write a Raft batch; will retry");
+        self.retry_at = Some(self.deps.local.env.now() + RETRY_BACKOFF);
     }
 
-    pub(super) fn take_census(&mut self) {
-        let metrics = &self.seams.local.metrics;
+    /// Updates the group metrics and the statistics that this driver publishes.
+    pub(super) fn update_stats(&mut self) {
+        let metrics = &self.deps.local.metrics;
         let groups = &self.host.groups;
-        let count = |is: fn(&Group) -> bool| groups.values().filter(|it| is(it)).count();
-        let without = self.host.groups_where(|group| group.raft.leader().is_none());
-        let waiting = groups.values().map(Group::waiting_len).sum::<usize>();
+        let count = |predicate: fn(&GroupReplica) -> bool| {
+            groups.values().filter(|group| predicate(group)).count()
+        };
+        let leaderless = self.host.group_ids_matching(|group| group.raft.leader().is_none());
+        let waiting = groups.values().map(GroupReplica::pending_request_count).sum::<usize>();
         let watches = &self.host.watches;
-        let readings = [
+        let gauges = [
             (&metrics.groups, groups.len()),
             (&metrics.groups_led, count(|group| group.raft.is_leader())),
             (&metrics.group_requests_waiting, waiting),
-            (&metrics.groups_leaderless, without.len()),
+            (&metrics.groups_leaderless, leaderless.len()),
             (&metrics.watches_waiting, watches.waiting),
-            (&metrics.watch_history_events, watches.history.events()),
-            (&metrics.watch_history_bytes, watches.history.bytes()),
+            (&metrics.watch_history_events, watches.history.event_count()),
+            (&metrics.watch_history_bytes, watches.history.size_bytes()),
         ];
-        for ((reading, now), counted) in readings.into_iter().zip(&mut self.counted) {
-            // Other drivers add theirs. The sum wraps, so that less can be added, too.
-            let before = std::mem::replace(counted, now as u64);
-            reading.inc_by(counted.wrapping_sub(before));
+        for ((gauge, value), contribution) in gauges.into_iter().zip(&mut self.gauge_contributions)
+        {
+            // All drivers share these gauges, so each driver adds only the change in its own
+            // contribution. A decrease is expressed as a wrapping addition.
+            let before = std::mem::replace(contribution, value as u64);
+            gauge.inc_by(contribution.wrapping_sub(before));
         }
         let installing = count(|group| group.installing) as u64;
-        let leaderless_long = self.leaderless.update(self.host.now, &without);
+        let leaderless_long = self.leaderless.update(self.host.now, &leaderless);
         let system = self.host.group(GroupId::SYSTEM).map(|group| &group.raft);
-        let leads_system = system.is_some_and(|it| it.is_leader() && it.freshness().is_some());
-        let now_ms = self.seams.local.clock.time_ms();
-        let ends_unsearched = self.host.groups_where(|it| {
-            let is_led = it.id != GroupId::SYSTEM && it.raft.is_leader() && !it.installing;
-            is_led && it.ends.wants_search(now_ms)
+        let leads_system =
+            system.is_some_and(|raft| raft.is_leader() && raft.staleness_bound().is_some());
+        let now_ms = self.deps.local.clock.corrected_wall_ms();
+        let needs_expiry_scan = self.host.group_ids_matching(|group| {
+            let is_led = group.id != GroupId::SYSTEM && group.raft.is_leader() && !group.installing;
+            is_led && group.expiry_index.needs_scan(now_ms)
         });
-        *self.gateway.inbox(self.number).census.write() =
-            Census { leaderless_long, installing, leads_system, ends_unsearched };
+        *self.gateway.inbox(self.index).stats.write() =
+            GroupStats { leaderless_long, installing, leads_system, needs_expiry_scan };
     }
 
+    /// Publishes the group's current leader, so that requests are routed to it.
     fn publish_leader(&self, id: GroupId) {
-        let leader = self.host.group(id).and_then(Group::leader_node);
-        self.gateway.publish_leader(id, leader, self.seams.own);
+        let leader = self.host.group(id).and_then(GroupReplica::leader_node);
+        self.gateway.publish_leader(id, leader, self.deps.local_id);
     }
 }
 
-/// Closes the driver's door however the driver ends: nobody may wait for one that is gone.
-impl Drop for Driver {
+/// Closes the inbox however the driver exits, so that no requester waits forever.
+impl Drop for RaftDriver {
     fn drop(&mut self) {
-        self.gateway.inbox(self.number).close();
+        self.gateway.inbox(self.index).close();
         if std::thread::panicking() {
-            self.seams.local.health.fail("a driver of the Raft groups panicked".to_owned());
+            self.deps.local.health.mark_failed(
+                "a Raft driver task panicked; see the server log for the cause, and restart this \
+                 node"
+                    .to_owned(),
+            );
         }
     }
 }

@@ -1,4 +1,5 @@
-//! The door to the drivers: what waits for each, and what they show to the rest of the node.
+//! The interface between the Raft drivers and the rest of the node: an inbox for each driver, and
+//! the state that the drivers publish.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -7,225 +8,251 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, oneshot, watch};
 
-use crate::node::raft::fetching::Fetched;
-use crate::node::raft::outgoing::{Changes, RowCopy};
-use crate::node::raft::report::{Census, GroupStatus};
-use crate::node::raft::waiting::{Answer, Asker};
+use crate::node::raft::fetch::FetchResult;
+use crate::node::raft::outgoing::{ChangedRows, KeyspaceCopyHandle};
+use crate::node::raft::pending::{GroupResult, Requester};
+use crate::node::raft::report::{GroupStats, GroupStatus};
 use crate::protocol::compatibility::ProtocolVersion;
-use crate::protocol::group::ends::Search;
+use crate::protocol::group::expiry::ExpiryScanEvent;
 use crate::protocol::kv::RequestError;
 use crate::protocol::message::{
-    Ask, ForwardRefusal, GroupMessage, ScanPage, SnapshotChunk, SnapshotReply,
+    ForwardRejection, GroupMessage, GroupRequest, ScanPage, SnapshotChunk, SnapshotReply,
 };
 use crate::protocol::system::SystemState;
 use crate::storage::store::StoreError;
 use crate::types::{GroupId, KeyspaceId, NodeId, ReplicaId};
 
-/// Drivers that a node has at most: each has its own batch on the way to the log.
-pub(super) const DRIVERS_MAX: usize = 8;
+/// Maximum number of drivers per node. Each can have one WAL batch in flight.
+pub(super) const MAX_DRIVERS: usize = 8;
 
-/// Questions of clients that may wait for a driver; beyond that they are refused.
-pub(crate) const QUESTIONS_MAX: usize = 8192;
+/// Maximum number of client requests queued for one driver. Further requests are rejected.
+pub(crate) const MAX_QUEUED_REQUESTS: usize = 8192;
 
-/// Messages of peers that may wait for a driver; beyond that they are dropped, as on any network.
-const MESSAGES_MAX: usize = 65_536;
+/// Maximum number of peer messages queued for one driver. Further messages are dropped, which Raft
+/// tolerates like any network loss.
+const MAX_QUEUED_MESSAGES: usize = 65_536;
 
-pub(crate) enum Event {
-    /// A replica of another node says something.
+/// An event for a Raft driver task to process.
+pub(crate) enum DriverEvent {
+    /// A Raft message from a replica on another node.
     Message(NodeId, GroupMessage),
     Snapshot(NodeId, SnapshotChunk),
-    /// A peer says what became of a snapshot's rows.
+    /// A peer's reply to a snapshot chunk.
     SnapshotReply(SnapshotReply),
-    Ask(GroupId, Ask, Asker),
+    Request(GroupId, GroupRequest, Requester),
     Disconnected(NodeId),
-    /// The system group has given this node's replica of it a number.
-    HostSystem(ReplicaId),
-    /// The system group has decided something, which is durable here. Its own driver knows before.
-    SystemDecided,
-    /// The system group has lost its majority for good, and goes on with what this node has.
+    /// Starts this node's replica of the system group, with the replica ID that the system group
+    /// has assigned to it.
+    StartSystemReplica(ReplicaId),
+    /// A new system state is durable on this node. Not sent to the system group's own driver, which
+    /// already has it.
+    SystemStateChanged,
+    /// Forces recovery of the system group from this node, after the permanent loss of its
+    /// majority.
     RecoverSystem,
     Transfer(GroupId, NodeId, oneshot::Sender<Result<(), RequestError>>),
-    /// This node is drained: others are to lead its groups.
+    /// Transfers the leadership of this node's groups to other nodes, because this node is being
+    /// drained.
     Drain(oneshot::Sender<usize>),
-    /// Something that a group needs has come from the disk.
-    Fetched(Box<Fetched>),
-    /// Rows for the snapshot that a replica is sent have come from the disk, for that transfer.
-    Page((GroupId, ReplicaId), u64, Result<ScanPage, StoreError>),
-    /// A task copies the rows of a keyspace.
-    BeginCopy(GroupId, KeyspaceId, oneshot::Sender<Result<RowCopy, ForwardRefusal>>),
-    /// The task of that copy wants the rows that have changed since.
-    TakeChanges(GroupId, u64, oneshot::Sender<Result<Changes, ForwardRefusal>>),
-    /// A task searches the store for values of a group that end.
-    Ends(GroupId, Search),
+    /// A disk read for a group has completed.
+    Fetched(Box<FetchResult>),
+    /// A page of an outgoing snapshot has been read from disk. The fields are the group and replica
+    /// that receive the snapshot, the ID of the snapshot transfer, and the page.
+    SnapshotPage((GroupId, ReplicaId), u64, Result<ScanPage, StoreError>),
+    /// A task on this node starts copying the rows of a keyspace from a group. The driver then
+    /// tracks the rows that change during the copy.
+    StartCopy(GroupId, KeyspaceId, oneshot::Sender<Result<KeyspaceCopyHandle, ForwardRejection>>),
+    /// Requests the rows that have changed since a keyspace copy started. Sent by the task that
+    /// makes the copy.
+    TakeChanges(GroupId, u64, oneshot::Sender<Result<ChangedRows, ForwardRejection>>),
+    /// Progress of the task that scans a group's rows for values with a TTL.
+    ExpiryScan(GroupId, ExpiryScanEvent),
     Report(oneshot::Sender<Vec<GroupStatus>>),
 }
 
-impl Event {
-    /// The group whose driver takes it, unless every driver is told.
+impl DriverEvent {
+    /// Returns the Raft group that this event is for. The group determines which driver receives
+    /// the event. For an event that is broadcast to all drivers, the result is the system group and
+    /// is ignored.
     fn group(&self) -> GroupId {
         match self {
-            Event::Message(_, message) => message.group,
-            Event::Snapshot(_, chunk) => chunk.group,
-            Event::SnapshotReply(reply) => reply.group,
-            Event::Fetched(fetched) => fetched.group,
-            Event::Page((group, _), ..)
-            | Event::Ask(group, ..)
-            | Event::Transfer(group, ..)
-            | Event::BeginCopy(group, ..)
-            | Event::TakeChanges(group, ..)
-            | Event::Ends(group, _) => *group,
-            Event::HostSystem(_)
-            | Event::RecoverSystem
-            | Event::SystemDecided
-            | Event::Disconnected(_)
-            | Event::Drain(_)
-            | Event::Report(_) => GroupId::SYSTEM,
+            DriverEvent::Message(_, message) => message.group,
+            DriverEvent::Snapshot(_, chunk) => chunk.group,
+            DriverEvent::SnapshotReply(reply) => reply.group,
+            DriverEvent::Fetched(fetched) => fetched.group,
+            DriverEvent::SnapshotPage((group, _), ..)
+            | DriverEvent::Request(group, ..)
+            | DriverEvent::Transfer(group, ..)
+            | DriverEvent::StartCopy(group, ..)
+            | DriverEvent::TakeChanges(group, ..)
+            | DriverEvent::ExpiryScan(group, _) => *group,
+            DriverEvent::StartSystemReplica(_)
+            | DriverEvent::RecoverSystem
+            | DriverEvent::SystemStateChanged
+            | DriverEvent::Disconnected(_)
+            | DriverEvent::Drain(_)
+            | DriverEvent::Report(_) => GroupId::SYSTEM,
         }
     }
 }
 
-/// The number of the driver that has a group, of so many. The first has the system group.
+/// Returns the index of the driver that runs `group`. Driver 0 runs the system group.
 ///
-/// The remainder of the group's number would not do: it chooses the preferred leader, so that one
-/// driver could have all groups that its node leads. Fibonacci hashing (Knuth, "The Art of Computer
-/// Programming", vol. 3, section 6.4) spreads these, too.
-pub(super) fn driver_of(group: GroupId, drivers: usize) -> usize {
+/// Taking the group ID modulo the number of drivers would balance poorly. A group's preferred
+/// leader is also chosen from its ID with a modulo, so one driver could end up with all the groups
+/// that its node leads. Fibonacci hashing (Knuth, "The Art of Computer Programming", vol. 3,
+/// section 6.4) avoids that correlation.
+pub(super) fn driver_index_of(group: GroupId, drivers: usize) -> usize {
     let hash = u32::from(group.0).wrapping_mul(0x9e37_79b9);
     let driver = (u64::from(hash) * drivers as u64) >> 32;
     if group == GroupId::SYSTEM { 0 } else { driver as usize }
 }
 
+/// Routes events to the drivers, and exposes the system state and the known leaders.
 #[derive(Default)]
-pub(crate) struct Gateway {
-    /// One for each driver, by its number.
-    inboxes: Vec<Inbox>,
+pub(crate) struct RaftGateway {
+    /// The inbox of each driver, by driver index.
+    inboxes: Vec<DriverInbox>,
     system: watch::Sender<Option<Arc<SystemState>>>,
-    /// Whether rights are checked, as they may be before the state is known. Requests of open
-    /// clusters need not look further.
-    guarded: AtomicBool,
+    /// Whether authentication is enabled. It is `true` until the system state is known. The flag is
+    /// cached here so that requests need not load the system state when authentication is disabled.
+    auth_enabled: AtomicBool,
     leaders: RwLock<BTreeMap<GroupId, NodeId>>,
-    /// Told when another node leads a group than before, as far as this node knows.
-    leader_news: Notify,
-    /// The groups that this node leads: what others say of them does not count.
+    /// Notified when the known leader of any group changes.
+    leader_changed: Notify,
+    /// The groups that this node leads. For these groups, reports from peers about who the leader
+    /// is are ignored.
     led: RwLock<BTreeSet<GroupId>>,
 }
 
-/// The events that wait for one driver, and its latest census.
+/// The event queue of one driver, and its latest statistics.
 #[derive(Default)]
-pub(super) struct Inbox {
-    queue: Mutex<Queue>,
-    /// Told when something was queued since the queue was last taken.
+pub(super) struct DriverInbox {
+    queue: Mutex<InboxQueue>,
+    /// Notified when the queue becomes non-empty.
     pub(super) wake: Notify,
-    pub(super) census: RwLock<Census>,
+    pub(super) stats: RwLock<GroupStats>,
 }
 
+/// The queued events of one driver, with the counters that enforce the queue limits.
 #[derive(Default)]
-struct Queue {
-    events: VecDeque<Event>,
-    questions: usize,
+struct InboxQueue {
+    events: VecDeque<DriverEvent>,
+    requests: usize,
     messages: usize,
     closed: bool,
 }
 
-impl Gateway {
-    /// A gateway to so many drivers, at least one.
-    pub(crate) fn new(system: Option<Arc<SystemState>>, drivers: usize) -> Gateway {
-        let inboxes = (0..drivers).map(|_| Inbox::default()).collect();
-        let gateway = Gateway { inboxes, guarded: AtomicBool::new(true), ..Gateway::default() };
+impl RaftGateway {
+    /// Creates a gateway for the given number of drivers, which must be at least one.
+    pub(crate) fn new(system: Option<Arc<SystemState>>, drivers: usize) -> RaftGateway {
+        let inboxes = (0..drivers).map(|_| DriverInbox::default()).collect();
+        let gateway =
+            RaftGateway { inboxes, auth_enabled: AtomicBool::new(true), ..RaftGateway::default() };
         if let Some(state) = system {
-            gateway.show_system(state);
+            gateway.publish_system_state(state);
         }
         gateway
     }
 
-    pub(super) fn drivers(&self) -> usize {
+    pub(super) fn driver_count(&self) -> usize {
         self.inboxes.len()
     }
 
-    pub(super) fn inbox(&self, driver: usize) -> &Inbox {
+    pub(super) fn inbox(&self, driver: usize) -> &DriverInbox {
         &self.inboxes[driver]
     }
 
-    /// Shows the rest of the node what the system group has decided, the other drivers included.
-    pub(super) fn show_system(&self, state: Arc<SystemState>) {
-        self.guarded.store(state.access().is_enforced(), Ordering::Relaxed);
+    /// Publishes a new system state to the rest of the node, including the other drivers.
+    pub(super) fn publish_system_state(&self, state: Arc<SystemState>) {
+        self.auth_enabled.store(state.access().is_enforced(), Ordering::Relaxed);
         self.system.send_replace(Some(state));
         for inbox in self.inboxes.iter().skip(1) {
-            let _gone = inbox.offer(Event::SystemDecided);
+            let _gone = inbox.try_push(DriverEvent::SystemStateChanged);
         }
     }
 
-    /// The system group's decisions, if callers need rights.
-    pub(crate) fn guarded(&self) -> Option<Arc<SystemState>> {
-        self.is_guarded().then(|| self.system())?
+    /// Returns the system state if authentication is enabled.
+    pub(crate) fn system_state_if_auth_enabled(&self) -> Option<Arc<SystemState>> {
+        self.requires_auth().then(|| self.durable_system_state())?
     }
 
-    pub(crate) fn is_guarded(&self) -> bool {
-        self.guarded.load(Ordering::Relaxed)
+    pub(crate) fn requires_auth(&self) -> bool {
+        self.auth_enabled.load(Ordering::Relaxed)
     }
 
-    /// The state that the system group has decided, as far as this node has heard.
-    pub(crate) fn system(&self) -> Option<Arc<SystemState>> {
+    /// Returns the latest system state (the cluster metadata replicated by the system Raft group)
+    /// that is durable on this node.
+    pub(crate) fn durable_system_state(&self) -> Option<Arc<SystemState>> {
         self.system.borrow().clone()
     }
 
-    /// Refuses what members with the earlier program do not know, such as entries that they could
-    /// not read in their logs.
-    pub(crate) fn check_version(&self, since: ProtocolVersion) -> Result<(), RequestError> {
-        let used = self.system().map_or(ProtocolVersion::OLDEST, |state| state.version());
-        if since <= used {
+    /// Checks that the cluster's active protocol version is at least `required`, the version that a
+    /// feature needs. If it is not, the feature is rejected: members that still run the previous
+    /// binary might be unable to decode the feature's Raft log entries.
+    pub(crate) fn check_protocol_version(
+        &self,
+        required: ProtocolVersion,
+    ) -> Result<(), RequestError> {
+        let active =
+            self.durable_system_state().map_or(ProtocolVersion::OLDEST, |state| state.version());
+        if required <= active {
             return Ok(());
         }
         let reason = format!(
-            "it needs protocol {since}, and the cluster uses {used}: `coterie status` says what \
-             the upgrade waits for"
+            "this feature requires protocol version {required}, but the cluster uses version \
+             {active}; run `coterie status` to see what the upgrade is waiting for"
         );
         Err(RequestError::Rejected { reason })
     }
 
-    /// Wakes whoever follows what the system group decides.
-    pub(crate) fn follow_system(&self) -> watch::Receiver<Option<Arc<SystemState>>> {
+    /// Subscribes to changes of the system state.
+    pub(crate) fn subscribe_to_system_state(&self) -> watch::Receiver<Option<Arc<SystemState>>> {
         self.system.subscribe()
     }
 
-    /// Has those who follow the system group look again although it has decided nothing, as when
-    /// this node serves others than before.
-    pub(crate) fn rouse(&self) {
+    /// Wakes all subscribers to the system state without changing that state. They then recheck
+    /// permissions, which is needed after a change to this node's deny list.
+    pub(crate) fn notify_system_state_subscribers(&self) {
         self.system.send_modify(|_| {});
     }
 
-    /// The node that leads a group, as far as this node knows.
-    pub(crate) fn leader(&self, group: GroupId) -> Option<NodeId> {
+    /// Returns the last known leader of a group.
+    pub(crate) fn known_leader_of(&self, group: GroupId) -> Option<NodeId> {
         self.leaders.read().get(&group).copied()
     }
 
-    /// Waits until this node hears that another one leads a group than the one that it `knew`.
-    pub(crate) async fn next_leader(&self, group: GroupId, knew: Option<NodeId>) -> NodeId {
+    /// Waits until the group has a known leader other than `known_leader`.
+    pub(crate) async fn wait_for_new_leader(
+        &self,
+        group: GroupId,
+        known_leader: Option<NodeId>,
+    ) -> NodeId {
         loop {
-            // From before the look, so that no news is missed.
-            let news = self.leader_news.notified();
-            match self.leader(group) {
-                Some(leader) if Some(leader) != knew => return leader,
-                _ => news.await,
+            // Register before checking, so that no notification is missed.
+            let notified = self.leader_changed.notified();
+            match self.known_leader_of(group) {
+                Some(leader) if Some(leader) != known_leader => return leader,
+                _ => notified.await,
             }
         }
     }
 
-    pub(crate) fn leaders(&self) -> BTreeMap<GroupId, NodeId> {
+    pub(crate) fn known_leaders(&self) -> BTreeMap<GroupId, NodeId> {
         self.leaders.read().clone()
     }
 
-    /// Facts about this node's groups that metrics do not tell, half a second old at most.
-    pub(crate) fn census(&self) -> Census {
-        let mut all = Census::default();
-        self.inboxes.iter().for_each(|inbox| all.add(&inbox.census.read()));
+    /// Returns the combined statistics of all drivers. They are at most half a second old.
+    pub(crate) fn stats(&self) -> GroupStats {
+        let mut all = GroupStats::default();
+        self.inboxes.iter().for_each(|inbox| all.merge(&inbox.stats.read()));
         all
     }
 
-    /// Learns from this node's own replica who leads a group.
-    pub(super) fn publish_leader(&self, group: GroupId, leader: Option<NodeId>, own: NodeId) {
+    /// Records the leader of `group` as reported by this node's own replica of the group.
+    pub(super) fn publish_leader(&self, group: GroupId, leader: Option<NodeId>, local_id: NodeId) {
         let mut led = self.led.write();
-        match leader == Some(own) {
+        match leader == Some(local_id) {
             true => led.insert(group),
             false => led.remove(&group),
         };
@@ -233,8 +260,9 @@ impl Gateway {
         self.set_leader(group, leader);
     }
 
-    /// Learns from another node who leads a group. It may answer late, when this node leads.
-    pub(crate) fn note_leader(&self, group: GroupId, leader: Option<NodeId>) {
+    /// Records the leader of `group` as reported by another node. The report is ignored while this
+    /// node leads the group, because it may be outdated.
+    pub(crate) fn record_leader_hint(&self, group: GroupId, leader: Option<NodeId>) {
         if !self.led.read().contains(&group) {
             self.set_leader(group, leader);
         }
@@ -242,115 +270,133 @@ impl Gateway {
 
     fn set_leader(&self, group: GroupId, leader: Option<NodeId>) {
         let mut leaders = self.leaders.write();
-        let before = match leader {
+        let previous = match leader {
             Some(leader) => leaders.insert(group, leader),
             None => leaders.remove(&group),
         };
         drop(leaders);
-        if before != leader {
-            self.leader_news.notify_waiters();
+        if previous != leader {
+            self.leader_changed.notify_waiters();
         }
     }
 
-    /// Asks this node's own replica of a group.
-    pub(crate) async fn ask(&self, group: GroupId, ask: Ask) -> Answer {
+    /// Sends a request to the local replica of a group.
+    pub(crate) async fn request_local_replica(
+        &self,
+        group: GroupId,
+        request: GroupRequest,
+    ) -> GroupResult {
         let (sender, receiver) = oneshot::channel();
-        self.offer(Event::Ask(group, ask, Asker::Own(sender)))?;
-        // Without an answer the driver has ended with the question in its queue or under way.
-        receiver.await.unwrap_or(Err(ForwardRefusal::Unknown))
+        self.try_push_event(DriverEvent::Request(group, request, Requester::Local(sender)))?;
+        // A dropped sender means that the driver exited while the request was queued or in
+        // progress.
+        receiver.await.unwrap_or(Err(ForwardRejection::Unknown))
     }
 
-    /// Hands leadership of a group to another node.
+    /// Transfers leadership of a group to another node.
     ///
     /// # Errors
-    /// [`RequestError::Rejected`], or [`RequestError::NoLeader`] when it may work later.
-    pub(crate) async fn transfer(&self, group: GroupId, to: NodeId) -> Result<(), RequestError> {
+    /// Returns [`RequestError::Rejected`] if the transfer is not possible, or
+    /// [`RequestError::NoLeader`] if it failed for a temporary reason and a retry may succeed.
+    pub(crate) async fn transfer_leadership(
+        &self,
+        group: GroupId,
+        to: NodeId,
+    ) -> Result<(), RequestError> {
         let (sender, receiver) = oneshot::channel();
-        self.push(Event::Transfer(group, to, sender));
-        let reason = || "the node is stopping".to_owned();
+        self.push_event(DriverEvent::Transfer(group, to, sender));
+        let reason = || "the contacted node is shutting down; retry on another node".to_owned();
         receiver.await.unwrap_or_else(|_| Err(RequestError::NoLeader { group, reason: reason() }))
     }
 
-    /// Hands on leaders of this node, some at once; how many it had that other nodes can take.
-    pub(crate) async fn drain(&self) -> usize {
-        self.ask_drivers(Event::Drain).await.into_iter().sum()
+    /// Starts transferring the leadership of some of this node's groups to other nodes. Returns how
+    /// many groups this node still leads, counting only those that another node could lead.
+    pub(crate) async fn drain_leadership(&self) -> usize {
+        self.query_drivers(DriverEvent::Drain).await.into_iter().sum()
     }
 
-    /// Begins to copy the rows of a keyspace from a group that this node leads: those that change
-    /// from now on are noted.
-    pub(crate) async fn begin_copy(
+    /// Starts copying the rows of a keyspace from a group that this node leads. The driver tracks
+    /// the rows that change from now on.
+    pub(crate) async fn start_keyspace_copy(
         &self,
         group: GroupId,
         keyspace: KeyspaceId,
-    ) -> Result<RowCopy, ForwardRefusal> {
+    ) -> Result<KeyspaceCopyHandle, ForwardRejection> {
         let (sender, receiver) = oneshot::channel();
-        self.offer(Event::BeginCopy(group, keyspace, sender))?;
-        receiver.await.unwrap_or(Err(ForwardRefusal::NotServing))
+        self.try_push_event(DriverEvent::StartCopy(group, keyspace, sender))?;
+        receiver.await.unwrap_or(Err(ForwardRejection::NotServing))
     }
 
-    pub(crate) async fn take_changes(&self, copy: &RowCopy) -> Result<Changes, ForwardRefusal> {
+    pub(crate) async fn take_changed_rows(
+        &self,
+        copy: &KeyspaceCopyHandle,
+    ) -> Result<ChangedRows, ForwardRejection> {
         let (sender, receiver) = oneshot::channel();
-        self.offer(Event::TakeChanges(copy.group, copy.number, sender))?;
-        receiver.await.unwrap_or(Err(ForwardRefusal::NotServing))
+        self.try_push_event(DriverEvent::TakeChanges(copy.group, copy.id, sender))?;
+        receiver.await.unwrap_or(Err(ForwardRejection::NotServing))
     }
 
-    pub(crate) async fn report(&self) -> Vec<GroupStatus> {
-        let mut groups = self.ask_drivers(Event::Report).await.concat();
+    pub(crate) async fn group_statuses(&self) -> Vec<GroupStatus> {
+        let mut groups = self.query_drivers(DriverEvent::Report).await.concat();
         groups.sort_by_key(|status| status.group);
         groups
     }
 
-    /// Asks all drivers at once. One that has ended has no groups, and no answer.
-    async fn ask_drivers<T>(&self, ask: fn(oneshot::Sender<T>) -> Event) -> Vec<T> {
-        let mut asked = Vec::new();
-        let mut answers = Vec::<T>::new();
+    /// Sends a request to all drivers concurrently and collects the replies. Drivers that have
+    /// exited are skipped.
+    async fn query_drivers<T>(&self, make_event: fn(oneshot::Sender<T>) -> DriverEvent) -> Vec<T> {
+        let mut receivers = Vec::new();
+        let mut replies = Vec::<T>::new();
         for inbox in &self.inboxes {
             let (sender, receiver) = oneshot::channel();
-            let _gone = inbox.offer(ask(sender));
-            asked.push(receiver);
+            let _gone = inbox.try_push(make_event(sender));
+            receivers.push(receiver);
         }
-        for receiver in asked {
-            answers.extend(receiver.await);
+        for receiver in receivers {
+            replies.extend(receiver.await);
         }
-        answers
+        replies
     }
 
-    /// A stream to a node broke: every driver may have had something under way.
+    /// Notifies all drivers that the connection to `node` was lost, and that messages in flight on
+    /// it may have been lost too.
     pub(crate) fn on_disconnected(&self, node: NodeId) {
         for inbox in &self.inboxes {
-            let _gone = inbox.offer(Event::Disconnected(node));
+            let _gone = inbox.try_push(DriverEvent::Disconnected(node));
         }
     }
 
-    /// Queues what may be lost.
-    pub(crate) fn push(&self, event: Event) {
-        if self.offer(event) == Err(ForwardRefusal::Overloaded) {
-            tracing::debug!("the groups' queue is full; a message was dropped");
+    /// Queues an event on a best-effort basis.
+    pub(crate) fn push_event(&self, event: DriverEvent) {
+        if self.try_push_event(event) == Err(ForwardRejection::Overloaded) {
+            tracing::debug!("Raft driver queue is full; dropped a message");
         }
     }
 
-    /// Queues an event for its group's driver, unless the queue of its kind is full, or the driver
-    /// has ended.
-    pub(super) fn offer(&self, event: Event) -> Result<(), ForwardRefusal> {
-        self.inboxes[driver_of(event.group(), self.inboxes.len())].offer(event)
+    /// Queues an event for its group's driver. Fails if the queue limit for that kind of event is
+    /// reached or the driver has exited.
+    pub(super) fn try_push_event(&self, event: DriverEvent) -> Result<(), ForwardRejection> {
+        self.inboxes[driver_index_of(event.group(), self.inboxes.len())].try_push(event)
     }
 }
 
-impl Inbox {
-    fn offer(&self, event: Event) -> Result<(), ForwardRefusal> {
+impl DriverInbox {
+    fn try_push(&self, event: DriverEvent) -> Result<(), ForwardRejection> {
         let mut queue = self.queue.lock();
         let mut others = 0;
         if queue.closed {
-            return Err(ForwardRefusal::NotServing);
+            return Err(ForwardRejection::NotServing);
         }
         let queued = &mut *queue;
-        let (waiting, most) = match &event {
-            Event::Ask(..) => (&mut queued.questions, QUESTIONS_MAX),
-            Event::Message(..) | Event::Snapshot(..) => (&mut queued.messages, MESSAGES_MAX),
+        let (waiting, limit) = match &event {
+            DriverEvent::Request(..) => (&mut queued.requests, MAX_QUEUED_REQUESTS),
+            DriverEvent::Message(..) | DriverEvent::Snapshot(..) => {
+                (&mut queued.messages, MAX_QUEUED_MESSAGES)
+            }
             _ => (&mut others, usize::MAX),
         };
-        if *waiting >= most {
-            return Err(ForwardRefusal::Overloaded);
+        if *waiting >= limit {
+            return Err(ForwardRejection::Overloaded);
         }
         *waiting += 1;
         let was_empty = queue.events.is_empty();
@@ -362,16 +408,16 @@ impl Inbox {
         Ok(())
     }
 
-    pub(super) fn take(&self) -> VecDeque<Event> {
+    pub(super) fn take_events(&self) -> VecDeque<DriverEvent> {
         let mut queue = self.queue.lock();
         let closed = queue.closed;
-        std::mem::replace(&mut *queue, Queue { closed, ..Queue::default() }).events
+        std::mem::replace(&mut *queue, InboxQueue { closed, ..InboxQueue::default() }).events
     }
 
-    /// The driver has ended: what waits is let go of, and nothing more is taken.
+    /// Drops all queued events and rejects new ones. Called when the driver exits.
     pub(super) fn close(&self) {
         self.queue.lock().closed = true;
-        drop(self.take());
+        drop(self.take_events());
     }
 }
 
@@ -380,11 +426,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn groups_that_prefer_one_node_have_all_of_its_drivers() {
-        for (drivers, nodes) in (1..=DRIVERS_MAX).flat_map(|it| (1..=7).map(move |of| (it, of))) {
+    fn groups_led_by_one_node_are_spread_across_all_drivers() {
+        for (drivers, nodes) in (1..=MAX_DRIVERS)
+            .flat_map(|driver_count| (1..=7).map(move |node_count| (driver_count, node_count)))
+        {
             let mut led = vec![0; drivers];
             for group in (0..256).step_by(nodes) {
-                led[driver_of(GroupId(group), drivers)] += 1;
+                led[driver_index_of(GroupId(group), drivers)] += 1;
             }
             let fair = 256 / nodes / drivers;
             let is_fair = |count: &usize| (fair / 2..=2 * fair).contains(count);
@@ -393,43 +441,50 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_concerns_one_group_goes_to_its_driver_and_a_drain_to_all_that_are_left() {
+    async fn events_are_routed_by_group_and_drain_request_reaches_running_drivers() {
         let group = GroupId(1);
-        let gateway = Gateway::new(None, 3);
-        gateway.push(Event::RecoverSystem);
-        gateway.push(Event::Ends(group, Search::Begun));
-        let own = driver_of(group, 3);
-        let waiting = |driver: usize| gateway.inbox(driver).take().len();
-        assert_ne!(own, 0);
-        assert_eq!((waiting(0), waiting(own), waiting(3 - own)), (1, 1, 0));
-        gateway.inbox(own).close();
+        let gateway = RaftGateway::new(None, 3);
+        gateway.push_event(DriverEvent::RecoverSystem);
+        gateway.push_event(DriverEvent::ExpiryScan(group, ExpiryScanEvent::Started));
+        let group_driver = driver_index_of(group, 3);
+        let waiting = |driver: usize| gateway.inbox(driver).take_events().len();
+        assert_ne!(group_driver, 0);
+        assert_eq!((waiting(0), waiting(group_driver), waiting(3 - group_driver)), (1, 1, 0));
+        gateway.inbox(group_driver).close();
         let drivers = async {
             for driver in 0..3 {
-                for event in gateway.inbox(driver).take() {
-                    let Event::Drain(reply) = event else { panic!("nothing else was queued") };
+                for event in gateway.inbox(driver).take_events() {
+                    let DriverEvent::Drain(reply) = event else {
+                        panic!("only drain events are queued")
+                    };
                     reply.send(1).unwrap();
                 }
             }
         };
-        let (left, ()) = tokio::join!(gateway.drain(), drivers);
-        assert_eq!(left, 2);
+        let (remaining, ()) = tokio::join!(gateway.drain_leadership(), drivers);
+        assert_eq!(remaining, 2);
     }
 
     #[tokio::test]
-    async fn who_waits_for_another_leader_hears_of_it_at_once() {
-        let [former, next, own] = [1, 2, 3].map(NodeId);
+    async fn wait_for_new_leader_returns_when_leader_changes() {
+        let [previous, next, local_id] = [1, 2, 3].map(NodeId);
         let group = GroupId(1);
-        let gateway = Gateway::new(None, 1);
-        gateway.publish_leader(group, Some(former), own);
+        let gateway = RaftGateway::new(None, 1);
+        gateway.publish_leader(group, Some(previous), local_id);
         let election = async {
-            gateway.publish_leader(GroupId(2), Some(next), own);
+            gateway.publish_leader(GroupId(2), Some(next), local_id);
             tokio::task::yield_now().await;
-            gateway.publish_leader(group, None, own);
+            gateway.publish_leader(group, None, local_id);
             tokio::task::yield_now().await;
-            gateway.publish_leader(group, Some(next), own);
+            gateway.publish_leader(group, Some(next), local_id);
         };
-        let (heard, ()) = tokio::join!(gateway.next_leader(group, Some(former)), election);
-        assert_eq!(heard, next);
-        assert_eq!(gateway.next_leader(group, Some(former)).await, next, "it came before");
+        let (leader, ()) =
+            tokio::join!(gateway.wait_for_new_leader(group, Some(previous)), election);
+        assert_eq!(leader, next);
+        assert_eq!(
+            gateway.wait_for_new_leader(group, Some(previous)).await,
+            next,
+            "the leader has already changed"
+        );
     }
 }

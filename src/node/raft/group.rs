@@ -1,404 +1,473 @@
-//! One replica of one group: its Raft core, its state machine, and who waits for what.
+//! One replica of one Raft group: its Raft core, its state machine, and its pending requests.
 //!
-//! [`Group::pass`] does the driver's duties in the order that the core prescribes: what may leave
-//! leaves, what must be durable goes into the batch, what is committed is applied, and those who
-//! waited are answered.
+//! [`GroupReplica::handle_ready`] processes the core's output in the required order. It sends the
+//! messages that are ready, adds what must be persisted to the WAL batch, applies committed
+//! entries, and responds to the pending requests.
 
-mod applying;
+mod apply;
 
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 
 use crate::config::GroupOptions;
-use crate::node::context::observer::Observed;
-use crate::node::raft::batch::{Batch, Outcome};
-use crate::node::raft::fetching::{Fetching, RowFetch};
-use crate::node::raft::incoming::{Incoming, Verdict};
-use crate::node::raft::machine::GroupMachine;
-use crate::node::raft::overlay::{GroupRows, Overlay};
+use crate::node::context::observer::AppliedEntry;
+use crate::node::raft::batch::{AppliedChanges, WalBatch};
+use crate::node::raft::fetch::{FetchTracker, RowFetch};
+use crate::node::raft::incoming::{ChunkAction, IncomingSnapshot};
+use crate::node::raft::machine::GroupStateMachine;
+use crate::node::raft::overlay::{GroupRows, RowOverlay};
+use crate::node::raft::pending::{GroupResult, PendingRead, PendingRequests, Requester};
 use crate::node::raft::report::GroupStatus;
-use crate::node::raft::timers::ticks;
-use crate::node::raft::waiting::{Answer, Asker, ReadWaiting, Waiting};
+use crate::node::raft::timers::duration_to_ticks;
 use crate::node::replica::group_rows::GroupError;
-use crate::node::replica::held_values::HeldValues;
+use crate::node::replica::value_budget::ValueBudget;
 use crate::protocol::consistency::Consistency;
-use crate::protocol::group::ends::Ends;
-use crate::protocol::group::stored::AppliedState;
-use crate::protocol::message::{ForwardRefusal, GroupMessage, SnapshotChunk, SnapshotRefusal};
-use crate::protocol::raft::entry::{Entry, HardState, LogPosition, LogStart, Restored};
+use crate::protocol::group::applied_state::AppliedState;
+use crate::protocol::group::expiry::ExpiryIndex;
+use crate::protocol::message::{ForwardRejection, GroupMessage, SnapshotChunk, SnapshotRejection};
+use crate::protocol::raft::entry::{Entry, HardState, LogPosition, LogStart, RestoredState};
 use crate::protocol::raft::message::{Body, Message as RaftMessage};
-use crate::protocol::raft::{Options, OrderError, Raft, Ready, Write};
+use crate::protocol::raft::{LeaderRequestError, Raft, RaftOptions, RaftWrite, Ready};
 use crate::storage::store::Store;
-use crate::storage::wal::{GroupChange, GroupRecord, LogRecord};
+use crate::storage::wal::{GroupChange, GroupRecord, WalRecord};
 use crate::types::{GroupId, LogIndex, NodeId, ReplicaId, Row, Term};
 
-pub(crate) const UNCOMMITTED_BYTES_MAX: usize = 16 << 20;
+/// Limit on the size of a group's uncommitted entries, and also of its committed but unapplied
+/// entries.
+pub(crate) const MAX_UNCOMMITTED_BYTES: usize = 16 << 20;
 
-/// Bytes of applied entries that a log keeps. All logs of a node lie in its memory, and are written
-/// anew at each checkpoint.
-const KEPT_BYTES: usize = 128 << 10;
+/// Total size of the already applied entries that a Raft log retains after compaction. It is small
+/// because all Raft logs are held in memory and are rewritten at each WAL checkpoint.
+const RETAINED_LOG_BYTES: usize = 128 << 10;
 
-/// Bytes of applied entries that a leader keeps for a follower that lacks them.
-const KEPT_FOR_FOLLOWERS_BYTES: usize = 4 << 20;
+/// Size of the applied entries that a leader retains for a lagging follower.
+const FOLLOWER_RETAINED_BYTES: usize = 4 << 20;
 
-/// Replicas whose nodes are remembered beside those of the membership: more than a group ever has.
-const HEARD_MAX: usize = 64;
+/// Maximum number of replica-to-node mappings that a replica remembers from incoming messages. It
+/// exceeds the size of any real group, and only guards against unbounded growth.
+const MAX_LEARNED_REPLICAS: usize = 64;
 
-/// The work that a pass wants done.
+/// The output of processing Raft group events, such as messages to send, WAL records to write and
+/// responses to deliver. The driver carries out this work.
 #[derive(Default)]
-pub(crate) struct Effects {
-    pub(crate) record_bytes_max: usize,
-    /// Counts the values in answers.
-    pub(crate) values: HeldValues,
-    /// Bytes of rows that entries may still change. `None` for any number.
-    pub(crate) room_bytes: Option<usize>,
-    /// Whether the last group has left entries unapplied for want of that room.
-    pub(crate) is_held_back: bool,
+pub(crate) struct StepEffects {
+    pub(crate) max_record_bytes: usize,
+    /// The memory budget to which the values in responses are charged.
+    pub(crate) values: ValueBudget,
+    /// The remaining budget, in bytes, for row changes made by applying committed entries. `None`
+    /// means unlimited.
+    pub(crate) apply_budget_bytes: Option<usize>,
+    /// Whether the most recently processed group left committed entries unapplied because
+    /// `apply_budget_bytes` ran out.
+    pub(crate) is_throttled: bool,
     pub(crate) messages: Vec<(NodeId, GroupMessage)>,
-    pub(crate) batch: Batch,
-    pub(crate) answers: Vec<(Asker, Answer)>,
-    /// Replicas that need a snapshot of their group.
+    pub(crate) batch: WalBatch,
+    pub(crate) responses: Vec<(Requester, GroupResult)>,
+    /// The replicas that need a snapshot.
     pub(crate) snapshots: Vec<(GroupId, ReplicaId)>,
-    /// Groups that were led by another replica, or by none, before.
+    /// The groups whose term or leader has changed.
     pub(crate) leaders_changed: Vec<GroupId>,
-    /// The entries that a group has applied, kept only for an observer.
-    pub(crate) observed: Option<Vec<Observed>>,
-    /// The rows that each applied entry has changed, for those who watch and snapshots under way.
+    /// The applied entries. Collected only if a simulation observer is attached.
+    pub(crate) observed: Option<Vec<AppliedEntry>>,
+    /// The rows changed by each applied entry, for watches and for snapshots in progress.
     pub(crate) applied: Vec<(GroupId, LogIndex, Vec<Row>)>,
-    pub(crate) errands: Vec<RowFetch>,
-    /// Groups that cannot go on here, and why.
+    pub(crate) fetches: Vec<RowFetch>,
+    /// The groups that stopped because of a fatal error, with the reason.
     pub(crate) stopped: Vec<(GroupId, String)>,
 }
 
-pub(crate) struct Group {
+/// The local replica of a Raft group.
+pub(crate) struct GroupReplica {
     pub(crate) id: GroupId,
     pub(crate) replica: ReplicaId,
     pub(crate) raft: Raft,
-    pub(crate) machine: GroupMachine,
-    /// Rows that were applied and are not in the table yet.
-    pub(super) overlay: Overlay,
-    /// The values that its leader ends next.
-    pub(super) ends: Ends,
-    /// Committed and not applied yet: rows that they act on are being fetched, or the store failed
-    /// when it was their turn.
-    backlog: Backlog,
-    fetching: Fetching,
-    pub(super) waiting: Waiting,
-    /// Where replicas run that the membership here does not name yet.
-    heard: BTreeMap<ReplicaId, NodeId>,
-    /// The last entry whose outcome is on its way to the log, or there.
+    pub(crate) machine: GroupStateMachine,
+    /// Rows that were applied but are not in the store yet.
+    pub(super) overlay: RowOverlay,
+    /// An index of the group's values that will expire next. The leader uses it to propose their
+    /// removal.
+    pub(super) expiry_index: ExpiryIndex,
+    /// Entries that are committed but not applied, because their rows are being fetched or a read
+    /// of the store failed.
+    backlog: ApplyBacklog,
+    fetches: FetchTracker,
+    pub(super) pending: PendingRequests,
+    /// The node of each replica that has sent a message to this one. It is used to reply to
+    /// replicas that are not in the local Raft membership yet.
+    learned_nodes: BTreeMap<ReplicaId, NodeId>,
+    /// The index of the last applied entry whose row changes have been added to a WAL batch.
     logged: LogIndex,
-    /// The last entry whose outcome is durable.
+    /// The index of the last applied entry whose row changes are durable.
     durable: LogIndex,
-    /// Bytes of entries up to `durable` that have come since the log was last cut by its bytes.
-    unweighed_bytes: usize,
-    leader_before: (Term, Option<ReplicaId>),
-    /// The table is of no single moment, for a snapshot's rows are on their way into it: nothing is
-    /// applied meanwhile.
+    /// Size of the entries that became durable since the log was last checked for size-based
+    /// compaction.
+    bytes_since_size_check: usize,
+    previous_leader: (Term, Option<ReplicaId>),
+    /// Whether the local rows are inconsistent because a snapshot is being installed. No entries
+    /// are applied in the meantime.
     pub(super) installing: bool,
-    pub(super) incoming: Option<Incoming>,
-    /// A row that is needed here cannot be read, for the stored bytes are no row.
-    damaged: bool,
-    /// True while the end of a snapshot is on its way to the log: what the core wants written now
-    /// would follow the log that the snapshot replaces.
-    pub(super) sealed: bool,
+    pub(super) incoming: Option<IncomingSnapshot>,
+    /// Whether a row that the replica needs is corrupt.
+    corrupt: bool,
+    /// Whether the last chunk of a snapshot is being written. The Raft core's output is not
+    /// processed in the meantime. Processing it could persist entries, and so extend the log just
+    /// before the snapshot replaces that log.
+    pub(super) finishing_snapshot: bool,
 }
 
-pub(crate) struct Beginning {
+/// The state from which a replica starts.
+pub(crate) struct ReplicaInitialState {
     pub(crate) id: GroupId,
     pub(crate) replica: ReplicaId,
-    pub(crate) restored: Restored,
-    pub(crate) machine: GroupMachine,
-    pub(crate) overlay: Overlay,
-    pub(crate) ends: Ends,
-    /// True when its rows are of no single moment: it waits for a snapshot.
+    pub(crate) restored: RestoredState,
+    pub(crate) machine: GroupStateMachine,
+    pub(crate) overlay: RowOverlay,
+    pub(crate) expiry_index: ExpiryIndex,
+    /// Whether the local rows are inconsistent, so that the replica needs a snapshot.
     pub(crate) installing: bool,
 }
 
-impl Group {
-    pub(crate) fn new(beginning: Beginning, options: Options, seed: u64, now: u64) -> Group {
-        let Beginning { id, replica, restored, machine, overlay, ends, installing } = beginning;
+impl GroupReplica {
+    pub(crate) fn new(
+        init: ReplicaInitialState,
+        options: RaftOptions,
+        seed: u64,
+        now: u64,
+    ) -> GroupReplica {
+        let ReplicaInitialState {
+            id,
+            replica,
+            restored,
+            machine,
+            overlay,
+            expiry_index,
+            installing,
+        } = init;
         let durable = restored.applied;
-        Group {
+        GroupReplica {
             id,
             replica,
             raft: Raft::new(replica, options, restored, seed, now),
             machine,
             overlay,
-            ends,
-            backlog: Backlog::default(),
-            fetching: Fetching::default(),
-            waiting: Waiting::default(),
-            heard: BTreeMap::new(),
+            expiry_index,
+            backlog: ApplyBacklog::default(),
+            fetches: FetchTracker::default(),
+            pending: PendingRequests::default(),
+            learned_nodes: BTreeMap::new(),
             logged: durable,
             durable,
-            unweighed_bytes: KEPT_BYTES,
-            leader_before: (Term::default(), None),
+            bytes_since_size_check: RETAINED_LOG_BYTES,
+            previous_leader: (Term::default(), None),
             installing,
             incoming: None,
-            damaged: false,
-            sealed: false,
+            corrupt: false,
+            finishing_snapshot: false,
         }
     }
 
-    /// Takes a message of another replica; false for one that no replica sends.
+    /// Handles a message from another replica. Returns `false` if it violates the protocol.
     pub(crate) fn on_message(&mut self, from: NodeId, message: RaftMessage) -> bool {
-        if !self.raft.is_sound(&message) {
+        if !self.raft.is_valid_message(&message) {
             return false;
         }
-        // Entries that are passed over come again, as lost ones do.
-        let is_too_much = matches!(message.body, Body::Append(_)) && self.backlog.is_full();
-        if message.to == self.replica && !is_too_much {
-            if self.heard.len() >= HEARD_MAX && !self.heard.contains_key(&message.from) {
-                self.heard.pop_first();
+        // Drop appends while the apply backlog is full. The leader retransmits them like lost
+        // messages.
+        let is_overloaded = matches!(message.body, Body::Append(_)) && self.backlog.is_full();
+        if message.to == self.replica && !is_overloaded {
+            if self.learned_nodes.len() >= MAX_LEARNED_REPLICAS
+                && !self.learned_nodes.contains_key(&message.from)
+            {
+                self.learned_nodes.pop_first();
             }
-            self.heard.insert(message.from, from);
+            self.learned_nodes.insert(message.from, from);
             self.raft.step(message);
         }
         true
     }
 
-    /// Proposes a command; the asker hears once it was applied here, or that it never will be.
-    pub(crate) fn propose(&mut self, command: Bytes, asker: Asker) -> Option<(Asker, Answer)> {
+    /// Proposes a command to the Raft group. The requester gets a response once the entry is
+    /// applied locally or is known to be lost. If the proposal is rejected immediately, this method
+    /// returns the requester and the rejection instead.
+    pub(crate) fn propose(
+        &mut self,
+        command: Bytes,
+        requester: Requester,
+    ) -> Option<(Requester, GroupResult)> {
         if self.backlog.is_full() {
-            return Some((asker, Err(ForwardRefusal::Overloaded)));
+            return Some((requester, Err(ForwardRejection::Overloaded)));
         }
         match self.raft.propose(command) {
             Ok(position) => {
-                self.waiting.proposals.insert(position, asker);
+                self.pending.proposals.insert(position, requester);
                 None
             }
-            Err(error) => Some((asker, Err(self.refusal(&error)))),
+            Err(error) => Some((requester, Err(self.to_forward_rejection(&error)))),
         }
     }
 
-    /// Serves a read as consistently as was asked, and never less; at tick `now`.
-    pub(crate) fn read(
+    /// Queues a read with at least the requested consistency. `now` is the current tick. If the
+    /// read is rejected immediately, returns the requester and the rejection.
+    pub(crate) fn queue_read(
         &mut self,
-        read: ReadWaiting,
+        read: PendingRead,
         consistency: Consistency,
         now: u64,
-    ) -> Option<(Asker, Answer)> {
-        if !self.waiting.has_room_for_read(self.fetching.len()) {
-            return Some((read.asker, Err(ForwardRefusal::Overloaded)));
+    ) -> Option<(Requester, GroupResult)> {
+        if !self.pending.can_accept_read(self.fetches.in_flight_count()) {
+            return Some((read.requester, Err(ForwardRejection::Overloaded)));
         }
         if self.installing {
-            // Others have the rows.
+            // A snapshot is being installed, so the local rows are inconsistent. Redirect the read
+            // to another replica.
             let leader = self.leader_node().filter(|_| !self.raft.is_leader());
-            return Some((read.asker, Err(ForwardRefusal::NotLeader { leader })));
+            return Some((read.requester, Err(ForwardRejection::NotLeader { leader })));
         }
+        // Two kinds of read can be served without contacting other replicas: a lease read if the
+        // leader lease is valid, and a stale read if the commit index is recent enough. All other
+        // reads use the ReadIndex protocol.
         let index = match consistency {
             Consistency::Linearizable => None,
-            Consistency::Lease => self.raft.lease_holds(now).then(|| self.raft.commit()),
+            Consistency::Lease => self.raft.has_lease(now).then(|| self.raft.commit_index()),
             Consistency::Stale { max_staleness } => {
-                let oldest = now.saturating_sub(ticks(max_staleness));
-                let fresh = self.raft.freshness().filter(|fresh| fresh.tick >= oldest);
+                let oldest = now.saturating_sub(duration_to_ticks(max_staleness));
+                let fresh = self.raft.staleness_bound().filter(|fresh| fresh.tick >= oldest);
                 fresh.map(|fresh| fresh.commit)
             }
         };
         if let Some(index) = index {
-            self.waiting.ripens(index, read);
+            self.pending.queue_read_until_applied(index, read);
             return None;
         }
-        let token = self.waiting.token();
-        match self.raft.read_index(token) {
+        let token = self.pending.next_read_token();
+        match self.raft.request_read_index(token) {
             Ok(()) => {
-                self.waiting.reads.insert(token, read);
+                self.pending.reads.insert(token, read);
                 None
             }
-            Err(error) => Some((read.asker, Err(self.refusal(&error)))),
+            Err(error) => Some((read.requester, Err(self.to_forward_rejection(&error)))),
         }
     }
 
-    /// Does what the Raft core wants done. To be called whenever anything happened to the group.
-    /// After an error a later pass applies the entries that are left.
-    pub(crate) fn pass(&mut self, store: &Store, effects: &mut Effects) -> Result<(), GroupError> {
-        if self.sealed {
+    /// Processes all output of the Raft core. Must be called after every event for the group.
+    ///
+    /// If applying a committed entry fails, that entry and the ones after it stay queued, and a
+    /// later call retries them.
+    pub(crate) fn handle_ready(
+        &mut self,
+        store: &Store,
+        effects: &mut StepEffects,
+    ) -> Result<(), GroupError> {
+        if self.finishing_snapshot {
             return Ok(());
         }
         while self.raft.has_ready() {
-            let Ready { messages, write, committed, reads, reads_lost, snapshots_wanted } =
+            let Ready { messages, write, committed, reads, reads_lost, snapshot_requests } =
                 self.raft.ready();
             for message in messages {
-                // A replica whose node nobody has named is one that was removed: it needs no word.
+                // A replica with no known node has been removed and needs no messages.
                 if let Some(node) = self.node_of(message.to) {
                     effects.messages.push((node, GroupMessage { group: self.id, message }));
                 }
             }
             if let Some(write) = write {
-                self.write(write, effects);
+                self.add_to_wal_batch(write, effects);
             }
             self.backlog.extend(committed);
             for read in reads {
-                self.waiting.read_index_known(read.token, read.index);
+                self.pending.on_read_index(read.token, read.index);
             }
-            let refusal = ForwardRefusal::NotLeader { leader: self.leader_node() };
-            effects.answers.extend(self.waiting.reads_lost(&reads_lost, refusal));
-            let wanted = snapshots_wanted.into_iter();
-            effects.snapshots.extend(wanted.map(|(replica, _)| (self.id, replica)));
+            let rejection = ForwardRejection::NotLeader { leader: self.leader_node() };
+            effects.responses.extend(self.pending.fail_reads(&reads_lost, rejection));
+            let requested_snapshots = snapshot_requests.into_iter();
+            effects.snapshots.extend(requested_snapshots.map(|(replica, _)| (self.id, replica)));
         }
-        // Proposals of another term are answered by what took their place.
+        // Do not fail pending proposals when the term changes, because they may still commit. Each
+        // is resolved when the entry at its log position is applied.
         let leader = (self.raft.term(), self.raft.leader());
-        if std::mem::replace(&mut self.leader_before, leader) != leader {
+        if std::mem::replace(&mut self.previous_leader, leader) != leader {
             effects.leaders_changed.push(self.id);
         }
         if self.installing {
             return Ok(());
         }
-        self.apply(store, effects)?;
-        self.answer_reads(store, effects)
+        self.apply_committed_entries(store, effects)?;
+        self.serve_reads(store, effects)
     }
 
-    /// The outcome of what was applied is durable and in the store.
-    pub(crate) fn on_outcome(&mut self, outcome: &Outcome) {
-        self.overlay.published = self.overlay.published.max(outcome.revision);
-        self.trim();
+    /// Records that applied changes are durable and visible in the store.
+    pub(crate) fn on_changes_durable(&mut self, changes: &AppliedChanges) {
+        self.overlay.published = self.overlay.published.max(changes.revision);
+        self.trim_overlay();
         let entries = self.raft.log().entries_from(self.durable.next()).iter();
-        let applied = entries.take_while(|entry| entry.index <= outcome.applied);
-        self.unweighed_bytes += applied.map(|entry| entry.cost_bytes()).sum::<usize>();
-        self.durable = self.durable.max(outcome.applied);
+        let applied = entries.take_while(|entry| entry.index <= changes.applied);
+        self.bytes_since_size_check += applied.map(|entry| entry.size_bytes()).sum::<usize>();
+        self.durable = self.durable.max(changes.applied);
     }
 
-    /// Cuts the log where it has grown long or large, and returns the record of its new start.
+    /// Compacts the Raft log if it has too many entries or bytes, and returns the WAL record that
+    /// persists the log's new starting point.
     ///
-    /// Not while the end of a snapshot is on its way to the log, which then begins further on.
-    pub(crate) fn compact(&mut self, limits: GroupOptions) -> Option<LogRecord> {
-        if self.sealed {
+    /// Does nothing while the last chunk of a snapshot is being written, because the snapshot will
+    /// truncate the log even further.
+    pub(crate) fn compact_log(&mut self, limits: GroupOptions) -> Option<WalRecord> {
+        if self.finishing_snapshot {
             return None;
         }
         let log = self.raft.log();
-        let mut cut = log.start().index;
-        if self.durable.0 >= cut.0 + limits.log_entries_max {
-            cut = LogIndex(self.durable.0 - limits.log_entries_kept);
+        let mut compact_to = log.start_position().index;
+        if self.durable.0 >= compact_to.0 + limits.max_log_entries {
+            compact_to = LogIndex(self.durable.0 - limits.retained_log_entries);
         }
-        if self.unweighed_bytes >= KEPT_BYTES / 2 {
-            self.unweighed_bytes = 0;
-            let matched = self.raft.progress().map(|(_, follower)| follower.matched);
-            let unneeded = matched.fold(log.cut_keeping(self.durable, KEPT_BYTES), LogIndex::min);
-            cut = cut.max(unneeded).max(log.cut_keeping(self.durable, KEPT_FOR_FOLLOWERS_BYTES));
+        // Also compact the log by size. This normally keeps `RETAINED_LOG_BYTES` of applied
+        // entries. If a follower still needs older entries, a leader keeps up to
+        // `FOLLOWER_RETAINED_BYTES`.
+        if self.bytes_since_size_check >= RETAINED_LOG_BYTES / 2 {
+            self.bytes_since_size_check = 0;
+            let matched = self.raft.follower_progress().map(|(_, follower)| follower.matched);
+            let unneeded =
+                matched.fold(log.compaction_index(self.durable, RETAINED_LOG_BYTES), LogIndex::min);
+            compact_to = compact_to
+                .max(unneeded)
+                .max(log.compaction_index(self.durable, FOLLOWER_RETAINED_BYTES));
         }
-        let start = (cut > log.start().index).then(|| log.start_at(cut))??;
+        let start =
+            (compact_to > log.start_position().index).then(|| log.log_start_at(compact_to))??;
         self.raft.compact(start.position.index);
-        Some(self.start_record(start))
+        Some(self.log_start_wal_record(start))
     }
 
-    /// The node that leads, as far as this replica knows.
+    /// Returns the node of the current leader, if this replica knows it.
     pub(crate) fn leader_node(&self) -> Option<NodeId> {
         self.raft.leader().and_then(|leader| self.node_of(leader))
     }
 
-    /// Where a replica of the group runs.
+    /// Returns the node on which a replica of this group runs.
     pub(crate) fn node_of(&self, replica: ReplicaId) -> Option<NodeId> {
-        let known = self.raft.log().membership().node(replica);
-        known.or_else(|| self.heard.get(&replica).copied())
+        let known = self.raft.log().membership().node_hosting(replica);
+        known.or_else(|| self.learned_nodes.get(&replica).copied())
     }
 
-    /// The group's rows, those applied a moment ago included.
-    pub(crate) fn rows<'a>(&'a self, store: &'a Store) -> GroupRows<'a> {
+    /// Returns a view of the group's rows. The view combines the store with the applied rows that
+    /// are not in the store yet.
+    pub(crate) fn row_view<'a>(&'a self, store: &'a Store) -> GroupRows<'a> {
         let overlay = &self.overlay;
-        let fetching = &self.fetching;
-        GroupRows { store, overlay, fetching, partition: self.id.partition() }
+        let fetches = &self.fetches;
+        GroupRows { store, overlay, fetches, partition: self.id.partition() }
     }
 
-    /// Whether a row that is needed here is damaged, so that another replica's rows are.
-    pub(crate) fn needs_other_rows(&self) -> bool {
+    /// Returns whether this replica has a corrupt row and can be repaired with a snapshot from
+    /// another voter.
+    pub(crate) fn needs_repair(&self) -> bool {
         let mut voters = self.raft.log().membership().voters.iter();
         let has_others = voters.any(|replica| *replica != self.replica);
-        self.damaged && has_others && !self.installing && !self.sealed
+        self.corrupt && has_others && !self.installing && !self.finishing_snapshot
     }
 
-    pub(crate) fn judge(&mut self, chunk: &SnapshotChunk, now: u64) -> Verdict {
-        let unwanted = Verdict::Reply(Err(SnapshotRefusal::Unwanted));
-        if !chunk.start.as_ref().map_or(!chunk.last, |start| self.may_begin_at(start)) {
+    /// Decides how to handle an incoming snapshot chunk, and starts a new transfer if appropriate.
+    pub(crate) fn check_snapshot_chunk(&mut self, chunk: &SnapshotChunk, now: u64) -> ChunkAction {
+        let unwanted = ChunkAction::Reply(Err(SnapshotRejection::NotNeeded));
+        if !chunk.start.as_ref().map_or(!chunk.last, |start| self.is_valid_log_start(start)) {
             return unwanted;
         }
         let incoming = match &mut self.incoming {
-            Some(incoming) if incoming.is_of(chunk) => incoming,
-            // Another snapshot is as good as in place; the sender asks again.
-            _ if self.sealed => return Verdict::Wait,
-            _ => match Incoming::begin(chunk, now).filter(|_| self.wants_snapshot(chunk)) {
-                Some(begun) => self.incoming.insert(begun),
+            Some(incoming) if incoming.is_same_transfer(chunk) => incoming,
+            // Another snapshot is about to complete. The sender will retry.
+            _ if self.finishing_snapshot => return ChunkAction::Wait,
+            _ => match IncomingSnapshot::start(chunk, now).filter(|_| self.wants_snapshot(chunk)) {
+                Some(started) => self.incoming.insert(started),
                 None => return unwanted,
             },
         };
-        incoming.judge(chunk, now)
+        incoming.check_chunk(chunk, now)
     }
 
-    /// Whether a snapshot that begins with this chunk may be taken in: from nobody but the leader,
-    /// and only by a replica that the log cannot bring up to date, or whose table is of no single
-    /// moment. A chunk that comes late, or twice, would undo what is there; a leader that is
-    /// refused asks whether the log will do.
+    /// Returns whether to accept a snapshot that starts with this chunk.
+    ///
+    /// The snapshot must come from the leader, and the replica must either be too far behind to
+    /// catch up from the log or have inconsistent rows. Without these checks, a delayed or
+    /// duplicate chunk could overwrite newer state. If the snapshot is rejected, the leader probes
+    /// whether the replica can catch up from the log instead.
     fn wants_snapshot(&self, chunk: &SnapshotChunk) -> bool {
         let from_leader = self.raft.leader().is_none_or(|leader| leader == chunk.from);
-        let behind = self.installing || self.raft.commit() < chunk.log_start;
+        let behind = self.installing || self.raft.commit_index() < chunk.log_start;
         from_leader && behind && !self.raft.is_leader()
     }
 
-    /// Whether the log may begin where a snapshot ends: it can't where it is gone already, nor in a
-    /// term that no elections can have led to.
-    fn may_begin_at(&self, start: &LogStart) -> bool {
+    /// Returns whether the Raft log may restart at `start`, the position of the last entry in a
+    /// snapshot. That position must not precede the log's current start, and its term must pass
+    /// [`Raft::is_plausible_term`].
+    fn is_valid_log_start(&self, start: &LogStart) -> bool {
         let LogPosition { index, term } = start.position;
-        index >= self.raft.log().start().index && self.raft.is_plausible(term)
+        index >= self.raft.log().start_position().index && self.raft.is_plausible_term(term)
     }
 
-    /// A snapshot's end is in the log of this node, and so the group's log begins there.
+    /// Resets the Raft log to continue after the last index of a snapshot that is now durable.
     ///
-    /// Returns the answers to those whose proposals it may or may not hold.
-    pub(crate) fn restore(&mut self, start: LogStart) -> Vec<(Asker, Answer)> {
+    /// Returns responses for the proposals that the snapshot covers, whose outcome is unknown.
+    pub(crate) fn restart_log_after_snapshot(
+        &mut self,
+        start: LogStart,
+    ) -> Vec<(Requester, GroupResult)> {
         let through = start.position.index;
-        self.sealed = false;
-        self.backlog.pass_over(through);
-        // If the core has handed out as much already, it goes on with that.
-        self.raft.restore(start);
-        self.waiting.passed_over(through)
+        self.finishing_snapshot = false;
+        self.backlog.discard_through(through);
+        // If Raft has already committed entries past the snapshot's position, this call leaves the
+        // log unchanged.
+        self.raft.restore_from_snapshot(start);
+        self.pending.fail_proposals_replaced_by_snapshot(through)
     }
 
-    /// A snapshot's rows are in place: the machine goes on from there.
-    pub(crate) fn install(&mut self, machine: GroupMachine) {
-        self.durable = self.durable.max(machine.applied().position.index);
+    /// Replaces the state machine after all rows of a snapshot have been written.
+    pub(crate) fn install_snapshot_state(&mut self, machine: GroupStateMachine) {
+        self.durable = self.durable.max(machine.applied_state().position.index);
         self.logged = self.durable;
-        self.overlay = Overlay::new(machine.applied().revision);
+        self.overlay = RowOverlay::new(machine.applied_state().revision);
         self.machine = machine;
-        self.ends = Ends::default();
-        self.fetching.note_installed();
-        (self.installing, self.damaged) = (false, false);
+        self.expiry_index = ExpiryIndex::default();
+        self.fetches.on_snapshot_installed();
+        self.installing = false;
+        self.corrupt = false;
     }
 
-    /// The start of another replica of the group, which takes this one's place here. Its log begins
-    /// behind the last entry that this replica had applied, as after a snapshot.
-    pub(crate) fn succeeded_by(self, replica: ReplicaId) -> Beginning {
-        let Group { id, machine, overlay, ends, installing, .. } = self;
-        let restored = without_log(machine.applied());
-        Beginning { id, replica, restored, machine, overlay, ends, installing }
+    /// Returns the initial state of a new replica that replaces this one on the same node. As after
+    /// a snapshot, its log starts after the last applied entry.
+    pub(crate) fn into_replacement_state(self, replica: ReplicaId) -> ReplicaInitialState {
+        let GroupReplica { id, machine, overlay, expiry_index, installing, .. } = self;
+        let restored = raft_state_from_applied(machine.applied_state());
+        ReplicaInitialState { id, replica, restored, machine, overlay, expiry_index, installing }
     }
 
-    pub(crate) fn waiting_len(&self) -> usize {
-        self.waiting.len() + self.fetching.len()
+    pub(crate) fn pending_request_count(&self) -> usize {
+        self.pending.len() + self.fetches.in_flight_count()
     }
 
-    /// How much of the log a replica is known to have; of a leader.
-    pub(crate) fn matched(&self, replica: ReplicaId) -> Option<LogIndex> {
-        let mut all = self.raft.progress();
+    /// Returns a follower's match index. Only known on the leader.
+    pub(crate) fn match_index_of(&self, replica: ReplicaId) -> Option<LogIndex> {
+        let mut all = self.raft.follower_progress();
         all.find(|(other, _)| *other == replica).map(|(_, progress)| progress.matched)
     }
 
-    /// The record that makes the log begin there.
-    pub(crate) fn start_record(&self, start: LogStart) -> LogRecord {
+    /// Returns the WAL record that truncates the Raft log to begin at `start`.
+    pub(crate) fn log_start_wal_record(&self, start: LogStart) -> WalRecord {
         let group = self.id;
         let replica = self.replica;
-        LogRecord::Group(GroupRecord { group, replica, change: GroupChange::Start(start) })
+        WalRecord::Group(GroupRecord { group, replica, change: GroupChange::Start(start) })
     }
 
-    /// How the group is; the caller knows which replicas are there, on their nodes.
-    pub(super) fn status(&self, is_there: impl Fn(ReplicaId, NodeId) -> bool) -> GroupStatus {
+    /// Returns the status of the group. `is_alive` reports whether a replica is running on the
+    /// given node.
+    pub(super) fn status(&self, is_alive: impl Fn(ReplicaId, NodeId) -> bool) -> GroupStatus {
         let log = self.raft.log();
-        let commit = self.raft.commit();
+        let commit = self.raft.commit_index();
         let membership = log.membership();
-        let agrees = |id| membership.node(id).is_some_and(|node| is_there(id, node));
+        let can_vote = |id| membership.node_hosting(id).is_some_and(|node| is_alive(id, node));
         let replica = |id: ReplicaId| (id, self.node_of(id), membership.is_voter(id));
-        // Else the membership is one that an earlier replica has left here.
-        let is_named = self.id == GroupId::SYSTEM || membership.contains(self.replica);
+        // When a new replica replaces an earlier one on this node, it starts with the earlier
+        // replica's Raft membership. That membership does not list the new replica, which counts as
+        // a member only once it has been added to the group.
+        let is_member = self.id == GroupId::SYSTEM || membership.contains(self.replica);
         GroupStatus {
             group: self.id,
             replica: self.replica,
@@ -406,49 +475,56 @@ impl Group {
             term: self.raft.term(),
             leader: self.leader_node(),
             commit,
-            applied: self.machine.applied().position.index,
+            applied: self.machine.applied_state().position.index,
             log: (log.first_index(), log.last_index()),
-            last_term: log.last().term,
-            has_majority: is_named && membership.has_quorum(agrees),
+            last_term: log.last_position().term,
+            has_majority: is_member && membership.has_quorum(can_vote),
             replicas: membership.replicas().into_iter().map(replica).collect(),
-            replicas_decided: !membership.is_joint() && log.membership_index() <= commit,
-            matched: self.raft.progress().map(|(id, other)| (id, other.matched)).collect(),
-            waiting: self.waiting_len(),
+            membership_committed: !membership.is_joint() && log.membership_index() <= commit,
+            matched: self.raft.follower_progress().map(|(id, other)| (id, other.matched)).collect(),
+            waiting: self.pending_request_count(),
             installing: self.installing,
         }
     }
 
-    fn write(&self, write: Write, effects: &mut Effects) {
+    /// Adds the hard state and the new log entries that Raft needs persisted to the WAL batch.
+    fn add_to_wal_batch(&self, write: RaftWrite, effects: &mut StepEffects) {
         let group = self.id;
         let replica = self.replica;
-        let record = |change| LogRecord::Group(GroupRecord { group, replica, change });
+        let record = |change| WalRecord::Group(GroupRecord { group, replica, change });
         let records = &mut effects.batch.records;
         if let Some(hard_state) = write.hard_state {
             records.push(record(GroupChange::HardState(hard_state)));
         }
-        for entries in GroupRecord::cut(write.entries, effects.record_bytes_max) {
+        for entries in GroupRecord::split_entries(write.entries, effects.max_record_bytes) {
             records.push(record(GroupChange::Entries(entries)));
         }
         effects.batch.writers.push((group, replica));
     }
 
-    fn refusal(&self, error: &OrderError) -> ForwardRefusal {
+    fn to_forward_rejection(&self, error: &LeaderRequestError) -> ForwardRejection {
         match error {
-            OrderError::TooMuchUncommitted { .. } => ForwardRefusal::Overloaded,
-            _ => ForwardRefusal::NotLeader { leader: self.leader_node() },
+            LeaderRequestError::TooMuchUncommitted { .. } => ForwardRejection::Overloaded,
+            _ => ForwardRejection::NotLeader { leader: self.leader_node() },
         }
     }
 }
 
-/// The memory of a replica that has nothing but what was applied.
-pub(crate) fn without_log(applied: &AppliedState) -> Restored {
+/// Returns the Raft state of a replica that has applied state but no log entries or votes.
+pub(crate) fn raft_state_from_applied(applied: &AppliedState) -> RestoredState {
     let hard_state = HardState::default();
     let entries = Vec::new();
-    Restored { hard_state, start: start_of(applied), entries, applied: applied.position.index }
+    RestoredState {
+        hard_state,
+        start: log_start_of(applied),
+        entries,
+        applied: applied.position.index,
+    }
 }
 
-/// The log's beginning that fits what was applied.
-pub(crate) fn start_of(applied: &AppliedState) -> LogStart {
+/// Returns the start of a Raft log that has been compacted through the last entry in `applied`:
+/// that entry's position and the membership at that point.
+pub(crate) fn log_start_of(applied: &AppliedState) -> LogStart {
     LogStart {
         position: applied.position,
         membership: applied.membership.clone(),
@@ -456,33 +532,33 @@ pub(crate) fn start_of(applied: &AppliedState) -> LogStart {
     }
 }
 
-/// Entries that are committed and not applied yet, in order.
+/// Entries that are committed but not yet applied, in log order.
 #[derive(Debug, Default)]
-struct Backlog {
+struct ApplyBacklog {
     entries: VecDeque<Entry>,
     bytes: usize,
 }
 
-impl Backlog {
+impl ApplyBacklog {
     fn extend(&mut self, committed: Vec<Entry>) {
-        self.bytes += committed.iter().map(Entry::cost_bytes).sum::<usize>();
+        self.bytes += committed.iter().map(Entry::size_bytes).sum::<usize>();
         self.entries.extend(committed);
     }
 
-    /// Whether there is so much to apply that nothing more should be committed here for now: as
-    /// much as may wait to be committed.
+    /// Returns whether the backlog is so large that the replica should accept no more entries for
+    /// now.
     fn is_full(&self) -> bool {
-        self.bytes >= UNCOMMITTED_BYTES_MAX
+        self.bytes >= MAX_UNCOMMITTED_BYTES
     }
 
-    /// The first has been applied.
+    /// Removes the first entry after it has been applied.
     fn pop(&mut self) {
         let applied = self.entries.pop_front();
-        self.bytes -= applied.as_ref().map_or(0, Entry::cost_bytes);
+        self.bytes -= applied.as_ref().map_or(0, Entry::size_bytes);
     }
 
-    /// A snapshot has brought what entries up to this one came to.
-    fn pass_over(&mut self, through: LogIndex) {
+    /// Discards the entries up to `through`, which a snapshot has superseded.
+    fn discard_through(&mut self, through: LogIndex) {
         while self.entries.front().is_some_and(|entry| entry.index <= through) {
             self.pop();
         }

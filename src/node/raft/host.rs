@@ -1,16 +1,18 @@
-//! All groups of a driver: events come in, effects go out, and only groups that something happened
-//! to are touched.
+//! Holds all Raft groups of one driver task, and steps only the groups with pending work. To step a
+//! group is to run its Raft state machine. The host performs no network or WAL I/O itself.
 //!
-//! At most one batch is on its way to the log. What groups want written meanwhile gathers in the
-//! next, which makes one sync serve many groups. Invariant: batches become durable in the order in
-//! which they were made, since one that fails for want of room is tried again before any other.
-//! Outcomes for which nobody waits go alone at most once a tick.
+//! At most one batch of records is being written to the WAL at a time. Writes made in the meantime
+//! accumulate in the next batch, so one sync serves many groups. If a batch fails on a full disk,
+//! it is retried before any other, so batches become durable in creation order. Some batches have
+//! no Raft log records and contain only rows changed by applied entries. These batches are delayed,
+//! so that at most one of them is written per tick.
 //!
-//! A small command may change large rows, as an append does. So groups apply entries only while few
-//! changed rows wait for the log and for the engine. Those that were held back go on first.
+//! A small command, such as an append, can rewrite a large row. To bound memory, groups stop
+//! applying entries when too many bytes of changed rows are waiting for the WAL or the storage
+//! engine. When there is capacity again, the throttled groups are stepped first.
 //!
-//! A group that cannot go on stops alone: its replica says nothing more until the node starts
-//! again, as what it has promised may be in memory only.
+//! A fatal error stops only the affected group. The group's replica sends no messages until the
+//! node restarts, because it may have acknowledged state that exists only in memory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -18,397 +20,478 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::config::GroupOptions;
-use crate::node::context::observer::{Observing, Sight};
-use crate::node::raft::batch::Batch;
-use crate::node::raft::fetching::{Catch, Fetched};
-use crate::node::raft::group::{Beginning, Effects, Group};
-use crate::node::raft::machine::GroupMachine;
-use crate::node::raft::timers::{Timers, ticks};
-use crate::node::raft::waiting::{Answer, Asker, ReadWaiting, Sought};
-use crate::node::raft::watches::Watches;
+use crate::node::context::observer::{GroupObservation, ObserverContext};
+use crate::node::raft::batch::WalBatch;
+use crate::node::raft::fetch::{FetchResult, FetchedData};
+use crate::node::raft::group::{GroupReplica, ReplicaInitialState, StepEffects};
+use crate::node::raft::machine::GroupStateMachine;
+use crate::node::raft::pending::{GroupResult, PendingRead, ReadTarget, Requester};
+use crate::node::raft::timers::{GroupTimers, duration_to_ticks};
+use crate::node::raft::watches::WatchPolls;
 use crate::node::replica::group_rows::GroupError;
-use crate::node::replica::held_values::HeldValues;
-use crate::protocol::admission::Share;
-use crate::protocol::message::{Ask, ForwardRefusal, GroupMessage, SnapshotChunk};
-use crate::protocol::raft::Options;
+use crate::node::replica::value_budget::ValueBudget;
+use crate::protocol::admission::Utilization;
+use crate::protocol::message::{ForwardRejection, GroupMessage, GroupRequest, SnapshotChunk};
+use crate::protocol::raft::RaftOptions;
 use crate::protocol::raft::message::Body;
 use crate::protocol::system::SystemState;
 use crate::storage::store::Store;
-use crate::storage::wal::LogRecord;
+use crate::storage::wal::WalRecord;
 use crate::types::{GroupId, NodeId, ReplicaId};
 
-/// Bytes of changed rows on their way to the log from which on no entry is applied.
-const UNWRITTEN_BYTES_MAX: usize = 8 << 20;
+/// Groups stop applying Raft entries while at least this many bytes of changed rows are waiting to
+/// be written to the WAL.
+const MAX_UNWRITTEN_BYTES: usize = 8 << 20;
 
-/// A group that has been held back for this long takes no commands until it has caught up.
-const HELD_BACK_MAX: Duration = Duration::from_millis(500);
+/// If a group has been unable to apply entries for this long because of backpressure, it rejects
+/// new proposals until it catches up.
+const MAX_THROTTLE_TIME: Duration = Duration::from_millis(500);
 
-pub(crate) struct Host {
-    options: Options,
+/// The container for all Raft group replicas that one driver task runs, with their timers and their
+/// pending WAL writes.
+pub(crate) struct GroupHost {
+    options: RaftOptions,
     pub(super) limits: GroupOptions,
-    pub(super) groups: BTreeMap<GroupId, Group>,
-    pub(super) timers: Timers,
-    pub(super) watches: Watches,
-    pub(super) values: HeldValues,
-    /// Bytes of rows that wait for the engine.
-    pub(super) backlog: Share,
-    touched: BTreeSet<GroupId>,
-    /// Groups that wait for room to apply their entries, and the tick since which each does.
-    held_back: BTreeMap<GroupId, u64>,
-    /// The batch that is on its way to the log.
-    pub(super) in_flight: Option<Batch>,
-    /// The batch that follows it.
-    pub(super) gathering: Batch,
-    /// The tick in which the last batch was taken.
-    taken_at: u64,
+    pub(super) groups: BTreeMap<GroupId, GroupReplica>,
+    pub(super) timers: GroupTimers,
+    pub(super) watches: WatchPolls,
+    pub(super) value_budget: ValueBudget,
+    /// The bytes waiting to be flushed to the engine, and their limit.
+    pub(super) flush_backlog: Utilization,
+    /// The groups that need to be stepped.
+    dirty: BTreeSet<GroupId>,
+    /// The throttled groups, each with the tick at which it stopped applying entries. A group is
+    /// throttled when too many changed rows are waiting to be written.
+    throttled: BTreeMap<GroupId, u64>,
+    /// The batch that is being written to the WAL.
+    pub(super) in_flight: Option<WalBatch>,
+    /// The batch that collects new writes.
+    pub(super) next_batch: WalBatch,
+    /// The tick at which the previous batch was handed to the WAL.
+    last_batch_tick: u64,
     pub(super) now: u64,
     seed: u64,
-    /// The simulation's observer, which is shown every pass.
-    pub(super) observing: Option<Observing>,
-    /// Groups whose replica here cannot go on.
+    /// The observer that the simulation attaches to check every step of every group. `None` in
+    /// production.
+    pub(super) observation: Option<ObserverContext>,
+    /// The groups whose local replica stopped after a fatal error.
     stopped: BTreeSet<GroupId>,
-    /// Those of which nobody has heard yet, with the reason.
-    stopped_now: Vec<(GroupId, String)>,
-    /// Answers to those who waited for them.
-    dismissed: Vec<(Asker, Answer)>,
+    /// Newly stopped groups that have not been reported to the driver yet, with the reason.
+    newly_stopped: Vec<(GroupId, String)>,
+    /// Error responses that have not been sent yet. They are for the requests that were pending
+    /// when their group stopped.
+    stopped_responses: Vec<(Requester, GroupResult)>,
 }
 
-impl Host {
-    pub(crate) fn new(options: Options, limits: GroupOptions, seed: u64, now: u64) -> Host {
-        Host {
+impl GroupHost {
+    pub(crate) fn new(
+        options: RaftOptions,
+        limits: GroupOptions,
+        seed: u64,
+        now: u64,
+    ) -> GroupHost {
+        GroupHost {
             options,
             limits,
             groups: BTreeMap::new(),
-            timers: Timers::default(),
-            watches: Watches::new(limits.watch_history),
-            values: HeldValues::default(),
-            backlog: Share { used: 0, max: usize::MAX },
-            held_back: BTreeMap::new(),
-            touched: BTreeSet::new(),
-            gathering: Batch::default(),
+            timers: GroupTimers::default(),
+            watches: WatchPolls::new(limits.watch_history),
+            value_budget: ValueBudget::default(),
+            flush_backlog: Utilization { used: 0, max: usize::MAX },
+            throttled: BTreeMap::new(),
+            dirty: BTreeSet::new(),
+            next_batch: WalBatch::default(),
             in_flight: None,
-            taken_at: now,
+            last_batch_tick: now,
             now,
             seed,
-            observing: None,
+            observation: None,
             stopped: BTreeSet::new(),
-            stopped_now: Vec::new(),
-            dismissed: Vec::new(),
+            newly_stopped: Vec::new(),
+            stopped_responses: Vec::new(),
         }
     }
 
-    pub(crate) fn host(&mut self, beginning: Beginning) {
-        let id = beginning.id;
+    /// Adds the local replica of a Raft group and schedules it for the next step.
+    pub(crate) fn add_group(&mut self, init: ReplicaInitialState) {
+        let id = init.id;
+        // Advance a linear congruential generator, so that each group draws different election
+        // timeouts.
         self.seed = self.seed.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(1);
-        let group = Group::new(beginning, self.options.clone(), self.seed, self.now);
+        let group = GroupReplica::new(init, self.options.clone(), self.seed, self.now);
         self.groups.insert(id, group);
-        self.touched.insert(id);
+        self.dirty.insert(id);
     }
 
-    /// Ceases to host a group; those who waited for it are to be told.
-    pub(crate) fn drop_group(&mut self, id: GroupId) -> Option<(Group, Vec<(Asker, Answer)>)> {
+    /// Removes a group. Returns it with the responses for its pending requests, which the caller
+    /// must send.
+    pub(crate) fn remove_group(
+        &mut self,
+        id: GroupId,
+    ) -> Option<(GroupReplica, Vec<(Requester, GroupResult)>)> {
         self.timers.remove(id);
-        self.touched.remove(&id);
-        self.held_back.remove(&id);
+        self.dirty.remove(&id);
+        self.throttled.remove(&id);
         let mut group = self.groups.remove(&id)?;
-        let mut answers = group.waiting.dismiss();
-        answers.extend(self.watches.dismiss(id));
-        Some((group, answers))
+        let mut responses = group.pending.fail_all();
+        responses.extend(self.watches.remove_group(id));
+        Some((group, responses))
     }
 
-    pub(crate) fn group(&self, id: GroupId) -> Option<&Group> {
+    pub(crate) fn group(&self, id: GroupId) -> Option<&GroupReplica> {
         self.groups.get(&id)
     }
 
-    /// A group to which something happens: the next pass looks at it.
-    pub(crate) fn group_mut(&mut self, id: GroupId) -> Option<&mut Group> {
+    /// Returns a group for modification. Also advances the group's Raft timers to the current tick,
+    /// and marks the group as having work to do.
+    pub(crate) fn group_mut(&mut self, id: GroupId) -> Option<&mut GroupReplica> {
         let group = self.groups.get_mut(&id)?;
-        self.touched.insert(id);
+        self.dirty.insert(id);
         group.raft.tick(self.now);
         Some(group)
     }
 
-    pub(super) fn groups_where(&self, is_so: impl Fn(&Group) -> bool) -> Vec<GroupId> {
-        self.groups.values().filter(|group| is_so(group)).map(|group| group.id).collect()
+    pub(super) fn group_ids_matching(
+        &self,
+        predicate: impl Fn(&GroupReplica) -> bool,
+    ) -> Vec<GroupId> {
+        self.groups.values().filter(|group| predicate(group)).map(|group| group.id).collect()
     }
 
-    /// The state of the system group, as far as its replica here has applied the log.
+    /// Returns the system state as of the local replica's applied index. It may not be durable yet.
     pub(crate) fn system_state(&self) -> Option<&Arc<SystemState>> {
         match &self.group(GroupId::SYSTEM)?.machine {
-            GroupMachine::System(machine) => machine.state.as_ref(),
-            GroupMachine::Strong(_) => None,
+            GroupStateMachine::System(machine) => machine.state.as_ref(),
+            GroupStateMachine::Strong(_) => None,
         }
     }
 
-    pub(crate) fn replica(&self, id: GroupId) -> Option<ReplicaId> {
+    pub(crate) fn replica_id(&self, id: GroupId) -> Option<ReplicaId> {
         self.groups.get(&id).map(|group| group.replica)
     }
 
-    /// Whether this node's replica of the group cannot go on. No other takes its place before the
-    /// node starts again, and least of all one of the same number that remembers nothing.
-    pub(crate) fn is_stopped(&self, id: GroupId) -> bool {
+    /// Returns whether the local replica of the group has stopped after a fatal error.
+    ///
+    /// A stopped replica must not be replaced before the node restarts. An empty replacement with
+    /// the same ID would have forgotten the votes and entries that the stopped replica
+    /// acknowledged.
+    pub(crate) fn is_group_stopped(&self, id: GroupId) -> bool {
         self.stopped.contains(&id)
     }
 
-    /// Lets a group act, and has the next pass look at it. One that panics, as it met what cannot
-    /// be, stops; `None` then. Under an observer, which looks for such things, the panic goes on.
-    fn with<R>(&mut self, id: GroupId, act: impl FnOnce(&mut Group) -> R) -> Option<R> {
+    /// Runs `action` on a group and schedules the group for the next step.
+    ///
+    /// If `action` panics, only that group is stopped and `None` is returned. In a simulation,
+    /// which attaches an observer, the panic propagates instead so that the test fails.
+    fn with_group_catching_panic<R>(
+        &mut self,
+        id: GroupId,
+        action: impl FnOnce(&mut GroupReplica) -> R,
+    ) -> Option<R> {
         let group = self.groups.get_mut(&id)?;
-        self.touched.insert(id);
-        if self.observing.is_some() {
-            return Some(act(group));
+        self.dirty.insert(id);
+        if self.observation.is_some() {
+            return Some(action(group));
         }
-        let acted = catch_unwind(AssertUnwindSafe(|| act(group)));
-        acted.map_err(|panic| self.stop(id, text_of(&*panic))).ok()
+        let result = catch_unwind(AssertUnwindSafe(|| action(group)));
+        result.map_err(|panic| self.stop_group(id, panic_message(&*panic))).ok()
     }
 
-    fn stop(&mut self, id: GroupId, reason: String) {
-        let Some((_, answers)) = self.drop_group(id) else { return };
+    fn stop_group(&mut self, id: GroupId, reason: String) {
+        let Some((_, responses)) = self.remove_group(id) else { return };
         self.stopped.insert(id);
-        self.stopped_now.push((id, reason));
-        self.dismissed.extend(answers);
+        self.newly_stopped.push((id, reason));
+        self.stopped_responses.extend(responses);
     }
 
     pub(crate) fn tick(&mut self, now: u64) {
         self.now = now;
-        for id in self.timers.take_due(now) {
-            self.with(id, |group| group.raft.tick(now));
+        for id in self.timers.take_due_groups(now) {
+            self.with_group_catching_panic(id, |group| group.raft.tick(now));
         }
     }
 
-    /// Takes another replica's message; false for one that no replica sends.
+    /// Handles a message from another replica. Returns `false` if it violates the protocol.
     pub(crate) fn on_message(&mut self, from: NodeId, message: GroupMessage) -> bool {
         let now = self.now;
         let GroupMessage { group: id, message } = message;
-        // Entries that are passed over come again.
+        // Drop Raft append messages while the storage engine is far behind on flushes. The leader
+        // retransmits them.
         let is_append = matches!(message.body, Body::Append(_));
         if is_append && id != GroupId::SYSTEM && self.is_engine_far_behind() {
             return true;
         }
-        let taken = self.with(id, |group| {
+        let is_valid = self.with_group_catching_panic(id, |group| {
             group.raft.tick(now);
             group.on_message(from, message)
         });
-        taken.unwrap_or(true)
+        is_valid.unwrap_or(true)
     }
 
-    /// A stream to a node broke: what was under way to its replicas may be lost.
+    /// Handles a lost connection to `node`. Each group that this node leads is notified that its
+    /// in-flight messages to `node` may have been lost.
     pub(crate) fn on_disconnected(&mut self, node: NodeId) {
         for (id, group) in self.groups.iter_mut().filter(|(_, group)| group.raft.is_leader()) {
-            for (replica, place) in group.raft.log().membership().nodes.clone() {
-                if place == node {
+            for (replica, replica_node) in group.raft.log().membership().nodes.clone() {
+                if replica_node == node {
                     group.raft.on_unreachable(replica);
-                    self.touched.insert(*id);
+                    self.dirty.insert(*id);
                 }
             }
         }
     }
 
-    /// Whether so many rows wait for the engine that a group is to take no commands or snapshots.
+    /// Returns whether the flush backlog is so large that the group must reject proposals and
+    /// snapshots.
     pub(super) fn is_engine_behind(&self, id: GroupId) -> bool {
-        id != GroupId::SYSTEM && self.backlog.used > self.backlog.max
+        id != GroupId::SYSTEM && self.flush_backlog.used > self.flush_backlog.max
     }
 
-    /// Whether groups are to take no entries, and to apply none. Commands are refused before that,
-    /// so that clients slow down before a replica is left behind.
+    /// Returns whether the flush backlog exceeds 1.5 times its limit. At that point, groups stop
+    /// accepting entries from their leader and stop applying entries.
+    ///
+    /// Leaders already reject new proposals at a smaller backlog (`is_engine_behind`), so that
+    /// clients slow down before a follower has to drop entries.
     fn is_engine_far_behind(&self) -> bool {
-        self.backlog.used / 3 > self.backlog.max / 2
+        self.flush_backlog.used / 3 > self.flush_backlog.max / 2
     }
 
-    /// Bytes of rows that entries may change now.
-    fn room_bytes(&self) -> usize {
-        let batches = self.in_flight.iter().chain([&self.gathering]);
-        let unwritten: usize = batches.map(|batch| batch.outcome_bytes).sum();
-        if self.is_engine_far_behind() { 0 } else { UNWRITTEN_BYTES_MAX.saturating_sub(unwritten) }
+    /// Returns the apply budget: how many more bytes of rows the groups may change by applying
+    /// entries before they must wait for the WAL or the engine.
+    fn apply_budget_bytes(&self) -> usize {
+        let batches = self.in_flight.iter().chain([&self.next_batch]);
+        let unwritten: usize = batches.map(|batch| batch.applied_bytes).sum();
+        if self.is_engine_far_behind() { 0 } else { MAX_UNWRITTEN_BYTES.saturating_sub(unwritten) }
     }
 
-    /// The groups that a pass looks at, in their order.
-    fn take_turns(&mut self) -> Vec<GroupId> {
-        let has_room = self.room_bytes() > 0;
-        let mut turns: Vec<GroupId> = self.held_back.keys().copied().filter(|_| has_room).collect();
-        turns.sort_by_key(|id| self.held_back[id]);
-        let touched = std::mem::take(&mut self.touched).into_iter();
-        turns.extend(touched.filter(|id| !(has_room && self.held_back.contains_key(id))));
-        turns
+    /// Returns the groups to step, in order. If groups may currently apply entries, the throttled
+    /// groups come first, starting with the one that has waited longest.
+    fn take_groups_to_step(&mut self) -> Vec<GroupId> {
+        let has_budget = self.apply_budget_bytes() > 0;
+        let mut order: Vec<GroupId> =
+            self.throttled.keys().copied().filter(|_| has_budget).collect();
+        order.sort_by_key(|id| self.throttled[id]);
+        let dirty = std::mem::take(&mut self.dirty).into_iter();
+        order.extend(dirty.filter(|id| !(has_budget && self.throttled.contains_key(id))));
+        order
     }
 
-    /// Takes a client's question; the answer may come at once.
-    pub(crate) fn ask(&mut self, id: GroupId, ask: Ask, asker: Asker) -> Option<(Asker, Answer)> {
+    /// Handles a client request. Returns the response if it is available immediately.
+    pub(crate) fn handle_request(
+        &mut self,
+        id: GroupId,
+        request: GroupRequest,
+        requester: Requester,
+    ) -> Option<(Requester, GroupResult)> {
         let now = self.now;
-        let is_late = self.held_back.get(&id).is_some_and(|at| at + ticks(HELD_BACK_MAX) < now);
-        let is_behind = is_late || self.is_engine_behind(id);
+        let is_stalled = self
+            .throttled
+            .get(&id)
+            .is_some_and(|since| since + duration_to_ticks(MAX_THROTTLE_TIME) < now);
+        let is_behind = is_stalled || self.is_engine_behind(id);
         let Some(group) = self.group_mut(id) else {
-            return Some((asker, Err(ForwardRefusal::NotReplica)));
+            return Some((requester, Err(ForwardRejection::NotReplica)));
         };
-        let (keyspace, sought, consistency) = match ask {
-            Ask::Propose(_) if is_behind && group.raft.is_leader() => {
-                return Some((asker, Err(ForwardRefusal::Overloaded)));
+        let (keyspace, target, consistency) = match request {
+            GroupRequest::Propose(_) if is_behind && group.raft.is_leader() => {
+                return Some((requester, Err(ForwardRejection::Overloaded)));
             }
-            Ask::Propose(command) => return group.propose(command, asker),
-            Ask::Read { keyspace, key, consistency } => (keyspace, Sought::Key(key), consistency),
-            Ask::List { keyspace, range, consistency } => {
-                (keyspace, Sought::Range(range), consistency)
+            GroupRequest::Propose(command) => return group.propose(command, requester),
+            GroupRequest::Read { keyspace, key, consistency } => {
+                (keyspace, ReadTarget::Key(key), consistency)
             }
-            // It is answered by the pass that follows, if there is anything to tell.
-            Ask::Watch(ask) => return self.watches.wait(id, *ask, asker, now),
+            GroupRequest::List { keyspace, range, consistency } => {
+                (keyspace, ReadTarget::Range(range), consistency)
+            }
+            // Queue the watch poll. The group's next step responds to it if there are changes to
+            // report.
+            GroupRequest::Watch(request) => {
+                return self.watches.add_poll(id, *request, requester, now);
+            }
         };
-        group.read(ReadWaiting { keyspace, sought, asker }, consistency, now)
+        group.queue_read(PendingRead { keyspace, target, requester }, consistency, now)
     }
 
-    /// Takes what was fetched for a group; answers the client that it was for, if it was for one.
-    pub(crate) fn on_fetched(&mut self, fetched: Fetched) -> Option<(Asker, Answer)> {
-        let Fetched { group: id, replica, catch } = fetched;
-        let is_in_vain = matches!(catch, Catch::Rows(_, Err(_)));
-        let Some(group) = self.hosted(id, replica) else {
-            let Catch::Read(_, read, _) = catch else { return None };
-            return Some((read.asker, Err(ForwardRefusal::NotReplica)));
+    /// Handles a completed background read of rows from the store. Returns the response to send if
+    /// the rows were fetched for a client read.
+    pub(crate) fn on_fetch_completed(
+        &mut self,
+        fetched: FetchResult,
+    ) -> Option<(Requester, GroupResult)> {
+        let FetchResult { group: id, replica, data } = fetched;
+        let has_failed = matches!(data, FetchedData::Rows(_, Err(_)));
+        let Some(group) = self.replica_mut(id, replica) else {
+            let FetchedData::Read(_, read, _) = data else { return None };
+            return Some((read.requester, Err(ForwardRejection::NotReplica)));
         };
-        let answer = group.on_fetched(catch);
-        // What cannot be read is tried again when something else happens, not over and over.
-        if !is_in_vain {
-            self.touched.insert(id);
+        let response = group.on_fetch_completed(data);
+        // If the fetch failed, do not schedule the group now. It retries the fetch on its next
+        // event, which avoids a busy loop.
+        if !has_failed {
+            self.dirty.insert(id);
         }
-        answer
+        response
     }
 
-    /// Lets every group that something happened to do what it wants.
-    pub(crate) fn pass(&mut self, store: &Store) -> Effects {
-        let turns = self.take_turns();
-        let mut effects = Effects {
-            room_bytes: Some(self.room_bytes()),
-            record_bytes_max: self.limits.record_bytes_max,
-            values: self.values.clone(),
-            batch: std::mem::take(&mut self.gathering),
-            observed: self.observing.as_ref().map(|_| Vec::new()),
-            ..Effects::default()
+    /// Steps every group that has pending work, and returns the combined effects.
+    pub(crate) fn step_pending_groups(&mut self, store: &Store) -> StepEffects {
+        let order = self.take_groups_to_step();
+        let mut effects = StepEffects {
+            apply_budget_bytes: Some(self.apply_budget_bytes()),
+            max_record_bytes: self.limits.max_record_bytes,
+            values: self.value_budget.clone(),
+            batch: std::mem::take(&mut self.next_batch),
+            observed: self.observation.as_ref().map(|_| Vec::new()),
+            ..StepEffects::default()
         };
-        for id in turns {
+        for id in order {
             let Some(group) = self.groups.get(&id) else {
-                self.held_back.remove(&id);
+                self.throttled.remove(&id);
                 continue;
             };
-            self.watches.follow(group);
+            self.watches.sync_history_before_apply(group);
             let now = self.now;
             let sent_before = effects.messages.len();
             let applied_before = effects.applied.len();
-            let passed = self.with(id, |group| {
+            let result = self.with_group_catching_panic(id, |group| {
                 group.raft.tick(now);
-                group.pass(store, &mut effects)
+                group.handle_ready(store, &mut effects)
             });
-            // It has had its turn.
-            self.touched.remove(&id);
-            match std::mem::take(&mut effects.is_held_back) {
-                true => _ = self.held_back.entry(id).or_insert(now),
-                false => _ = self.held_back.remove(&id),
+            // `with_group_catching_panic` marked the group as needing a step. Clear that mark,
+            // because the group has just been stepped.
+            self.dirty.remove(&id);
+            match std::mem::take(&mut effects.is_throttled) {
+                true => _ = self.throttled.entry(id).or_insert(now),
+                false => _ = self.throttled.remove(&id),
             }
-            match passed {
-                Some(Err(GroupError::Entry { detail })) => self.stop(id, detail),
+            // An entry that cannot be applied is fatal for the group. After a storage error, in
+            // contrast, the group tries to apply the entry again the next time it is stepped.
+            match result {
+                Some(Err(GroupError::Entry { detail })) => self.stop_group(id, detail),
                 Some(Err(error)) => {
-                    tracing::error!(group = %id, %error, "a group cannot apply what is committed");
+                    tracing::error!(group = %id, %error,
+                        "failed to apply committed Raft entries; will retry");
                 }
                 _ => {}
             }
             let Some(group) = self.groups.get(&id) else { continue };
-            if let Some(observing) = &self.observing {
-                show(observing, group, &mut effects, sent_before);
+            if let Some(observation) = &self.observation {
+                notify_simulation_observer(observation, group, &mut effects, sent_before);
             }
             let applied = &effects.applied[applied_before..];
-            effects.answers.extend(self.watches.serve(group, applied, self.now));
-            let deadline = group.raft.deadline().min(self.watches.deadline(id));
-            self.timers.look_by(id, deadline);
+            effects.responses.extend(self.watches.on_entries_applied(group, applied, self.now));
+            let deadline =
+                group.raft.next_timer_deadline().min(self.watches.earliest_poll_deadline(id));
+            self.timers.schedule(id, deadline);
         }
-        self.gathering = std::mem::take(&mut effects.batch);
-        effects.answers.append(&mut self.dismissed);
-        effects.stopped = std::mem::take(&mut self.stopped_now);
+        self.next_batch = std::mem::take(&mut effects.batch);
+        effects.responses.append(&mut self.stopped_responses);
+        effects.stopped = std::mem::take(&mut self.newly_stopped);
         effects
     }
 
-    /// Takes the next batch for the log, unless one is on its way, or nobody waits for it yet.
-    pub(crate) fn take_batch(&mut self) -> Option<&Batch> {
-        let is_due = self.outcomes_due().is_some_and(|due| due <= self.now);
-        if self.in_flight.is_some() || !(is_due || self.gathering.is_awaited()) {
+    /// Takes the next batch for the WAL. Returns `None` if a batch is in flight or nothing needs to
+    /// be written yet.
+    pub(crate) fn take_wal_batch(&mut self) -> Option<&WalBatch> {
+        let is_due = self
+            .deadline_for_writing_applied_changes()
+            .is_some_and(|deadline| deadline <= self.now);
+        if self.in_flight.is_some() || !(is_due || self.next_batch.has_waiters()) {
             return None;
         }
-        self.taken_at = self.now;
-        let mut batch = std::mem::take(&mut self.gathering);
-        batch.close();
+        self.last_batch_tick = self.now;
+        let mut batch = std::mem::take(&mut self.next_batch);
+        batch.finalize();
         Some(self.in_flight.insert(batch))
     }
 
-    /// The tick in which outcomes go to the log though nobody waits for them; `None` while there
-    /// are none, or a batch is on its way.
-    pub(crate) fn outcomes_due(&self) -> Option<u64> {
-        let wait = self.in_flight.is_none() && !self.gathering.outcomes.is_empty();
-        wait.then_some(self.taken_at + 1)
+    /// Returns the deadline, as a tick, for writing applied changes to the WAL. These are the rows
+    /// changed by applied entries, and they must be written by then even if there are no other
+    /// records. Returns `None` if there are no such rows or a batch is in flight.
+    pub(crate) fn deadline_for_writing_applied_changes(&self) -> Option<u64> {
+        let is_waiting = self.in_flight.is_none() && !self.next_batch.applied_changes.is_empty();
+        is_waiting.then_some(self.last_batch_tick + 1)
     }
 
-    pub(crate) fn step_down(&mut self) {
-        for id in self.groups_where(|group| group.raft.is_leader()) {
-            self.with(id, |group| group.raft.step_down());
+    pub(crate) fn step_down_all_leaders(&mut self) {
+        for id in self.group_ids_matching(|group| group.raft.is_leader()) {
+            self.with_group_catching_panic(id, |group| group.raft.step_down());
         }
     }
 
-    /// The batch on its way is durable, and its outcomes are in the store.
-    /// Returns the chunks of snapshots that were among it, and the nodes that sent them.
-    pub(crate) fn on_written(&mut self) -> Vec<(NodeId, SnapshotChunk)> {
+    /// Completes the batch in flight, which is now durable and visible in the store. Returns the
+    /// snapshot chunks that it contained, each with its sender.
+    pub(crate) fn on_wal_batch_written(&mut self) -> Vec<(NodeId, SnapshotChunk)> {
         let Some(batch) = self.in_flight.take() else { return Vec::new() };
         let limits = self.limits;
-        for outcome in batch.outcomes.values() {
-            // A replica that has taken the place of another goes on with its rows.
-            if let Some(group) = self.groups.get_mut(&outcome.group) {
-                group.on_outcome(outcome);
-                let cut = group.compact(limits);
-                self.gathering.records.extend(cut);
+        for changes in batch.applied_changes.values() {
+            // Look up the group by its ID alone. If the replica that made these changes has since
+            // been replaced, the new replica has inherited its rows.
+            if let Some(group) = self.groups.get_mut(&changes.group) {
+                group.on_changes_durable(changes);
+                let compaction = group.compact_log(limits);
+                self.next_batch.records.extend(compaction);
             }
         }
         for (id, replica) in batch.writers {
-            if self.hosted(id, replica).is_some() {
-                self.with(id, |group| group.raft.advance());
+            if self.replica_mut(id, replica).is_some() {
+                self.with_group_catching_panic(id, |group| group.raft.advance());
             }
         }
         batch.chunks
     }
 
-    /// Adds records that nobody waits for to the next batch.
-    pub(crate) fn write(&mut self, records: Vec<LogRecord>) {
-        self.gathering.records.extend(records);
+    /// Adds records to the next batch that is written to the WAL.
+    pub(crate) fn queue_wal_records(&mut self, records: Vec<WalRecord>) {
+        self.next_batch.records.extend(records);
     }
 
-    /// Whether the store has all rows of a group that were ever to be written here.
-    pub(super) fn is_written(&self, id: GroupId) -> bool {
-        let mut batches = self.in_flight.iter().chain([&self.gathering]);
+    /// Returns whether all of the group's changed rows have been written to the WAL.
+    pub(super) fn has_written_all_rows(&self, id: GroupId) -> bool {
+        let mut batches = self.in_flight.iter().chain([&self.next_batch]);
         !batches.any(|batch| batch.has_rows_of(id))
     }
 
-    /// A group, if this is its replica here.
-    pub(super) fn hosted(&mut self, id: GroupId, replica: ReplicaId) -> Option<&mut Group> {
+    /// Returns the local replica of group `id`, but only if its replica ID is `replica`.
+    pub(super) fn replica_mut(
+        &mut self,
+        id: GroupId,
+        replica: ReplicaId,
+    ) -> Option<&mut GroupReplica> {
         self.groups.get_mut(&id).filter(|group| group.replica == replica)
     }
 
-    /// True when a pass would do something.
-    pub(crate) fn is_touched(&self) -> bool {
-        let may_go_on = !self.held_back.is_empty() && self.room_bytes() > 0;
-        !self.touched.is_empty() || !self.stopped_now.is_empty() || may_go_on
+    /// Returns whether a step would do any work.
+    pub(crate) fn has_work(&self) -> bool {
+        let can_resume = !self.throttled.is_empty() && self.apply_budget_bytes() > 0;
+        !self.dirty.is_empty() || !self.newly_stopped.is_empty() || can_resume
     }
 }
 
-fn text_of(panic: &(dyn std::any::Any + Send)) -> String {
+fn panic_message(panic: &(dyn std::any::Any + Send)) -> String {
     let text = panic.downcast_ref::<String>().map(String::as_str);
-    text.or(panic.downcast_ref::<&str>().copied()).unwrap_or("it panicked").to_owned()
+    text.or(panic.downcast_ref::<&str>().copied())
+        .unwrap_or("panic with a non-string payload")
+        .to_owned()
 }
 
-/// Shows an observer what a group has done in a pass.
-fn show(observing: &Observing, group: &Group, effects: &mut Effects, sent_before: usize) {
+/// Reports a group's last step to the simulation's observer.
+fn notify_simulation_observer(
+    observation: &ObserverContext,
+    group: &GroupReplica,
+    effects: &mut StepEffects,
+    sent_before: usize,
+) {
     let entries = effects.observed.as_mut().map(std::mem::take).unwrap_or_default();
-    observing.observer.on_pass(&Sight {
-        node: observing.node,
+    observation.observer.on_step(&GroupObservation {
+        node: observation.node,
         group: group.id,
         replica: group.replica,
         core: &group.raft,
-        applied: group.machine.applied().position,
+        applied: group.machine.applied_state().position,
         messages: &effects.messages[sent_before..],
         entries: &entries,
-        logs: &observing.logs,
+        logs: &observation.logs,
     });
 }
 

@@ -1,5 +1,8 @@
-//! Housekeeping, every half second, for work that nothing announces: snapshots to push, memberships
-//! that do not follow their placement yet, leaders that sit where they should not.
+//! Periodic maintenance of Raft groups. A housekeeping round runs every half second.
+//!
+//! Each round resends snapshot chunks, moves group memberships toward their placements (the
+//! replicas that the system group has assigned), balances leaders, and proposes maintenance
+//! commands. Every action is idempotent and is retried in the next round if it has no effect.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -8,171 +11,210 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
-use crate::node::peers::pending::Owner;
-use crate::node::raft::driver::Driver;
-use crate::node::raft::gateway::Event;
-use crate::node::raft::group::{Beginning, Group};
-use crate::node::raft::machine::GroupMachine;
+use crate::node::peers::pending::RequestKind;
+use crate::node::raft::driver::RaftDriver;
+use crate::node::raft::gateway::DriverEvent;
+use crate::node::raft::group::{GroupReplica, ReplicaInitialState};
+use crate::node::raft::machine::GroupStateMachine;
 use crate::node::raft::open;
-use crate::node::raft::waiting::Asker;
-use crate::node::replica::group_rows::{GroupError, applied};
-use crate::protocol::group::command::{Action, Command, Operation, Step};
-use crate::protocol::group::ends::End;
-use crate::protocol::message::{Ask, Class, Forward, Message, SnapshotRefusal, SnapshotReply};
-use crate::protocol::planted::{Planted, planted};
-use crate::protocol::raft::membership::{Membership, Target};
-use crate::protocol::system::placement::Placement;
-use crate::protocol::system::voters::{Move, choose_voters, moves_due};
+use crate::node::raft::pending::Requester;
+use crate::node::replica::group_rows::{GroupError, read_applied_state};
+use crate::protocol::group::command::{Action, Command, Operation, TxnOp};
+use crate::protocol::group::expiry::ExpiryEntry;
+use crate::protocol::message::{
+    Forward, GroupRequest, Message, SnapshotRejection, SnapshotReply, TrafficClass,
+};
+use crate::protocol::planted::{PlantedBug, planted};
+use crate::protocol::raft::membership::{Membership, TargetMembership};
+use crate::protocol::system::group_moves::{GroupMove, pending_group_moves};
+use crate::protocol::system::placement::GroupPlacement;
+use crate::protocol::system::voters::choose_voters;
 use crate::protocol::system::{SystemCommand, SystemRequest, SystemState};
-use crate::storage::wal::{GroupRecord, LogRecord};
+use crate::storage::wal::{GroupRecord, WalRecord};
 use crate::types::{GroupId, KeyspaceId, LogIndex, NodeId, ReplicaId, Revision, Timestamp};
 
-/// A learner that lacks no more than this many entries may become a voter.
-const CATCH_UP_ENTRIES_MAX: u64 = 64;
+/// A learner can be promoted once it is at most this many entries behind.
+const MAX_CATCH_UP_ENTRIES: u64 = 64;
 
-/// Groups that are ordered to move in one round, and commands of upkeep proposed in one.
-const MOVES_MAX: usize = 16;
+/// Maximum number of groups that a node proposes to move to other nodes in each run of the periodic
+/// housekeeping. The same limit applies separately to maintenance commands.
+const MAX_PROPOSALS_PER_ROUND: usize = 16;
 
-/// How long the system group may take to take an order.
-const ORDER_TIME: Duration = Duration::from_secs(2);
+/// Timeout for a proposal that is forwarded to the system group.
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long a session may be unused: an hour.
-const SESSION_IDLE: Timestamp = Timestamp::from_wall_ms(3600 * 1000);
+/// Sessions expire after one hour without use.
+const SESSION_IDLE_TIMEOUT: Timestamp = Timestamp::from_wall_ms(3600 * 1000);
 
-impl Driver {
-    pub(super) fn keep_house(&mut self) {
-        self.push_snapshots();
-        self.end_copies();
-        self.replace_damaged();
-        self.want_snapshots();
-        let Some(state) = self.newest_system() else {
-            self.hand_on_what_cannot_serve();
-            return self.take_census();
+impl RaftDriver {
+    /// Runs the driver's periodic maintenance, such as advancing snapshot transfers.
+    pub(super) fn run_housekeeping(&mut self) {
+        self.advance_outgoing_snapshots();
+        self.prune_keyspace_copies();
+        self.repair_corrupt_replicas();
+        self.request_snapshots_for_damaged_replicas();
+        let Some(state) = self.latest_system_state() else {
+            self.transfer_leadership_from_replicas_awaiting_snapshot();
+            return self.update_stats();
         };
-        self.recover_groups(&state);
-        self.follow_placements(&state);
-        self.hand_on_what_cannot_serve();
+        self.advance_forced_recoveries(&state);
+        self.reconcile_memberships(&state);
+        self.transfer_leadership_from_replicas_awaiting_snapshot();
         self.balance_leaders(&state);
-        self.order_moves(&state);
-        self.tell_followed(&state);
-        self.drop_strangers(&state);
-        self.propose_upkeep(&state);
-        self.end_values();
-        self.drop_keyspaces(&state);
-        self.take_census();
+        self.propose_group_moves(&state);
+        self.report_completed_group_moves(&state);
+        self.drop_removed_replicas(&state);
+        self.propose_maintenance(&state);
+        self.propose_expiry_in_led_groups();
+        self.remove_dropped_keyspaces(&state);
+        self.update_stats();
     }
 
-    /// Takes note of what the system group has decided, and hosts what it wants hosted here. It is
-    /// shown once it is durable: what this node has promised by a ring, it must know after a crash.
-    pub(super) fn note_system(&mut self) {
+    /// Handles a newly applied version of the system state (the cluster metadata). Starts the
+    /// replicas that it assigns to this node, and queues it to be made visible to the rest of the
+    /// node.
+    ///
+    /// It becomes visible only once it is durable. Otherwise the node could acknowledge writes that
+    /// were routed by a new hash ring, crash, and restart with the old ring.
+    pub(super) fn on_system_state_applied(&mut self) {
         let Some(state) = self.host.system_state() else { return };
-        if self.newest_system().is_some_and(|before| Arc::ptr_eq(&before, state)) {
+        if self.latest_system_state().is_some_and(|previous| Arc::ptr_eq(&previous, state)) {
             return;
         }
         let state = Arc::clone(state);
-        // Its keyspaces are made before anyone is told of them.
-        self.follow_state(&state);
-        self.decided = Some(state);
+        // Create the new keyspaces in the store now, before requests can see the system state that
+        // lists them.
+        self.create_keyspaces_and_start_replicas(&state);
+        self.pending_system = Some(state);
     }
 
-    /// The state that the system group has decided, as far as this node has applied it. The driver
-    /// itself goes by this state, as it hosts replicas by it.
-    pub(super) fn newest_system(&self) -> Option<Arc<SystemState>> {
-        self.decided.clone().or_else(|| self.gateway.system())
+    /// Returns the latest applied system state, even if it is not durable yet.
+    ///
+    /// The rest of the node sees only durable versions. The driver must use this newer version,
+    /// because it has already started replicas based on it.
+    pub(super) fn latest_system_state(&self) -> Option<Arc<SystemState>> {
+        self.pending_system.clone().or_else(|| self.gateway.durable_system_state())
     }
 
-    /// Shows what the system group had decided when the batch that is durable now was taken.
-    pub(super) fn publish_system(&mut self) {
-        let Some(state) = self.in_batch.take() else { return };
-        if self.decided.as_ref().is_some_and(|decided| Arc::ptr_eq(decided, &state)) {
-            self.decided = None;
+    /// Makes the system state visible to the rest of the node, after the WAL batch that contains it
+    /// has become durable.
+    pub(super) fn publish_system_state(&mut self) {
+        let Some(state) = self.system_in_flight.take() else { return };
+        if self.pending_system.as_ref().is_some_and(|pending| Arc::ptr_eq(pending, &state)) {
+            self.pending_system = None;
         }
-        self.gateway.show_system(state);
+        self.gateway.publish_system_state(state);
     }
 
-    /// Hosts the replicas of this driver's groups that a state gives this node, and no others.
-    pub(crate) fn follow_state(&mut self, state: &SystemState) {
-        if self.drives(GroupId::SYSTEM) {
-            self.make_keyspaces(state);
+    /// Starts the replicas that `state` assigns to this node. Only this driver's groups are
+    /// considered.
+    pub(crate) fn create_keyspaces_and_start_replicas(&mut self, state: &SystemState) {
+        if self.owns_group(GroupId::SYSTEM) {
+            self.create_keyspaces_and_update_limits(state);
         }
-        let own = self.seams.own;
-        let life = self.seams.incarnation;
+        let local_id = self.deps.local_id;
+        let incarnation = self.deps.incarnation;
         for (group, placement) in state.groups() {
-            // A replica that was replaced goes on until its group has let it go: it may be needed
-            // for the very majority that decides so. A survivor's begins when the former one has
-            // applied all that it holds.
-            if let Some(wanted) = state.own_replica(*group, own, life)
-                && placement.survivor != Some(wanted)
-                && self.drives(*group)
+            // Only start replicas here, and never stop them. A replica that is no longer assigned
+            // to this node keeps running until its group has removed it, because its vote may be
+            // needed to commit that removal.
+            //
+            // If a group is being forcibly recovered from this node, do not start its new replica
+            // here. `advance_forced_recoveries` starts it once the previous local replica has
+            // applied its whole log.
+            if let Some(assigned) = state.local_replica(*group, local_id, incarnation)
+                && placement.survivor != Some(assigned)
+                && self.owns_group(*group)
             {
-                self.begin(*group, wanted, &placement.founders);
+                self.start_replica(*group, assigned, &placement.initial_replicas);
             }
         }
     }
 
-    /// Makes the keyspaces of a state, with their limits.
-    fn make_keyspaces(&self, state: &SystemState) {
-        self.seams.local.meters.follow(state);
-        self.seams.local.metrics.requests.label_keyspaces(state.keyspaces().map(|it| &*it.name));
+    /// Creates the keyspaces of `state` in the store, and updates their rate limits.
+    fn create_keyspaces_and_update_limits(&self, state: &SystemState) {
+        self.deps.local.meters.update_limits(state);
+        self.deps
+            .local
+            .metrics
+            .requests
+            .assign_keyspace_labels(state.keyspaces().map(|keyspace| &*keyspace.name));
         for keyspace in state.keyspaces() {
-            if let Err(error) = self.seams.local.store.create_keyspace(keyspace.id) {
-                self.seams.local.health.fail(format!("a keyspace cannot be made: {error}"));
+            if let Err(error) = self.deps.local.store.create_keyspace(keyspace.id) {
+                self.deps
+                    .local
+                    .health
+                    .mark_failed(format!("cannot create a keyspace in the store: {error}"));
             }
         }
     }
 
-    /// Begins a replica that has no memory yet, unless it is hosted already or has stopped.
-    pub(super) fn begin(
+    /// Starts a new replica, unless it is already running or the group has stopped.
+    pub(super) fn start_replica(
         &mut self,
         group: GroupId,
         replica: ReplicaId,
-        founders: &BTreeMap<ReplicaId, NodeId>,
+        initial_voters: &BTreeMap<ReplicaId, NodeId>,
     ) {
-        if self.host.replica(group) == Some(replica) || self.host.is_stopped(group) {
+        if self.host.replica_id(group) == Some(replica) || self.host.is_group_stopped(group) {
             return;
         }
-        if let Some(beginning) = self.successor(group, replica, founders) {
-            self.host.write(vec![open::start_record(&beginning)]);
-            self.host.host(beginning);
+        if let Some(init) = self.prepare_replica_initial_state(group, replica, initial_voters) {
+            self.host.queue_wal_records(vec![open::first_wal_record_of_replica(&init)]);
+            self.host.add_group(init);
         }
     }
 
-    /// The start of a replica that takes the place of any other of its group here, and takes over
-    /// what the other had applied: the table holds that already, and what is committed is the same
-    /// for every replica. `None` if it cannot begin.
-    pub(super) fn successor(
+    /// Returns the initial state of a new replica, or `None` if it cannot be loaded.
+    ///
+    /// If this node already has another replica of the group, that replica is removed and the new
+    /// one inherits its applied state. This is safe because committed entries are the same for
+    /// every replica, and the store already holds their result.
+    pub(super) fn prepare_replica_initial_state(
         &mut self,
         group: GroupId,
         replica: ReplicaId,
-        founders: &BTreeMap<ReplicaId, NodeId>,
-    ) -> Option<Beginning> {
-        let begun = match self.let_go(group) {
-            Some(before) => Ok(before.succeeded_by(replica)),
+        initial_voters: &BTreeMap<ReplicaId, NodeId>,
+    ) -> Option<ReplicaInitialState> {
+        let init = match self.remove_replica(group) {
+            Some(previous) => Ok(previous.into_replacement_state(replica)),
             None => {
-                let founders = Some(founders).filter(|all| all.contains_key(&replica));
-                let founders = Membership::founding(founders.cloned().unwrap_or_default());
-                open::new_group(group, replica, founders, &self.seams.local.store)
+                let initial_voters = Some(initial_voters).filter(|all| all.contains_key(&replica));
+                let initial_voters =
+                    Membership::initial(initial_voters.cloned().unwrap_or_default());
+                open::initial_state_for_new_replica(
+                    group,
+                    replica,
+                    initial_voters,
+                    &self.deps.local.store,
+                )
             }
         };
-        let log = |error: &GroupError| tracing::error!(%group, %error, "a replica cannot begin");
-        begun.inspect_err(log).ok()
+        let log = |error: &GroupError| {
+            tracing::error!(%group, %error,
+            "failed to start this node's replica of a Raft group")
+        };
+        init.inspect_err(log).ok()
     }
 
-    /// Ceases to host a group, for good.
-    fn let_go(&mut self, id: GroupId) -> Option<Group> {
-        let (group, answers) = self.host.drop_group(id)?;
-        self.answer(answers);
-        let removed = GroupRecord::removed(id, group.replica);
-        self.host.write(vec![LogRecord::Group(removed)]);
+    /// Permanently removes the local replica of a group.
+    fn remove_replica(&mut self, id: GroupId) -> Option<GroupReplica> {
+        let (group, responses) = self.host.remove_group(id)?;
+        self.send_responses(responses);
+        let removed = GroupRecord::for_removed_replica(id, group.replica);
+        self.host.queue_wal_records(vec![WalRecord::Group(removed)]);
         Some(group)
     }
 
-    /// Replicas whose table is of no single moment ask their leader for a snapshot, and for another
-    /// once the sender of one has fallen silent.
-    fn want_snapshots(&mut self) {
+    /// Requests a snapshot from the leader for each local replica that has corrupt or partly
+    /// installed rows. Skips replicas that are already receiving a snapshot. Before that, discards
+    /// any transfer that its sender has abandoned.
+    fn request_snapshots_for_damaged_replicas(&mut self) {
         let now = self.host.now;
         for group in self.host.groups.values_mut() {
-            group.incoming.take_if(|incoming| !group.sealed && incoming.is_abandoned(now));
+            group
+                .incoming
+                .take_if(|incoming| !group.finishing_snapshot && incoming.is_abandoned(now));
             if !group.installing || group.incoming.is_some() {
                 continue;
             }
@@ -184,253 +226,321 @@ impl Driver {
                 from: group.replica,
                 transfer: 0,
                 next: 0,
-                outcome: Err(SnapshotRefusal::Wanted),
+                outcome: Err(SnapshotRejection::SnapshotNeeded),
             };
-            // It is asked for again in the next round.
-            let _lost =
-                self.seams.transport.send(node, Class::Transfer, Message::SnapshotReply(reply));
+            // If this snapshot request is lost, the next housekeeping round sends it again.
+            let _lost = self.deps.transport.send(
+                node,
+                TrafficClass::Transfer,
+                Message::SnapshotReply(reply),
+            );
         }
     }
 
-    /// Leaders change their groups' memberships towards what the system group has decided.
-    fn follow_placements(&mut self, state: &SystemState) {
-        let up = self.seams.topology.load().up.clone();
-        let change = |group: &Group| {
+    /// For each group that this node leads, proposes the next membership change toward the group's
+    /// assigned set of replicas.
+    fn reconcile_memberships(&mut self, state: &SystemState) {
+        let up = self.deps.topology.load().up.clone();
+        let change = |group: &GroupReplica| {
             let log = group.raft.log();
             if !group.raft.is_leader() || log.membership().is_joint() {
                 return None;
             }
             let target = match group.id {
-                GroupId::SYSTEM => {
-                    choose_voters(state, &may_vote(group, state, &up), log.membership())
-                }
-                id => placement_target(group, state.groups().get(&id)?),
+                GroupId::SYSTEM => choose_voters(
+                    state,
+                    &eligible_system_group_voters(group, state, &up),
+                    log.membership(),
+                ),
+                id => next_membership_toward_placement(group, state.groups().get(&id)?),
             };
             let Membership { voters, learners, .. } = log.membership();
             let is_reached = voters.iter().eq(target.voters.keys())
                 && learners.iter().eq(target.learners.keys());
             (!is_reached).then_some((group.id, target, log.membership_index()))
         };
-        let changes: Vec<(GroupId, Target, LogIndex)> =
+        let changes: Vec<(GroupId, TargetMembership, LogIndex)> =
             self.host.groups.values().filter_map(change).collect();
         for (id, target, expected) in changes {
             let Some(group) = self.host.group_mut(id) else { continue };
             match group.raft.propose_membership(&target, expected) {
                 Ok(Some(position)) => {
                     let index = position.index.0;
-                    tracing::info!(group = %id, ?target, index, "membership changes");
+                    tracing::info!(group = %id, ?target, index, "proposed a membership change");
                 }
                 Ok(None) => {}
-                // It is proposed again in a later round, if it is still wanted then.
+                // The next housekeeping round proposes the membership change again if it is still
+                // needed.
                 Err(error) => {
-                    tracing::debug!(group = %id, %error, "membership does not change yet")
+                    tracing::debug!(group = %id, %error, "membership change deferred")
                 }
             }
         }
     }
 
-    /// Leaders have their groups placed where the ring wants them. Only a group that consists of
-    /// what was ordered last is moved on: a node that is given another replica drops the one that
-    /// it has, which must not vote any more by then.
-    fn order_moves(&mut self, state: &SystemState) {
-        let leads_any = self.host.groups.values().any(|group| leads_as_placed(group, state));
-        if !leads_any || self.ring_epoch_settled == Some(state.epoch()) {
+    /// Proposes new placements (assignments of replicas to nodes) to match the hash ring. Only
+    /// groups led by this node are considered.
+    ///
+    /// A group gets a new placement only after its Raft membership matches its current placement.
+    /// When a node is assigned a new replica of a group, the node drops its old replica. That is
+    /// safe only if the old replica is no longer a voter.
+    fn propose_group_moves(&mut self, state: &SystemState) {
+        let leads_any = self
+            .host
+            .groups
+            .values()
+            .any(|group| leads_group_with_assigned_membership(group, state));
+        if !leads_any || self.settled_ring_epoch == Some(state.epoch()) {
             return;
         }
-        let due = moves_due(state);
-        if due.is_empty() {
-            self.ring_epoch_settled = Some(state.epoch());
+        let pending_moves = pending_group_moves(state);
+        if pending_moves.is_empty() {
+            self.settled_ring_epoch = Some(state.epoch());
         }
-        let is_ours = |due: &&Move| {
-            self.host.group(due.group).is_some_and(|group| leads_as_placed(group, state))
+        let is_led_here = |candidate: &&GroupMove| {
+            self.host
+                .group(candidate.group)
+                .is_some_and(|group| leads_group_with_assigned_membership(group, state))
         };
-        let ours: Vec<Move> =
-            due.iter().filter(is_ours).take(self.share(MOVES_MAX)).cloned().collect();
-        for Move { group, expected_generation, nodes } in ours {
-            self.ask_system(SystemCommand::PlaceGroup { group, expected_generation, nodes });
+        let moves: Vec<GroupMove> = pending_moves
+            .iter()
+            .filter(is_led_here)
+            .take(self.share_of_limit(MAX_PROPOSALS_PER_ROUND))
+            .cloned()
+            .collect();
+        for GroupMove { group, expected_generation, nodes } in moves {
+            self.propose_to_system_group(SystemCommand::PlaceGroup {
+                group,
+                expected_generation,
+                nodes,
+            });
         }
     }
 
-    /// Leaders tell the system group of groups that consist of what was ordered.
-    fn tell_followed(&mut self, state: &SystemState) {
-        let new = state.groups().iter().filter(|(_, placement)| !placement.is_followed());
-        let groups: BTreeMap<GroupId, u64> = new
-            .filter(|(id, _)| self.host.group(**id).is_some_and(|it| leads_as_placed(it, state)))
+    /// Reports completed moves to the system group, for the groups that this node leads. A move is
+    /// complete when the group's Raft membership matches the replicas assigned by the system group.
+    fn report_completed_group_moves(&mut self, state: &SystemState) {
+        let unconfirmed = state.groups().iter().filter(|(_, placement)| !placement.is_converged());
+        let groups: BTreeMap<GroupId, u64> = unconfirmed
+            .filter(|(id, _)| {
+                self.host
+                    .group(**id)
+                    .is_some_and(|group| leads_group_with_assigned_membership(group, state))
+            })
             .map(|(id, placement)| (*id, placement.generation))
             .collect();
         if !groups.is_empty() {
-            self.ask_system(SystemCommand::Followed { groups });
+            self.propose_to_system_group(SystemCommand::ReportConverged { groups });
         }
     }
 
-    /// Proposes a command of the system group, here or where its leader is; where that cannot be
-    /// reached, another node hands it on. Nobody waits for it.
-    fn ask_system(&mut self, command: SystemCommand) {
-        let request_id = self.seams.local.env.random();
+    /// Proposes a command to the system group without waiting for the result. If the leader is
+    /// unreachable, a random connected node relays it.
+    fn propose_to_system_group(&mut self, command: SystemCommand) {
+        let request_id = self.deps.local.env.random();
         let command = Bytes::from(SystemRequest { request_id, command }.encode());
         let group = GroupId::SYSTEM;
-        let own = self.seams.own;
-        let transport = &self.seams.transport;
-        let leader = self.gateway.leader(group);
-        if leader == Some(own) && self.drives(group) {
-            return self.propose_quietly(group, command);
+        let local_id = self.deps.local_id;
+        let transport = &self.deps.transport;
+        let leader = self.gateway.known_leader_of(group);
+        if leader == Some(local_id) && self.owns_group(group) {
+            return self.propose_without_waiting(group, command);
         }
-        if leader == Some(own) {
-            let asker = Asker::Own(oneshot::channel().0);
-            return self.gateway.push(Event::Ask(group, Ask::Propose(command), asker));
+        if leader == Some(local_id) {
+            let requester = Requester::Local(oneshot::channel().0);
+            return self.gateway.push_event(DriverEvent::Request(
+                group,
+                GroupRequest::Propose(command),
+                requester,
+            ));
         }
         let is_connected = |node: &NodeId| transport.is_connected(*node);
-        let up = self.seams.topology.load().up.clone();
+        let up = self.deps.topology.load().up.clone();
         let others: Vec<NodeId> = up.into_iter().filter(is_connected).collect();
-        let drawn = self.seams.local.env.random().checked_rem(others.len() as u64);
-        let any = drawn.map(|drawn| others[drawn as usize]);
-        let Some(to) = leader.filter(is_connected).or(any) else { return };
-        let request = Owner::Call.request(0);
-        let time_left = ORDER_TIME;
-        let ask = Ask::Propose(command);
-        let order = Forward { request, group, time_left, ask, hand_on: true };
-        // It is ordered again in a later round, if it is still wanted then.
-        self.send(to, Class::Client, Message::Forward(order));
+        let random_index = self.deps.local.env.random().checked_rem(others.len() as u64);
+        let random_node = random_index.map(|random_index| others[random_index as usize]);
+        let Some(to) = leader.filter(is_connected).or(random_node) else { return };
+        let request = RequestKind::Call.request_id(0);
+        let time_left = PROPOSAL_TIMEOUT;
+        let proposal = GroupRequest::Propose(command);
+        let forward = Forward { request, group, time_left, operation: proposal, relay: true };
+        // No response is awaited. If the command is lost and still needed, the next housekeeping
+        // round proposes it again.
+        self.send(to, TrafficClass::Client, Message::Forward(forward));
     }
 
-    /// Gives up replicas that their group has let go of.
-    fn drop_strangers(&mut self, state: &SystemState) {
-        let own = self.seams.own;
-        let life = self.seams.incarnation;
-        let is_stranger = |group: &Group| {
+    /// Drops the local replicas that have been removed from their groups.
+    fn drop_removed_replicas(&mut self, state: &SystemState) {
+        let local_id = self.deps.local_id;
+        let incarnation = self.deps.incarnation;
+        let is_removed = |group: &GroupReplica| {
             let log = group.raft.log();
-            let wanted = state.own_replica(group.id, own, life) == Some(group.replica);
-            let decided = log.membership_index() <= group.raft.commit();
-            let known = !log.membership().voters.is_empty();
-            let let_go = known && decided && !log.membership().contains(group.replica);
-            // One that was cut off before it heard so learns it from the system group.
+            let is_assigned =
+                state.local_replica(group.id, local_id, incarnation) == Some(group.replica);
+            let is_committed = log.membership_index() <= group.raft.commit_index();
+            let has_voters = !log.membership().voters.is_empty();
+            let left_membership =
+                has_voters && is_committed && !log.membership().contains(group.replica);
+            // If a replica was unreachable during its removal, it never sees the membership change
+            // in its log. Detect that case from the system state, which no longer lists the replica
+            // for the group.
             let placement = state.groups().get(&group.id);
-            let is_over = placement
-                .is_some_and(|it| it.is_followed() && !it.replicas.contains_key(&group.replica));
-            // Another replica may begin here, with what it finds in the store.
-            !wanted && (let_go || is_over) && self.host.is_written(group.id)
+            let is_unassigned = placement.is_some_and(|placement| {
+                placement.is_converged() && !placement.replicas.contains_key(&group.replica)
+            });
+            // Drop a replica only after its pending rows have been written, because a later replica
+            // of the same group starts from the rows that it finds in the store.
+            !is_assigned
+                && (left_membership || is_unassigned)
+                && self.host.has_written_all_rows(group.id)
         };
-        for id in self.host.groups_where(is_stranger) {
-            if let Some(Group { replica, .. }) = self.let_go(id) {
-                tracing::info!(group = %id, %replica, "the group has let this replica go");
+        for id in self.host.group_ids_matching(is_removed) {
+            if let Some(GroupReplica { replica, .. }) = self.remove_replica(id) {
+                tracing::info!(group = %id, %replica, "dropped a replica that was removed from its group");
             }
         }
     }
 
-    /// Leaders end sessions that nobody has used for long, and tell their groups of keyspaces that
-    /// are gone.
-    fn propose_upkeep(&mut self, state: &SystemState) {
-        let now = Timestamp::from_wall_ms(self.seams.local.clock.time_ms());
-        let idle_since = Timestamp(now.0.saturating_sub(SESSION_IDLE.0));
+    /// Proposes a maintenance command, if one is needed, for each group that this node leads. The
+    /// command either expires idle client sessions, or drops a keyspace that the system group has
+    /// already dropped.
+    fn propose_maintenance(&mut self, state: &SystemState) {
+        let now = Timestamp::from_wall_ms(self.deps.local.clock.corrected_wall_ms());
+        let idle_since = Timestamp(now.0.saturating_sub(SESSION_IDLE_TIMEOUT.0));
         let led = self.host.groups.values().filter(|group| group.raft.is_leader());
-        let due = led.filter_map(|group| Some((group.id, upkeep(group, state, idle_since)?)));
-        let due: Vec<(GroupId, Operation)> = due.take(self.share(MOVES_MAX)).collect();
-        for (group, operation) in due {
-            let command = Command { stamp: now, value_bytes_max: 0, session: None, operation };
-            self.propose_quietly(group, command.encode());
+        let commands = led.filter_map(|group| {
+            Some((group.id, next_maintenance_command(group, state, idle_since)?))
+        });
+        let commands: Vec<(GroupId, Operation)> =
+            commands.take(self.share_of_limit(MAX_PROPOSALS_PER_ROUND)).collect();
+        for (group, operation) in commands {
+            let command = Command { timestamp: now, max_value_bytes: 0, session: None, operation };
+            self.propose_without_waiting(group, command.encode());
         }
     }
 
-    /// Leaders end the values whose time has come. Otherwise a watch would hear of an end only when
-    /// somebody asks for the key.
-    fn end_values(&mut self) {
-        let now_ms = self.seams.local.clock.time_ms();
-        let is_due = |group: &Group| group.raft.is_leader() && !group.ends.due(now_ms).is_empty();
-        for id in self.host.groups_where(is_due) {
+    /// Proposes the removal of expired values in the groups that this node leads. Otherwise a watch
+    /// would see an expiry only when the key is next accessed.
+    fn propose_expiry_in_led_groups(&mut self) {
+        let now_ms = self.deps.local.clock.corrected_wall_ms();
+        let is_due = |group: &GroupReplica| {
+            group.raft.is_leader() && !group.expiry_index.expired_entries(now_ms).is_empty()
+        };
+        for id in self.host.group_ids_matching(is_due) {
             if let Some(group) = self.host.group_mut(id) {
-                group.end_values(now_ms);
+                group.propose_removal_of_expired_values(now_ms);
             }
         }
     }
 
-    /// Has the log say, and with it the store know, that keyspaces are gone which the system group
-    /// has dropped. Seen again after a restart that brought rows of one back, it is said again.
-    fn drop_keyspaces(&mut self, state: &SystemState) {
-        if !self.drives(GroupId::SYSTEM) {
+    /// Removes dropped keyspaces from the local store, by writing a drop record to the WAL for each
+    /// keyspace that the system group has dropped. If rows of such a keyspace reappear after a
+    /// restart, the record is written again.
+    fn remove_dropped_keyspaces(&mut self, state: &SystemState) {
+        if !self.owns_group(GroupId::SYSTEM) {
             return;
         }
-        let held = self.seams.local.store.keyspaces();
-        self.dropping.retain(|keyspace| held.contains(keyspace));
-        let due: Vec<KeyspaceId> = held
+        let stored = self.deps.local.store.keyspaces();
+        self.dropping_keyspaces.retain(|keyspace| stored.contains(keyspace));
+        let droppable: Vec<KeyspaceId> = stored
             .into_iter()
-            .filter(|keyspace| state.is_dropped(*keyspace) && !self.dropping.contains(keyspace))
-            .filter(|keyspace| self.is_let_go(*keyspace, state))
+            .filter(|keyspace| {
+                state.is_keyspace_dropped(*keyspace) && !self.dropping_keyspaces.contains(keyspace)
+            })
+            .filter(|keyspace| self.can_delete_keyspace_rows(*keyspace, state))
             .collect();
-        self.dropping.extend(&due);
-        self.host.write(due.into_iter().map(LogRecord::DropKeyspace).collect());
+        self.dropping_keyspaces.extend(&droppable);
+        self.host.queue_wal_records(droppable.into_iter().map(WalRecord::DropKeyspace).collect());
     }
 
-    /// Whether no group here needs the rows of a dropped keyspace any more. A group that has not
-    /// come to the entry that says so must find the rows that its other replicas find.
-    fn is_let_go(&self, keyspace: KeyspaceId, state: &SystemState) -> bool {
-        let has_let_go = |group: &Group| match &group.machine {
-            GroupMachine::Strong(machine) => machine.applied().dropped.contains(&keyspace),
-            GroupMachine::System(_) => true,
+    /// Returns whether the rows of a dropped keyspace can be deleted because no local Raft group
+    /// needs them anymore.
+    ///
+    /// Each group commits the drop in its own log. Until the local replica has applied that entry,
+    /// it may still apply earlier commands on the keyspace, and it needs the rows to compute the
+    /// same results as the other replicas.
+    fn can_delete_keyspace_rows(&self, keyspace: KeyspaceId, state: &SystemState) -> bool {
+        let has_released = |group: &GroupReplica| match &group.machine {
+            GroupStateMachine::Strong(machine) => {
+                machine.applied_state().dropped.contains(&keyspace)
+            }
+            GroupStateMachine::System(_) => true,
         };
-        let is_strong = state.dropped_strong().any(|dropped| dropped == keyspace);
-        let is_placed = |group: &&Group| state.groups().contains_key(&group.id);
+        let is_strong = state.dropped_strong_keyspaces().any(|dropped| dropped == keyspace);
+        let is_placed = |group: &&GroupReplica| state.groups().contains_key(&group.id);
         !is_strong
-            || self.host.groups.values().filter(is_placed).all(has_let_go)
-                && self.is_let_go_elsewhere(keyspace, state)
+            || self.host.groups.values().filter(is_placed).all(has_released)
+                && self.have_other_drivers_applied_drop(keyspace, state)
     }
 
-    /// Whether no group of another driver needs the rows of a dropped keyspace any more. Only what
-    /// is durable counts: the rest may reach the log behind the drop, and a crash between the two
-    /// would have the group apply commands again without these rows. A replica that is still to
-    /// begin counts, too, as it may meet entries from before the drop.
-    fn is_let_go_elsewhere(&self, keyspace: KeyspaceId, state: &SystemState) -> bool {
-        let own = self.seams.own;
-        let life = self.seams.incarnation;
-        let local = &self.seams.local;
+    /// Returns whether the Raft groups of this node's other drivers are finished with the rows of a
+    /// dropped keyspace.
+    ///
+    /// Each of those groups must have applied the drop and made that fact durable. Otherwise the
+    /// rows could be deleted first, and after a crash the group would reapply earlier commands
+    /// without the rows. A replica also needs the rows if it is assigned to this node but has not
+    /// started yet, because it may still receive entries that precede the drop.
+    fn have_other_drivers_applied_drop(&self, keyspace: KeyspaceId, state: &SystemState) -> bool {
+        let local_id = self.deps.local_id;
+        let incarnation = self.deps.incarnation;
+        let local = &self.deps.local;
         let logged: BTreeSet<GroupId> = local.committer.group_logs.lock().groups().collect();
-        let is_here = |group: GroupId| {
-            logged.contains(&group) || state.own_replica(group, own, life).is_some()
+        let is_local = |group: GroupId| {
+            logged.contains(&group) || state.local_replica(group, local_id, incarnation).is_some()
         };
-        let has_let_go = |group: GroupId| {
-            // If a read may wait for the disk, a later round looks.
-            let durable = (!local.store.is_unsettled()).then(|| applied(group, &local.store));
+        let has_released = |group: GroupId| {
+            // If reading the group's applied state from the store could block, assume that the
+            // group still needs the rows. The next housekeeping round checks again.
+            let durable =
+                (!local.store.is_dirty()).then(|| read_applied_state(group, &local.store));
             matches!(durable, Some(Ok(Some(durable))) if durable.dropped.contains(&keyspace))
         };
-        let mut others = state.groups().keys().copied().filter(|group| !self.drives(*group));
-        others.all(|group| !is_here(group) || has_let_go(group))
+        let mut others = state.groups().keys().copied().filter(|group| !self.owns_group(*group));
+        others.all(|group| !is_local(group) || has_released(group))
     }
 
-    fn propose_quietly(&mut self, id: GroupId, command: Bytes) {
+    /// Proposes a command to a local replica without tracking its result.
+    fn propose_without_waiting(&mut self, id: GroupId, command: Bytes) {
         let Some(group) = self.host.group_mut(id) else { return };
-        // It is proposed again in a later round, if it is still wanted then.
+        // If the proposal fails and the command is still needed, the next housekeeping round
+        // proposes it again.
         if let Err(error) = group.raft.propose(command) {
-            tracing::debug!(group = %id, %error, "an order is not proposed yet");
+            tracing::debug!(group = %id, %error, "maintenance proposal deferred");
         }
     }
 }
 
-impl Group {
-    /// Proposes to meet the values that have ended by this time.
-    pub(super) fn end_values(&mut self, now_ms: u64) {
-        let mut due = self.ends.due(now_ms);
-        // One command for each keyspace, as it is refused if the keyspace is dropped meanwhile.
-        due.sort_by_key(|(_, keyspace, _)| *keyspace);
-        for ends in due.chunk_by(|(_, one, _), (_, other, _)| one == other) {
-            // Whoever meets an ended value leaves a tombstone. A read leaves another value alone.
-            let meet = |(_, keyspace, key): &End| {
+impl GroupReplica {
+    /// Proposes commands that remove the values that have expired by `now_ms`.
+    pub(super) fn propose_removal_of_expired_values(&mut self, now_ms: u64) {
+        let mut expired = self.expiry_index.expired_entries(now_ms);
+        // Use one command per keyspace, so that a dropped keyspace does not prevent expiry in the
+        // others. A command is rejected as a whole if one of its keyspaces has been dropped.
+        expired.sort_by_key(|(_, keyspace, _)| *keyspace);
+        for expiries in expired.chunk_by(|(_, one, _), (_, other, _)| one == other) {
+            // Remove each value by proposing a read of its key, because any access to an expired
+            // value replaces it with a tombstone. Unlike a delete, a read is harmless if the key
+            // has been overwritten in the meantime.
+            let to_read = |(_, keyspace, key): &ExpiryEntry| {
                 let keyspace = *keyspace;
                 let key = key.clone();
                 let action = Action::Read;
-                Step { keyspace, key, action }
+                TxnOp { keyspace, key, action }
             };
-            let operation = Operation::Write(ends.iter().map(meet).collect());
-            let stamp = Timestamp::from_wall_ms(now_ms);
-            let command = Command { stamp, value_bytes_max: 0, session: None, operation };
-            // What is not proposed now is proposed in a later round.
+            let operation = Operation::Write(expiries.iter().map(to_read).collect());
+            let timestamp = Timestamp::from_wall_ms(now_ms);
+            let command = Command { timestamp, max_value_bytes: 0, session: None, operation };
+            // If the proposal fails, a later housekeeping round proposes these expiries again.
             if let Ok(entry) = self.raft.propose(command.encode()) {
-                self.ends.meet(entry, ends);
+                self.expiry_index.on_deletion_proposed(entry, expiries);
             }
         }
     }
 }
 
-/// Whether this node leads the group, and the group consists of what was ordered last, for good.
-fn leads_as_placed(group: &Group, state: &SystemState) -> bool {
+/// Returns whether this node leads the group and no membership change is pending: the committed
+/// voters are exactly the replicas that the system group has assigned.
+fn leads_group_with_assigned_membership(group: &GroupReplica, state: &SystemState) -> bool {
     let Some(placement) = state.groups().get(&group.id) else { return false };
     let log = group.raft.log();
     let membership = log.membership();
@@ -438,52 +548,78 @@ fn leads_as_placed(group: &Group, state: &SystemState) -> bool {
         && !membership.is_joint()
         && membership.learners.is_empty()
         && membership.voters.iter().eq(placement.replicas.keys())
-        && log.membership_index() <= group.raft.commit()
+        && log.membership_index() <= group.raft.commit_index()
 }
 
-/// The next command that a group's leader has to propose of its own accord, if there is one.
-fn upkeep(group: &Group, state: &SystemState, idle_since: Timestamp) -> Option<Operation> {
-    let GroupMachine::Strong(machine) = &group.machine else { return None };
-    let held = &machine.applied().dropped;
-    if let Some(keyspace) = state.dropped_strong().find(|keyspace| !held.contains(keyspace)) {
+/// Returns the next maintenance command that the group's leader should propose, if any.
+fn next_maintenance_command(
+    group: &GroupReplica,
+    state: &SystemState,
+    idle_since: Timestamp,
+) -> Option<Operation> {
+    let GroupStateMachine::Strong(machine) = &group.machine else { return None };
+    let dropped = &machine.applied_state().dropped;
+    if let Some(keyspace) =
+        state.dropped_strong_keyspaces().find(|keyspace| !dropped.contains(keyspace))
+    {
         return Some(Operation::DropKeyspace { keyspace });
     }
-    let oldest = machine.oldest_session_use()?;
+    let oldest = machine.oldest_session_last_used_revision()?;
     (oldest < Revision(idle_since.0)).then_some(Operation::ExpireSessions { idle_since })
 }
 
-/// Whether a replica has nearly all that the leader has.
-pub(super) fn is_close(group: &Group, replica: Option<ReplicaId>) -> bool {
-    let matched = replica.and_then(|replica| group.matched(replica)).unwrap_or(LogIndex(0));
-    matched.0 + CATCH_UP_ENTRIES_MAX >= group.raft.log().last_index().0 && matched > LogIndex(0)
+/// Returns whether a replica is within [`MAX_CATCH_UP_ENTRIES`] of the leader's log.
+pub(super) fn is_caught_up(group: &GroupReplica, replica: Option<ReplicaId>) -> bool {
+    let matched = replica.and_then(|replica| group.match_index_of(replica)).unwrap_or(LogIndex(0));
+    matched.0 + MAX_CATCH_UP_ENTRIES >= group.raft.log().last_index().0 && matched > LogIndex(0)
 }
 
-/// Of the nodes that are up, those of which the system group may have a voter: whoever votes
-/// already, and learners that have caught up. Of another it is not even known that it runs a
-/// replica, and voters that never answer would leave the group without a majority for ever.
-fn may_vote(group: &Group, state: &SystemState, up: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
-    let may = |node: &&NodeId| {
-        let replica = state.members().get(node).map(|known| known.system_replica);
-        let votes = |replica| group.raft.log().membership().voters.contains(&replica);
-        replica.is_none_or(votes) || is_close(group, replica) || planted(Planted::VotersUnheard)
+/// Returns the nodes in `up` that are eligible to be voters of the system group: current voters,
+/// and learners that have caught up.
+///
+/// Other nodes are excluded because they may not be running a replica at all. If voters that never
+/// respond were added, the group could lose its majority permanently.
+fn eligible_system_group_voters(
+    group: &GroupReplica,
+    state: &SystemState,
+    up: &BTreeSet<NodeId>,
+) -> BTreeSet<NodeId> {
+    let is_eligible = |node: &&NodeId| {
+        let replica = state.members().get(node).map(|record| record.system_replica);
+        let is_voter = |replica| group.raft.log().membership().voters.contains(&replica);
+        replica.is_none_or(is_voter)
+            || is_caught_up(group, replica)
+            || planted(PlantedBug::VotersPromotedEarly)
     };
-    up.iter().filter(may).copied().collect()
+    up.iter().filter(is_eligible).copied().collect()
 }
 
-/// The next step towards a placement: replicas that are new join as learners, become voters once
-/// they have caught up, and only then those that are not wanted any more go.
-fn placement_target(group: &Group, placement: &Placement) -> Target {
+/// Returns the next membership that a group should adopt in order to reach `placement`, its
+/// assigned set of replicas.
+///
+/// New replicas join as learners and are promoted once they have caught up. The old replicas are
+/// removed only after that.
+fn next_membership_toward_placement(
+    group: &GroupReplica,
+    placement: &GroupPlacement,
+) -> TargetMembership {
     let membership = group.raft.log().membership();
     let is_ready = |replica: &ReplicaId| {
         membership.voters.contains(replica)
-            || (membership.learners.contains(replica) && is_close(group, Some(*replica)))
+            || (membership.learners.contains(replica) && is_caught_up(group, Some(*replica)))
     };
-    let (mut voters, learners): (BTreeMap<_, _>, BTreeMap<_, _>) =
-        placement.replicas.iter().map(|(r, n)| (*r, *n)).partition(|(r, _)| is_ready(r));
+    let (mut voters, learners): (BTreeMap<_, _>, BTreeMap<_, _>) = placement
+        .replicas
+        .iter()
+        .map(|(replica, node)| (*replica, *node))
+        .partition(|(replica, _)| is_ready(replica));
     if !learners.is_empty() {
-        // Until everyone wanted can vote, those who did before keep doing so.
-        let before = membership.voters.iter().filter_map(|r| Some((*r, membership.node(*r)?)));
-        voters.extend(before);
+        // Keep the existing voters until all new replicas can vote.
+        let current_voters = membership
+            .voters
+            .iter()
+            .filter_map(|replica| Some((*replica, membership.node_hosting(*replica)?)));
+        voters.extend(current_voters);
     }
-    Target { voters, learners }
+    TargetMembership { voters, learners }
 }

@@ -1,102 +1,123 @@
-//! A snapshot that this node takes in for one of its replicas.
+//! The receiving side of a Raft snapshot transfer.
 //!
-//! Rows are merged into the table chunk by chunk, so until the last one is in place the replica's
-//! table is of no single moment: the replica applies nothing and answers no read, and a mark among
-//! its rows says so across a crash. It keeps its log and goes on voting with it. It lacks an entry
-//! that is committed and so cannot be elected (leader completeness, Ongaro 2014, section 3.6.3),
-//! unless a later leader has brought its log up to date meanwhile: then it may be the only one who
-//! can lead, and hands the lead on as soon as another has what it has.
+//! Rows are merged into the store chunk by chunk, so the replica's rows are inconsistent until the
+//! last chunk is written. In the meantime the replica applies no entries and serves no reads. A
+//! special row, the install marker, records that a snapshot is incomplete, so that the replica
+//! still knows this after a crash.
+//!
+//! During the transfer, the replica keeps its log and continues to vote. It normally cannot be
+//! elected, because its log lacks a committed entry (leader completeness, Ongaro 2014, section
+//! 3.6.3). However, a later leader may bring its log up to date before the snapshot is complete,
+//! and it may then be the only replica that can win an election. It therefore accepts leadership,
+//! and transfers it as soon as another replica has caught up.
 
-use crate::node::replica::group_rows::mark;
-use crate::protocol::message::{SnapshotChunk, SnapshotRefusal};
+use crate::node::replica::group_rows::snapshot_install_marker_row;
+use crate::protocol::message::{SnapshotChunk, SnapshotRejection};
 use crate::types::{PartitionId, ReplicaId, Row, Timestamp};
 
-/// Ticks after which a chunk that was not acknowledged is sent again.
+/// Ticks after which an unacknowledged chunk is resent.
 pub(super) const RESEND_TICKS: u64 = 40;
 
-/// Ticks without a chunk after which a transfer counts as given up: some tries of its sender.
-const SILENCE_TICKS: u64 = 4 * RESEND_TICKS;
+/// A snapshot transfer is considered abandoned if no chunk arrives for this many ticks. The period
+/// is long enough for the sender to resend a chunk several times.
+const ABANDON_TICKS: u64 = 4 * RESEND_TICKS;
 
+/// The state of a snapshot that is being received.
 #[derive(Debug)]
-pub(crate) struct Incoming {
+pub(crate) struct IncomingSnapshot {
     transfer: u64,
     from: ReplicaId,
-    next: u32,
-    /// A chunk is on its way to the log.
+    next_chunk_number: u32,
+    /// Whether a chunk is being written to the WAL.
     writing: bool,
-    heard_at: u64,
+    last_chunk_tick: u64,
 }
 
+/// How a replica handles a snapshot chunk that it has received.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Verdict {
-    /// Write its rows, then ask for the next.
-    Take,
-    /// It is being written: say nothing until it is.
+pub(crate) enum ChunkAction {
+    /// Write the chunk's rows to the WAL, then acknowledge the chunk.
+    Accept,
+    /// Do not reply yet, because a chunk is still being written.
     Wait,
-    /// Tell the sender which chunk is wanted instead, or why none is.
-    Reply(Result<u32, SnapshotRefusal>),
+    /// Reply with the number of the expected chunk, or with a rejection.
+    Reply(Result<u32, SnapshotRejection>),
 }
 
-impl Incoming {
-    /// Begins a transfer with its first chunk; `None` for another chunk.
-    pub(crate) fn begin(chunk: &SnapshotChunk, now: u64) -> Option<Incoming> {
+impl IncomingSnapshot {
+    /// Starts receiving the snapshot that `chunk` belongs to. Returns `None` unless `chunk` is the
+    /// snapshot's first chunk.
+    pub(crate) fn start(chunk: &SnapshotChunk, now: u64) -> Option<IncomingSnapshot> {
         let transfer = chunk.transfer;
         let from = chunk.from;
-        let heard_at = now;
-        let begun = Incoming { transfer, from, next: 0, writing: false, heard_at };
-        (chunk.number == 0).then_some(begun)
+        let last_chunk_tick = now;
+        let started = IncomingSnapshot {
+            transfer,
+            from,
+            next_chunk_number: 0,
+            writing: false,
+            last_chunk_tick,
+        };
+        (chunk.number == 0).then_some(started)
     }
 
-    pub(crate) fn is_of(&self, chunk: &SnapshotChunk) -> bool {
+    pub(crate) fn is_same_transfer(&self, chunk: &SnapshotChunk) -> bool {
         (self.transfer, self.from) == (chunk.transfer, chunk.from)
     }
 
-    /// Whether its sender has been silent for so long that it must have given the transfer up.
+    /// Returns whether the sender has been silent for so long that it must have given up.
     pub(crate) fn is_abandoned(&self, now: u64) -> bool {
-        !self.writing && now >= self.heard_at + SILENCE_TICKS
+        !self.writing && now >= self.last_chunk_tick + ABANDON_TICKS
     }
 
-    pub(crate) fn judge(&mut self, chunk: &SnapshotChunk, now: u64) -> Verdict {
-        self.heard_at = now;
-        if !chunk.is_intact() {
-            return Verdict::Reply(Err(SnapshotRefusal::Checksum));
+    pub(crate) fn check_chunk(&mut self, chunk: &SnapshotChunk, now: u64) -> ChunkAction {
+        self.last_chunk_tick = now;
+        if !chunk.has_valid_checksum() {
+            return ChunkAction::Reply(Err(SnapshotRejection::ChecksumMismatch));
         }
-        if chunk.number != self.next {
-            return Verdict::Reply(Ok(self.next));
+        if chunk.number != self.next_chunk_number {
+            return ChunkAction::Reply(Ok(self.next_chunk_number));
         }
         if std::mem::replace(&mut self.writing, true) {
-            return Verdict::Wait;
+            return ChunkAction::Wait;
         }
-        Verdict::Take
+        ChunkAction::Accept
     }
 
-    /// The chunk that was taken is durable; returns the number of the next.
-    pub(crate) fn on_written(&mut self) -> u32 {
+    /// Records that the accepted chunk is durable, and returns the number of the next one.
+    pub(crate) fn on_chunk_written(&mut self) -> u32 {
         self.writing = false;
-        self.next += 1;
-        self.next
+        self.next_chunk_number += 1;
+        self.next_chunk_number
     }
 }
 
-/// The rows to write for a chunk, in records of at most so many bytes, unless a row alone has more:
-/// its own, before them the mark in the first and behind them the end of the mark in the last.
-pub(crate) fn rows_of(
+/// Splits a snapshot chunk's rows into WAL records of at most `max_record_bytes`. A larger row gets
+/// a record of its own.
+///
+/// The install marker, a row that flags the snapshot as incomplete, is set before the rows of the
+/// first chunk and cleared after the rows of the last chunk.
+pub(crate) fn split_chunk_into_wal_records(
     chunk: &SnapshotChunk,
-    (begin, end): (Timestamp, Timestamp),
-    record_bytes_max: usize,
+    set_at: Timestamp,
+    cleared_at: Timestamp,
+    max_record_bytes: usize,
 ) -> Vec<Vec<(PartitionId, Row)>> {
     let partition = chunk.group.partition();
-    let begins = (chunk.number == 0).then(|| mark(begin, true));
-    let ends = chunk.last.then(|| mark(end, false));
+    let set_marker = (chunk.number == 0).then(|| snapshot_install_marker_row(set_at, true));
+    let clear_marker = chunk.last.then(|| snapshot_install_marker_row(cleared_at, false));
     let mut records = vec![Vec::new()];
     let mut bytes = 0;
-    for row in begins.into_iter().chain(chunk.rows.iter().cloned()).chain(ends) {
+    for row in set_marker.into_iter().chain(chunk.rows.iter().cloned()).chain(clear_marker) {
         bytes += row.cost_bytes();
-        if bytes > record_bytes_max / 2 {
+        if bytes > max_record_bytes / 2 {
             bytes = row.cost_bytes();
             records.push(Vec::new());
         }
-        records.last_mut().expect("invariant: it begins with one").push((partition, row));
+        records
+            .last_mut()
+            .expect("invariant: there is always at least one record")
+            .push((partition, row));
     }
     records.retain(|rows| !rows.is_empty());
     records
@@ -105,61 +126,61 @@ pub(crate) fn rows_of(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::protocol::message::ChunkRoute;
     use crate::protocol::raft::entry::{LogPosition, LogStart};
     use crate::protocol::raft::membership::Membership;
     use crate::types::{GroupId, LogIndex, NodeId};
 
-    fn chunk(transfer: u64, number: u32, last: bool) -> SnapshotChunk {
-        let ids = (GroupId(1), ReplicaId(1), ReplicaId(2));
-        let membership = Membership::founding([(ReplicaId(1), NodeId(1))].into());
+    fn sample_chunk(transfer: u64, number: u32, last: bool) -> SnapshotChunk {
+        let route = ChunkRoute { group: GroupId(1), from: ReplicaId(1), to: ReplicaId(2) };
+        let membership = Membership::initial([(ReplicaId(1), NodeId(1))].into());
         let position = LogPosition::default();
         let membership_index = LogIndex(0);
         let start = LogStart { position, membership, membership_index };
-        let place = (transfer, number, LogIndex(0));
-        SnapshotChunk::new(ids, place, Vec::new(), last.then_some(start))
+        SnapshotChunk::new(route, transfer, number, LogIndex(0), Vec::new(), last.then_some(start))
     }
 
     #[test]
-    fn chunks_are_taken_in_order_and_once() {
-        let mut incoming = Incoming::begin(&chunk(7, 0, false), 0).unwrap();
-        assert!(Incoming::begin(&chunk(7, 1, false), 0).is_none());
-        assert_eq!(incoming.judge(&chunk(7, 1, false), 0), Verdict::Reply(Ok(0)));
-        assert_eq!(incoming.judge(&chunk(7, 0, false), 0), Verdict::Take);
-        assert_eq!(incoming.judge(&chunk(7, 0, false), 0), Verdict::Wait);
-        assert_eq!(incoming.on_written(), 1);
-        assert_eq!(incoming.judge(&chunk(7, 0, false), 0), Verdict::Reply(Ok(1)));
-        assert_eq!(incoming.judge(&chunk(7, 1, true), 0), Verdict::Take);
+    fn chunks_are_accepted_once_and_in_order() {
+        let mut incoming = IncomingSnapshot::start(&sample_chunk(7, 0, false), 0).unwrap();
+        assert!(IncomingSnapshot::start(&sample_chunk(7, 1, false), 0).is_none());
+        assert_eq!(incoming.check_chunk(&sample_chunk(7, 1, false), 0), ChunkAction::Reply(Ok(0)));
+        assert_eq!(incoming.check_chunk(&sample_chunk(7, 0, false), 0), ChunkAction::Accept);
+        assert_eq!(incoming.check_chunk(&sample_chunk(7, 0, false), 0), ChunkAction::Wait);
+        assert_eq!(incoming.on_chunk_written(), 1);
+        assert_eq!(incoming.check_chunk(&sample_chunk(7, 0, false), 0), ChunkAction::Reply(Ok(1)));
+        assert_eq!(incoming.check_chunk(&sample_chunk(7, 1, true), 0), ChunkAction::Accept);
     }
 
     #[test]
-    fn a_transfer_whose_sender_is_silent_is_abandoned_unless_a_chunk_is_being_written() {
-        let mut incoming = Incoming::begin(&chunk(7, 0, false), 10).unwrap();
-        assert!(!incoming.is_abandoned(10 + SILENCE_TICKS - 1));
-        assert!(incoming.is_abandoned(10 + SILENCE_TICKS));
-        assert_eq!(incoming.judge(&chunk(7, 0, false), 20), Verdict::Take);
-        assert!(!incoming.is_abandoned(20 + SILENCE_TICKS));
-        incoming.on_written();
-        assert!(incoming.is_abandoned(20 + SILENCE_TICKS));
+    fn idle_transfer_is_abandoned_unless_a_chunk_is_being_written() {
+        let mut incoming = IncomingSnapshot::start(&sample_chunk(7, 0, false), 10).unwrap();
+        assert!(!incoming.is_abandoned(10 + ABANDON_TICKS - 1));
+        assert!(incoming.is_abandoned(10 + ABANDON_TICKS));
+        assert_eq!(incoming.check_chunk(&sample_chunk(7, 0, false), 20), ChunkAction::Accept);
+        assert!(!incoming.is_abandoned(20 + ABANDON_TICKS));
+        incoming.on_chunk_written();
+        assert!(incoming.is_abandoned(20 + ABANDON_TICKS));
     }
 
     #[test]
-    fn a_damaged_chunk_is_refused() {
-        let mut incoming = Incoming::begin(&chunk(7, 0, false), 0).unwrap();
-        let mut damaged = chunk(7, 0, false);
-        damaged.checksum ^= 1;
-        let refusal = Verdict::Reply(Err(SnapshotRefusal::Checksum));
-        assert_eq!(incoming.judge(&damaged, 0), refusal);
+    fn corrupt_chunk_is_rejected() {
+        let mut incoming = IncomingSnapshot::start(&sample_chunk(7, 0, false), 0).unwrap();
+        let mut corrupt = sample_chunk(7, 0, false);
+        corrupt.checksum ^= 1;
+        let rejection = ChunkAction::Reply(Err(SnapshotRejection::ChecksumMismatch));
+        assert_eq!(incoming.check_chunk(&corrupt, 0), rejection);
     }
 
     #[test]
-    fn the_mark_lasts_from_the_first_chunk_to_the_last() {
-        let marks = |chunk: &SnapshotChunk| -> Vec<bool> {
-            let records = rows_of(chunk, (Timestamp(5), Timestamp(6)), 1 << 20);
+    fn install_marker_is_set_by_first_chunk_and_cleared_by_last() {
+        let markers = |chunk: &SnapshotChunk| -> Vec<bool> {
+            let records = split_chunk_into_wal_records(chunk, Timestamp(5), Timestamp(6), 1 << 20);
             records.iter().flatten().map(|(_, row)| row.record.value.is_some()).collect()
         };
-        assert_eq!(marks(&chunk(1, 0, false)), vec![true]);
-        assert_eq!(marks(&chunk(1, 1, false)), Vec::<bool>::new());
-        assert_eq!(marks(&chunk(1, 2, true)), vec![false]);
-        assert_eq!(marks(&chunk(1, 0, true)), vec![true, false]);
+        assert_eq!(markers(&sample_chunk(1, 0, false)), vec![true]);
+        assert_eq!(markers(&sample_chunk(1, 1, false)), Vec::<bool>::new());
+        assert_eq!(markers(&sample_chunk(1, 2, true)), vec![false]);
+        assert_eq!(markers(&sample_chunk(1, 0, true)), vec![true, false]);
     }
 }

@@ -1,4 +1,5 @@
-//! The state machine of a group, whichever kind it is.
+//! The replicated state machine of a Raft group: either a partition of the strong keyspaces, or the
+//! system state.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,79 +8,92 @@ use bytes::Bytes;
 
 use crate::node::raft::overlay::GroupRows;
 use crate::node::replica::group_rows::GroupError;
-use crate::protocol::group::WriteRefusal;
+use crate::protocol::group::WriteRejection;
+use crate::protocol::group::applied_state::AppliedState;
 use crate::protocol::group::command::{Command, Operation};
-use crate::protocol::group::machine::{ApplyError, Machine};
-use crate::protocol::group::reply::Reply;
+use crate::protocol::group::machine::{ApplyError, StateMachine};
+use crate::protocol::group::reply::CommandReply;
 use crate::protocol::group::sessions::{Session, SessionLimits};
-use crate::protocol::group::stored::{AppliedState, Stored};
+use crate::protocol::group::stored::StoredValue;
 use crate::protocol::raft::entry::{Entry, Payload};
-use crate::protocol::system::state::{StateError, SystemState};
-use crate::protocol::system::{SystemRefusal, SystemReply, SystemRequest};
+use crate::protocol::system::state::{SystemState, SystemStateDecodeError};
+use crate::protocol::system::{SystemRejection, SystemReply, SystemRequest};
 use crate::types::{
     GroupId, Key, KeyspaceId, NodeId, Record, ReplicaId, Revision, Row, Timestamp, Version,
 };
 
-pub(crate) enum GroupMachine {
-    /// The keys of a partition's strong keyspaces.
-    Strong(Box<Machine>),
-    /// The cluster's facts.
-    System(Box<SystemMachine>),
+/// The state machine to which a Raft group applies its committed entries.
+pub(crate) enum GroupStateMachine {
+    /// The keys of all strong keyspaces in one partition.
+    Strong(Box<StateMachine>),
+    /// The cluster metadata.
+    System(Box<SystemStateMachine>),
 }
 
-/// The reply to an entry's proposer, which is none for an entry that nobody proposed, and the rows
-/// that follow from the entry.
-type Told = (Option<Bytes>, Vec<Row>);
+/// The result of applying a Raft log entry. The first element is the encoded reply to the proposer,
+/// if the entry is a command. The second is the rows that the entry changed.
+type ApplyOutput = (Option<Bytes>, Vec<Row>);
 
-/// The refusal of a peer's command that no replica could carry out, or that only a leader gives; it
-/// must not get into the log. `None` for a command that may be proposed.
-pub(crate) fn refuse_command(group: GroupId, command: &[u8]) -> Option<Bytes> {
+/// Validates a command from a peer before it enters the log.
+///
+/// Returns the encoded rejection if the command is malformed or is reserved for the leader, and
+/// `None` if it may be proposed.
+pub(crate) fn validate_command(group: GroupId, command: &[u8]) -> Option<Bytes> {
     if group == GroupId::SYSTEM {
-        return Some(encode_outcome(&Err(SystemRequest::decode(command).err()?)));
+        return Some(encode_system_command_outcome(&Err(SystemRequest::decode(command).err()?)));
     }
     let detail = match Command::decode(command) {
         Ok(Command { operation: Operation::Write(_), .. }) => return None,
-        Ok(_) => "only the leader of a group ends sessions and drops keyspaces".to_owned(),
+        Ok(_) => "only the group's leader may expire sessions and drop keyspaces".to_owned(),
         Err(error) => error.to_string(),
     };
-    Some(Reply::Refused(WriteRefusal::Malformed { detail }).encode())
+    Some(CommandReply::Rejected(WriteRejection::Malformed { detail }).encode())
 }
 
-/// Whether a row is one that a machine of the group keeps: any other would keep replicas from
-/// applying, or the node from starting.
-pub(crate) fn is_row_of(group: GroupId, row: &Row) -> bool {
+/// Returns whether a snapshot row is valid for the group's state machine. An invalid row would
+/// prevent replicas from applying entries, or the node from starting.
+pub(crate) fn is_valid_snapshot_row(group: GroupId, row: &Row) -> bool {
     match row.keyspace {
-        KeyspaceId::GROUP if group == GroupId::SYSTEM && row.key == SystemMachine::state_key() => {
-            SystemMachine::read_state(Some(&row.record)).is_ok_and(|state| state.is_some())
+        KeyspaceId::GROUP
+            if group == GroupId::SYSTEM && row.key == SystemStateMachine::system_state_key() =>
+        {
+            SystemStateMachine::decode_system_state(Some(&row.record))
+                .is_ok_and(|state| state.is_some())
         }
         KeyspaceId::GROUP => AppliedState::from_row(row).is_ok(),
         KeyspaceId::SESSIONS => Session::from_row(row).is_ok(),
-        keyspace => !keyspace.merge().joins() && Stored::from_record(&row.record).is_ok(),
+        keyspace => {
+            !keyspace.merge_strategy().is_crdt() && StoredValue::from_record(&row.record).is_ok()
+        }
     }
 }
 
-fn encode_outcome(outcome: &Result<SystemReply, SystemRefusal>) -> Bytes {
-    let text = serde_json::to_vec(outcome);
-    text.expect("invariant: an outcome has only text for map keys").into()
+fn encode_system_command_outcome(outcome: &Result<SystemReply, SystemRejection>) -> Bytes {
+    let json = serde_json::to_vec(outcome);
+    json.expect("invariant: all map keys in a system reply are strings").into()
 }
 
-impl GroupMachine {
-    pub(crate) fn strong(applied: AppliedState, sessions: Vec<Session>) -> GroupMachine {
+impl GroupStateMachine {
+    pub(crate) fn new_strong(applied: AppliedState, sessions: Vec<Session>) -> GroupStateMachine {
         let limits = SessionLimits::default();
-        GroupMachine::Strong(Box::new(Machine::new(applied, sessions.into_iter(), limits)))
+        GroupStateMachine::Strong(Box::new(StateMachine::new(
+            applied,
+            sessions.into_iter(),
+            limits,
+        )))
     }
 
-    /// Applies the next entry. After an error nothing has changed, and it may be tried again.
+    /// Applies the next entry. On error, the state is unchanged and the entry can be retried.
     pub(crate) fn apply(
         &mut self,
         entry: &Entry,
         rows: &GroupRows<'_>,
-    ) -> Result<Told, GroupError> {
+    ) -> Result<ApplyOutput, GroupError> {
         match self {
-            GroupMachine::System(machine) => machine.apply(entry),
-            GroupMachine::Strong(machine) => {
+            GroupStateMachine::System(machine) => machine.apply(entry),
+            GroupStateMachine::Strong(machine) => {
                 let applied = machine.apply(entry, rows).map_err(|error| match error {
-                    ApplyError::Rows { source, .. } => source,
+                    ApplyError::ReadFailed { source, .. } => source,
                     other => GroupError::Entry { detail: other.to_string() },
                 })?;
                 Ok((applied.reply.map(|reply| reply.encode()), applied.rows))
@@ -87,89 +101,103 @@ impl GroupMachine {
         }
     }
 
-    /// The keys whose rows an entry may act on.
-    pub(crate) fn reads(&self, entry: &Entry) -> Vec<(KeyspaceId, Key)> {
+    /// Returns the keys that applying an entry may read.
+    pub(crate) fn keys_read_by(&self, entry: &Entry) -> Vec<(KeyspaceId, Key)> {
         match (self, &entry.payload) {
-            (GroupMachine::Strong(_), Payload::Command(command)) => {
+            (GroupStateMachine::Strong(_), Payload::Command(command)) => {
                 let command = Command::decode(command);
-                command.map(|command| command.reads().collect()).unwrap_or_default()
+                command.map(|command| command.keys_to_read().collect()).unwrap_or_default()
             }
             _ => Vec::new(),
         }
     }
 
-    pub(crate) fn applied(&self) -> &AppliedState {
+    pub(crate) fn applied_state(&self) -> &AppliedState {
         match self {
-            GroupMachine::Strong(machine) => machine.applied(),
-            GroupMachine::System(machine) => &machine.applied,
+            GroupStateMachine::Strong(machine) => machine.applied_state(),
+            GroupStateMachine::System(machine) => &machine.applied,
         }
     }
 
-    /// Goes on in the group's next life, with these voters; that of the system group with this
-    /// state.
-    pub(crate) fn begin_next_life(
+    /// Resets the group's membership to `voters` after a forced recovery, which starts a new
+    /// history (generation) of the group. For the system group, `state` replaces the system state.
+    /// Other groups ignore `state`.
+    pub(crate) fn start_next_generation(
         &mut self,
         voters: BTreeMap<ReplicaId, NodeId>,
         now: Timestamp,
         state: Option<SystemState>,
     ) {
         match self {
-            GroupMachine::Strong(machine) => machine.begin_next_life(voters, now),
-            GroupMachine::System(machine) => {
+            GroupStateMachine::Strong(machine) => machine.start_next_generation(voters, now),
+            GroupStateMachine::System(machine) => {
                 machine.state = state.map(Arc::new);
-                machine.applied = machine.applied.next_life(voters, Timestamp(0));
-                // Here, the revision of an entry is its index.
+                machine.applied = machine.applied.after_forced_recovery(voters, Timestamp(0));
+                // The system group has no separate revision counter, and uses the log index as the
+                // revision.
                 machine.applied.revision = Revision(machine.applied.position.index.0);
             }
         }
     }
 
-    /// The rows that a snapshot ends with: what the machine keeps of itself.
-    pub(crate) fn own_rows(&self) -> Vec<Row> {
+    /// Returns the rows that hold the state machine's metadata: how far it has applied the log and,
+    /// for the system group, the cluster metadata. A snapshot sends these rows last.
+    pub(crate) fn metadata_rows(&self) -> Vec<Row> {
         let state = match self {
-            GroupMachine::Strong(_) => None,
-            GroupMachine::System(machine) => machine.state_row(),
+            GroupStateMachine::Strong(_) => None,
+            GroupStateMachine::System(machine) => machine.system_state_row(),
         };
-        state.into_iter().chain([self.applied().to_row()]).collect()
+        state.into_iter().chain([self.applied_state().to_row()]).collect()
     }
 }
 
-/// The system group's machine: it keeps its whole state in one row.
-pub(crate) struct SystemMachine {
-    /// `None` until a replica that waits for a snapshot has it.
+/// The state machine of the system group. It stores its entire state in one row.
+pub(crate) struct SystemStateMachine {
+    /// The current cluster metadata, or `None` if this is a new replica that has not received its
+    /// first snapshot yet.
     pub(crate) state: Option<Arc<SystemState>>,
     applied: AppliedState,
 }
 
-impl SystemMachine {
-    pub(crate) fn new(state: Option<SystemState>, applied: AppliedState) -> SystemMachine {
-        SystemMachine { state: state.map(Arc::new), applied }
+impl SystemStateMachine {
+    pub(crate) fn new(state: Option<SystemState>, applied: AppliedState) -> SystemStateMachine {
+        SystemStateMachine { state: state.map(Arc::new), applied }
     }
 
-    fn state_row(&self) -> Option<Row> {
+    fn system_state_row(&self) -> Option<Row> {
         let state = self.state.as_ref()?;
         let version = Version::from(self.applied.revision);
         let record = Record::new(version, Some(state.encode().into()));
-        Some(Row { keyspace: KeyspaceId::GROUP, key: SystemMachine::state_key(), record })
+        Some(Row {
+            keyspace: KeyspaceId::GROUP,
+            key: SystemStateMachine::system_state_key(),
+            record,
+        })
     }
 
-    pub(crate) fn state_key() -> Key {
+    pub(crate) fn system_state_key() -> Key {
         Key::from("state")
     }
 
-    /// Reads the state's row back; an error when another program wrote it.
-    pub(crate) fn read_state(record: Option<&Record>) -> Result<Option<SystemState>, StateError> {
+    /// Decodes the system state from the record of the row that stores it. Fails if the record was
+    /// written by an incompatible version of Coterie.
+    pub(crate) fn decode_system_state(
+        record: Option<&Record>,
+    ) -> Result<Option<SystemState>, SystemStateDecodeError> {
         let value = record.and_then(|record| record.value.as_ref());
         value.map(|value| SystemState::decode(value)).transpose()
     }
 
-    fn apply(&mut self, entry: &Entry) -> Result<Told, GroupError> {
+    fn apply(&mut self, entry: &Entry) -> Result<ApplyOutput, GroupError> {
         let mut reply = None;
         let mut rows = Vec::new();
         let mut next = None;
         if let Payload::Command(command) = &entry.payload {
             let state = self.state.as_ref().ok_or_else(|| GroupError::Entry {
-                detail: "an entry of the system group came before the founding state".to_owned(),
+                detail:
+                    "cannot apply a command: this replica of the system group received an entry \
+                     before its initial state, which must arrive in a snapshot first"
+                        .to_owned(),
             })?;
             let request = SystemRequest::decode(command);
             let applied = request.and_then(|request| state.apply(entry.index, &request));
@@ -177,7 +205,7 @@ impl SystemMachine {
                 next = (changed != **state).then(|| Arc::new(changed));
                 reply
             });
-            reply = Some(encode_outcome(&outcome));
+            reply = Some(encode_system_command_outcome(&outcome));
         }
         self.applied.position = entry.position();
         self.applied.revision = Revision(entry.index.0);
@@ -187,7 +215,7 @@ impl SystemMachine {
         }
         if let Some(next) = next {
             self.state = Some(next);
-            rows.extend(self.state_row());
+            rows.extend(self.system_state_row());
         }
         Ok((reply, rows))
     }

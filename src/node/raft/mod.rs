@@ -1,30 +1,34 @@
-//! The Raft groups of this node, spread over a task for each two of its threads.
+//! Runs this node's Raft groups (multi-Raft).
 //!
-//! `driver` is such a task: it takes what comes in and has done what the cores want. `host` keeps
-//! its groups and touches those that something happened to; `group` is one replica of one group.
-//! Groups of a driver share one batch for the log. All share one connection per peer, and one clock
-//! of ticks.
+//! The groups are sharded across driver tasks, one for every two worker threads. A driver
+//! (`driver`) drains its inbox, steps the Raft state machines, and performs the resulting I/O. Its
+//! `host` holds the groups and steps only those with pending work. `group` is one replica of one
+//! group.
+//!
+//! The groups of a driver share one WAL batch. All groups share one connection per peer and one
+//! tick clock.
 
 mod batch;
-pub(crate) mod begin;
 pub(crate) mod client;
+mod cooldowns;
 pub(crate) mod driver;
-pub(crate) mod fetching;
+pub(crate) mod fetch;
 pub(crate) mod gateway;
 pub(crate) mod group;
 pub(crate) mod host;
 mod housekeeping;
 mod incoming;
-mod leaders;
+mod leadership;
 pub(crate) mod machine;
 pub(crate) mod open;
 mod outgoing;
 mod overlay;
+pub(crate) mod pending;
 mod recovery;
 pub mod report;
 mod snapshots;
+pub(crate) mod startup;
 pub(crate) mod strong;
 pub(crate) mod system;
 mod timers;
-pub(crate) mod waiting;
 pub(crate) mod watches;

@@ -1,41 +1,44 @@
-//! The state that a node's groups begin with: from its log and table after a restart, or from
-//! nothing.
+//! Builds the initial state of a replica: from the WAL and the store after a restart, or from
+//! scratch.
 
-use crate::node::raft::group::{Beginning, start_of, without_log};
-use crate::node::raft::machine::{GroupMachine, SystemMachine};
-use crate::node::raft::overlay::Overlay;
-use crate::node::replica::group_rows::{GroupError, applied, is_marked};
-use crate::protocol::group::ends::Ends;
+use crate::node::raft::group::{ReplicaInitialState, log_start_of, raft_state_from_applied};
+use crate::node::raft::machine::{GroupStateMachine, SystemStateMachine};
+use crate::node::raft::overlay::RowOverlay;
+use crate::node::replica::group_rows::{GroupError, is_installing_snapshot, read_applied_state};
+use crate::protocol::group::applied_state::AppliedState;
+use crate::protocol::group::expiry::ExpiryIndex;
 use crate::protocol::group::sessions::Session;
-use crate::protocol::group::stored::AppliedState;
-use crate::protocol::planted::{Planted, planted};
-use crate::protocol::raft::entry::{Entry, HardState, LogPosition, Payload, Restored};
+use crate::protocol::planted::{PlantedBug, planted};
+use crate::protocol::raft::entry::{Entry, HardState, LogPosition, Payload, RestoredState};
 use crate::protocol::raft::membership::Membership;
 use crate::protocol::system::SystemState;
 use crate::storage::group_log::{GroupLogs, StoredLog};
 use crate::storage::store::Store;
-use crate::storage::wal::{GroupRecord, LogRecord};
-use crate::types::{GroupId, KeyspaceId, LogIndex, Place, ReplicaId, Revision, Row, Term};
+use crate::storage::wal::{GroupRecord, WalRecord};
+use crate::types::{
+    GroupId, KeyspaceId, KeyspacePartition, LogIndex, ReplicaId, Revision, Row, Term,
+};
 
-/// Bytes of sessions read at once.
+/// Page size for scanning a group's rows.
 const PAGE_BYTES: usize = 256 * 1024;
 
-/// The groups that the log knows, as they were, and the records that remove those whose replica
-/// here is given up.
+/// Restores all Raft groups that have a log in the WAL.
 ///
-/// Those whose rows are lost are not opened: for each there is a record that removes it.
-pub(crate) fn open(
+/// Returns two lists. The first has the initial state of each restored replica. The second has the
+/// WAL records that remove the other replicas, which could not be restored because their rows are
+/// lost.
+pub(crate) fn open_groups(
     logs: &GroupLogs,
     store: &Store,
-) -> Result<(Vec<Beginning>, Vec<GroupRecord>), GroupError> {
+) -> Result<(Vec<ReplicaInitialState>, Vec<GroupRecord>), GroupError> {
     let mut opened = Vec::new();
     let mut removed = Vec::new();
     for group in logs.groups() {
-        let Some(log) = logs.restored(group) else { continue };
+        let Some(log) = logs.get(group) else { continue };
         let replica = log.replica;
         match open_group(group, log, store)? {
-            Some(beginning) => opened.push(beginning),
-            None => removed.push(GroupRecord::removed(group, replica)),
+            Some(init) => opened.push(init),
+            None => removed.push(GroupRecord::for_removed_replica(group, replica)),
         }
     }
     Ok((opened, removed))
@@ -45,142 +48,183 @@ fn open_group(
     group: GroupId,
     log: &StoredLog,
     store: &Store,
-) -> Result<Option<Beginning>, GroupError> {
+) -> Result<Option<ReplicaInitialState>, GroupError> {
     let StoredLog { replica, mut hard_state, start, entries } = log.clone();
-    if planted(Planted::ForgetVoteOnRestart) {
+    if planted(PlantedBug::ForgetVoteOnRestart) {
         hard_state = HardState { commit: hard_state.commit, ..HardState::default() };
     }
-    let applied = applied(group, store)?;
-    let applied = applied.unwrap_or_else(|| AppliedState::founding(start.membership.clone()));
+    let applied = read_applied_state(group, store)?;
+    let applied = applied.unwrap_or_else(|| AppliedState::initial(start.membership.clone()));
     if applied.position.index < start.position.index {
-        // The rows are lost with the engine: what this replica voted for it no longer knows whole.
-        tracing::warn!(%group, %replica, "the rows of a group are lost; its replica is given up");
+        // The applied index in the store is before the start of the Raft log, so the storage engine
+        // has lost data. The log cannot rebuild that data, because the necessary entries have been
+        // compacted. The replica has therefore lost acknowledged writes and must be discarded.
+        tracing::warn!(%group, %replica,
+            "discarding this node's replica of a Raft group because its rows are missing from \
+             the storage engine");
         return Ok(None);
     }
     let last = entries.last().map_or(start.position.index, |entry| entry.index);
-    // Somebody else must have the rows that are damaged here.
-    let has_others = has_others(replica, [&start.membership, &applied.membership], &entries);
-    let mut restored = Restored { hard_state, start, entries, applied: applied.position.index };
+    // Corrupt rows can be repaired only if the group has another voter to send a snapshot.
+    let has_other_voters =
+        has_other_voters(replica, [&start.membership, &applied.membership], &entries);
+    let mut restored =
+        RestoredState { hard_state, start, entries, applied: applied.position.index };
+    // If the stored rows reflect entries beyond the end of the Raft log, discard the log and
+    // restart it at the last applied entry.
     if applied.position.index > last {
-        restored.start = start_of(&applied);
+        restored.start = log_start_of(&applied);
         restored.entries.clear();
     }
-    let installing = is_marked(group, store)?;
-    begin((group, replica), restored, (applied, installing), has_others, store).map(Some)
+    let installing = is_installing_snapshot(group, store)?;
+    build_replica_initial_state(
+        group,
+        replica,
+        restored,
+        applied,
+        installing,
+        has_other_voters,
+        store,
+    )
+    .map(Some)
 }
 
-/// A replica with the rows that are here. One whose sessions are damaged waits for a snapshot, if
-/// the group `has_others` that can send it one.
-fn begin(
-    (id, replica): (GroupId, ReplicaId),
-    restored: Restored,
-    (applied, mut installing): (AppliedState, bool),
-    has_others: bool,
+/// Builds the initial state of a replica from the rows in the local store. If the stored client
+/// sessions are corrupt and the group has other voters, the replica starts by waiting for a
+/// snapshot.
+fn build_replica_initial_state(
+    id: GroupId,
+    replica: ReplicaId,
+    restored: RestoredState,
+    applied: AppliedState,
+    mut installing: bool,
+    has_other_voters: bool,
     store: &Store,
-) -> Result<Beginning, GroupError> {
-    let overlay = Overlay::new(applied.revision);
-    let machine = match load_machine(id, applied.clone(), store) {
-        Err(error) if id != GroupId::SYSTEM && error.is_damage() && has_others => {
-            tracing::error!(group = %id, %error, "a replica waits for a snapshot");
+) -> Result<ReplicaInitialState, GroupError> {
+    let overlay = RowOverlay::new(applied.revision);
+    let machine = match load_state_machine(id, applied.clone(), store) {
+        Err(error) if id != GroupId::SYSTEM && error.is_corruption() && has_other_voters => {
+            tracing::error!(group = %id, %error,
+                "this node's replica of a Raft group is corrupt; waiting for a snapshot from \
+                 the leader to replace it");
             installing = true;
-            GroupMachine::strong(applied, Vec::new())
+            GroupStateMachine::new_strong(applied, Vec::new())
         }
         loaded => loaded?,
     };
-    let ends = Ends::default();
-    Ok(Beginning { id, replica, restored, machine, overlay, ends, installing })
+    let expiry_index = ExpiryIndex::default();
+    Ok(ReplicaInitialState { id, replica, restored, machine, overlay, expiry_index, installing })
 }
 
-/// Whether a group has other voters, by what its log began with, what was applied, or what follows.
-fn has_others(replica: ReplicaId, known: [&Membership; 2], entries: &[Entry]) -> bool {
+/// Returns whether any of the given memberships, or any membership entry in `entries`, has a voter
+/// other than `replica`.
+fn has_other_voters(replica: ReplicaId, memberships: [&Membership; 2], entries: &[Entry]) -> bool {
     let changed = entries.iter().filter_map(|entry| match &entry.payload {
         Payload::Membership(membership) => Some(membership),
         _ => None,
     });
-    let mut voters = known.into_iter().chain(changed).flat_map(|it| it.voters.iter());
+    let mut voters =
+        memberships.into_iter().chain(changed).flat_map(|membership| membership.voters.iter());
     voters.any(|voter| *voter != replica)
 }
 
-pub(crate) fn load_machine(
+pub(crate) fn load_state_machine(
     group: GroupId,
     applied: AppliedState,
     store: &Store,
-) -> Result<GroupMachine, GroupError> {
+) -> Result<GroupStateMachine, GroupError> {
     if group == GroupId::SYSTEM {
-        let machine = SystemMachine::new(system_state(store)?, applied);
-        return Ok(GroupMachine::System(Box::new(machine)));
+        let machine = SystemStateMachine::new(load_system_state(store)?, applied);
+        return Ok(GroupStateMachine::System(Box::new(machine)));
     }
-    Ok(GroupMachine::strong(applied, sessions(group, store)?))
+    Ok(GroupStateMachine::new_strong(applied, load_sessions(group, store)?))
 }
 
-pub(crate) fn system_state(store: &Store) -> Result<Option<SystemState>, GroupError> {
+pub(crate) fn load_system_state(store: &Store) -> Result<Option<SystemState>, GroupError> {
     let group = GroupId::SYSTEM;
-    let place = (KeyspaceId::GROUP, group.partition());
-    let record = store.read_rising(place, &SystemMachine::state_key())?;
-    SystemMachine::read_state(record.as_ref())
+    let partition_key = (KeyspaceId::GROUP, group.partition());
+    let record = store.read_monotonic(partition_key, &SystemStateMachine::system_state_key())?;
+    SystemStateMachine::decode_system_state(record.as_ref())
         .map_err(|error| GroupError::Rows { group, detail: error.to_string() })
 }
 
-/// A replica without a log. It begins with what an earlier replica of the group left here in rows,
-/// which is the state at one of the group's entries, or with nothing but its founders.
-pub(crate) fn new_group(
+/// Builds the initial state of a new replica that has no Raft log yet.
+///
+/// If a previous local replica of the group left rows in the store, the new replica starts from
+/// them, because they are the group's state as of some committed entry. Otherwise it starts empty,
+/// with `initial_membership`.
+pub(crate) fn initial_state_for_new_replica(
     group: GroupId,
     replica: ReplicaId,
-    founders: Membership,
+    initial_membership: Membership,
     store: &Store,
-) -> Result<Beginning, GroupError> {
-    let installing = is_marked(group, store)?;
-    let held = if installing { None } else { applied(group, store)? };
-    let applied = held.unwrap_or_else(|| AppliedState::founding(founders));
-    begin((group, replica), without_log(&applied), (applied, installing), true, store)
+) -> Result<ReplicaInitialState, GroupError> {
+    let installing = is_installing_snapshot(group, store)?;
+    let stored = if installing { None } else { read_applied_state(group, store)? };
+    let applied = stored.unwrap_or_else(|| AppliedState::initial(initial_membership));
+    build_replica_initial_state(
+        group,
+        replica,
+        raft_state_from_applied(&applied),
+        applied,
+        installing,
+        true,
+        store,
+    )
 }
 
-/// The system group of a new cluster, and what must be durable before it begins.
-pub(crate) fn found_system(state: SystemState) -> (Beginning, Vec<LogRecord>) {
-    let founding = state.founding_target().expect("invariant: the founder is the only member");
-    let replica = *founding.voters.keys().next().expect("invariant: a founder votes");
+/// Creates the system group of a new cluster. Also returns the WAL records that must be durable
+/// before it starts.
+pub(crate) fn bootstrap_system_group(state: SystemState) -> (ReplicaInitialState, Vec<WalRecord>) {
+    let target =
+        state.bootstrap_membership().expect("invariant: the bootstrap node is the only member");
+    let replica = *target.voters.keys().next().expect("invariant: the bootstrap node is a voter");
     let group = GroupId::SYSTEM;
     let first = LogIndex(1);
     let position = LogPosition { index: first, term: Term(1) };
-    // The state counts as what the first entry came to, so that every other replica begins with a
-    // snapshot.
+    // Treat the initial system state as the result of applying entry 1, but do not put that entry
+    // in the log. A new replica then cannot catch up from the log alone. This forces the leader to
+    // send it a snapshot, which contains the initial state.
     let applied = AppliedState {
         position,
         revision: Revision(first.0),
-        membership: Membership::founding(founding.voters),
+        membership: Membership::initial(target.voters),
         membership_index: first,
         ..AppliedState::default()
     };
     let hard_state = HardState { term: Term(1), voted_for: Some(replica), commit: first };
-    let restored = Restored { hard_state, ..without_log(&applied) };
-    let overlay = Overlay::new(applied.revision);
-    let machine = GroupMachine::System(Box::new(SystemMachine::new(Some(state), applied)));
+    let restored = RestoredState { hard_state, ..raft_state_from_applied(&applied) };
+    let overlay = RowOverlay::new(applied.revision);
+    let machine =
+        GroupStateMachine::System(Box::new(SystemStateMachine::new(Some(state), applied)));
     let partition = group.partition();
-    let rows = machine.own_rows().into_iter().map(|row| (partition, row)).collect();
+    let rows = machine.metadata_rows().into_iter().map(|row| (partition, row)).collect();
     let id = group;
-    let ends = Ends::default();
+    let expiry_index = ExpiryIndex::default();
     let installing = false;
-    let beginning = Beginning { id, replica, restored, machine, overlay, ends, installing };
-    let records = vec![start_record(&beginning), LogRecord::Rows(rows)];
-    (beginning, records)
+    let init =
+        ReplicaInitialState { id, replica, restored, machine, overlay, expiry_index, installing };
+    let records = vec![first_wal_record_of_replica(&init), WalRecord::Rows(rows)];
+    (init, records)
 }
 
-/// The record with which the log of a new replica begins.
-pub(crate) fn start_record(beginning: &Beginning) -> LogRecord {
-    let Restored { hard_state, start, .. } = &beginning.restored;
-    let group = beginning.id;
-    let replica = beginning.replica;
-    LogRecord::Group(GroupRecord::founding(group, replica, *hard_state, start.clone()))
+/// Returns the first WAL record of a new replica.
+pub(crate) fn first_wal_record_of_replica(init: &ReplicaInitialState) -> WalRecord {
+    let RestoredState { hard_state, start, .. } = &init.restored;
+    let group = init.id;
+    let replica = init.replica;
+    WalRecord::Group(GroupRecord::for_new_replica(group, replica, *hard_state, start.clone()))
 }
 
-pub(crate) fn has_rows_above(
+/// Returns whether a partition contains any row newer than `revision`.
+pub(crate) fn has_rows_newer_than(
     revision: Revision,
-    place: Place,
+    partition_key: KeyspacePartition,
     store: &Store,
 ) -> Result<bool, GroupError> {
     let mut after = None;
     loop {
-        let page = store.scan(place, after.as_ref(), PAGE_BYTES)?;
+        let page = store.scan(partition_key, after.as_ref(), PAGE_BYTES)?;
         if page.rows.iter().any(|(_, record)| record.version > revision.into()) {
             return Ok(true);
         }
@@ -191,14 +235,14 @@ pub(crate) fn has_rows_above(
     }
 }
 
-fn sessions(group: GroupId, store: &Store) -> Result<Vec<Session>, GroupError> {
-    let place = (KeyspaceId::SESSIONS, group.partition());
+fn load_sessions(group: GroupId, store: &Store) -> Result<Vec<Session>, GroupError> {
+    let partition_key = (KeyspaceId::SESSIONS, group.partition());
     let mut sessions = Vec::new();
     let mut after = None;
     loop {
-        let page = store.scan(place, after.as_ref(), PAGE_BYTES)?;
-        if let Some(key) = page.missed() {
-            return Err(GroupError::Damaged { keyspace: place.0, key: key.clone() });
+        let page = store.scan(partition_key, after.as_ref(), PAGE_BYTES)?;
+        if let Some(key) = page.first_corrupt_key_without_row() {
+            return Err(GroupError::Corrupt { keyspace: partition_key.0, key: key.clone() });
         }
         after = page.rows.last().map(|(key, _)| key.clone());
         for (key, record) in page.rows.into_iter().filter(|(_, record)| record.value.is_some()) {

@@ -1,117 +1,131 @@
-//! Copies of a group's rows, each exact at one revision: snapshots on their way to replicas that
-//! are too far behind for the log, and those that tasks of this node make of a keyspace.
+//! Consistent copies of a Raft group's rows. There are two kinds. A snapshot is for a replica that
+//! is too far behind to catch up from the log. A keyspace copy is for a local task, such as a
+//! backup.
 //!
-//! The partition is read page by page while commands go on being applied. What they change is
-//! noted, and sent again once the pages are through; the last chunk is cut in one turn of the
-//! driver, so that all chunks together are the state at exactly the entry that it names. Rows merge
-//! by revision at the receiver, and tombstones are rows, so the order of chunks does not matter.
+//! The partition is read page by page, and commands continue to be applied during the read. The
+//! changed keys are tracked, and their rows are sent again after the last page. No command is
+//! applied while the final chunk is being built, and that chunk names the last applied entry. All
+//! chunks together are therefore exactly the state at that entry.
 //!
-//! A task reads the pages from the store by itself, which costs the driver less. Of a row that
-//! comes twice the later one counts.
+//! The order of the chunks does not matter, because the receiver keeps the highest revision of each
+//! row, and deletions are sent as tombstone rows.
+//!
+//! For a keyspace copy, the local task itself reads the pages from the store. This keeps the work
+//! off the Raft driver. If the local task sees a row twice, it keeps the later version.
 
 use std::collections::{BTreeSet, VecDeque};
 
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
 
-use crate::node::raft::group::{Group, start_of};
+use crate::node::raft::group::{GroupReplica, log_start_of};
 use crate::node::raft::incoming::RESEND_TICKS;
 use crate::node::replica::group_rows::GroupError;
-use crate::protocol::message::{ScanPage, SnapshotChunk};
+use crate::protocol::message::{ChunkRoute, ScanPage, SnapshotChunk};
 use crate::storage::store::Store;
 use crate::types::{GroupId, Key, KeyspaceId, LogIndex, NodeId, ReplicaId, Revision, Row, Term};
 
-/// With no more changed rows than this, the last chunk is cut.
-const LAST_ROWS_MAX: usize = 512;
+/// Maximum number of changed rows in the final chunk of a snapshot or keyspace copy. While more
+/// changed rows remain, they are sent in ordinary chunks.
+const MAX_FINAL_ROWS: usize = 512;
 
-/// Bytes of changed rows that a task gets at once. They are in memory mostly.
-const CHUNK_BYTES: usize = 4 << 20;
+/// Maximum bytes of changed rows that the driver returns per request during a keyspace copy, such
+/// as for a backup. Most of these rows are still in memory, so they are cheap to read.
+const MAX_CHANGED_ROWS_BYTES: usize = 4 << 20;
 
-/// One attempt to bring one replica up to date.
-pub(crate) struct Outgoing {
+/// One attempt to send a snapshot to one replica.
+pub(crate) struct OutgoingSnapshot {
     pub(crate) to: ReplicaId,
     pub(crate) node: NodeId,
     pub(crate) transfer: u64,
-    /// Those whose pages are still to be read.
+    /// The keyspaces that remain to be read.
     pub(crate) keyspaces: VecDeque<KeyspaceId>,
-    /// Bytes of rows after which a chunk is cut.
+    /// Target size of a chunk.
     pub(crate) chunk_bytes: usize,
     pub(crate) after: Option<Key>,
-    pub(crate) awaits_page: bool,
-    /// The next page, if it was fetched: what changed since it was asked for is sent again.
+    pub(crate) page_in_flight: bool,
+    /// The next page of rows, if it has already been fetched from the store. Rows that changed
+    /// during the fetch are in `changed` and are sent again later.
     pub(crate) page: Option<ScanPage>,
-    /// Rows that changed since the first page was read.
+    /// The keys that have changed since the first page was read.
     pub(crate) changed: BTreeSet<(KeyspaceId, Key)>,
-    /// The chunk that is not acknowledged yet, and when it was sent last.
+    /// The unacknowledged chunk, and the tick at which it was last sent.
     pub(crate) sent: Option<(SnapshotChunk, u64)>,
     pub(crate) next_number: u32,
 }
 
-/// The next step in sending a snapshot.
-pub(crate) enum Due {
+/// The next step of a snapshot transfer.
+pub(crate) enum SnapshotStep {
     Chunk(SnapshotChunk),
-    /// To fetch the rows of a keyspace above a key.
-    Page(KeyspaceId, Option<Key>),
+    /// Fetch a page of the keyspace, starting after the given key.
+    FetchPage(KeyspaceId, Option<Key>),
 }
 
-impl Outgoing {
-    /// The step that is due now: to send the next chunk once the one before is acknowledged, to
-    /// send that one again, or to fetch rows for the next one where reading them may wait for the
-    /// disk.
-    pub(crate) fn due(
+impl OutgoingSnapshot {
+    /// Returns the next step, if any: resend an unacknowledged chunk, fetch the next page if
+    /// reading it could block, or send the next chunk.
+    pub(crate) fn next_step(
         &mut self,
-        group: &Group,
+        group: &GroupReplica,
         store: &Store,
         now: u64,
-    ) -> Result<Option<Due>, GroupError> {
+    ) -> Result<Option<SnapshotStep>, GroupError> {
         if let Some((sent, sent_at)) = &mut self.sent {
             if now < *sent_at + RESEND_TICKS {
                 return Ok(None);
             }
             *sent_at = now;
-            return Ok(Some(Due::Chunk(sent.clone())));
+            return Ok(Some(SnapshotStep::Chunk(sent.clone())));
         }
-        if self.awaits_page {
+        if self.page_in_flight {
             return Ok(None);
         }
         if let (Some(&keyspace), None) = (self.keyspaces.front(), &self.page)
-            && store.is_unsettled()
+            && store.is_dirty()
         {
-            self.awaits_page = true;
-            return Ok(Some(Due::Page(keyspace, self.after.clone())));
+            self.page_in_flight = true;
+            return Ok(Some(SnapshotStep::FetchPage(keyspace, self.after.clone())));
         }
-        let chunk = self.cut(group, store)?;
+        let chunk = self.next_chunk(group, store)?;
         self.next_number += 1;
         self.sent = Some((chunk.clone(), now));
-        Ok(Some(Due::Chunk(chunk)))
+        Ok(Some(SnapshotStep::Chunk(chunk)))
     }
 
-    /// The receiver wants this chunk next: what was sent before it has arrived. Returns the entry
-    /// that the snapshot adds up to, if that was its last chunk.
-    pub(crate) fn on_wanted(&mut self, next: u32) -> Option<LogIndex> {
-        let (arrived, _) = self.sent.take_if(|(sent, _)| sent.number < next)?;
-        arrived.start.map(|start| start.position.index)
+    /// Handles the receiver's acknowledgment, in which `next` is the number of the chunk that it
+    /// expects next. If the final chunk was acknowledged, returns the last log index that the
+    /// snapshot covers.
+    pub(crate) fn on_ack(&mut self, next: u32) -> Option<LogIndex> {
+        let (acknowledged, _) = self.sent.take_if(|(sent, _)| sent.number < next)?;
+        acknowledged.start.map(|start| start.position.index)
     }
 
-    fn cut(&mut self, group: &Group, store: &Store) -> Result<SnapshotChunk, GroupError> {
+    /// Builds the next snapshot chunk. While keyspaces remain to be read, the chunk is a page of
+    /// one of them. After that, it contains rows that changed during the transfer.
+    fn next_chunk(
+        &mut self,
+        group: &GroupReplica,
+        store: &Store,
+    ) -> Result<SnapshotChunk, GroupError> {
         let (rows, start) = match self.keyspaces.front().copied() {
-            Some(keyspace) => (self.page(group, store, keyspace)?, None),
+            Some(keyspace) => (self.read_page(group, store, keyspace)?, None),
             None => {
-                let Changes { mut rows, through } =
-                    take_changed(&mut self.changed, group, store, self.chunk_bytes)?;
+                let ChangedRows { mut rows, through } =
+                    take_changed_rows(&mut self.changed, group, store, self.chunk_bytes)?;
                 if through.is_some() {
-                    rows.extend(group.machine.own_rows());
+                    rows.extend(group.machine.metadata_rows());
                 }
-                (rows, through.map(|_| start_of(group.machine.applied())))
+                (rows, through.map(|_| log_start_of(group.machine.applied_state())))
             }
         };
-        let place = (self.transfer, self.next_number, group.raft.log().start().index);
-        Ok(SnapshotChunk::new((group.id, group.replica, self.to), place, rows, start))
+        let route = ChunkRoute { group: group.id, from: group.replica, to: self.to };
+        let log_start = group.raft.log().start_position().index;
+        Ok(SnapshotChunk::new(route, self.transfer, self.next_number, log_start, rows, start))
     }
 
-    fn page(
+    fn read_page(
         &mut self,
-        group: &Group,
+        group: &GroupReplica,
         store: &Store,
         keyspace: KeyspaceId,
     ) -> Result<Vec<Row>, GroupError> {
@@ -123,8 +137,8 @@ impl Outgoing {
                 self.chunk_bytes,
             )?,
         };
-        if let Some(key) = page.missed().cloned() {
-            return Err(GroupError::Damaged { keyspace, key });
+        if let Some(key) = page.first_corrupt_key_without_row().cloned() {
+            return Err(GroupError::Corrupt { keyspace, key });
         }
         self.after = page.rows.last().map(|(key, _)| key.clone());
         if page.done {
@@ -136,85 +150,108 @@ impl Outgoing {
     }
 }
 
-/// Rows that have changed since they were read, deletes included.
+/// A batch of rows, including tombstones, that must be copied again. They changed while a snapshot
+/// or keyspace copy was being read.
 #[derive(Debug)]
-pub(crate) struct Changes {
+pub(crate) struct ChangedRows {
     pub(crate) rows: Vec<Row>,
-    /// With the last rows, which are few, the revision at which all that was read is exact.
+    /// The revision as of which the whole copy is consistent. Set only on the final batch.
     pub(crate) through: Option<Revision>,
 }
 
-fn take_changed(
+/// Removes a batch of keys from `changed` and returns their current rows. `chunk_bytes` limits the
+/// size of the batch.
+fn take_changed_rows(
     changed: &mut BTreeSet<(KeyspaceId, Key)>,
-    group: &Group,
+    group: &GroupReplica,
     store: &Store,
     chunk_bytes: usize,
-) -> Result<Changes, GroupError> {
-    let are_few = changed.len() <= LAST_ROWS_MAX;
+) -> Result<ChangedRows, GroupError> {
+    let fits_final_chunk = changed.len() <= MAX_FINAL_ROWS;
     let mut rows = Vec::new();
     let mut bytes = 0;
     while bytes < chunk_bytes
         && let Some((keyspace, key)) = changed.pop_first()
     {
-        if let Some(record) = group.rows(store).record(keyspace, &key)? {
+        if let Some(record) = group.row_view(store).read_record(keyspace, &key)? {
             let row = Row { keyspace, key, record };
             bytes += row.cost_bytes();
             rows.push(row);
         }
     }
-    let are_last = are_few && changed.is_empty();
-    let through = are_last.then(|| group.machine.applied().revision);
-    Ok(Changes { rows, through })
+    let is_final = fits_final_chunk && changed.is_empty();
+    let through = is_final.then(|| group.machine.applied_state().revision);
+    Ok(ChangedRows { rows, through })
 }
 
-/// A copy, as its task holds it. The driver forgets it once this is gone.
+/// A handle to a keyspace copy from a Raft group. A local task, such as a backup, holds the handle
+/// for the duration of the copy. When the handle is dropped, the driver stops tracking changed rows
+/// for the copy.
 #[derive(Debug)]
-pub(crate) struct RowCopy {
+pub(crate) struct KeyspaceCopyHandle {
     pub(super) group: GroupId,
-    pub(super) number: u64,
-    led: oneshot::Receiver<()>,
+    pub(super) id: u64,
+    leadership: oneshot::Receiver<()>,
 }
 
-impl RowCopy {
-    /// Whether this node has led the group since the copy began, as far as the driver has looked.
-    pub(crate) fn is_led(&mut self) -> bool {
-        self.led.try_recv() != Err(TryRecvError::Closed)
+impl KeyspaceCopyHandle {
+    /// Returns whether this node has led the group since the copy started, as of the driver's last
+    /// check.
+    pub(crate) fn is_still_leader(&mut self) -> bool {
+        self.leadership.try_recv() != Err(TryRecvError::Closed)
     }
 }
 
-/// A copy, as the driver holds it.
-pub(super) struct Noted {
+/// The driver's side of a keyspace copy, which tracks the changed keys.
+pub(super) struct KeyspaceCopyTracker {
     pub(super) group: GroupId,
     keyspace: KeyspaceId,
-    /// The term in which this node leads the group. By another one its rows may have been replaced.
+    /// The Raft term in which the copy started, with this node as the leader. The copy is invalid
+    /// once the term changes, because the replica may since have installed a snapshot, which
+    /// changes rows without tracking them.
     term: Term,
     changed: BTreeSet<(KeyspaceId, Key)>,
-    /// Open as long as the task makes the copy.
+    /// A channel that stays open for as long as the copying task holds its [`KeyspaceCopyHandle`].
     task: oneshot::Sender<()>,
 }
 
-impl Noted {
-    pub(super) fn begin(number: u64, group: &Group, keyspace: KeyspaceId) -> (Noted, RowCopy) {
-        let (task, led) = oneshot::channel();
-        // What is applied and not in the store yet.
+impl KeyspaceCopyTracker {
+    pub(super) fn start(
+        id: u64,
+        group: &GroupReplica,
+        keyspace: KeyspaceId,
+    ) -> (KeyspaceCopyTracker, KeyspaceCopyHandle) {
+        let (task, leadership) = oneshot::channel();
+        // Some applied rows are not in the store yet, so a scan of the store would miss them. Treat
+        // them as already changed.
         let mut changed = group.overlay.keys();
-        changed.retain(|(of, _)| *of == keyspace);
-        let (group, term) = (group.id, group.raft.term());
-        (Noted { group, keyspace, term, changed, task }, RowCopy { group, number, led })
+        changed.retain(|(row_keyspace, _)| *row_keyspace == keyspace);
+        let term = group.raft.term();
+        let group = group.id;
+        (
+            KeyspaceCopyTracker { group, keyspace, term, changed, task },
+            KeyspaceCopyHandle { group, id, leadership },
+        )
     }
 
-    pub(super) fn note(&mut self, group: GroupId, rows: &[Row]) {
+    pub(super) fn record_changes(&mut self, group: GroupId, rows: &[Row]) {
         let rows = rows.iter().filter(|row| (group, row.keyspace) == (self.group, self.keyspace));
         self.changed.extend(rows.map(|row| (row.keyspace, row.key.clone())));
     }
 
-    /// Whether the task still makes the copy, and this node has led the group all the time.
-    pub(super) fn goes_on(&self, group: Option<&Group>) -> bool {
-        let is_led = |group: &Group| group.raft.is_leader() && group.raft.term() == self.term;
-        !self.task.is_closed() && group.is_some_and(is_led)
+    /// Returns whether the local task is still copying the keyspace, and this node has led the
+    /// group since the copy started.
+    pub(super) fn is_active(&self, group: Option<&GroupReplica>) -> bool {
+        let is_still_leader =
+            |group: &GroupReplica| group.raft.is_leader() && group.raft.term() == self.term;
+        !self.task.is_closed() && group.is_some_and(is_still_leader)
     }
 
-    pub(super) fn take(&mut self, group: &Group, store: &Store) -> Result<Changes, GroupError> {
-        take_changed(&mut self.changed, group, store, CHUNK_BYTES)
+    pub(super) fn take_changes(
+        &mut self,
+        group: &GroupReplica,
+        store: &Store,
+    ) -> Result<ChangedRows, GroupError> {
+        take_changed_rows(&mut self.changed, group, store, MAX_CHANGED_ROWS_BYTES)
     }
 }

@@ -1,44 +1,50 @@
-//! Rows that were applied and are not in the store yet: their outcome is on its way to the log.
+//! An in-memory overlay of a Raft group's applied rows. It holds the rows that are not in the store
+//! yet because their WAL write is still pending.
 //!
-//! A command must see what those before it did, and a client's read what was answered; neither
-//! waits for the outcome's sync, since the commands themselves are durable on a quorum.
+//! A command must see the effects of earlier commands, and a read must see every acknowledged
+//! write. The overlay lets both proceed without waiting for that WAL write. This is safe because
+//! the commands that produced the rows are already durable on a quorum.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::node::raft::fetching::Fetching;
+use crate::node::raft::fetch::FetchTracker;
 use crate::node::replica::group_rows::GroupError;
-use crate::protocol::group::StoredError;
-use crate::protocol::group::stored::{Rows, Stored};
-use crate::protocol::message::{ListPage, ListRange, Told};
+use crate::protocol::group::StoredValueError;
+use crate::protocol::group::row_source::RowSource;
+use crate::protocol::group::stored::StoredValue;
+use crate::protocol::message::{GroupResponse, ListPage, ListRange};
 use crate::storage::store::{Store, StoreError};
 use crate::types::{Key, KeyspaceId, PartitionId, Record, Revision, Row};
 
-/// The newest rows of one group.
+/// An in-memory layer over the store. The layer holds the most recently applied rows of one Raft
+/// group.
 ///
-/// Invariant: the store has every row of the group up to `published`, and the overlay every one
-/// above `trimmed`, which is not newer than that.
+/// Invariant: the store has every row with a revision up to `published`, the overlay has every row
+/// with a revision above `trimmed`, and `trimmed <= published`.
 #[derive(Debug)]
-pub(crate) struct Overlay {
+pub(crate) struct RowOverlay {
     rows: BTreeMap<(KeyspaceId, Key), Record>,
     pub(super) published: Revision,
     trimmed: Revision,
 }
 
-impl Overlay {
-    /// Nothing, over a store that has all rows up to that revision.
-    pub(crate) fn new(published: Revision) -> Overlay {
-        Overlay { rows: BTreeMap::new(), published, trimmed: published }
+impl RowOverlay {
+    /// Creates an empty overlay, given that the store has all of the group's rows up to the
+    /// revision `published`.
+    pub(crate) fn new(published: Revision) -> RowOverlay {
+        RowOverlay { rows: BTreeMap::new(), published, trimmed: published }
     }
 
-    pub(crate) fn add(&mut self, rows: &[Row]) {
+    pub(crate) fn insert_rows(&mut self, rows: &[Row]) {
         for row in rows {
             self.rows.insert((row.keyspace, row.key.clone()), row.record.clone());
         }
     }
 
-    /// Lets go of what the store has, but for rows above a revision that somebody still needs.
-    pub(crate) fn trim(&mut self, needed_above: Option<Revision>) {
-        let through = needed_above.map_or(self.published, |it| it.min(self.published));
+    /// Removes the rows that are now also in the store. Rows with a revision above `pinned_above`
+    /// are kept regardless.
+    pub(crate) fn remove_rows_already_in_store(&mut self, pinned_above: Option<Revision>) {
+        let through = pinned_above.map_or(self.published, |revision| revision.min(self.published));
         if through > self.trimmed {
             self.trimmed = through;
             self.rows.retain(|_, record| record.version > through.into());
@@ -49,36 +55,38 @@ impl Overlay {
         self.rows.keys().cloned().collect()
     }
 
-    /// A page of the keys that have a value at a revision, given what the store has of it.
+    /// Merges the overlay's rows into `stored`, a page of rows listed from the store. Returns the
+    /// keys in that page that have a value as of `revision`.
     ///
-    /// It is put together between two passes of the driver, so it is the state at one moment, with
-    /// nothing that a command did in part. Other groups wait meanwhile, also for what is read of
-    /// the store where that needs no disk: a page is kept small.
-    pub(super) fn list(
+    /// The Raft driver task calls this while no command is being applied, so the page never shows
+    /// part of a command. Pages are kept small because the driver's other groups cannot make
+    /// progress while it reads or merges one.
+    pub(super) fn merge_into_list_page(
         &self,
         keyspace: KeyspaceId,
         range: &ListRange,
         stored: ListPage,
         revision: Revision,
-    ) -> Result<Told, StoredError> {
-        let ListPage { rows, reached } = stored;
+    ) -> Result<GroupResponse, StoredValueError> {
+        let ListPage { rows, reached: last_key } = stored;
         let mut rows: BTreeMap<Key, Record> = rows.into_iter().collect();
-        let within = |key: &Key| range.contains(key) && reached.as_ref().is_none_or(|it| key <= it);
+        let is_in_page =
+            |key: &Key| range.contains(key) && last_key.as_ref().is_none_or(|last| key <= last);
         let from = self.rows.range((keyspace, Key::default())..);
-        let newer = from.take_while(|((of, _), _)| *of == keyspace);
-        let newer = newer.filter(|((_, key), _)| within(key));
+        let newer = from.take_while(|((row_keyspace, _), _)| *row_keyspace == keyspace);
+        let newer = newer.filter(|((_, key), _)| is_in_page(key));
         rows.extend(newer.map(|((_, key), record)| (key.clone(), record.clone())));
-        let mut page = ListPage { rows: Vec::new(), reached };
+        let mut page = ListPage { rows: Vec::new(), reached: last_key };
         let mut sets = Vec::new();
         for (key, record) in rows {
-            let stored = Stored::from_record(&record)?;
-            if stored.is_alive(revision) {
+            let stored = StoredValue::from_record(&record)?;
+            if stored.is_live_at(revision) {
                 sets.extend(stored.is_set.then(|| key.clone()));
                 let record = Record { value: stored.value, ..record };
-                page.rows.push((key, range.shown(record)));
+                page.rows.push((key, range.strip_value_if_keys_only(record)));
             }
         }
-        Ok(Told::Listed { page, sets })
+        Ok(GroupResponse::Listed { page, sets })
     }
 
     pub(super) fn get(&self, keyspace: KeyspaceId, key: &Key) -> Option<&Record> {
@@ -86,30 +94,33 @@ impl Overlay {
     }
 }
 
-/// A group's rows, wherever they lie.
+/// A read-only view of a Raft group's current rows. It combines the in-memory overlay, the rows
+/// that were prefetched in the background, and the store.
 pub(crate) struct GroupRows<'a> {
     pub(crate) store: &'a Store,
-    pub(crate) overlay: &'a Overlay,
-    /// The rows that were fetched from the store for the next commands.
-    pub(crate) fetching: &'a Fetching,
+    pub(crate) overlay: &'a RowOverlay,
+    /// The rows that were read from the store in the background, for the commands that are about to
+    /// be applied.
+    pub(crate) fetches: &'a FetchTracker,
     pub(crate) partition: PartitionId,
 }
 
 impl GroupRows<'_> {
-    /// The record of a key, tombstones included. May wait for the disk.
-    pub(crate) fn record(
+    /// Returns the record of a key, including a tombstone. May block on the disk.
+    pub(crate) fn read_record(
         &self,
         keyspace: KeyspaceId,
         key: &Key,
     ) -> Result<Option<Record>, StoreError> {
         match self.overlay.get(keyspace, key) {
             Some(record) => Ok(Some(record.clone())),
-            None => self.store.read_rising((keyspace, self.partition), key),
+            None => self.store.read_monotonic((keyspace, self.partition), key),
         }
     }
 
-    /// The record of a key, tombstones included; `None` where reading it may wait for the disk.
-    pub(crate) fn record_at_once(
+    /// Returns the record of a key, including a tombstone. Returns `Ok(None)` if reading the key
+    /// from the store could block, and `Ok(Some(None))` if the key has no record.
+    pub(crate) fn try_read_record(
         &self,
         keyspace: KeyspaceId,
         key: &Key,
@@ -117,20 +128,26 @@ impl GroupRows<'_> {
         if let Some(record) = self.overlay.get(keyspace, key) {
             return Ok(Some(Some(record.clone())));
         }
-        match self.fetching.found(keyspace, key) {
+        match self.fetches.fetched_row(keyspace, key) {
             Some(Ok(record)) => Ok(Some(record.clone())),
-            Some(Err(_)) => Err(GroupError::Damaged { keyspace, key: key.clone() }),
-            None if self.fetching.is_cut_short() => Ok(Some(self.record(keyspace, key)?)),
-            None => Ok(self.store.read_rising_at_once((keyspace, self.partition), key)?),
+            Some(Err(_)) => Err(GroupError::Corrupt { keyspace, key: key.clone() }),
+            None if self.fetches.is_last_fetch_truncated() => {
+                Ok(Some(self.read_record(keyspace, key)?))
+            }
+            None => Ok(self.store.read_monotonic_nonblocking((keyspace, self.partition), key)?),
         }
     }
 }
 
-impl Rows for GroupRows<'_> {
+impl RowSource for GroupRows<'_> {
     type Error = GroupError;
 
-    fn stored(&self, keyspace: KeyspaceId, key: &Key) -> Result<Option<Stored>, GroupError> {
-        let record = self.record_at_once(keyspace, key)?.ok_or(GroupError::Behind)?;
-        Ok(record.as_ref().map(Stored::from_record).transpose()?)
+    fn stored_value(
+        &self,
+        keyspace: KeyspaceId,
+        key: &Key,
+    ) -> Result<Option<StoredValue>, GroupError> {
+        let record = self.try_read_record(keyspace, key)?.ok_or(GroupError::NeedsPrefetch)?;
+        Ok(record.as_ref().map(StoredValue::from_record).transpose()?)
     }
 }

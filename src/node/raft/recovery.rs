@@ -1,166 +1,225 @@
-//! Groups that have lost their majority for good, and go on with what this node has of them.
+//! Forced recovery of Raft groups that have permanently lost their majority.
 //!
-//! The replica here first applies all that its log holds, as any of it may have been acknowledged.
-//! Then another one takes its place, which begins the group's next life as its only voter
-//! ([`crate::protocol::raft`], module `recovery`). The others join it as they join any leader.
+//! The group is restarted from one surviving replica. That replica first applies its entire log,
+//! because any entry in it may have been acknowledged. It is then replaced by a new replica on the
+//! same node, which is the group's only voter. This starts a new generation of the group (see
+//! [`crate::protocol::raft`], module `recovery`). The other replicas join it as they would join any
+//! leader.
 //!
-//! The system group decides which node goes on with a partition's group. Of itself it cannot decide
-//! that, so the node is told by whoever operates the cluster.
+//! For a partition's group, the system group (the Raft group that stores cluster metadata) records
+//! which node has the surviving replica. When the system group itself has lost its majority, it
+//! cannot record anything, so the operator sends the recovery request directly to the surviving
+//! node.
 
 use std::collections::BTreeMap;
 
-use crate::node::raft::driver::Driver;
-use crate::node::raft::group::{Beginning, Group, without_log};
-use crate::node::raft::machine::GroupMachine;
+use crate::node::raft::driver::RaftDriver;
+use crate::node::raft::group::{GroupReplica, ReplicaInitialState, raft_state_from_applied};
+use crate::node::raft::machine::GroupStateMachine;
 use crate::node::raft::open;
-use crate::node::raft::overlay::Overlay;
+use crate::node::raft::overlay::RowOverlay;
 use crate::node::raft::report::GroupStatus;
-use crate::node::replica::group_rows::{applied, is_marked, mark};
-use crate::protocol::group::ends::Ends;
+use crate::node::replica::group_rows::{
+    is_installing_snapshot, read_applied_state, snapshot_install_marker_row,
+};
+use crate::protocol::group::expiry::ExpiryIndex;
 use crate::protocol::message::SnapshotChunk;
-use crate::protocol::planted::{Planted, planted};
+use crate::protocol::planted::{PlantedBug, planted};
 use crate::protocol::raft::membership::Membership;
 use crate::protocol::system::SystemState;
-use crate::storage::wal::LogRecord;
+use crate::storage::wal::WalRecord;
 use crate::types::{GroupId, LogIndex, ReplicaId, Timestamp};
 
-impl Driver {
-    /// Has groups go on that are to do so with what this node has.
-    pub(super) fn recover_groups(&mut self, state: &SystemState) {
-        let own = self.seams.own;
-        let life = self.seams.incarnation;
-        for (group, _) in state.groups().iter().filter(|(_, it)| it.goes_on_from(own)) {
-            if let Some(replica) = state.own_replica(*group, own, life)
-                && self.drives(*group)
-                && self.host.replica(*group) != Some(replica)
-                && self.has_applied_all(*group)
+impl RaftDriver {
+    /// Advances the forced recovery of each group that is being restarted from this node's
+    /// surviving replica.
+    pub(super) fn advance_forced_recoveries(&mut self, state: &SystemState) {
+        let local_id = self.deps.local_id;
+        let incarnation = self.deps.incarnation;
+        for (group, _) in
+            state.groups().iter().filter(|(_, placement)| placement.is_recovered_from(local_id))
+        {
+            if let Some(replica) = state.local_replica(*group, local_id, incarnation)
+                && self.owns_group(*group)
+                && self.host.replica_id(*group) != Some(replica)
+                && self.apply_entire_log(*group)
             {
-                self.begin_next_life(*group, replica, None);
+                self.start_next_generation(*group, replica, None);
             }
         }
-        if self.recovers_system && self.has_applied_all(GroupId::SYSTEM) {
-            self.recovers_system = false;
-            let next = self.host.system_state().and_then(|state| state.next_life(own));
+        if self.system_recovery_requested && self.apply_entire_log(GroupId::SYSTEM) {
+            self.system_recovery_requested = false;
+            let next = self
+                .host
+                .system_state()
+                .and_then(|state| state.state_for_forced_recovery(local_id));
             if let Some((state, replica)) = next {
-                self.begin_next_life(GroupId::SYSTEM, replica, Some(state));
+                self.start_next_generation(GroupId::SYSTEM, replica, Some(state));
             }
         }
     }
 
-    /// Has the replica here apply all that its log holds; true once it has.
-    fn has_applied_all(&mut self, id: GroupId) -> bool {
-        if self.host.is_stopped(id) {
+    /// Commits the local replica's entire log. Returns `true` once all of it is applied.
+    fn apply_entire_log(&mut self, id: GroupId) -> bool {
+        if self.host.is_group_stopped(id) {
             return false;
         }
-        // Without a replica there is what an earlier one has left in rows.
+        // If this node has no running replica of the group, there is no log to apply. Recovery then
+        // starts from the rows that a previous replica left in the store.
         let Some(group) = self.host.group_mut(id) else { return true };
-        group.raft.commit_all();
-        group.machine.applied().position.index == group.raft.log().last_index()
+        group.raft.force_commit_entire_log();
+        group.machine.applied_state().position.index == group.raft.log().last_index()
     }
 
-    fn begin_next_life(&mut self, id: GroupId, replica: ReplicaId, state: Option<SystemState>) {
-        let before = self.host.gathering.records.len();
-        let former = self.host.replica(id);
-        let Some(mut beginning) = self.successor(id, replica, &BTreeMap::new()) else { return };
-        let mut records = self.drop_leftovers(&mut beginning, former);
-        let voters = BTreeMap::from([(replica, self.seams.own)]);
-        let now = Timestamp::from_wall_ms(self.seams.local.clock.time_ms());
-        beginning.machine.begin_next_life(voters, now, state);
-        beginning.restored = without_log(beginning.machine.applied());
-        let rows = beginning.machine.own_rows();
-        // Whoever reads the system group's state must not find that of before. The last row tells
-        // what is applied, which is read of the store alone.
-        beginning.overlay.add(&rows[..rows.len() - 1]);
-        records.push(LogRecord::Rows(rows.into_iter().map(|row| (id.partition(), row)).collect()));
-        // A crash may leave the first few records. The log of a replica must not begin behind what
-        // the rows say to be applied, and once the former replica is gone, they alone tell of it.
-        drop(self.host.gathering.records.splice(before..before, records));
-        self.host.write(vec![open::start_record(&beginning)]);
-        self.host.host(beginning);
-        // The group may be where the ring does not want it.
-        self.ring_epoch_settled = None;
-        self.seams.local.metrics.groups_recovered.inc();
-        tracing::warn!(group = %id, "a group that lost its majority goes on with what is here");
+    /// Performs the final step of a forced recovery: replaces the local replica with a new one that
+    /// is the group's only voter.
+    fn start_next_generation(
+        &mut self,
+        id: GroupId,
+        replica: ReplicaId,
+        state: Option<SystemState>,
+    ) {
+        let insert_at = self.host.next_batch.records.len();
+        let previous = self.host.replica_id(id);
+        let Some(mut init) = self.prepare_replica_initial_state(id, replica, &BTreeMap::new())
+        else {
+            return;
+        };
+        let mut records = self.drop_leftover_rows(&mut init, previous);
+        let voters = BTreeMap::from([(replica, self.deps.local_id)]);
+        let now = Timestamp::from_wall_ms(self.deps.local.clock.corrected_wall_ms());
+        init.machine.start_next_generation(voters, now, state);
+        init.restored = raft_state_from_applied(init.machine.applied_state());
+        let rows = init.machine.metadata_rows();
+        // Add the recovered group's metadata rows to the in-memory overlay right away. Until their
+        // WAL write completes, the store still has the rows from before the recovery, and a read
+        // must not return those. Skip the last row (the applied state), which is only ever read
+        // from the store.
+        init.overlay.insert_rows(&rows[..rows.len() - 1]);
+        records.push(WalRecord::Rows(rows.into_iter().map(|row| (id.partition(), row)).collect()));
+        // The order of the WAL records matters, because a crash may persist only a prefix of them.
+        // Insert the metadata rows before the records that remove the previous replica and start
+        // the new one.
+        //
+        // The rows store the applied index. After the previous replica's log is removed, they are
+        // the only copy of that index, and the new replica's log must not start beyond it.
+        drop(self.host.next_batch.records.splice(insert_at..insert_at, records));
+        self.host.queue_wal_records(vec![open::first_wal_record_of_replica(&init)]);
+        self.host.add_group(init);
+        // After the recovery, the group's replicas may no longer be on the nodes that the hash ring
+        // assigns. Make the next housekeeping round check again whether any group must move.
+        self.settled_ring_epoch = None;
+        self.deps.local.metrics.groups_recovered.inc();
+        tracing::warn!(group = %id, "the group lost its majority and was forcibly recovered from this node's replica");
     }
 
-    /// Empties the beginning of a replica that found only what the group had before it let this
-    /// node go, and returns the records that drop these rows. The position stays, so that the next
-    /// life is told apart from all that others have left.
-    fn drop_leftovers(
+    /// Discards stale rows when a group is forcibly recovered on a node that was no longer one of
+    /// its members.
+    ///
+    /// The rows on such a node are left over from its earlier membership. This removes them from
+    /// `init` and returns the WAL records that delete them from the store. Returns no records if
+    /// the node was still a member, or for the system group.
+    ///
+    /// The applied log position is kept, so that the recovered group can be distinguished from any
+    /// older state left on other nodes.
+    fn drop_leftover_rows(
         &self,
-        beginning: &mut Beginning,
-        former: Option<ReplicaId>,
-    ) -> Vec<LogRecord> {
-        let id = beginning.id;
-        let applied = beginning.machine.applied().clone();
-        // A crash may have left rows that name the new replica already.
-        let mut own = former.into_iter().chain([beginning.replica]);
-        if id == GroupId::SYSTEM || own.any(|replica| applied.membership.contains(replica)) {
+        init: &mut ReplicaInitialState,
+        previous: Option<ReplicaId>,
+    ) -> Vec<WalRecord> {
+        let id = init.id;
+        let applied = init.machine.applied_state().clone();
+        // Check the new replica's ID as well as the previous one's. If an earlier recovery attempt
+        // crashed, the stored membership may already contain the new replica.
+        let mut local_replicas = previous.into_iter().chain([init.replica]);
+        if id == GroupId::SYSTEM
+            || local_replicas.any(|replica| applied.membership.contains(replica))
+        {
             return Vec::new();
         }
-        beginning.overlay = Overlay::new(applied.revision);
-        beginning.ends = Ends::default();
-        beginning.machine = GroupMachine::strong(applied, Vec::new());
-        self.drops_of(id).collect()
+        init.overlay = RowOverlay::new(applied.revision);
+        init.expiry_index = ExpiryIndex::default();
+        init.machine = GroupStateMachine::new_strong(applied, Vec::new());
+        self.wal_records_to_drop_partition(id).collect()
     }
 
-    /// Records that drop all rows of a partition's group, but for those that tell how far it is.
-    fn drops_of(&self, group: GroupId) -> impl Iterator<Item = LogRecord> + use<> {
-        let keyspaces = self.keyspaces_of(group).into_iter();
-        keyspaces.map(move |keyspace| LogRecord::DropPartition(keyspace, group.partition()))
+    /// Returns the WAL records that drop all rows of a partition's group, except its applied state.
+    fn wal_records_to_drop_partition(
+        &self,
+        group: GroupId,
+    ) -> impl Iterator<Item = WalRecord> + use<> {
+        let keyspaces = self.keyspaces_of_group(group).into_iter();
+        keyspaces.map(move |keyspace| WalRecord::DropPartition(keyspace, group.partition()))
     }
 
-    /// Begins the system group's next life where a crash has left its rows and not its log: the
-    /// replica that they name decides alone, so nobody else could tell this node to begin it.
-    /// Rows that cannot be read begin nothing.
-    pub(crate) fn resume_next_life(&mut self) {
+    /// Completes a forced recovery of the system group if a crash interrupted the recovery.
+    ///
+    /// The node may have crashed after writing the recovered group's rows but before writing the
+    /// group's Raft log. The stored membership then lists this node's new replica as the only
+    /// voter. No other node would ever ask this node to start that replica, so it is started here.
+    /// Does nothing if the rows cannot be read.
+    pub(crate) fn resume_system_group_recovery(&mut self) {
         let id = GroupId::SYSTEM;
-        let store = &self.seams.local.store;
-        let own = self.seams.own;
-        let life = self.seams.incarnation;
-        let state = open::system_state(store).ok().flatten();
-        let replica = state.and_then(|state| state.own_replica(id, own, life));
-        let applied = applied(id, store).ok().flatten();
-        let is_whole = is_marked(id, store).is_ok_and(|is_marked| !is_marked);
-        if let Some((replica, applied)) = replica.zip(applied).filter(|_| is_whole)
-            && applied.membership == Membership::founding(BTreeMap::from([(replica, own)]))
+        let store = &self.deps.local.store;
+        let local_id = self.deps.local_id;
+        let incarnation = self.deps.incarnation;
+        let state = open::load_system_state(store).ok().flatten();
+        let replica = state.and_then(|state| state.local_replica(id, local_id, incarnation));
+        let applied = read_applied_state(id, store).ok().flatten();
+        let is_complete = is_installing_snapshot(id, store).is_ok_and(|is_marked| !is_marked);
+        if let Some((replica, applied)) = replica.zip(applied).filter(|_| is_complete)
+            && applied.membership == Membership::initial(BTreeMap::from([(replica, local_id)]))
         {
-            self.begin(id, replica, &BTreeMap::new());
+            self.start_replica(id, replica, &BTreeMap::new());
         }
     }
 
-    /// Records that drop the rows of a group's former life, before the first ones of its present
-    /// life come with a snapshot: the survivor may never have had them.
+    /// Returns the WAL records that delete a group's local rows after the group was forcibly
+    /// recovered on another node. Returns no records unless `chunk` is the first chunk of a
+    /// snapshot taken after such a recovery.
     ///
-    /// A crash may leave the first few records, so the mark that rows are missing comes before all,
-    /// with the stamp that it has in the chunk, too.
-    pub(super) fn drop_former_life(
+    /// The local rows must be deleted because they may contain writes that the recovered replica
+    /// never had. Merging the snapshot would not remove those writes.
+    ///
+    /// A crash may persist only a prefix of the records, so the first record sets the install
+    /// marker, a row that flags the group's rows as incomplete. The chunk's own records also set
+    /// that marker, and `marker_timestamp` must be the timestamp that they use.
+    pub(super) fn wal_records_to_drop_previous_generation(
         &self,
         chunk: &SnapshotChunk,
-        begins: Timestamp,
-    ) -> Vec<LogRecord> {
+        marker_timestamp: Timestamp,
+    ) -> Vec<WalRecord> {
         let group = chunk.group;
-        let had = self.host.group(group).map(|hosted| hosted.machine.applied().position);
-        let Some(had) = had.filter(|had| had.is_outlived_by(chunk.log_start)) else {
+        let applied_position =
+            self.host.group(group).map(|hosted| hosted.machine.applied_state().position);
+        let Some(applied_position) = applied_position.filter(|applied_position| {
+            applied_position.predates_forced_recovery_of(chunk.log_start)
+        }) else {
             return Vec::new();
         };
-        if chunk.number > 0 || planted(Planted::LeftoversKept) {
+        if chunk.number > 0 || planted(PlantedBug::LeftoversKept) {
             return Vec::new();
         }
-        if had.index > LogIndex(0) {
-            tracing::warn!(%group, "the group went on without this node: its rows are discarded");
+        if applied_position.index > LogIndex(0) {
+            tracing::warn!(%group,
+                "discarding this node's rows of a Raft group because the group was forcibly \
+                 recovered from another node");
         }
-        let marked = LogRecord::Rows(vec![(group.partition(), mark(begins, true))]);
-        [marked].into_iter().chain(self.drops_of(group)).collect()
+        let marker = WalRecord::Rows(vec![(
+            group.partition(),
+            snapshot_install_marker_row(marker_timestamp, true),
+        )]);
+        [marker].into_iter().chain(self.wal_records_to_drop_partition(group)).collect()
     }
 
-    pub(super) fn report(&self) -> Vec<GroupStatus> {
-        let state = self.newest_system();
-        let topology = self.seams.topology.load();
-        let status = |group: &Group| {
+    pub(super) fn group_statuses(&self) -> Vec<GroupStatus> {
+        let state = self.latest_system_state();
+        let topology = self.deps.topology.load();
+        let status = |group: &GroupReplica| {
             group.status(|replica, node| {
-                let has_it = |state: &SystemState| state.may_have(group.id, node, replica);
-                topology.up.contains(&node) && state.as_deref().is_none_or(has_it)
+                let has_replica =
+                    |state: &SystemState| state.may_have_replica(group.id, node, replica);
+                topology.up.contains(&node) && state.as_deref().is_none_or(has_replica)
             })
         };
         self.host.groups.values().map(status).collect()

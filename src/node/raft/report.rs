@@ -1,97 +1,102 @@
-//! How a node's groups are, for status and for tests.
+//! The status of a node's Raft groups, for operators and tests.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::node::raft::timers::ticks;
+use crate::node::raft::timers::duration_to_ticks;
 use crate::protocol::raft::Role;
 use crate::types::{GroupId, LogIndex, NodeId, ReplicaId, Term};
 
-/// One group as one of its replicas sees it.
+/// The status of a group, as seen by its local replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupStatus {
-    /// The group.
+    /// The ID of the Raft group.
     pub group: GroupId,
-    /// The replica that this node runs.
+    /// The ID of the local replica.
     pub replica: ReplicaId,
-    /// The replica's present role.
+    /// The replica's current role.
     pub role: Role,
-    /// Its term.
+    /// The replica's current term.
     pub term: Term,
-    /// The node that leads, as far as it knows.
+    /// The node of the current leader, if known.
     pub leader: Option<NodeId>,
-    /// Its commit index.
+    /// The replica's commit index.
     pub commit: LogIndex,
-    /// The last entry that it has applied.
+    /// The index of the last applied entry.
     pub applied: LogIndex,
-    /// The first and the last entry of its log.
+    /// The first and last index in the replica's log.
     pub log: (LogIndex, LogIndex),
     /// The term of the last entry.
     pub last_term: Term,
-    /// Whether replicas that could agree are on nodes which this one holds to be up.
+    /// Whether a majority of the voters is on nodes that this node considers up.
     pub has_majority: bool,
-    /// Replicas, where they run, and whether they vote.
+    /// Each replica's ID, its node, and whether it is a voter.
     pub replicas: Vec<(ReplicaId, Option<NodeId>, bool)>,
-    /// Whether that is decided for good, as far as it has heard: it is neither on its way to
-    /// another, nor may it be taken back.
-    pub replicas_decided: bool,
-    /// How much of the log the others have, as far as a leader knows.
+    /// Whether the membership listed in `replicas` is committed and is not a joint configuration.
+    pub membership_committed: bool,
+    /// The match index of each follower. Only known on the leader.
     pub matched: BTreeMap<ReplicaId, LogIndex>,
-    /// Requests that wait for it here.
+    /// The number of requests pending on this replica.
     pub waiting: usize,
-    /// True while a snapshot is being taken in.
+    /// Whether the replica is installing a snapshot.
     pub installing: bool,
 }
 
 impl GroupStatus {
-    /// Whether the group may need this replica's vote.
+    /// Returns whether this replica may count toward the group's majority: it is a voter, or a
+    /// membership change is still in progress.
     pub fn may_vote(&self) -> bool {
-        let votes = self.replicas.iter().any(|(it, _, votes)| *it == self.replica && *votes);
-        votes || !self.replicas_decided
+        let is_voter =
+            self.replicas.iter().any(|(id, _, is_voter)| *id == self.replica && *is_voter);
+        is_voter || !self.membership_committed
     }
 }
 
-/// How long a group may be without a leader before an operator hears of it. An election takes 1 to
-/// 2 seconds of silence and some more for each round that nobody wins.
-pub(crate) const LEADERLESS_WARNED: Duration = Duration::from_secs(10);
+/// How long a group may be without a leader before a warning is shown. An election takes 1 to 2
+/// seconds, plus more for each split vote.
+pub(crate) const LEADERLESS_WARNING_DELAY: Duration = Duration::from_secs(10);
 
-/// Facts about this node's groups that metrics do not tell, counted with the housekeeping.
+/// Statistics about this node's Raft groups that the Prometheus metrics do not cover. Updated by
+/// the periodic housekeeping of each Raft driver.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Census {
-    /// Groups of which it has known no leader for [`LEADERLESS_WARNED`].
+pub(crate) struct GroupStats {
+    /// The groups that have had no known leader for [`LEADERLESS_WARNING_DELAY`].
     pub(crate) leaderless_long: Vec<GroupId>,
-    /// Replicas that take in a snapshot.
+    /// The number of replicas that are installing a snapshot.
     pub(crate) installing: u64,
-    /// Whether this node leads the system group, and so knows all that it has decided.
+    /// Whether this node leads the system group, and therefore has the latest system state.
     pub(crate) leads_system: bool,
-    /// Groups that this node leads, and whose rows have to be searched for values that end.
-    pub(crate) ends_unsearched: Vec<GroupId>,
+    /// The groups led by this node whose rows must still be scanned to build their index of values
+    /// with a TTL.
+    pub(crate) needs_expiry_scan: Vec<GroupId>,
 }
 
-impl Census {
-    /// Adds the groups of another driver.
-    pub(super) fn add(&mut self, other: &Census) {
-        let Census { leaderless_long, installing, leads_system, ends_unsearched } = other;
+impl GroupStats {
+    /// Merges in the statistics of another driver.
+    pub(super) fn merge(&mut self, other: &GroupStats) {
+        let GroupStats { leaderless_long, installing, leads_system, needs_expiry_scan } = other;
         self.leaderless_long.extend(leaderless_long);
         self.leaderless_long.sort_unstable();
         self.installing += installing;
         self.leads_system |= leads_system;
-        self.ends_unsearched.extend(ends_unsearched);
+        self.needs_expiry_scan.extend(needs_expiry_scan);
     }
 }
 
-/// Since which tick groups have had no leader.
+/// Tracks how long Raft groups have been without a leader. Maps each leaderless group to the tick
+/// at which it was first seen without one.
 #[derive(Debug, Default)]
-pub(super) struct Leaderless(BTreeMap<GroupId, u64>);
+pub(super) struct LeaderlessTracker(BTreeMap<GroupId, u64>);
 
-impl Leaderless {
-    /// Takes note of all groups that have no leader now; returns those that have had none for long.
-    pub(super) fn update(&mut self, now: u64, without: &[GroupId]) -> Vec<GroupId> {
+impl LeaderlessTracker {
+    /// Records the groups that currently have no leader, and returns those that have had none for
+    /// at least [`LEADERLESS_WARNING_DELAY`].
+    pub(super) fn update(&mut self, now: u64, leaderless: &[GroupId]) -> Vec<GroupId> {
         let since = |group: &GroupId| (*group, self.0.get(group).copied().unwrap_or(now));
-        self.0 = without.iter().map(since).collect();
-        let long = ticks(LEADERLESS_WARNED);
-        let is_long = |(_, since): &(&GroupId, &u64)| now.saturating_sub(**since) >= long;
-        self.0.iter().filter(is_long).map(|(group, _)| *group).collect()
+        self.0 = leaderless.iter().map(since).collect();
+        let threshold = duration_to_ticks(LEADERLESS_WARNING_DELAY);
+        let is_overdue = |(_, since): &(&GroupId, &u64)| now.saturating_sub(**since) >= threshold;
+        self.0.iter().filter(is_overdue).map(|(group, _)| *group).collect()
     }
 }
 
@@ -100,16 +105,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_group_counts_from_when_it_lost_its_leader() {
+    fn leaderless_duration_is_measured_from_latest_leader_loss() {
         let one = GroupId(1);
         let two = GroupId(2);
-        let long = ticks(LEADERLESS_WARNED);
-        let mut leaderless = Leaderless::default();
+        let threshold = duration_to_ticks(LEADERLESS_WARNING_DELAY);
+        let mut leaderless = LeaderlessTracker::default();
         assert!(leaderless.update(100, &[one]).is_empty());
-        assert!(leaderless.update(100 + long - 1, &[one, two]).is_empty());
-        assert_eq!(leaderless.update(100 + long, &[one, two]), vec![one]);
-        // It found a leader and lost it again: the time begins anew.
-        assert!(leaderless.update(101 + long, &[two]).is_empty());
-        assert_eq!(leaderless.update(100 + 2 * long, &[one, two]), vec![two]);
+        assert!(leaderless.update(100 + threshold - 1, &[one, two]).is_empty());
+        assert_eq!(leaderless.update(100 + threshold, &[one, two]), vec![one]);
+        // Group one elected a leader and lost it again, which restarts its timer.
+        assert!(leaderless.update(101 + threshold, &[two]).is_empty());
+        assert_eq!(leaderless.update(100 + 2 * threshold, &[one, two]), vec![two]);
     }
 }

@@ -1,361 +1,419 @@
-//! The driver's part in snapshots: sending those that are wanted, taking in those that come.
+//! Sends and receives snapshots, and serves keyspace copies for local tasks.
 
 use std::collections::VecDeque;
 
-use crate::node::raft::driver::Driver;
-use crate::node::raft::gateway::Event;
-use crate::node::raft::group::Group;
-use crate::node::raft::incoming::{Incoming, Verdict, rows_of};
-use crate::node::raft::machine::{GroupMachine, is_row_of};
+use crate::node::raft::driver::RaftDriver;
+use crate::node::raft::gateway::DriverEvent;
+use crate::node::raft::group::GroupReplica;
+use crate::node::raft::incoming::{ChunkAction, IncomingSnapshot, split_chunk_into_wal_records};
+use crate::node::raft::machine::{GroupStateMachine, is_valid_snapshot_row};
 use crate::node::raft::open;
-use crate::node::raft::outgoing::{Changes, Due, Noted, Outgoing, RowCopy};
-use crate::node::replica::group_rows::{GroupError, applied, mark};
-use crate::protocol::message::{
-    Class, ForwardRefusal, Message, ScanPage, SnapshotChunk, SnapshotRefusal, SnapshotReply,
+use crate::node::raft::outgoing::{
+    ChangedRows, KeyspaceCopyHandle, KeyspaceCopyTracker, OutgoingSnapshot, SnapshotStep,
 };
-use crate::protocol::planted::{Planted, planted};
+use crate::node::replica::group_rows::{
+    GroupError, read_applied_state, snapshot_install_marker_row,
+};
+use crate::protocol::message::{
+    ForwardRejection, Message, ScanPage, SnapshotChunk, SnapshotRejection, SnapshotReply,
+    TrafficClass,
+};
+use crate::protocol::planted::{PlantedBug, planted};
 use crate::protocol::raft::entry::{LogPosition, LogStart};
 use crate::storage::store::StoreError;
-use crate::storage::wal::LogRecord;
+use crate::storage::wal::WalRecord;
 use crate::types::{GroupId, KeyspaceId, LogIndex, NodeId, ReplicaId, Row};
 
-/// Snapshots that a node sends at once; the others wait for their turn.
-const OUTGOING_MAX: usize = 4;
+/// Maximum number of snapshots that a node sends concurrently.
+const MAX_OUTGOING_SNAPSHOTS: usize = 4;
 
-impl Driver {
-    pub(super) fn begin_snapshot(&mut self, group: GroupId, to: ReplicaId) {
-        let Some(hosted) = self.host.group(group) else { return };
-        let Some(node) = hosted.node_of(to) else { return };
-        let is_full = self.outgoing.len() >= self.share(OUTGOING_MAX);
-        if is_full || hosted.installing || self.outgoing.contains_key(&(group, to)) {
-            // The core asks again when the replica is heard of next. Rows of no single moment are
-            // nothing to begin with.
-            if let Some(hosted) = self.host.group_mut(group) {
-                hosted.raft.snapshot_done(to, None);
+/// Identifies an outgoing snapshot by its group and the receiving replica.
+type OutgoingSnapshotKey = (GroupId, ReplicaId);
+
+impl RaftDriver {
+    /// Starts sending a snapshot to a replica, if possible.
+    pub(super) fn start_outgoing_snapshot(&mut self, group: GroupId, to: ReplicaId) {
+        let Some(replica) = self.host.group(group) else { return };
+        let Some(node) = replica.node_of(to) else { return };
+        let is_full = self.outgoing_snapshots.len() >= self.share_of_limit(MAX_OUTGOING_SNAPSHOTS);
+        if is_full || replica.installing || self.outgoing_snapshots.contains_key(&(group, to)) {
+            // Do not send a snapshot now: too many are in progress, one is already being sent to
+            // this replica, or the local rows are inconsistent and must not be sent. The Raft core
+            // requests the snapshot again when it next receives a message from the replica.
+            if let Some(replica) = self.host.group_mut(group) {
+                replica.raft.on_snapshot_transfer_finished(to, None);
             }
             return;
         }
-        let outgoing = Outgoing {
+        let outgoing = OutgoingSnapshot {
             to,
             node,
-            transfer: self.seams.local.env.random(),
-            keyspaces: self.keyspaces_of(group),
+            transfer: self.deps.local.env.random(),
+            keyspaces: self.keyspaces_of_group(group),
             chunk_bytes: self.host.limits.snapshot_chunk_bytes,
             after: None,
-            awaits_page: false,
+            page_in_flight: false,
             page: None,
-            // What is applied and not in the store yet.
-            changed: hosted.overlay.keys(),
+            // Some applied rows are not in the store yet, so a scan of the store would miss them.
+            // Treat them as already changed.
+            changed: replica.overlay.keys(),
             sent: None,
             next_number: 0,
         };
-        self.outgoing.insert((group, to), outgoing);
-        self.seams.local.metrics.group_snapshots_sent.inc();
-        tracing::info!(%group, replica = %to, %node, "sends a snapshot");
+        self.outgoing_snapshots.insert((group, to), outgoing);
+        self.deps.local.metrics.group_snapshots_sent.inc();
+        tracing::info!(%group, replica = %to, %node, "sending a snapshot");
         self.send_chunk((group, to));
     }
 
-    /// Rows of a group changed: snapshots and copies that passed them already have them again.
-    pub(super) fn note_changed(&mut self, group: GroupId, rows: &[Row]) {
-        let all = (group, ReplicaId(0))..=(group, ReplicaId(u64::MAX));
-        for (_, outgoing) in self.outgoing.range_mut(all) {
+    /// Records that a group has changed `rows`. Any outgoing snapshot or keyspace copy in progress
+    /// for the group will send those rows again.
+    pub(super) fn record_changed_rows(&mut self, group: GroupId, rows: &[Row]) {
+        let group_range = (group, ReplicaId(0))..=(group, ReplicaId(u64::MAX));
+        for (_, outgoing) in self.outgoing_snapshots.range_mut(group_range) {
             outgoing.changed.extend(rows.iter().map(|row| (row.keyspace, row.key.clone())));
         }
-        self.copies.values_mut().for_each(|copy| copy.note(group, rows));
+        self.copies.values_mut().for_each(|copy| copy.record_changes(group, rows));
     }
 
-    /// Lets a task of this node copy a keyspace's rows from a group that this node leads.
-    pub(super) fn begin_copy(
+    /// Starts a keyspace copy for a local task, such as a backup. The driver tracks which rows
+    /// change while the task is reading. This node must lead the group.
+    pub(super) fn start_keyspace_copy(
         &mut self,
         group: GroupId,
         keyspace: KeyspaceId,
-    ) -> Result<RowCopy, ForwardRefusal> {
-        let hosted = self.host.group(group).ok_or(ForwardRefusal::NotReplica)?;
-        if !hosted.raft.is_leader() || hosted.installing {
-            return Err(ForwardRefusal::NotLeader { leader: hosted.leader_node() });
+    ) -> Result<KeyspaceCopyHandle, ForwardRejection> {
+        let replica = self.host.group(group).ok_or(ForwardRejection::NotReplica)?;
+        if !replica.raft.is_leader() || replica.installing {
+            return Err(ForwardRejection::NotLeader { leader: replica.leader_node() });
         }
-        let number = self.seams.local.env.random();
-        let (noted, copy) = Noted::begin(number, hosted, keyspace);
-        self.copies.insert(number, noted);
+        let id = self.deps.local.env.random();
+        let (tracker, copy) = KeyspaceCopyTracker::start(id, replica, keyspace);
+        self.copies.insert(id, tracker);
         Ok(copy)
     }
 
-    pub(super) fn take_changes(
+    pub(super) fn take_keyspace_copy_changes(
         &mut self,
         group: GroupId,
         copy: u64,
-    ) -> Result<Changes, ForwardRefusal> {
-        self.end_copies();
-        let hosted = self.host.group(group);
-        let noted = self.copies.get_mut(&copy);
-        let Some((hosted, noted)) = hosted.zip(noted) else {
-            return Err(ForwardRefusal::NotLeader { leader: self.gateway.leader(group) });
+    ) -> Result<ChangedRows, ForwardRejection> {
+        self.prune_keyspace_copies();
+        let replica = self.host.group(group);
+        let tracker = self.copies.get_mut(&copy);
+        let Some((replica, tracker)) = replica.zip(tracker) else {
+            return Err(ForwardRejection::NotLeader {
+                leader: self.gateway.known_leader_of(group),
+            });
         };
-        match noted.take(hosted, &self.seams.local.store) {
+        match tracker.take_changes(replica, &self.deps.local.store) {
             Ok(changes) => Ok(changes),
             Err(error) => {
-                tracing::error!(%group, %error, "changed rows cannot be copied");
-                if error.is_damage() {
-                    self.hand_on(group);
+                tracing::error!(%group, %error,
+                    "cannot copy a partition (for a backup, for example): failed to read the \
+                     rows that changed during the copy");
+                if error.is_corruption() {
+                    self.transfer_leadership_to_any_voter(group);
                 }
-                Err(ForwardRefusal::Storage)
+                Err(ForwardRejection::Storage)
             }
         }
     }
 
-    /// Ends the copies that nobody makes any more, and those of groups that this node has ceased to
-    /// lead.
-    pub(super) fn end_copies(&mut self) {
+    /// Stops tracking changes for a keyspace copy once its task has finished, or once this node no
+    /// longer leads its group.
+    pub(super) fn prune_keyspace_copies(&mut self) {
         let host = &self.host;
-        self.copies.retain(|_, noted| noted.goes_on(host.group(noted.group)));
+        self.copies.retain(|_, tracker| tracker.is_active(host.group(tracker.group)));
     }
 
-    /// Sends what is due of every snapshot under way, and ends those that nobody wants any more.
-    pub(super) fn push_snapshots(&mut self) {
-        let up = self.seams.topology.load().up.clone();
-        let under_way = self.outgoing.iter().map(|(place, outgoing)| (*place, outgoing.node));
-        for ((group, to), node) in under_way.collect::<Vec<_>>() {
-            let is_wanted = |hosted: &Group| {
-                hosted.raft.is_leader() && hosted.raft.log().membership().contains(to)
+    /// Advances every outgoing snapshot, and cancels those that are no longer needed.
+    pub(super) fn advance_outgoing_snapshots(&mut self) {
+        let up = self.deps.topology.load().up.clone();
+        let in_progress =
+            self.outgoing_snapshots.iter().map(|(key, outgoing)| (*key, outgoing.node));
+        for ((group, to), node) in in_progress.collect::<Vec<_>>() {
+            let is_needed = |replica: &GroupReplica| {
+                replica.raft.is_leader() && replica.raft.log().membership().contains(to)
             };
-            match up.contains(&node) && self.host.group(group).is_some_and(is_wanted) {
+            match up.contains(&node) && self.host.group(group).is_some_and(is_needed) {
                 true => self.send_chunk((group, to)),
-                // It is begun anew once the replica is heard of.
-                false => self.end_snapshot((group, to), None),
+                // Cancel the snapshot. If the replica still needs one, a new snapshot starts when
+                // the replica next contacts this leader.
+                false => self.end_outgoing_snapshot((group, to), None),
             }
         }
     }
 
     pub(super) fn on_chunk_reply(&mut self, reply: &SnapshotReply) {
-        let place = (reply.group, reply.from);
-        if reply.outcome == Err(SnapshotRefusal::Wanted) {
-            return self.begin_snapshot(reply.group, reply.from);
+        let key = (reply.group, reply.from);
+        if reply.outcome == Err(SnapshotRejection::SnapshotNeeded) {
+            return self.start_outgoing_snapshot(reply.group, reply.from);
         }
-        let Some(outgoing) = self.sending(place, reply.transfer) else { return };
+        let Some(outgoing) = self.find_outgoing_snapshot(key, reply.transfer) else { return };
         match reply.outcome {
-            Ok(()) => match outgoing.on_wanted(reply.next) {
-                Some(through) => self.end_snapshot(place, Some(through)),
-                None => self.send_chunk(place),
+            Ok(()) => match outgoing.on_ack(reply.next) {
+                Some(through) => self.end_outgoing_snapshot(key, Some(through)),
+                None => self.send_chunk(key),
             },
-            // The chunk is sent again when its time comes.
-            Err(SnapshotRefusal::Checksum | SnapshotRefusal::Overloaded) => {}
-            Err(_) => self.end_snapshot(place, None),
+            // Nothing to do: the rejected chunk stays unacknowledged, so it is resent after a
+            // timeout.
+            Err(SnapshotRejection::ChecksumMismatch | SnapshotRejection::Overloaded) => {}
+            Err(_) => self.end_outgoing_snapshot(key, None),
         }
     }
 
-    /// The snapshot that a replica is sent, if that is its transfer.
-    fn sending(&mut self, place: (GroupId, ReplicaId), transfer: u64) -> Option<&mut Outgoing> {
-        self.outgoing.get_mut(&place).filter(|outgoing| outgoing.transfer == transfer)
+    /// Returns the outgoing snapshot for a replica, if its transfer ID matches.
+    fn find_outgoing_snapshot(
+        &mut self,
+        key: OutgoingSnapshotKey,
+        transfer: u64,
+    ) -> Option<&mut OutgoingSnapshot> {
+        self.outgoing_snapshots.get_mut(&key).filter(|outgoing| outgoing.transfer == transfer)
     }
 
-    pub(super) fn on_chunk(&mut self, from: NodeId, chunk: SnapshotChunk) {
+    pub(super) fn on_snapshot_chunk(&mut self, from: NodeId, chunk: SnapshotChunk) {
         let group = chunk.group;
         let now = self.host.now;
         if self.host.is_engine_behind(group) {
-            // Its sender takes it for lost, and sends it again.
+            // The storage engine is behind on flushes, so drop the chunk. The sender treats it as
+            // lost and resends it.
             return;
         }
-        let is_sound = chunk.rows.iter().all(|row| is_row_of(group, row));
-        if !is_sound {
-            let what = format!("a snapshot of group {group} with a row");
-            self.seams.local.health.note_unsound(from, &what);
+        let is_valid = chunk.rows.iter().all(|row| is_valid_snapshot_row(group, row));
+        if !is_valid {
+            let description = format!("a snapshot row for group {group}");
+            self.deps.local.health.record_protocol_violation(from, &description);
         }
-        let hosted = self.host.hosted(group, chunk.to).filter(|_| is_sound);
-        let unwanted = Verdict::Reply(Err(SnapshotRefusal::Unwanted));
-        match hosted.map_or(unwanted, |hosted| hosted.judge(&chunk, now)) {
-            Verdict::Take => self.take_chunk(from, chunk),
-            Verdict::Wait => {}
-            Verdict::Reply(wanted) => self.reply_to_chunk(from, &chunk, wanted),
+        let replica = self.host.replica_mut(group, chunk.to).filter(|_| is_valid);
+        let unwanted = ChunkAction::Reply(Err(SnapshotRejection::NotNeeded));
+        match replica.map_or(unwanted, |replica| replica.check_snapshot_chunk(&chunk, now)) {
+            ChunkAction::Accept => self.accept_chunk(from, chunk),
+            ChunkAction::Wait => {}
+            ChunkAction::Reply(expected) => self.reply_to_chunk(from, &chunk, expected),
         }
     }
 
-    fn take_chunk(&mut self, from: NodeId, chunk: SnapshotChunk) {
+    /// Adds an accepted chunk to the WAL batch. It is acknowledged once it is durable.
+    fn accept_chunk(&mut self, from: NodeId, chunk: SnapshotChunk) {
         let group = chunk.group;
-        let clock = &self.seams.local.clock;
-        let stamps = (clock.stamp(None), clock.stamp(None));
-        let rows = rows_of(&chunk, stamps, self.host.limits.record_bytes_max);
-        let mut records = self.drop_former_life(&chunk, stamps.0);
-        records.extend(rows.into_iter().map(LogRecord::Rows));
-        let Some(hosted) = self.host.group_mut(group) else { return };
-        hosted.installing = true;
+        let clock = &self.deps.local.clock;
+        let marked_at = clock.next_timestamp(None);
+        let cleared_at = clock.next_timestamp(None);
+        let rows = split_chunk_into_wal_records(
+            &chunk,
+            marked_at,
+            cleared_at,
+            self.host.limits.max_record_bytes,
+        );
+        let mut records = self.wal_records_to_drop_previous_generation(&chunk, marked_at);
+        records.extend(rows.into_iter().map(WalRecord::Rows));
+        let Some(replica) = self.host.group_mut(group) else { return };
+        replica.installing = true;
+        // The snapshot's last chunk also moves the start of the Raft log. Pause the Raft core until
+        // the WAL record for the new log start is durable.
         if let Some(start) = &chunk.start {
-            hosted.sealed = true;
-            records.push(hosted.start_record((**start).clone()));
+            replica.finishing_snapshot = true;
+            records.push(replica.log_start_wal_record((**start).clone()));
         }
-        self.host.write(records);
-        self.host.gathering.chunks.push((from, chunk.without_rows()));
+        self.host.queue_wal_records(records);
+        self.host.next_batch.chunks.push((from, chunk.without_rows()));
     }
 
-    /// Chunks are durable: their senders hear of it, and a snapshot whose last chunk is among them
-    /// takes the place of the log.
+    /// Acknowledges chunks that are now durable, and installs each snapshot whose last chunk is
+    /// among them.
     pub(super) fn on_chunks_written(&mut self, chunks: Vec<(NodeId, SnapshotChunk)>) {
         for (from, chunk) in chunks {
-            if self.host.replica(chunk.group) != Some(chunk.to) {
+            if self.host.replica_id(chunk.group) != Some(chunk.to) {
                 continue;
             }
             if let Some(start) = chunk.start.clone() {
-                self.install(chunk.group, *start);
+                self.install_snapshot(chunk.group, *start);
             }
-            let Some(hosted) = self.host.hosted(chunk.group, chunk.to) else { continue };
-            let incoming = hosted.incoming.as_mut().filter(|incoming| incoming.is_of(&chunk));
-            let Some(next) = incoming.map(Incoming::on_written) else { continue };
+            let Some(replica) = self.host.replica_mut(chunk.group, chunk.to) else { continue };
+            let incoming =
+                replica.incoming.as_mut().filter(|incoming| incoming.is_same_transfer(&chunk));
+            let Some(next) = incoming.map(IncomingSnapshot::on_chunk_written) else { continue };
             if chunk.last {
-                hosted.incoming = None;
+                replica.incoming = None;
             }
             self.reply_to_chunk(from, &chunk, Ok(next));
         }
     }
 
-    /// The log begins at the snapshot's end. The rows are the state there, unless some came from a
-    /// sender that was further: then the replica waits for a snapshot that goes as far.
-    fn install(&mut self, group: GroupId, start: LogStart) {
+    /// Finishes installing a snapshot: restarts the Raft log at the snapshot's last entry, and
+    /// loads the state machine from the received rows.
+    ///
+    /// If an earlier transfer left rows that are newer than this snapshot, the rows are still
+    /// inconsistent, and the replica waits for a more recent snapshot.
+    fn install_snapshot(&mut self, group: GroupId, start: LogStart) {
         let position = start.position;
-        let Some(hosted) = self.host.group_mut(group) else { return };
-        let answers = hosted.restore(start);
-        self.answer(answers);
-        match self.load(group, position) {
+        let Some(replica) = self.host.group_mut(group) else { return };
+        let responses = replica.restart_log_after_snapshot(start);
+        self.send_responses(responses);
+        match self.load_state_machine_from_snapshot(group, position) {
             Ok(Some(machine)) => {
-                if let Some(hosted) = self.host.group_mut(group) {
-                    hosted.install(machine);
-                    self.seams.local.metrics.group_snapshots_installed.inc();
+                if let Some(replica) = self.host.group_mut(group) {
+                    replica.install_snapshot_state(machine);
+                    self.deps.local.metrics.group_snapshots_installed.inc();
                 }
             }
             Ok(None) => {
-                tracing::warn!(%group, "a snapshot is older than rows that are here");
-                self.write_mark(group);
+                tracing::warn!(%group,
+                    "cannot install the received Raft snapshot because it is older than some \
+                     local rows; waiting for a newer one");
+                self.write_install_marker(group);
             }
-            Err(error) => tracing::error!(%group, %error, "a snapshot cannot be read back"),
+            Err(error) => tracing::error!(%group, %error, "failed to load the received snapshot"),
         }
     }
 
-    /// The machine of a group whose rows are the state at this entry; `None` if they are not.
-    fn load(
+    /// Loads a group's state machine from the rows of a received snapshot. Returns `None` unless
+    /// the stored rows are exactly the state at the log position `position`.
+    fn load_state_machine_from_snapshot(
         &self,
         group: GroupId,
         position: LogPosition,
-    ) -> Result<Option<GroupMachine>, GroupError> {
-        let store = &self.seams.local.store;
-        let applied = applied(group, store)?.filter(|applied| applied.position == position);
+    ) -> Result<Option<GroupStateMachine>, GroupError> {
+        let store = &self.deps.local.store;
+        let applied =
+            read_applied_state(group, store)?.filter(|applied| applied.position == position);
         let Some(applied) = applied else { return Ok(None) };
-        for keyspace in self.keyspaces_of(group) {
-            if open::has_rows_above(applied.revision, (keyspace, group.partition()), store)? {
+        for keyspace in self.keyspaces_of_group(group) {
+            if open::has_rows_newer_than(applied.revision, (keyspace, group.partition()), store)? {
                 return Ok(None);
             }
         }
-        open::load_machine(group, applied, store).map(Some)
+        open::load_state_machine(group, applied, store).map(Some)
     }
 
     fn reply_to_chunk(
         &self,
         to: NodeId,
         chunk: &SnapshotChunk,
-        wanted: Result<u32, SnapshotRefusal>,
+        expected: Result<u32, SnapshotRejection>,
     ) {
         let reply = SnapshotReply {
             group: chunk.group,
             to: chunk.from,
             from: chunk.to,
             transfer: chunk.transfer,
-            next: wanted.unwrap_or(0),
-            outcome: wanted.map(|_| ()),
+            next: expected.unwrap_or(0),
+            outcome: expected.map(|_| ()),
         };
-        self.send(to, Class::Transfer, Message::SnapshotReply(reply));
+        self.send(to, TrafficClass::Transfer, Message::SnapshotReply(reply));
     }
 
-    fn send_chunk(&mut self, place: (GroupId, ReplicaId)) {
-        let (group, _) = place;
-        let Some(hosted) = self.host.group(group) else { return };
-        let Some(outgoing) = self.outgoing.get_mut(&place) else { return };
+    fn send_chunk(&mut self, key: OutgoingSnapshotKey) {
+        let (group, _) = key;
+        let Some(replica) = self.host.group(group) else { return };
+        let Some(outgoing) = self.outgoing_snapshots.get_mut(&key) else { return };
         let node = outgoing.node;
         let transfer = outgoing.transfer;
-        let bytes_max = outgoing.chunk_bytes;
-        match outgoing.due(hosted, &self.seams.local.store, self.host.now) {
-            Ok(Some(Due::Chunk(chunk))) => {
-                self.send(node, Class::Transfer, Message::Snapshot(chunk));
+        let max_bytes = outgoing.chunk_bytes;
+        match outgoing.next_step(replica, &self.deps.local.store, self.host.now) {
+            Ok(Some(SnapshotStep::Chunk(chunk))) => {
+                self.send(node, TrafficClass::Transfer, Message::Snapshot(chunk));
             }
-            Ok(Some(Due::Page(keyspace, after))) => self.fetch(move |store| {
-                let page = store.scan((keyspace, group.partition()), after.as_ref(), bytes_max);
-                Event::Page(place, transfer, page)
-            }),
+            Ok(Some(SnapshotStep::FetchPage(keyspace, after))) => {
+                self.spawn_disk_read(move |store| {
+                    let page = store.scan((keyspace, group.partition()), after.as_ref(), max_bytes);
+                    DriverEvent::SnapshotPage(key, transfer, page)
+                })
+            }
             Ok(None) => {}
-            Err(error) => self.fail_snapshot(place, &error),
+            Err(error) => self.cancel_unreadable_snapshot(key, &error),
         }
     }
 
-    pub(super) fn on_page(
+    pub(super) fn on_snapshot_page(
         &mut self,
-        place: (GroupId, ReplicaId),
+        key: OutgoingSnapshotKey,
         transfer: u64,
         page: Result<ScanPage, StoreError>,
     ) {
-        let Some(outgoing) = self.sending(place, transfer) else { return };
+        let Some(outgoing) = self.find_outgoing_snapshot(key, transfer) else { return };
         match page {
             Ok(page) => {
-                outgoing.awaits_page = false;
+                outgoing.page_in_flight = false;
                 outgoing.page = Some(page);
-                self.send_chunk(place);
+                self.send_chunk(key);
             }
-            Err(error) => self.fail_snapshot(place, &error.into()),
+            Err(error) => self.cancel_unreadable_snapshot(key, &error.into()),
         }
     }
 
-    /// Gives up a snapshot whose rows cannot be read. If they are damaged, this node leaves the
-    /// lead, and the snapshot, to another replica.
-    fn fail_snapshot(&mut self, (group, to): (GroupId, ReplicaId), error: &GroupError) {
-        tracing::error!(%group, %error, "a snapshot cannot be read");
-        if error.is_damage() {
-            // While it still counts as on its way, so that the lead does not go to its receiver.
-            self.hand_on(group);
+    /// Cancels a snapshot whose rows cannot be read. If they are corrupt, also transfers leadership
+    /// so that another replica sends the snapshot.
+    fn cancel_unreadable_snapshot(&mut self, key: OutgoingSnapshotKey, error: &GroupError) {
+        let (group, _) = key;
+        tracing::error!(%group, %error,
+            "cannot send a Raft snapshot to another replica because its rows cannot be read");
+        if error.is_corruption() {
+            // Transfer leadership before removing the outgoing snapshot. While the snapshot is
+            // still registered, its recipient cannot be chosen as the new leader.
+            self.transfer_leadership_to_any_voter(group);
         }
-        self.end_snapshot((group, to), None);
+        self.end_outgoing_snapshot(key, None);
     }
 
-    /// Replicas some of whose rows are damaged take those of their leader, and serve nothing
-    /// meanwhile. One that leads hands the lead on before: until somebody else has it, it serves
-    /// what it can.
-    pub(super) fn replace_damaged(&mut self) {
-        if planted(Planted::DamagedReplicaStays) {
+    /// Repairs local replicas that have corrupt rows, by marking them as needing a snapshot from
+    /// their leader. A marked replica serves no requests until the snapshot is installed.
+    ///
+    /// A replica that is itself the leader first transfers leadership. Until that transfer
+    /// completes, it keeps serving the requests that it can.
+    pub(super) fn repair_corrupt_replicas(&mut self) {
+        if planted(PlantedBug::CorruptReplicaKept) {
             return;
         }
-        for group in self.host.groups_where(Group::needs_other_rows) {
-            if self.host.group(group).is_some_and(|hosted| hosted.raft.is_leader()) {
-                self.hand_on(group);
+        for group in self.host.group_ids_matching(GroupReplica::needs_repair) {
+            if self.host.group(group).is_some_and(|replica| replica.raft.is_leader()) {
+                self.transfer_leadership_to_any_voter(group);
                 continue;
             }
-            let Some(hosted) = self.host.group_mut(group) else { continue };
-            if hosted.raft.leader().is_none() {
+            let Some(replica) = self.host.group_mut(group) else { continue };
+            if replica.raft.leader().is_none() {
                 continue;
             }
-            tracing::warn!(%group, "rows are damaged here; a snapshot takes their place");
-            hosted.installing = true;
-            self.write_mark(group);
+            tracing::warn!(%group, "local replica has corrupt rows; replacing them with a snapshot");
+            replica.installing = true;
+            self.write_install_marker(group);
         }
     }
 
-    /// Has the log say that the rows of a group are of no single moment.
-    fn write_mark(&mut self, group: GroupId) {
-        let mark = vec![(group.partition(), mark(self.seams.local.clock.stamp(None), true))];
-        self.host.write(vec![LogRecord::Rows(mark)]);
+    /// Writes the install marker, a special row which records that the group's rows are
+    /// inconsistent until a snapshot has been installed.
+    fn write_install_marker(&mut self, group: GroupId) {
+        let marker = vec![(
+            group.partition(),
+            snapshot_install_marker_row(self.deps.local.clock.next_timestamp(None), true),
+        )];
+        self.host.queue_wal_records(vec![WalRecord::Rows(marker)]);
     }
 
-    fn end_snapshot(&mut self, (group, to): (GroupId, ReplicaId), through: Option<LogIndex>) {
-        self.outgoing.remove(&(group, to));
-        if let Some(hosted) = self.host.group_mut(group) {
-            hosted.raft.snapshot_done(to, through);
+    fn end_outgoing_snapshot(&mut self, key: OutgoingSnapshotKey, through: Option<LogIndex>) {
+        let (group, to) = key;
+        self.outgoing_snapshots.remove(&key);
+        if let Some(replica) = self.host.group_mut(group) {
+            replica.raft.on_snapshot_transfer_finished(to, through);
         }
     }
 
-    /// The keyspaces of which a group may have rows here, as the store tells. A group goes by its
-    /// log alone. It may have applied writes of a keyspace that this node has not heard of, and it
-    /// needs the rows of a dropped one until its log says that it is gone.
-    pub(super) fn keyspaces_of(&self, group: GroupId) -> VecDeque<KeyspaceId> {
+    /// Returns the keyspaces in which a group may have local rows.
+    ///
+    /// The list comes from the store instead of the system state, because a group's log can be
+    /// ahead of or behind this node's system state. The group may have applied writes to a keyspace
+    /// that this node does not know yet. It also needs the rows of a dropped keyspace until it
+    /// applies the drop.
+    pub(super) fn keyspaces_of_group(&self, group: GroupId) -> VecDeque<KeyspaceId> {
         if group == GroupId::SYSTEM {
             return VecDeque::new();
         }
-        let state = self.newest_system();
-        let may_be_strong = |id| state.as_ref().is_some_and(|state| state.may_be_strong(id));
-        let held = self.seams.local.store.keyspaces_in(group.partition()).into_iter();
-        let strong = held.filter(|id| *id < KeyspaceId::SESSIONS && may_be_strong(*id));
+        let state = self.latest_system_state();
+        let may_be_strong =
+            |id| state.as_ref().is_some_and(|state| state.may_be_strong_keyspace(id));
+        let stored = self.deps.local.store.keyspaces_in_partition(group.partition()).into_iter();
+        let strong = stored.filter(|id| *id < KeyspaceId::SESSIONS && may_be_strong(*id));
         strong.chain([KeyspaceId::SESSIONS]).collect()
     }
 }

@@ -1,261 +1,312 @@
-//! Requests of strong keyspaces: from keys to a command, through the partition's group, and back to
-//! a receipt.
+//! Coordinates requests in strong (Raft-replicated) keyspaces. Builds a command or a read, sends it
+//! to the partition's Raft group, and converts the group's response into the reply to the client.
 
 use std::collections::BTreeMap;
 
 use std::time::Duration;
 
-use crate::config::{Limits, ROW_BYTES_MAX};
+use crate::config::{Limits, MAX_ROW_BYTES};
 use crate::node::context::clock::Clock;
-use crate::node::context::health::Health;
-use crate::node::raft::client::{Answered, GroupClient};
+use crate::node::context::health::NodeHealth;
+use crate::node::raft::client::{GroupCallResult, GroupClient};
 use crate::protocol::compatibility::ProtocolVersion;
 use crate::protocol::consistency::Consistency;
-use crate::protocol::group::WriteRefusal;
+use crate::protocol::group::WriteRejection;
 use crate::protocol::group::command::Operation::Write;
-use crate::protocol::group::command::{Action, Command, SessionStamp, Step};
-use crate::protocol::group::machine::TOLD_BYTES_MAX;
-use crate::protocol::group::reply::{Reply as GroupReply, StepResult};
-use crate::protocol::group::stored::Stored;
+use crate::protocol::group::command::{Action, Command, SessionTag, TxnOp};
+use crate::protocol::group::machine::MAX_TXN_RESULT_BYTES;
+use crate::protocol::group::reply::{CommandReply as GroupReply, TxnOpResult};
+use crate::protocol::group::stored::StoredValue;
 use crate::protocol::kv::{
     Guarantee, Operation, Receipt, Reply, Request, RequestError, RequestOptions,
 };
-use crate::protocol::message::{Ask, ListPage, ListRange, Refusal, Told};
-use crate::protocol::planted::{Planted, planted};
+use crate::protocol::message::{
+    GroupRequest, GroupResponse, ListPage, ListRange, ReplicaRejection,
+};
+use crate::protocol::planted::{PlantedBug, planted};
 use crate::protocol::quorum::Outcome;
-use crate::protocol::reaping::expiry;
 use crate::protocol::ring::Ring;
 use crate::protocol::system::keyspace::Keyspace;
+use crate::protocol::ttl::expiry_from_ttl;
 use crate::types::{GroupId, Key, LogIndex, Moment, NodeId, PartitionId, Record, Revision};
 
-/// Refuses steps that take room while this node has none for them: what groups write goes into its
-/// log in any case, and would use the reserve up that deletes and drops need.
-pub(crate) fn check_room(
-    steps: &[(Key, Action)],
-    health: &Health,
-    own: NodeId,
+/// Rejects operations that need disk space while this node's disk is full.
+///
+/// The check must happen before the operations are proposed. Committed entries are always written
+/// to the WAL, so they would use up the disk space that is reserved for deleting keys and dropping
+/// keyspaces.
+pub(crate) fn check_disk_space(
+    operations: &[(Key, Action)],
+    health: &NodeHealth,
+    local_id: NodeId,
 ) -> Result<(), RequestError> {
-    if !health.is_disk_full() || steps.iter().all(|(_, action)| action.needs_no_room()) {
+    if !health.is_disk_full()
+        || operations.iter().all(|(_, action)| action.is_allowed_on_full_disk())
+    {
         return Ok(());
     }
-    let refusals = vec![(own, Refusal::DiskFull)];
+    let rejections = vec![(local_id, ReplicaRejection::DiskFull)];
     let outcome = Outcome::NotAttempted;
-    Err(RequestError::QuorumFailed { required: 1, received: 0, refusals, outcome })
+    Err(RequestError::quorum_failed(1, 0, rejections, outcome))
 }
 
-/// Bytes of keys and values that a transaction may write: it is one message between nodes.
-pub(crate) const TRANSACTION_BYTES_MAX: usize = ROW_BYTES_MAX / 2;
+/// Maximum size of the keys and values that one transaction may write. They must fit into a single
+/// message between nodes.
+pub(crate) const MAX_TRANSACTION_BYTES: usize = MAX_ROW_BYTES / 2;
 
-/// Refuses a transaction whose outcome could be too large to be logged: each key that it appends to
-/// counts as the largest value. An end leaves a value as large as the steps before have made it.
-pub(crate) fn check_outcome(
-    steps: &[(Key, Action)],
-    value_bytes_max: usize,
+/// Rejects a transaction whose resulting rows could be too large for one WAL record.
+///
+/// The result of an append is not known in advance, so it is assumed to have the maximum value
+/// size. An operation that only sets an expiry keeps the size estimated for earlier operations on
+/// the same key.
+pub(crate) fn check_result_size(
+    operations: &[(Key, Action)],
+    max_value_bytes: usize,
     max: usize,
 ) -> Result<(), RequestError> {
-    let mut outcome: BTreeMap<&Key, usize> = BTreeMap::new();
-    for (key, action) in steps {
-        let most = outcome.entry(key).or_default();
-        if *most == 0 || !matches!(action, Action::SetEnd(_)) {
-            *most = action.value_bytes_after(value_bytes_max).max(*most);
+    let mut sizes: BTreeMap<&Key, usize> = BTreeMap::new();
+    for (key, action) in operations {
+        let max_size = sizes.entry(key).or_default();
+        if *max_size == 0 || !matches!(action, Action::SetExpiry(_)) {
+            *max_size = action.max_result_bytes(max_value_bytes).max(*max_size);
         }
     }
-    let got = outcome.iter().map(|(key, value_bytes)| key.0.len() + value_bytes).sum();
-    let limit = "transaction_bytes_max";
-    if got > max { Err(RequestError::TooLarge { limit, max, got }) } else { Ok(()) }
+    let size = sizes.iter().map(|(key, value_bytes)| key.0.len() + value_bytes).sum();
+    let limit = "the transaction size limit";
+    if size > max { Err(RequestError::TooLarge { limit, max, got: size }) } else { Ok(()) }
 }
 
-pub(crate) struct Strong<'a> {
+/// Serves requests in one strong keyspace.
+pub(crate) struct StrongKeyspaceCoordinator<'a> {
     pub(crate) client: &'a GroupClient,
     pub(crate) clock: &'a Clock,
     pub(crate) limits: &'a Limits,
-    /// The time for a request that names none.
+    /// The timeout for requests that do not specify one.
     pub(crate) timeout: Duration,
     pub(crate) ring: &'a Ring,
     pub(crate) keyspace: &'a Keyspace,
 }
 
-impl Strong<'_> {
-    /// Serves a request for a key, or for several of one partition.
+impl StrongKeyspaceCoordinator<'_> {
+    /// Serves a request for one key, or for several keys in the same partition.
     ///
     /// # Errors
-    /// Any [`RequestError`]; its outcome says what is known of the effect.
+    /// Any [`RequestError`]. The error's outcome indicates whether the request may have taken
+    /// effect.
     pub(crate) async fn serve(&self, request: Request) -> Result<Reply, RequestError> {
         let Request { key, operation, options } = request;
         let (action, ttl) = match operation {
             Operation::Get { .. } | Operation::Exists => return self.read(key, &options).await,
-            Operation::Transact(steps) => return self.write(steps, &options).await,
+            Operation::Transact(operations) => return self.write(operations, &options).await,
             Operation::Put { value, ttl } => (Action::Put(value), ttl),
             Operation::Delete => (Action::Delete, None),
             Operation::Increment { by } => (Action::Add(by), None),
             Operation::UpdateSet(update) => (Action::UpdateSet(update), None),
         };
-        let end = ttl.map(|ttl| expiry(self.clock.time_ms(), ttl)).transpose();
-        let end = end.map_err(|error| RequestError::invalid("ttl", error))?;
-        let is_of_set = matches!(action, Action::UpdateSet(_));
-        let ends = end.map(|end| (key.clone(), Action::SetEnd(Some(end))));
-        let steps = std::iter::once((key, action)).chain(ends).collect();
-        let mut reply = self.write(steps, &options).await?;
-        if let Some(done) = reply.steps.last() {
-            reply.count = if is_of_set { i64::from(done.elements) } else { done.count };
+        let expires_at =
+            ttl.map(|ttl| expiry_from_ttl(self.clock.corrected_wall_ms(), ttl)).transpose();
+        let expires_at = expires_at.map_err(|error| RequestError::invalid_field("ttl", error))?;
+        let is_set_update = matches!(action, Action::UpdateSet(_));
+        let set_expiry =
+            expires_at.map(|expires_at| (key.clone(), Action::SetExpiry(Some(expires_at))));
+        let operations = std::iter::once((key, action)).chain(set_expiry).collect();
+        let mut reply = self.write(operations, &options).await?;
+        if let Some(result) = reply.results.last() {
+            reply.count = if is_set_update { i64::from(result.elements) } else { result.count };
         }
-        // One that has ended already has no end in the group's answer.
-        reply.receipt.expires_at = reply.receipt.expires_at.or(end);
+        // If the TTL was so short that the value expired as it was written, the Raft group reports
+        // no expiry time. Report the requested expiry time in that case.
+        reply.receipt.expires_at = reply.receipt.expires_at.or(expires_at);
         Ok(reply)
     }
 
-    /// Does all steps or none. A condition of the request is one more step, before those of its
-    /// key.
+    /// Applies all operations atomically. If the request options contain a condition, it is
+    /// inserted as a check before the first operation.
     async fn write(
         &self,
-        mut steps: Vec<(Key, Action)>,
+        mut operations: Vec<(Key, Action)>,
         options: &RequestOptions,
     ) -> Result<Reply, RequestError> {
-        options.version_seen()?;
-        self.check_version(&mut steps)?;
-        let is_single = steps.len() == 1;
-        let is_of_one_key = steps.iter().all(|(key, _)| *key == steps[0].0);
+        options.last_seen_version()?;
+        self.check_protocol_version(&mut operations)?;
+        let is_single = operations.len() == 1;
+        let is_single_key = operations.iter().all(|(key, _)| *key == operations[0].0);
         let (expect, session) = match &options.guarantee {
-            Guarantee::Guarded { expect, session } => (expect.clone(), *session),
+            Guarantee::StrongWrite { expect, session } => (expect.clone(), *session),
             _ => (None, None),
         };
-        match (expect, steps.first()) {
+        match (expect, operations.first()) {
             (None, _) => {}
-            (Some(expect), Some((key, _))) if is_of_one_key => {
-                steps.insert(0, (key.clone(), Action::Check(expect)));
+            (Some(expect), Some((key, _))) if is_single_key => {
+                operations.insert(0, (key.clone(), Action::Check(expect)));
             }
             (Some(_), _) => {
-                let problem = "belongs to one key; put it into the steps";
-                return Err(RequestError::invalid("condition", problem));
+                let problem = "a request-level condition applies to a single key; add it to the \
+                     transaction's operations instead";
+                return Err(RequestError::invalid_field("condition", problem));
             }
         }
-        let group = self.group_of(steps.iter().map(|(key, _)| key))?;
-        let looks: Vec<bool> = steps.iter().map(|(_, action)| action.only_looks()).collect();
-        let mut command = self.command(steps, session);
-        match self.client.gateway.guarded() {
+        let group = self.group_for_keys(operations.iter().map(|(key, _)| key))?;
+        let read_only: Vec<bool> =
+            operations.iter().map(|(_, action)| action.is_read_only()).collect();
+        let mut command = self.build_write_command(operations, session);
+        // Bind the session to the user, so that no other user can use it.
+        match self.client.gateway.system_state_if_auth_enabled() {
             Some(state) => {
                 let caller = options.caller.as_deref();
-                let user = state.access().identify(caller, self.client.env.wall_ms());
-                command.bind(user.unwrap_or_default());
+                let user = state.access().authenticate(caller, self.client.env.wall_ms());
+                command.set_fingerprint(user.unwrap_or_default());
             }
-            None => command.bind(""),
+            None => command.set_fingerprint(""),
         }
-        let ask = Ask::Propose(command.encode());
-        let deadline = self.deadline(options);
-        let answered = self.client.ask(group, ask, deadline, session.is_some()).await?;
-        let (revision, steps) = written(group, &answered).map_err(|error| match error {
-            RequestError::WrongValue { problem, .. } if is_single => {
-                RequestError::WrongValue { step: None, problem }
-            }
-            error => error,
-        })?;
-        let version = Some(revision).filter(|_| has_changed(&looks, &steps));
-        let end = steps.last().filter(|_| is_of_one_key).and_then(|done| done.expires_at);
-        let receipt = self.receipt(group, version, Consistency::Linearizable);
-        Ok(Reply { steps, receipt: Receipt { expires_at: end, ..receipt }, ..Reply::default() })
-    }
-
-    /// Refuses what members with the earlier program could not read in their logs. Changes of sets
-    /// take the form that those know.
-    fn check_version(&self, steps: &mut [(Key, Action)]) -> Result<(), RequestError> {
-        let check = |steps: &[(Key, Action)]| {
-            let since = steps.iter().map(|(_, action)| action.since()).max();
-            let since = since.filter(|since| *since > ProtocolVersion::OLDEST);
-            since.map_or(Ok(()), |since| self.client.gateway.check_version(since))
-        };
-        check(steps).or_else(|_| {
-            for (_, action) in steps.iter_mut() {
-                if let Action::UpdateSet(update) = action {
-                    update.rewrites = true;
+        let group_request = GroupRequest::Propose(command.encode());
+        let deadline = self.request_deadline(options);
+        let call_result =
+            self.client.send(group, group_request, deadline, session.is_some()).await?;
+        let (revision, operations) =
+            decode_write_result(group, &call_result).map_err(|error| match error {
+                RequestError::WrongValue { problem, .. } if is_single => {
+                    RequestError::WrongValue { operation_index: None, problem }
                 }
-            }
-            check(steps)
+                error => error,
+            })?;
+        let version = Some(revision).filter(|_| has_written_any_key(&read_only, &operations));
+        let expires_at =
+            operations.last().filter(|_| is_single_key).and_then(|result| result.expires_at);
+        let receipt = self.build_receipt(group, version, Consistency::Linearizable);
+        Ok(Reply {
+            results: operations,
+            receipt: Receipt { expires_at, ..receipt },
+            ..Reply::default()
         })
     }
 
-    fn command(&self, steps: Vec<(Key, Action)>, session: Option<SessionStamp>) -> Command {
+    /// Rejects operations that need a newer protocol version than the cluster has activated,
+    /// because some members could not decode them. Before rejecting, it converts set updates to
+    /// their older format and checks again.
+    fn check_protocol_version(&self, operations: &mut [(Key, Action)]) -> Result<(), RequestError> {
+        let check = |operations: &[(Key, Action)]| {
+            let required = operations.iter().map(|(_, action)| action.min_protocol_version()).max();
+            let required = required.filter(|required| *required > ProtocolVersion::OLDEST);
+            required.map_or(Ok(()), |required| self.client.gateway.check_protocol_version(required))
+        };
+        check(operations).or_else(|_| {
+            for (_, action) in operations.iter_mut() {
+                if let Action::UpdateSet(update) = action {
+                    update.always_rewrites = true;
+                }
+            }
+            check(operations)
+        })
+    }
+
+    fn build_write_command(
+        &self,
+        operations: Vec<(Key, Action)>,
+        session: Option<SessionTag>,
+    ) -> Command {
         let keyspace = self.keyspace.id;
-        let step = |(key, action)| Step { keyspace, key, action };
+        let to_operation = |(key, action)| TxnOp { keyspace, key, action };
         Command {
-            // Whatever the client has seen of the key, the group's next revision is above that.
-            stamp: self.clock.stamp(None),
-            value_bytes_max: u32::try_from(self.limits.value_bytes_max).unwrap_or(u32::MAX),
+            // A write must be ordered after everything that the client has seen. Here the Raft log
+            // provides that order, so the timestamp does not need to exceed the client's causal
+            // context.
+            timestamp: self.clock.next_timestamp(None),
+            max_value_bytes: u32::try_from(self.limits.max_value_bytes).unwrap_or(u32::MAX),
             session,
-            operation: Write(steps.into_iter().map(step).collect()),
+            operation: Write(operations.into_iter().map(to_operation).collect()),
         }
     }
 
     async fn read(&self, key: Key, options: &RequestOptions) -> Result<Reply, RequestError> {
-        let consistency = self.consistency(options)?;
-        let group = self.group_of(std::iter::once(&key))?;
-        let deadline = self.deadline(options);
-        let (mut record, _) = self.record(group, &key, consistency, deadline).await?;
-        if record.as_ref().is_some_and(|record| self.has_just_ended(record)) {
+        let consistency = self.requested_read_consistency(options)?;
+        let group = self.group_for_keys(std::iter::once(&key))?;
+        let deadline = self.request_deadline(options);
+        let (mut record, _) = self.read_record(group, &key, consistency, deadline).await?;
+        // The value has expired by this node's clock, but perhaps not by the Raft group's logical
+        // clock. A stale read can simply report it as absent. Any other read must first commit the
+        // expiry through the group, and then read again.
+        if record.as_ref().is_some_and(|record| self.is_expired_locally(record)) {
             record = match consistency {
-                Consistency::Stale { .. } => record.map(|it| Record { value: None, ..it }),
-                _ if planted(Planted::EndsByReadersClock) => None,
+                Consistency::Stale { .. } => {
+                    record.map(|stored_row| Record { value: None, ..stored_row })
+                }
+                _ if planted(PlantedBug::ExpiryByReaderClock) => None,
                 _ => {
-                    let look = vec![(key.clone(), Action::Read)];
-                    Box::pin(self.bring_time(group, look, deadline)).await?;
-                    Box::pin(self.record(group, &key, consistency, deadline)).await?.0
+                    let read = vec![(key.clone(), Action::Read)];
+                    Box::pin(self.advance_group_clock(group, read, deadline)).await?;
+                    Box::pin(self.read_record(group, &key, consistency, deadline)).await?.0
                 }
             };
         }
-        let stored = record.as_ref().map(Stored::from_record).transpose();
-        let stored = stored.map_err(|_| foreign(group))?;
-        let receipt = self.receipt(group, stored.as_ref().map(|it| it.modified), consistency);
+        let stored = record.as_ref().map(StoredValue::from_record).transpose();
+        let stored = stored.map_err(|_| unknown_response_error(group))?;
+        let receipt = self.build_receipt(
+            group,
+            stored.as_ref().map(|stored_row| stored_row.modified),
+            consistency,
+        );
         let Some(stored) = stored else { return Ok(Reply { receipt, ..Reply::default() }) };
         let receipt = Receipt { expires_at: stored.expires_at, ..receipt };
         Ok(Reply { value: stored.value, is_set: stored.is_set, receipt, ..Reply::default() })
     }
 
-    /// The record of a key, and the entry of the log at which it was read.
-    async fn record(
+    /// Reads the record of a key. Also returns the applied index at which it was read.
+    async fn read_record(
         &self,
         group: GroupId,
         key: &Key,
         consistency: Consistency,
         deadline: Moment,
     ) -> Result<(Option<Record>, LogIndex), RequestError> {
-        let ask = Ask::Read { keyspace: self.keyspace.id, key: key.clone(), consistency };
-        match self.client.ask(group, ask, deadline, true).await?.told {
-            Told::Read { record, applied } => Ok((record, applied)),
-            _ => Err(foreign(group)),
+        let group_request =
+            GroupRequest::Read { keyspace: self.keyspace.id, key: key.clone(), consistency };
+        match self.client.send(group, group_request, deadline, true).await?.response {
+            GroupResponse::Read { record, applied } => Ok((record, applied)),
+            _ => Err(unknown_response_error(group)),
         }
     }
 
-    /// Whether a value has ended by this node's clock, and no command has met it since: that leaves
-    /// a tombstone, which has no end. The group's revision may have come to the end before.
-    fn has_just_ended(&self, record: &Record) -> bool {
-        record.is_expired(self.clock.time_ms())
+    /// Returns whether a value has expired by this node's clock but has not been replaced with a
+    /// tombstone yet. The Raft group's logical clock may not have reached the expiry time.
+    fn is_expired_locally(&self, record: &Record) -> bool {
+        record.is_expired(self.clock.corrected_wall_ms())
     }
 
-    /// Has the group come to this node's time, by a command that does these steps, before a value
-    /// that has just ended is read again. Otherwise a node whose clock is behind could read what
-    /// this one has called absent.
-    async fn bring_time(
+    /// Advances the Raft group's logical clock to this node's time, by committing a command that
+    /// contains `operations`.
+    ///
+    /// This must happen before an expired value is reported as absent. Otherwise a node with a
+    /// slower clock could still read the value afterwards.
+    async fn advance_group_clock(
         &self,
         group: GroupId,
-        steps: Vec<(Key, Action)>,
+        operations: Vec<(Key, Action)>,
         deadline: Moment,
     ) -> Result<(), RequestError> {
-        let ask = Ask::Propose(self.command(steps, None).encode());
-        self.client.ask(group, ask, deadline, true).await.map(drop)
+        let group_request =
+            GroupRequest::Propose(self.build_write_command(operations, None).encode());
+        self.client.send(group, group_request, deadline, true).await.map(drop)
     }
 
-    /// How fresh a read must be. A context that the read could not keep to is refused.
-    fn consistency(&self, options: &RequestOptions) -> Result<Consistency, RequestError> {
+    /// Returns the consistency level that a read requests. Fails if a stale read also has a causal
+    /// context, because a stale read cannot guarantee a result as new as the context.
+    fn requested_read_consistency(
+        &self,
+        options: &RequestOptions,
+    ) -> Result<Consistency, RequestError> {
         let consistency = options.guarantee.consistency();
         let is_stale = matches!(consistency, Consistency::Stale { .. });
-        if options.version_seen()?.is_some() && is_stale {
-            let problem = "cannot be joined with a stale read, which promises its bound alone; \
-                           leave one of the two out";
-            return Err(RequestError::invalid("context", problem));
+        if options.last_seen_version()?.is_some() && is_stale {
+            let problem = "a causal context cannot be combined with a stale read, which may return data \
+                 older than the context; omit one of the two";
+            return Err(RequestError::invalid_field("context", problem));
         }
         Ok(consistency)
     }
 
-    /// A page of the keys that have a value, and in order those of which it is a set.
+    /// Lists one page of a partition's keys, including only keys that have a value. Also returns a
+    /// sorted list of the page's keys that hold a set.
     pub(crate) async fn list(
         &self,
         partition: PartitionId,
@@ -263,80 +314,89 @@ impl Strong<'_> {
         options: &RequestOptions,
         deadline: Moment,
     ) -> Result<(ListPage, Vec<Key>), RequestError> {
-        let group = GroupId::of(partition);
-        let consistency = self.consistency(options)?;
+        let group = GroupId::from_partition(partition);
+        let consistency = self.requested_read_consistency(options)?;
         let range = Box::new(range);
-        let (mut page, sets) = self.page(group, range.clone(), consistency, deadline).await?;
-        if !page.rows.iter().any(|(_, record)| self.has_just_ended(record)) {
+        let (mut page, sets) = self.read_page(group, range.clone(), consistency, deadline).await?;
+        if !page.rows.iter().any(|(_, record)| self.is_expired_locally(record)) {
             return Ok((page, sets));
         }
         if let Consistency::Stale { .. } = consistency {
-            page.rows.retain(|(_, record)| !self.has_just_ended(record));
+            page.rows.retain(|(_, record)| !self.is_expired_locally(record));
             return Ok((page, sets));
         }
-        self.bring_time(group, Vec::new(), deadline).await?;
-        self.page(group, range, consistency, deadline).await
+        self.advance_group_clock(group, Vec::new(), deadline).await?;
+        self.read_page(group, range, consistency, deadline).await
     }
 
-    async fn page(
+    async fn read_page(
         &self,
         group: GroupId,
         range: Box<ListRange>,
         consistency: Consistency,
         deadline: Moment,
     ) -> Result<(ListPage, Vec<Key>), RequestError> {
-        let ask = Ask::List { keyspace: self.keyspace.id, range, consistency };
-        match self.client.ask(group, ask, deadline, true).await?.told {
-            Told::Listed { page, sets } => Ok((page, sets)),
-            _ => Err(foreign(group)),
+        let group_request = GroupRequest::List { keyspace: self.keyspace.id, range, consistency };
+        match self.client.send(group, group_request, deadline, true).await?.response {
+            GroupResponse::Listed { page, sets } => Ok((page, sets)),
+            _ => Err(unknown_response_error(group)),
         }
     }
 
-    /// An entry of the partition's log behind which all lies that is acknowledged after this call
-    /// began.
-    pub(crate) async fn position(
+    /// Returns the current position in the Raft log of a partition.
+    ///
+    /// Every write that was acknowledged before this call has at most the returned index. Every
+    /// write that starts after this call returns has a higher index.
+    pub(crate) async fn current_log_position(
         &self,
         partition: PartitionId,
         options: &RequestOptions,
     ) -> Result<LogIndex, RequestError> {
-        let group = GroupId::of(partition);
-        let deadline = self.deadline(options);
-        // No key is empty, so that this reads nothing but the position.
+        let group = GroupId::from_partition(partition);
+        let deadline = self.request_deadline(options);
+        // Read the empty key, which never has a value. Only the applied log index in the response
+        // is needed.
         let key = Key::default();
         let consistency = Consistency::Linearizable;
-        Ok(self.record(group, &key, consistency, deadline).await?.1)
+        Ok(self.read_record(group, &key, consistency, deadline).await?.1)
     }
 
-    fn deadline(&self, options: &RequestOptions) -> Moment {
+    fn request_deadline(&self, options: &RequestOptions) -> Moment {
         let timeout = options.timeout.unwrap_or(self.timeout);
-        self.client.env.now() + timeout.min(self.limits.request_timeout_max)
+        self.client.env.now() + timeout.min(self.limits.max_request_timeout)
     }
 
-    fn group_of<'k>(&self, keys: impl Iterator<Item = &'k Key>) -> Result<GroupId, RequestError> {
+    /// Returns the group that serves all of `keys`. Fails if they span partitions.
+    fn group_for_keys<'k>(
+        &self,
+        keys: impl Iterator<Item = &'k Key>,
+    ) -> Result<GroupId, RequestError> {
         let mut group = None;
         for key in keys {
-            let of_key = GroupId::of(self.ring.partitioning().of_tagged(key));
-            let known = *group.get_or_insert(of_key);
-            if known != of_key {
+            let key_group =
+                GroupId::from_partition(self.ring.partitioning().partition_for_tagged_key(key));
+            let first_group = *group.get_or_insert(key_group);
+            if first_group != key_group {
                 let problem = format!(
-                    "the keys of a transaction must lie in one partition; {key} lies in partition \
-                     {of_key}, the first key in {known}. Give them one tag, as in \
-                     \"cart:{{42}}:items\" and \"cart:{{42}}:total\""
+                    "all keys of a transaction must be in the same partition, but {key} is in \
+                     partition {key_group} and the first key is in partition {first_group}; give them a \
+                     common hash tag, as in \"cart:{{42}}:items\" and \"cart:{{42}}:total\""
                 );
                 return Err(RequestError::Invalid { field: "key", problem });
             }
         }
-        group.ok_or_else(|| RequestError::invalid("steps", "a transaction has at least one step"))
+        let problem = "a transaction needs at least one operation";
+        group.ok_or_else(|| RequestError::invalid_field("operations", problem))
     }
 
-    fn receipt(
+    fn build_receipt(
         &self,
         group: GroupId,
         revision: Option<Revision>,
         consistency: Consistency,
     ) -> Receipt {
         let factor = self.keyspace.replication.factor;
-        let state = self.client.gateway.system();
+        let state = self.client.gateway.durable_system_state();
         let placement = state.as_ref().and_then(|state| state.groups().get(&group));
         let replicas = placement.map_or(factor, |placement| placement.replicas.len() as u32);
         Receipt {
@@ -345,65 +405,79 @@ impl Strong<'_> {
             replicas,
             under_replicated: replicas < factor,
             consistency: Some(consistency.name()),
-            leader: self.client.gateway.leader(group),
+            leader: self.client.gateway.known_leader_of(group),
             ..Receipt::default()
         }
     }
 }
 
-/// The revision and the results of a write, by the group's answer.
-fn written(
+/// Decodes the group's response to a write into its revision and results.
+fn decode_write_result(
     group: GroupId,
-    answered: &Answered,
-) -> Result<(Revision, Vec<StepResult>), RequestError> {
-    let unknown = || RequestError::OutcomeUnknown { group, waited_ms: answered.waited_ms };
-    // An answer in a form that this node does not know tells nothing of the effect.
-    let Told::Proposed(reply) = &answered.told else { return Err(unknown()) };
+    call_result: &GroupCallResult,
+) -> Result<(Revision, Vec<TxnOpResult>), RequestError> {
+    let unknown = || RequestError::OutcomeUnknown { group, waited_ms: call_result.waited_ms };
+    // If this node cannot decode the response, it cannot know whether the write took effect, so the
+    // outcome is unknown.
+    let GroupResponse::Proposed(reply) = &call_result.response else { return Err(unknown()) };
     match GroupReply::decode(reply).map_err(|_| unknown())? {
         GroupReply::Written { revision, results } => Ok((revision, results)),
-        // The session may have ended between two attempts, of which the first may have counted.
-        GroupReply::Refused(WriteRefusal::Session(_)) if answered.may_have_begun_before => {
+        // The session was rejected, but an earlier attempt of this write may have been applied
+        // before the session expired. The outcome is therefore unknown.
+        GroupReply::Rejected(WriteRejection::Session(_))
+            if call_result.earlier_attempt_in_doubt =>
+        {
             Err(unknown())
         }
-        GroupReply::Refused(refusal) => Err(refused(refusal)),
+        GroupReply::Rejected(rejection) => Err(to_request_error(rejection)),
     }
 }
 
-/// Whether any step changed its key, or left a set as it was, so that reads show the revision. A
-/// delete of a key without a value does neither.
-fn has_changed(looks: &[bool], results: &[StepResult]) -> bool {
-    let changed = |(only_looks, result): (&bool, &StepResult)| {
-        !only_looks && (result.existed || result.created.is_some())
+/// Returns whether any operation of a transaction wrote its key. If so, the transaction's revision
+/// is the new version of that key.
+///
+/// A set update counts as a write even if it changes no element. Deleting a key that does not exist
+/// does not count.
+fn has_written_any_key(read_only: &[bool], results: &[TxnOpResult]) -> bool {
+    let changed = |(is_read_only, result): (&bool, &TxnOpResult)| {
+        !is_read_only && (result.existed || result.created.is_some())
     };
-    // A repeated answer that was too large to be remembered whole has no results.
-    results.is_empty() || looks.iter().zip(results).any(changed)
+    // Empty results mean that this write was a retry, and the original results were too large for
+    // the session to cache. Assume that the write changed a key.
+    results.is_empty() || read_only.iter().zip(results).any(changed)
 }
 
-fn refused(refusal: WriteRefusal) -> RequestError {
-    match refusal {
-        WriteRefusal::ConditionFailed { step, current } => {
-            RequestError::ConditionFailed { step, current }
+fn to_request_error(rejection: WriteRejection) -> RequestError {
+    match rejection {
+        WriteRejection::ConditionFailed { op_index, current } => {
+            RequestError::ConditionFailed { operation_index: op_index, current }
         }
-        WriteRefusal::ValueTooLarge { bytes, bytes_max, .. } => RequestError::TooLarge {
-            limit: if bytes_max == TOLD_BYTES_MAX {
-                "transaction_bytes_max"
+        WriteRejection::ValueTooLarge { bytes, max_bytes, .. } => RequestError::TooLarge {
+            limit: if max_bytes == MAX_TXN_RESULT_BYTES {
+                "the transaction size limit"
             } else {
-                "value_bytes_max"
+                "--max-value-size"
             },
-            max: usize::try_from(bytes_max).unwrap_or(usize::MAX),
+            max: usize::try_from(max_bytes).unwrap_or(usize::MAX),
             got: usize::try_from(bytes).unwrap_or(usize::MAX),
         },
-        WriteRefusal::WrongValue { step, problem } => {
-            RequestError::WrongValue { step: Some(step), problem }
+        WriteRejection::WrongValue { op_index, problem } => {
+            RequestError::WrongValue { operation_index: Some(op_index), problem }
         }
-        WriteRefusal::Session(error) => RequestError::Session(error),
-        other => RequestError::Invalid { field: "keyspace", problem: other.to_string() },
+        WriteRejection::Session(error) => RequestError::Session(error),
+        WriteRejection::KeyspaceDropped { .. } => {
+            RequestError::invalid_field("keyspace", rejection)
+        }
+        WriteRejection::Malformed { .. } => RequestError::invalid_field("request", rejection),
     }
 }
 
-/// The group answered in a way that this program does not know.
-fn foreign(group: GroupId) -> RequestError {
-    let reason = "its leader answers in a form that this node does not know".to_owned();
+/// Returns the error for a response from a Raft group that this binary cannot interpret.
+fn unknown_response_error(group: GroupId) -> RequestError {
+    let reason =
+        "the leader sent a response in an unknown format; it may be running a newer version of \
+         Coterie"
+            .to_owned();
     RequestError::NoLeader { group, reason }
 }
 
@@ -414,64 +488,76 @@ mod tests {
     use super::*;
     use crate::protocol::group::SessionError;
 
-    fn step(key: &str, action: Action) -> (Key, Action) {
+    fn keyed_action(key: &str, action: Action) -> (Key, Action) {
         (Key::from(key), action)
     }
 
-    /// A client that is told that its session is unknown begins another and sends the command anew.
+    /// If an earlier attempt of a write may have been applied, a session rejection must be reported
+    /// as an unknown outcome. After a definite session failure, the client would open a new session
+    /// and resend the write. The write could then be applied twice.
     #[test]
-    fn a_refused_session_says_nothing_of_an_attempt_before() {
-        let told = |reply: &GroupReply| Told::Proposed(reply.encode());
-        let outcome = |told: Told, may_have_begun_before: bool| {
-            let answered = Answered { told, may_have_begun_before, waited_ms: 5 };
-            written(GroupId(1), &answered).map_err(|error| error.outcome())
+    fn session_error_after_retry_has_unknown_outcome() {
+        let proposed = |reply: &GroupReply| GroupResponse::Proposed(reply.encode());
+        let outcome = |response: GroupResponse, earlier_attempt_in_doubt: bool| {
+            let call_result = GroupCallResult { response, earlier_attempt_in_doubt, waited_ms: 5 };
+            decode_write_result(GroupId(1), &call_result).map_err(|error| error.outcome())
         };
         let session = SessionError::Unknown { sequence: 3 };
-        let refused = GroupReply::Refused(WriteRefusal::Session(session));
-        assert_eq!(outcome(told(&refused), false), Err(Outcome::Failed));
-        assert_eq!(outcome(told(&refused), true), Err(Outcome::Unknown));
-        let done = GroupReply::Written { revision: Revision(7), results: Vec::new() };
-        assert_eq!(outcome(told(&done), true), Ok((Revision(7), Vec::new())));
-        let garbled = Told::Proposed(Bytes::from_static(b"?"));
+        let rejected = GroupReply::Rejected(WriteRejection::Session(session));
+        assert_eq!(outcome(proposed(&rejected), false), Err(Outcome::Failed));
+        assert_eq!(outcome(proposed(&rejected), true), Err(Outcome::Unknown));
+        let result = GroupReply::Written { revision: Revision(7), results: Vec::new() };
+        assert_eq!(outcome(proposed(&result), true), Ok((Revision(7), Vec::new())));
+        let garbled = GroupResponse::Proposed(Bytes::from_static(b"?"));
         assert_eq!(outcome(garbled, false), Err(Outcome::Unknown));
     }
 
     #[test]
-    fn only_what_changed_a_key_has_a_version() {
-        let result = |existed, created: Option<u64>| StepResult {
+    fn only_writes_that_change_a_key_have_a_version() {
+        let result = |existed, created: Option<u64>| TxnOpResult {
             existed,
             created: created.map(Revision),
-            ..StepResult::default()
+            ..TxnOpResult::default()
         };
         let put = result(false, Some(7));
         let deleted = result(true, None);
-        let nothing = result(false, None);
-        let held = result(true, Some(3));
-        let changed = |checks: &[bool], results: &[&StepResult]| {
-            has_changed(checks, &results.iter().copied().cloned().collect::<Vec<_>>())
+        let missing = result(false, None);
+        let existing = result(true, Some(3));
+        let changed = |checks: &[bool], results: &[&TxnOpResult]| {
+            has_written_any_key(checks, &results.iter().copied().cloned().collect::<Vec<_>>())
         };
         assert!(changed(&[false], &[&put]) && changed(&[false], &[&deleted]));
-        assert!(!changed(&[false], &[&nothing]), "a delete of nothing");
-        assert!(!changed(&[true, false], &[&held, &nothing]), "a check beside it");
-        assert!(changed(&[true, false], &[&nothing, &put]));
-        assert!(changed(&[false], &[]), "a shortened answer");
+        assert!(!changed(&[false], &[&missing]), "deleting a missing key");
+        assert!(
+            !changed(&[true, false], &[&existing, &missing]),
+            "a check and a delete of a missing key"
+        );
+        assert!(changed(&[true, false], &[&missing, &put]));
+        assert!(changed(&[false], &[]), "a cached response without results");
     }
 
     #[test]
-    fn appends_count_as_the_largest_value_once_for_each_key() {
-        let append = |key| step(key, Action::Append(Bytes::from_static(b"x")));
-        let put = |key| step(key, Action::Put(Bytes::from_static(b"12345")));
-        let many_of_one: Vec<_> = (0..1000).map(|_| append("k")).collect();
-        assert_eq!(check_outcome(&many_of_one, 100, 101), Ok(()));
-        let puts_and_deletes = [put("a"), put("b"), step("c", Action::Delete)];
-        assert_eq!(check_outcome(&puts_and_deletes, 100, 13), Ok(()));
-        let end = |key| step(key, Action::SetEnd(None));
-        let kept = |steps: &[_]| check_outcome(steps, 100, 12).is_ok();
-        assert!(kept(&[put("a"), end("a"), put("b"), end("b")]), "as the steps before left them");
-        assert!(!kept(&[step("a", Action::Read), end("a")]), "of unknown size");
+    fn result_size_check_counts_each_appended_key_once_at_max_value_size() {
+        let append = |key| keyed_action(key, Action::Append(Bytes::from_static(b"x")));
+        let put = |key| keyed_action(key, Action::Put(Bytes::from_static(b"12345")));
+        let same_key: Vec<_> = (0..1000).map(|_| append("k")).collect();
+        assert_eq!(check_result_size(&same_key, 100, 101), Ok(()));
+        let puts_and_deletes = [put("a"), put("b"), keyed_action("c", Action::Delete)];
+        assert_eq!(check_result_size(&puts_and_deletes, 100, 13), Ok(()));
+        let set_expiry = |key| keyed_action(key, Action::SetExpiry(None));
+        let fits = |operations: &[_]| check_result_size(operations, 100, 12).is_ok();
+        assert!(
+            fits(&[put("a"), set_expiry("a"), put("b"), set_expiry("b")]),
+            "an expiry keeps the size of the preceding put"
+        );
+        assert!(
+            !fits(&[keyed_action("a", Action::Read), set_expiry("a")]),
+            "an expiry on a value of unknown size"
+        );
         let two = [append("a"), put("a"), append("b")];
-        let refused = RequestError::TooLarge { limit: "transaction_bytes_max", max: 201, got: 202 };
-        assert_eq!(check_outcome(&two, 100, 201), Err(refused));
-        assert_eq!(check_outcome(&two, 100, 202), Ok(()));
+        let rejected =
+            RequestError::TooLarge { limit: "the transaction size limit", max: 201, got: 202 };
+        assert_eq!(check_result_size(&two, 100, 201), Err(rejected));
+        assert_eq!(check_result_size(&two, 100, 202), Ok(()));
     }
 }

@@ -1,4 +1,4 @@
-//! Asks the system group for a change of the cluster's facts, and what they are.
+//! The client of the system group: proposes metadata changes and reads the committed system state.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -6,115 +6,131 @@ use std::time::Duration;
 
 use tokio::sync::{Mutex, Semaphore};
 
-use crate::node::raft::client::{Answered, GroupClient, Way};
-use crate::node::raft::machine::SystemMachine;
+use crate::node::raft::client::{GroupCallResult, GroupClient, GroupRoute};
+use crate::node::raft::machine::SystemStateMachine;
 use crate::protocol::consistency::Consistency;
 use crate::protocol::kv::RequestError;
-use crate::protocol::message::{Ask, Told};
+use crate::protocol::message::{GroupRequest, GroupResponse};
 use crate::protocol::system::{
-    SystemCommand, SystemRefusal, SystemReply, SystemRequest, SystemState,
+    SystemCommand, SystemRejection, SystemReply, SystemRequest, SystemState,
 };
 use crate::types::{GroupId, KeyspaceId, NodeId};
 
-/// How long the system group is given to decide.
-pub(crate) const DECISION_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout for a proposal to the system group.
+pub(crate) const SYSTEM_PROPOSAL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long it is waited for to say what it has decided. Without a majority it never does.
-pub(crate) const QUESTION_TIME: Duration = Duration::from_secs(1);
+/// Timeout for reading the system state. It is needed because the read would never complete while
+/// the system group has no majority.
+pub(crate) const SYSTEM_READ_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How old a state may be that another node has heard of. Without a leader it grows old.
-const HEARSAY_AGE_MAX: Duration = Duration::from_secs(24 * 3600);
+/// The maximum accepted staleness of another node's copy of the system state. The limit is high
+/// because reads of such a copy must work even when the system group has no leader. No copy is
+/// refreshed during that time.
+const MAX_PEER_STATE_AGE: Duration = Duration::from_secs(24 * 3600);
 
-/// Requests that may wait for that.
-const WAITING_MAX: usize = 1024;
+/// Maximum number of callers that wait for a read of the system state.
+const MAX_WAITING_READERS: usize = 1024;
 
+/// A client that reads the system state (the cluster metadata) and proposes commands to the Raft
+/// group that replicates it.
 pub(crate) struct SystemClient {
     client: Arc<GroupClient>,
     waiting: Semaphore,
-    /// How many questions have begun.
-    begun: AtomicU64,
-    last: Mutex<Question>,
+    /// The number of reads that have started.
+    reads_started: AtomicU64,
+    last: Mutex<SharedSystemStateRead>,
 }
 
-/// A question of what the group has decided. One is asked at a time, and whoever comes meanwhile
-/// shares the next.
+/// The result of the most recent linearizable read of the system state, cached so that concurrent
+/// callers can share it. Only one read runs at a time. Callers that arrive while it runs wait for
+/// the next read and share that result.
 #[derive(Default)]
-struct Question {
-    /// How many had begun with it.
+struct SharedSystemStateRead {
+    /// The sequence number of this read.
     number: u64,
-    answer: Option<Arc<SystemState>>,
+    state: Option<Arc<SystemState>>,
 }
 
 impl SystemClient {
     pub(crate) fn new(client: Arc<GroupClient>) -> SystemClient {
-        let waiting = Semaphore::new(WAITING_MAX);
-        let begun = AtomicU64::new(0);
-        SystemClient { client, waiting, begun, last: Mutex::default() }
+        let waiting = Semaphore::new(MAX_WAITING_READERS);
+        let reads_started = AtomicU64::new(0);
+        SystemClient { client, waiting, reads_started, last: Mutex::default() }
     }
 
-    /// The state that the group had decided at some moment since the call, whatever this node has
-    /// heard; `None` where no answer comes in time, or too many callers wait.
-    pub(crate) async fn decided(&self) -> Option<Arc<SystemState>> {
-        let _place = self.waiting.try_acquire().ok()?;
-        let begun = self.begun.load(Ordering::SeqCst);
+    /// Reads the system state linearizably, regardless of what this node has applied. Returns
+    /// `None` on a timeout or if too many callers are waiting.
+    pub(crate) async fn read_committed_state(&self) -> Option<Arc<SystemState>> {
+        let _permit = self.waiting.try_acquire().ok()?;
+        let reads_started = self.reads_started.load(Ordering::SeqCst);
         let mut last = self.last.lock().await;
-        // One that began since the call is as good as one's own.
-        if last.number <= begun {
-            let number = self.begun.fetch_add(1, Ordering::SeqCst) + 1;
-            let answer = self.ask_decided().await.map(Arc::new);
-            *last = Question { number, answer };
+        // Start a new read only if the last one started before this call. A read that started after
+        // this call is fresh enough, so its result is reused.
+        if last.number <= reads_started {
+            let number = self.reads_started.fetch_add(1, Ordering::SeqCst) + 1;
+            let state = self.read_linearizable().await.map(Arc::new);
+            *last = SharedSystemStateRead { number, state };
         }
-        last.answer.clone()
+        last.state.clone()
     }
 
-    /// The state that another node has heard of. It needs no leader to say so.
-    pub(crate) async fn heard_by(&self, node: NodeId) -> Option<SystemState> {
+    /// Reads another node's copy of the system state. This works without a leader.
+    pub(crate) async fn read_state_from_node(&self, node: NodeId) -> Option<SystemState> {
         let keyspace = KeyspaceId::GROUP;
-        let key = SystemMachine::state_key();
-        let consistency = Consistency::Stale { max_staleness: HEARSAY_AGE_MAX };
-        let ask = Ask::Read { keyspace, key, consistency };
-        let way = Way { node, hand_on: false };
-        let deadline = self.client.env.now() + QUESTION_TIME;
-        let told = self.client.ask_once(way, GroupId::SYSTEM, ask, deadline).await.ok()?;
-        let Told::Read { record, .. } = told else { return None };
-        SystemMachine::read_state(record.as_ref()).ok()?
+        let key = SystemStateMachine::system_state_key();
+        let consistency = Consistency::Stale { max_staleness: MAX_PEER_STATE_AGE };
+        let group_request = GroupRequest::Read { keyspace, key, consistency };
+        let route = GroupRoute { node, relay: false };
+        let deadline = self.client.env.now() + SYSTEM_READ_TIMEOUT;
+        let response =
+            self.client.send_once(route, GroupId::SYSTEM, group_request, deadline).await.ok()?;
+        let GroupResponse::Read { record, .. } = response else { return None };
+        SystemStateMachine::decode_system_state(record.as_ref()).ok()?
     }
 
-    async fn ask_decided(&self) -> Option<SystemState> {
+    async fn read_linearizable(&self) -> Option<SystemState> {
         let keyspace = KeyspaceId::GROUP;
-        let key = SystemMachine::state_key();
-        let ask = Ask::Read { keyspace, key, consistency: Consistency::Linearizable };
-        let deadline = self.client.env.now() + QUESTION_TIME;
-        let answered = self.client.ask(GroupId::SYSTEM, ask, deadline, true).await;
-        let Told::Read { record, .. } = answered.ok()?.told else { return None };
-        SystemMachine::read_state(record.as_ref()).ok()?
+        let key = SystemStateMachine::system_state_key();
+        let group_request =
+            GroupRequest::Read { keyspace, key, consistency: Consistency::Linearizable };
+        let deadline = self.client.env.now() + SYSTEM_READ_TIMEOUT;
+        let result = self.client.send(GroupId::SYSTEM, group_request, deadline, true).await;
+        let GroupResponse::Read { record, .. } = result.ok()?.response else { return None };
+        SystemStateMachine::decode_system_state(record.as_ref()).ok()?
     }
 
-    /// Has a command decided, in that time. A repetition is recognised by the number that it bears.
+    /// Proposes a command and waits for its result. Retries are deduplicated by request ID.
     ///
     /// # Errors
-    /// [`RequestError::Invalid`] when the command is refused, else what kept it from being decided.
+    /// [`RequestError::Rejected`], [`RequestError::Invalid`] or [`RequestError::UnknownKeyspace`]
+    /// if the system group rejects the command. Other errors explain why it could not be committed.
     pub(crate) async fn propose(
         &self,
         command: SystemCommand,
-        time: Duration,
+        timeout: Duration,
     ) -> Result<SystemReply, RequestError> {
         let request = SystemRequest { request_id: self.client.env.random(), command };
-        let ask = Ask::Propose(request.encode().into());
+        let group_request = GroupRequest::Propose(request.encode().into());
         let group = GroupId::SYSTEM;
-        let deadline = self.client.env.now() + time;
-        let Answered { told, waited_ms, .. } = self.client.ask(group, ask, deadline, true).await?;
-        // A newer program may have decided it in its own words.
+        let deadline = self.client.env.now() + timeout;
+        let GroupCallResult { response, waited_ms, .. } =
+            self.client.send(group, group_request, deadline, true).await?;
+        // If the reply cannot be decoded, the outcome is unknown: a leader that runs a newer
+        // version may have applied the command and replied in a format that this node does not
+        // know.
         let unknown = || RequestError::OutcomeUnknown { group, waited_ms };
-        let Told::Proposed(reply) = told else { return Err(unknown()) };
-        let outcome: Result<SystemReply, SystemRefusal> =
+        let GroupResponse::Proposed(reply) = response else { return Err(unknown()) };
+        let outcome: Result<SystemReply, SystemRejection> =
             serde_json::from_slice(&reply).map_err(|_| unknown())?;
-        outcome.map_err(|refusal| match refusal {
-            SystemRefusal::Unusable { .. } => {
-                RequestError::Invalid { field: "request", problem: refusal.to_string() }
+        let describe = |rejection: &SystemRejection| {
+            self.client.topology.load().state.replace_node_ids_with_names(&rejection.to_string())
+        };
+        outcome.map_err(|rejection| match rejection {
+            SystemRejection::InvalidArgument { .. } => {
+                RequestError::Invalid { field: "request", problem: describe(&rejection) }
             }
-            SystemRefusal::UnknownKeyspace { name } => RequestError::UnknownKeyspace { name },
-            refusal => RequestError::Rejected { reason: refusal.to_string() },
+            SystemRejection::UnknownKeyspace { name } => RequestError::UnknownKeyspace { name },
+            rejection => RequestError::Rejected { reason: describe(&rejection) },
         })
     }
 }

@@ -1,171 +1,194 @@
-//! Serves those who watch what this node's groups apply: each waits until something came, or until
-//! its time is up, and then asks again.
+//! Serves watch polls (long-poll requests for changes) from the entries applied by this node's Raft
+//! groups.
 //!
-//! Nobody is waited for: an answer is handed over and forgotten, and whoever does not ask in time
-//! for what came behind its position hears that it is gone.
+//! Each poll waits until a matching change is applied or the poll times out. The watcher then polls
+//! again. A group never waits for a slow watcher. If a watcher falls behind the retained change
+//! history, it is notified that the changes after its position are no longer available.
 
 use std::collections::BTreeMap;
 
 use crate::config::HistoryLimits;
-use crate::node::raft::group::Group;
-use crate::node::raft::timers::ticks;
-use crate::node::raft::waiting::{Answer, Asker};
-use crate::protocol::message::{ForwardRefusal, Told};
-use crate::protocol::watch::history::History;
-use crate::protocol::watch::{WatchAsk, WatchPage, Watched};
+use crate::node::raft::group::GroupReplica;
+use crate::node::raft::pending::{GroupResult, Requester};
+use crate::node::raft::timers::duration_to_ticks;
+use crate::protocol::message::{ForwardRejection, GroupResponse};
+use crate::protocol::watch::history::WatchHistory;
+use crate::protocol::watch::{WatchPage, WatchPoll, WatchTarget};
 use crate::types::{GroupId, LogIndex, Row};
 
-/// Watches that may wait for groups of one driver, each counted once for every group; beyond that
-/// they are refused. Some 20 MiB, and as many as 256 watches of a prefix at the default Q.
-const WAITING_MAX: usize = 65_536;
+/// Maximum number of watch polls (long-poll requests for changes) waiting on one Raft driver.
+///
+/// A watch has one poll for each Raft group that it covers, and a prefix watch covers every
+/// partition. At the default partition count, the limit allows 256 prefix watches, whose polls use
+/// about 20 MiB.
+const MAX_WAITING_POLLS: usize = 65_536;
 
-pub(crate) struct Watches {
-    pub(super) history: History,
-    queues: BTreeMap<GroupId, Queue>,
-    /// How many wait, each counted once for every group.
+/// The change history and the waiting polls of one driver's groups.
+pub(crate) struct WatchPolls {
+    pub(super) history: WatchHistory,
+    queues: BTreeMap<GroupId, PollQueue>,
+    /// The number of waiting polls across all groups.
     pub(super) waiting: usize,
 }
 
-/// Those who wait for one group.
+/// The polls that wait on one group.
 #[derive(Default)]
-struct Queue {
-    waiting: Vec<Waiting>,
-    /// How far the group had come when they were last looked at; `None` since somebody joined them.
-    looked_at: Option<LogIndex>,
-    /// The first tick at which somebody's time is up.
-    until: u64,
+struct PollQueue {
+    polls: Vec<WaitingPoll>,
+    /// The waiting polls have been checked for matching changes up to this log index. `None` if a
+    /// poll has been added since the last check.
+    checked_through: Option<LogIndex>,
+    /// The earliest deadline of any poll.
+    deadline: u64,
 }
 
-struct Waiting {
-    watched: Watched,
-    /// Nothing up to here concerns it that it has not seen.
+/// A watch poll that is waiting for a matching change or for its timeout.
+struct WaitingPoll {
+    watched: WatchTarget,
+    /// The watcher has seen all matching changes up to this index.
     after: LogIndex,
-    bytes_max: usize,
-    /// The tick at which it hears that nothing came.
-    until: u64,
-    asker: Asker,
+    max_bytes: usize,
+    /// The tick at which the poll gets an empty response.
+    deadline: u64,
+    requester: Requester,
 }
 
-impl Watches {
-    pub(crate) fn new(limits: HistoryLimits) -> Watches {
-        Watches { history: History::new(limits), queues: BTreeMap::new(), waiting: 0 }
+impl WatchPolls {
+    pub(crate) fn new(limits: HistoryLimits) -> WatchPolls {
+        WatchPolls { history: WatchHistory::new(limits), queues: BTreeMap::new(), waiting: 0 }
     }
 
-    /// Takes a question, unless too many wait. It is answered by the pass that follows, or later.
-    pub(crate) fn wait(
+    /// Queues a watch poll, which is checked in the group's next step. Returns a rejection if too
+    /// many polls are waiting.
+    pub(crate) fn add_poll(
         &mut self,
         group: GroupId,
-        ask: WatchAsk,
-        asker: Asker,
+        request: WatchPoll,
+        requester: Requester,
         now: u64,
-    ) -> Option<(Asker, Answer)> {
-        if self.waiting >= WAITING_MAX {
-            return Some((asker, Err(ForwardRefusal::Overloaded)));
+    ) -> Option<(Requester, GroupResult)> {
+        if self.waiting >= MAX_WAITING_POLLS {
+            return Some((requester, Err(ForwardRejection::Overloaded)));
         }
-        let WatchAsk { watched, after, bytes_max, wait } = ask;
-        let bytes_max = usize::try_from(bytes_max).unwrap_or(usize::MAX);
-        let until = now.saturating_add(ticks(wait));
+        let WatchPoll { target, after, max_bytes, wait } = request;
+        let max_bytes = usize::try_from(max_bytes).unwrap_or(usize::MAX);
+        let deadline = now.saturating_add(duration_to_ticks(wait));
         let queue = self.queues.entry(group).or_default();
-        queue.waiting.push(Waiting { watched, after, bytes_max, until, asker });
-        queue.looked_at = None;
+        queue.polls.push(WaitingPoll { watched: target, after, max_bytes, deadline, requester });
+        queue.checked_through = None;
         self.waiting += 1;
         None
     }
 
-    /// A group is about to apply something.
-    pub(crate) fn follow(&mut self, group: &Group) {
+    /// Brings the change history up to date with a group's last applied index. Call it before the
+    /// group applies more entries.
+    pub(crate) fn sync_history_before_apply(&mut self, group: &GroupReplica) {
         if group.id != GroupId::SYSTEM {
-            let applied = group.machine.applied().position.index;
-            let last_change = || group.raft.log().last_command(applied);
-            self.history.follow(group.id, applied, last_change);
+            let applied = group.machine.applied_state().position.index;
+            let last_change = || group.raft.log().last_command_index(applied);
+            self.history.track_group(group.id, applied, last_change);
         }
     }
 
-    /// A group has applied these entries: keeps them, and answers those whom they concern, those
-    /// whose time is up, and all whom this replica has nothing to tell.
-    pub(crate) fn serve(
+    /// Adds newly applied entries to the history. Then responds to each poll that matches the new
+    /// entries, has timed out, or cannot be served by this replica.
+    pub(crate) fn on_entries_applied(
         &mut self,
-        group: &Group,
+        group: &GroupReplica,
         applied: &[(GroupId, LogIndex, Vec<Row>)],
         now: u64,
-    ) -> Vec<(Asker, Answer)> {
+    ) -> Vec<(Requester, GroupResult)> {
         if group.id == GroupId::SYSTEM {
-            return self.dismiss(group.id);
+            return self.remove_group(group.id);
         }
         for (_, index, rows) in applied {
-            self.history.note(group.id, *index, rows);
+            self.history.record_applied_entry(group.id, *index, rows);
         }
-        self.history.advance(group.id, group.machine.applied().position.index);
-        // One that follows nobody would say that nothing came, whatever came.
-        let follows = group.raft.leader().is_some() && !group.installing;
-        self.answer(group.id, follows, now)
+        self.history.advance_applied_index(group.id, group.machine.applied_state().position.index);
+        // A replica that has no leader or is installing a snapshot does not receive new commits. It
+        // must reject polls instead of reporting "no changes", because the rest of the group may
+        // still be committing changes.
+        let is_live = group.raft.leader().is_some() && !group.installing;
+        self.resolve_polls(group.id, is_live, now)
     }
 
-    fn answer(&mut self, group: GroupId, follows: bool, now: u64) -> Vec<(Asker, Answer)> {
-        let through = self.history.through(group);
+    /// Checks the waiting polls of a group, and returns the responses to those that complete.
+    fn resolve_polls(
+        &mut self,
+        group: GroupId,
+        is_live: bool,
+        now: u64,
+    ) -> Vec<(Requester, GroupResult)> {
+        let through = self.history.last_applied_index(group);
         let Some(queue) = self.queues.get_mut(&group) else { return Vec::new() };
-        let is_as_before = queue.looked_at.is_some() && queue.looked_at == through;
-        if is_as_before && follows && now < queue.until {
+        // Skip checking each poll if no entry has been applied since the last check and no poll has
+        // timed out.
+        let is_unchanged = queue.checked_through.is_some() && queue.checked_through == through;
+        if is_unchanged && is_live && now < queue.deadline {
             return Vec::new();
         }
-        let mut answers = Vec::new();
-        let mut staying = Vec::new();
-        for waiting in std::mem::take(&mut queue.waiting) {
+        let mut responses = Vec::new();
+        let mut still_waiting = Vec::new();
+        for poll in std::mem::take(&mut queue.polls) {
             self.waiting -= 1;
-            let page = self.history.page(group, waiting.after, &waiting.watched, waiting.bytes_max);
-            match judge(page, waiting.until <= now, follows) {
-                Verdict::Answer(answer) => answers.push((waiting.asker, answer)),
-                Verdict::Stay { through } if !waiting.asker.is_gone() => {
-                    staying.push(Waiting { after: through, ..waiting });
+            let page = self.history.changes_after(group, poll.after, &poll.watched, poll.max_bytes);
+            match decide_poll_action(page, poll.deadline <= now, is_live) {
+                PollAction::Respond(response) => responses.push((poll.requester, response)),
+                PollAction::Wait { through } if !poll.requester.has_stopped_waiting() => {
+                    still_waiting.push(WaitingPoll { after: through, ..poll });
                 }
-                Verdict::Stay { .. } => {}
+                PollAction::Wait { .. } => {}
             }
         }
-        self.waiting += staying.len();
-        queue.until = staying.iter().map(|waiting| waiting.until).min().unwrap_or(u64::MAX);
-        queue.looked_at = through;
-        queue.waiting = staying;
-        if queue.waiting.is_empty() {
+        self.waiting += still_waiting.len();
+        queue.deadline = still_waiting.iter().map(|poll| poll.deadline).min().unwrap_or(u64::MAX);
+        queue.checked_through = through;
+        queue.polls = still_waiting;
+        if queue.polls.is_empty() {
             self.queues.remove(&group);
         }
-        answers
+        responses
     }
 
-    pub(crate) fn deadline(&self, group: GroupId) -> u64 {
-        self.queues.get(&group).map_or(u64::MAX, |queue| queue.until)
+    pub(crate) fn earliest_poll_deadline(&self, group: GroupId) -> u64 {
+        self.queues.get(&group).map_or(u64::MAX, |queue| queue.deadline)
     }
 
-    /// A group is gone from here; those who wait for it are to be told.
-    pub(crate) fn dismiss(&mut self, group: GroupId) -> Vec<(Asker, Answer)> {
-        self.history.forget(group);
-        let waiting = self.queues.remove(&group).unwrap_or_default().waiting;
-        self.waiting -= waiting.len();
-        let refused = |waiting: Waiting| (waiting.asker, Err(ForwardRefusal::NotReplica));
-        waiting.into_iter().map(refused).collect()
+    /// Removes a group's history, and returns rejections for its waiting polls.
+    pub(crate) fn remove_group(&mut self, group: GroupId) -> Vec<(Requester, GroupResult)> {
+        self.history.remove_group(group);
+        let polls = self.queues.remove(&group).unwrap_or_default().polls;
+        self.waiting -= polls.len();
+        let reject = |poll: WaitingPoll| (poll.requester, Err(ForwardRejection::NotReplica));
+        polls.into_iter().map(reject).collect()
     }
 }
 
+/// Whether a watch poll gets a response now or keeps waiting.
 #[derive(Debug, PartialEq, Eq)]
-enum Verdict {
-    Answer(Answer),
-    Stay { through: LogIndex },
+enum PollAction {
+    Respond(GroupResult),
+    Wait { through: LogIndex },
 }
 
-/// `is_over`: its time is up. `follows`: this replica hears of what is committed.
-fn judge(page: Option<WatchPage>, is_over: bool, follows: bool) -> Verdict {
+/// Decides whether a poll gets a response or keeps waiting. `is_live` is whether this replica is
+/// receiving committed entries.
+fn decide_poll_action(page: Option<WatchPage>, timed_out: bool, is_live: bool) -> PollAction {
     match page {
-        None => Verdict::Answer(Err(ForwardRefusal::NotReplica)),
+        None => PollAction::Respond(Err(ForwardRejection::NotReplica)),
         Some(WatchPage::Changed { entries, through }) if entries.is_empty() => {
-            match (follows, is_over) {
-                (false, _) => Verdict::Answer(Err(ForwardRefusal::NotLeader { leader: None })),
-                (true, false) => Verdict::Stay { through },
+            match (is_live, timed_out) {
+                (false, _) => {
+                    PollAction::Respond(Err(ForwardRejection::NotLeader { leader: None }))
+                }
+                (true, false) => PollAction::Wait { through },
                 (true, true) => {
-                    let nothing = WatchPage::Changed { entries, through };
-                    Verdict::Answer(Ok(Told::Watched(nothing)))
+                    let empty = WatchPage::Changed { entries, through };
+                    PollAction::Respond(Ok(GroupResponse::Watched(empty)))
                 }
             }
         }
-        Some(page) => Verdict::Answer(Ok(Told::Watched(page))),
+        Some(page) => PollAction::Respond(Ok(GroupResponse::Watched(page))),
     }
 }
 
@@ -177,128 +200,139 @@ mod tests {
     use tokio::sync::oneshot;
 
     use super::*;
-    use crate::protocol::group::stored::Stored;
-    use crate::protocol::watch::{Selection, WatchEntry};
+    use crate::protocol::group::stored::StoredValue;
+    use crate::protocol::watch::{KeySelection, WatchEntry};
     use crate::types::{Key, KeyspaceId, Revision};
 
     const GROUP: GroupId = GroupId(1);
 
-    /// Watches of a group that has applied ten entries, and follows a leader.
-    struct Stage {
-        watches: Watches,
+    /// Test fixture: the watch polls and change history of a group that has applied ten entries.
+    struct WatchFixture {
+        watches: WatchPolls,
         applied: u64,
     }
 
-    impl Stage {
-        fn new() -> Stage {
-            let limits = HistoryLimits { events_max: 100, bytes_max: 10_000 };
-            let mut watches = Watches::new(limits);
-            watches.history.follow(GROUP, LogIndex(10), || LogIndex(10));
-            Stage { watches, applied: 10 }
+    impl WatchFixture {
+        fn new() -> WatchFixture {
+            let limits = HistoryLimits { max_events: 100, max_bytes: 10_000 };
+            let mut watches = WatchPolls::new(limits);
+            watches.history.track_group(GROUP, LogIndex(10), || LogIndex(10));
+            WatchFixture { watches, applied: 10 }
         }
 
-        fn wait(&mut self, key: &str, now: u64) -> oneshot::Receiver<Answer> {
+        fn add_poll_for_key(&mut self, key: &str, now: u64) -> oneshot::Receiver<GroupResult> {
             let (sender, receiver) = oneshot::channel();
-            let selection = Selection::Key(Key::from(key));
-            let watched = Watched { keyspace: KeyspaceId(1), selection };
+            let selection = KeySelection::Key(Key::from(key));
+            let target = WatchTarget { keyspace: KeyspaceId(1), selection };
             let after = LogIndex(10);
-            let bytes_max = 1000;
-            let ask = WatchAsk { watched, after, bytes_max, wait: Duration::from_secs(1) };
-            assert!(self.watches.wait(GROUP, ask, Asker::Own(sender), now).is_none());
+            let max_bytes = 1000;
+            let request = WatchPoll { target, after, max_bytes, wait: Duration::from_secs(1) };
+            assert!(self.watches.add_poll(GROUP, request, Requester::Local(sender), now).is_none());
             receiver
         }
 
-        fn apply(&mut self, key: &str) {
+        fn apply_write_to_key(&mut self, key: &str) {
             self.applied += 1;
             let at = Revision(self.applied);
             let value = Some(Bytes::from_static(b"v"));
-            let record =
-                Stored { created: at, modified: at, value, ..Stored::default() }.to_record();
+            let record = StoredValue { created: at, modified: at, value, ..StoredValue::default() }
+                .to_record();
             let row = Row { keyspace: KeyspaceId(1), key: Key::from(key), record };
-            self.watches.history.note(GROUP, LogIndex(self.applied), &[row]);
+            self.watches.history.record_applied_entry(GROUP, LogIndex(self.applied), &[row]);
         }
 
-        /// The answers at a tick, while the group follows a leader or does not.
-        fn answered(&mut self, follows: bool, now: u64) -> Vec<Answer> {
-            let answers = self.watches.answer(GROUP, follows, now);
-            answers.into_iter().map(|(_, answer)| answer).collect()
+        /// Checks the waiting polls at tick `now` and returns the responses to those that complete.
+        fn responses_at(&mut self, is_live: bool, now: u64) -> Vec<GroupResult> {
+            let responses = self.watches.resolve_polls(GROUP, is_live, now);
+            responses.into_iter().map(|(_, response)| response).collect()
         }
     }
 
-    fn told(answers: &[Answer]) -> Vec<(usize, u64)> {
-        let one = |answer: &Answer| match answer {
-            Ok(Told::Watched(WatchPage::Changed { entries, through })) => {
+    fn page_summaries(responses: &[GroupResult]) -> Vec<(usize, u64)> {
+        let summarize = |response: &GroupResult| match response {
+            Ok(GroupResponse::Watched(WatchPage::Changed { entries, through })) => {
                 (entries.len(), through.0)
             }
             other => panic!("{other:?}"),
         };
-        answers.iter().map(one).collect()
+        responses.iter().map(summarize).collect()
     }
 
     #[test]
-    fn who_waits_hears_what_concerns_it_or_after_a_while_that_nothing_came() {
-        let mut stage = Stage::new();
-        let _kept = (stage.wait("a", 100), stage.wait("b", 105));
-        assert!(stage.answered(true, 105).is_empty());
-        assert_eq!((stage.watches.waiting, stage.watches.deadline(GROUP)), (2, 120));
-        stage.apply("a");
-        assert_eq!(told(&stage.answered(true, 106)), [(1, 11)]);
-        assert_eq!((stage.watches.waiting, stage.watches.deadline(GROUP)), (1, 125));
-        assert!(stage.answered(true, 124).is_empty());
-        assert_eq!(told(&stage.answered(true, 125)), [(0, 11)]);
-        assert_eq!((stage.watches.waiting, stage.watches.deadline(GROUP)), (0, u64::MAX));
+    fn poll_returns_matching_change_or_times_out() {
+        let mut fixture = WatchFixture::new();
+        let _receivers = (fixture.add_poll_for_key("a", 100), fixture.add_poll_for_key("b", 105));
+        assert!(fixture.responses_at(true, 105).is_empty());
+        assert_eq!(
+            (fixture.watches.waiting, fixture.watches.earliest_poll_deadline(GROUP)),
+            (2, 120)
+        );
+        fixture.apply_write_to_key("a");
+        assert_eq!(page_summaries(&fixture.responses_at(true, 106)), [(1, 11)]);
+        assert_eq!(
+            (fixture.watches.waiting, fixture.watches.earliest_poll_deadline(GROUP)),
+            (1, 125)
+        );
+        assert!(fixture.responses_at(true, 124).is_empty());
+        assert_eq!(page_summaries(&fixture.responses_at(true, 125)), [(0, 11)]);
+        assert_eq!(
+            (fixture.watches.waiting, fixture.watches.earliest_poll_deadline(GROUP)),
+            (0, u64::MAX)
+        );
     }
 
     #[test]
-    fn who_waits_is_sent_elsewhere_when_the_group_follows_nobody_or_goes() {
-        let mut stage = Stage::new();
-        let _kept = stage.wait("a", 100);
-        assert!(stage.answered(true, 100).is_empty());
-        let nobody = ForwardRefusal::NotLeader { leader: None };
-        assert_eq!(stage.answered(false, 101), [Err(nobody)]);
-        let _kept = stage.wait("a", 102);
-        let gone: Vec<Answer> =
-            stage.watches.dismiss(GROUP).into_iter().map(|(_, answer)| answer).collect();
-        assert_eq!(gone, [Err(ForwardRefusal::NotReplica)]);
-        assert_eq!(stage.watches.waiting, 0);
+    fn poll_is_rejected_without_leader_or_replica() {
+        let mut fixture = WatchFixture::new();
+        let _receivers = fixture.add_poll_for_key("a", 100);
+        assert!(fixture.responses_at(true, 100).is_empty());
+        let no_leader = ForwardRejection::NotLeader { leader: None };
+        assert_eq!(fixture.responses_at(false, 101), [Err(no_leader)]);
+        let _receivers = fixture.add_poll_for_key("a", 102);
+        let rejections: Vec<GroupResult> =
+            fixture.watches.remove_group(GROUP).into_iter().map(|(_, response)| response).collect();
+        assert_eq!(rejections, [Err(ForwardRejection::NotReplica)]);
+        assert_eq!(fixture.watches.waiting, 0);
     }
 
     #[test]
-    fn who_has_gone_away_is_forgotten_and_who_waits_across_a_gap_is_told() {
-        let mut stage = Stage::new();
-        let kept = stage.wait("a", 100);
-        drop(stage.wait("a", 100));
-        assert!(stage.answered(true, 100).is_empty());
-        assert_eq!(stage.watches.waiting, 1);
-        // A snapshot has brought the replica further.
-        stage.watches.history.follow(GROUP, LogIndex(20), || LogIndex(20));
-        let gone = WatchPage::Gone { oldest: LogIndex(20) };
-        assert_eq!(stage.answered(true, 101), [Ok(Told::Watched(gone))]);
-        drop(kept);
+    fn abandoned_poll_is_dropped_and_history_gap_is_reported() {
+        let mut fixture = WatchFixture::new();
+        let receiver = fixture.add_poll_for_key("a", 100);
+        drop(fixture.add_poll_for_key("a", 100));
+        assert!(fixture.responses_at(true, 100).is_empty());
+        assert_eq!(fixture.watches.waiting, 1);
+        // Simulate a snapshot that advances the replica to index 20. The changes between the
+        // watch's position and that index are then missing from the history.
+        fixture.watches.history.track_group(GROUP, LogIndex(20), || LogIndex(20));
+        let history_gap = WatchPage::Gone { oldest: LogIndex(20) };
+        assert_eq!(fixture.responses_at(true, 101), [Ok(GroupResponse::Watched(history_gap))]);
+        drop(receiver);
     }
 
     #[test]
-    fn a_watch_waits_for_what_concerns_it_where_it_can_be_heard_of() {
+    fn poll_waits_only_if_replica_is_live_and_has_no_changes() {
         let through = LogIndex(9);
         let entry = WatchEntry { index: through, revision: Revision(9), events: Vec::new() };
-        let something = WatchPage::Changed { entries: vec![entry], through };
-        let nothing = WatchPage::Changed { entries: Vec::new(), through };
-        let gone = WatchPage::Gone { oldest: through };
-        let told = |page: &WatchPage| Verdict::Answer(Ok(Told::Watched(page.clone())));
-        let refused = |refusal| Verdict::Answer(Err(refusal));
+        let changed = WatchPage::Changed { entries: vec![entry], through };
+        let empty = WatchPage::Changed { entries: Vec::new(), through };
+        let history_gap = WatchPage::Gone { oldest: through };
+        let respond =
+            |page: &WatchPage| PollAction::Respond(Ok(GroupResponse::Watched(page.clone())));
+        let reject = |rejection| PollAction::Respond(Err(rejection));
         let cases = [
-            (Some(&something), false, true, told(&something)),
-            (Some(&something), false, false, told(&something)),
-            (Some(&gone), false, true, told(&gone)),
-            (Some(&nothing), false, true, Verdict::Stay { through }),
-            (Some(&nothing), true, true, told(&nothing)),
-            (Some(&nothing), false, false, refused(ForwardRefusal::NotLeader { leader: None })),
-            (Some(&nothing), true, false, refused(ForwardRefusal::NotLeader { leader: None })),
-            (None, false, true, refused(ForwardRefusal::NotReplica)),
+            (Some(&changed), false, true, respond(&changed)),
+            (Some(&changed), false, false, respond(&changed)),
+            (Some(&history_gap), false, true, respond(&history_gap)),
+            (Some(&empty), false, true, PollAction::Wait { through }),
+            (Some(&empty), true, true, respond(&empty)),
+            (Some(&empty), false, false, reject(ForwardRejection::NotLeader { leader: None })),
+            (Some(&empty), true, false, reject(ForwardRejection::NotLeader { leader: None })),
+            (None, false, true, reject(ForwardRejection::NotReplica)),
         ];
-        for (page, is_over, follows, expected) in cases {
-            let judged = judge(page.cloned(), is_over, follows);
-            assert_eq!(judged, expected, "{page:?} {is_over} {follows}");
+        for (page, timed_out, is_live, expected) in cases {
+            let action = decide_poll_action(page.cloned(), timed_out, is_live);
+            assert_eq!(action, expected, "{page:?} {timed_out} {is_live}");
         }
     }
 }

@@ -1,111 +1,126 @@
-//! Holds background work back while this node has much to do for clients.
+//! Admission control: limits client requests and defers background work under load.
 //!
-//! [`crate::protocol::admission`] decides which work is held back; this module knows the load.
-//! Code that begins background work asks here first: the replica for hints and repairs that peers
-//! send, the coordinator for repairs after its answers, hinted handoff before it sends, refilling,
-//! and the listing of rows for other nodes.
+//! [`crate::protocol::admission`] defines the policy, and this module measures the load. The
+//! following background work checks here before it starts: incoming hints and repairs, non-blocking
+//! read repairs, hint delivery, copying data back after data loss, and scans for other nodes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use crate::config::live::Live;
-use crate::node::context::pacing::Pacing;
-use crate::node::context::status::Activity;
+use crate::node::context::pacing::BackgroundPacer;
+use crate::node::context::status::ActivityStatus;
 use crate::node::replica::committer::Committer;
-use crate::node::replica::held_values::HeldValues;
-use crate::protocol::admission::{Load, Share, admits};
+use crate::node::replica::value_budget::ValueBudget;
+use crate::protocol::admission::{NodeLoad, Utilization, is_admitted_at_load};
 use crate::protocol::kv::RequestError;
-use crate::protocol::message::Class;
+use crate::protocol::message::TrafficClass;
 
-/// How soon work that waits asks again.
-const PAUSE: Duration = Duration::from_millis(100);
+/// How often background work that was deferred because of high load checks the load again.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-pub(crate) struct Admission {
+/// Decides, from the current load, whether client requests and background work may start.
+pub(crate) struct AdmissionControl {
     pub(crate) committer: Arc<Committer>,
-    /// Client requests that wait for this node's answer.
+    /// The number of client requests in flight.
     pub(crate) requests: AtomicUsize,
-    pub(crate) requests_max: Live<usize>,
-    pub(crate) values: HeldValues,
-    /// How fast work that was let in goes on.
-    pub(crate) pacing: Arc<Pacing>,
+    pub(crate) max_requests: Live<usize>,
+    pub(crate) values: ValueBudget,
+    /// Slows down background work that has already been admitted, by scaling its configured rates.
+    pub(crate) pacing: Arc<BackgroundPacer>,
 }
 
-/// The place of one client request, which is free again once this is dropped.
-pub(crate) struct Permit<'a>(&'a AtomicUsize);
+/// The permit of one client request in flight. It is released on drop.
+pub(crate) struct RequestPermit<'a>(&'a AtomicUsize);
 
-impl Drop for Permit<'_> {
+impl Drop for RequestPermit<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Relaxed);
     }
 }
 
-impl Admission {
-    /// Whether work of a class may begin; counts it as held back if not.
-    pub(crate) fn admits(&self, class: Class) -> bool {
-        // Most of what asks is a client's write, which is always let in.
-        let admitted = class == Class::Client || admits(class, &self.load());
+impl AdmissionControl {
+    /// Returns whether work of the traffic class `class` may start under the current load. If not,
+    /// increments the metric for deferred work.
+    pub(crate) fn may_start_work(&self, class: TrafficClass) -> bool {
+        // Fast path: most calls are for client writes, which are always admitted.
+        let admitted =
+            class == TrafficClass::Client || is_admitted_at_load(class, &self.current_load());
         if !admitted {
-            self.held_back(class).inc();
+            self.deferred_work_counter(class).inc();
         }
         admitted
     }
 
-    /// Resolves once work of a class may begin.
-    pub(crate) async fn wait(&self, class: Class) {
-        while !self.admits(class) {
+    /// Waits until work of this class may start.
+    pub(crate) async fn wait_until_admitted(&self, class: TrafficClass) {
+        while !self.may_start_work(class) {
             let env = &self.committer.env;
-            env.sleep_until(env.now() + PAUSE).await;
+            env.sleep_until(env.now() + POLL_INTERVAL).await;
         }
     }
 
-    /// Lets a client's request in, unless as many as may be wait for their answers. It counts until
-    /// the permit goes. That is when the client has its answer; what the request waits for then,
-    /// from replicas that are late, is counted elsewhere.
-    pub(crate) fn enter(&self) -> Result<Permit<'_>, RequestError> {
-        let limit = "requests_in_flight_max";
-        let max = self.requests_max.get();
-        let one_more = |count: usize| (count < max).then(|| count + 1);
-        match self.requests.fetch_update(Relaxed, Relaxed, one_more) {
-            Ok(_) => Ok(Permit(&self.requests)),
+    /// Admits a client request, unless `max_requests_in_flight` is reached.
+    ///
+    /// The permit is held until the client has its response. The node may keep waiting for slow
+    /// replicas after that, but such waits have a separate limit.
+    pub(crate) fn admit_request(&self) -> Result<RequestPermit<'_>, RequestError> {
+        let limit = "--max-requests-in-flight";
+        let max = self.max_requests.get();
+        let increment = |count: usize| (count < max).then(|| count + 1);
+        match self.requests.fetch_update(Relaxed, Relaxed, increment) {
+            Ok(_) => Ok(RequestPermit(&self.requests)),
             Err(_) => Err(RequestError::Overloaded { limit, max }),
         }
     }
 
-    pub(crate) fn requests(&self) -> usize {
+    pub(crate) fn requests_in_flight(&self) -> usize {
         self.requests.load(Relaxed)
     }
 
-    pub(crate) fn activity(&self) -> Activity {
-        let load = self.load();
-        let held: Vec<String> = Class::ALL
+    /// Returns a status entry that describes the load and the traffic classes that are being
+    /// deferred.
+    pub(crate) fn activity_status(&self) -> ActivityStatus {
+        let load = self.current_load();
+        let deferred: Vec<String> = TrafficClass::ALL
             .into_iter()
-            .map(|class| (class, self.held_back(class).get()))
+            .map(|class| (class, self.deferred_work_counter(class).get()))
             .filter(|(_, count)| *count > 0)
             .map(|(class, count)| format!("{count} {}", class.name()))
             .collect();
-        let state = if admits(Class::AntiEntropy, &load) { "idle" } else { "throttled" };
-        let pace = self.pacing.shown().map_or_else(
-            || "no rows are copied".to_owned(),
-            |pace| format!("rows are copied at {} % of their rates", pace.percent()),
+        let state = if is_admitted_at_load(TrafficClass::AntiEntropy, &load) {
+            "idle"
+        } else {
+            "throttled"
+        };
+        let throttle = self.pacing.peek_throttle_factor().map_or_else(
+            || "no background copying".to_owned(),
+            |throttle| {
+                format!("background copying at {} % of the configured rates", throttle.percent())
+            },
         );
-        let held = if held.is_empty() { "nothing".to_owned() } else { held.join(", ") };
-        let Share { used, max } = load.requests;
+        let deferred = if deferred.is_empty() { "none".to_owned() } else { deferred.join(", ") };
+        let Utilization { used, max } = load.requests;
         let detail = format!(
-            "load {} %, {used} of {max} requests in flight; {pace}; held back: {held}",
+            "load {} %, {used} of {max} requests in flight; {throttle}; deferred: {deferred}",
             load.percent()
         );
-        Activity { name: "admission", state, detail }
+        ActivityStatus { name: "admission", state, detail }
     }
 
-    fn load(&self) -> Load {
-        let requests = Share { used: self.requests(), max: self.requests_max.get() };
-        let (log_queue, tables) = self.committer.fill();
-        Load { log_queue, tables, requests }
+    fn current_load(&self) -> NodeLoad {
+        let requests =
+            Utilization { used: self.requests_in_flight(), max: self.max_requests.get() };
+        let (wal_queue, memtables) = self.committer.write_load_utilization();
+        NodeLoad { wal_queue, memtables, requests }
     }
 
-    fn held_back(&self, class: Class) -> prometheus_client::metrics::counter::Counter {
+    fn deferred_work_counter(
+        &self,
+        class: TrafficClass,
+    ) -> prometheus_client::metrics::counter::Counter {
         let labels = [("class", class.name())];
-        self.committer.metrics.background_held_back.get_or_create(&labels).clone()
+        self.committer.metrics.background_tasks_deferred.get_or_create(&labels).clone()
     }
 }

@@ -1,15 +1,16 @@
-//! Group commit: everything that is queued becomes durable by one `fdatasync`, then visible,
-//! then acknowledged, in that order.
+//! Group commit. Queued writes are made durable with one `fdatasync`, then visible, then
+//! acknowledged, in that order.
 //!
-//! While writes arrive one by one, each is committed at once. While they arrive in numbers, a
-//! commit gathers for up to `group_commit_interval`, which costs a little latency and saves
-//! most syncs. What Raft groups want written has gathered in their driver.
-//! A failed write or sync is final: the log may have lost what it acknowledged before, so the node
-//! acknowledges nothing more (PostgreSQL's 2018 fsync findings).
+//! At a low write rate, each write is committed immediately. At a high rate, a commit waits up to
+//! `group_commit_interval` for more writes, which adds a little latency and saves most syncs. Raft
+//! records do not wait, because the Raft driver has already batched them.
+//!
+//! A failed WAL write or sync is fatal. The WAL may have lost acknowledged data, so the node
+//! acknowledges nothing more (see PostgreSQL's 2018 fsync findings).
 
+pub(crate) mod batching;
 mod conflict_detection;
 mod crdt_merge;
-pub(crate) mod gathering;
 mod queue;
 mod ranking;
 
@@ -21,66 +22,78 @@ use tokio::sync::Notify;
 
 use crate::config::StorageOptions;
 use crate::node::context::env::{Env, run_blocking};
-use crate::node::context::health::{Health, Room};
-use crate::node::context::tasks::Stop;
-pub(crate) use crate::node::replica::committer::crdt_merge::Pen;
-use crate::node::replica::committer::crdt_merge::Settled;
-use crate::node::replica::committer::gathering::{ENOUGH_WRITES, Gathering};
-use crate::node::replica::committer::queue::{Batch, Origin, Outcomes, Placed, Queue, Queued};
-pub(crate) use crate::node::replica::committer::queue::{Committed, Mint, ReplyTo, Submission};
-use crate::node::replica::committer::ranking::Forerunners;
-use crate::protocol::admission::Share;
-use crate::protocol::message::{Rank, Refusal};
+use crate::node::context::health::{DiskSpace, NodeHealth};
+use crate::node::context::tasks::StopSignal;
+use crate::node::replica::committer::batching::{BatchTimer, TARGET_BATCH_WRITES};
+pub(crate) use crate::node::replica::committer::crdt_merge::DotGenerator;
+use crate::node::replica::committer::crdt_merge::MergedBatch;
+pub(crate) use crate::node::replica::committer::queue::{
+    ClientCrdtUpdate, CommittedWrite, ReplyTo, RowSubmission,
+};
+use crate::node::replica::committer::queue::{
+    CommitBatch, CommitOutcomes, CommitQueue, QueueEntry, RowMeta, RowOrigin,
+};
+use crate::node::replica::committer::ranking::RecentVersions;
+use crate::protocol::admission::Utilization;
+use crate::protocol::message::{ReplicaRejection, VersionRank};
 use crate::storage::group_log;
 use crate::storage::group_log::{CommitError, GroupLogs};
 use crate::storage::store::Store;
-use crate::storage::wal::{LogRecord, Wal, WalError, WalStats};
+use crate::storage::wal::{Wal, WalError, WalRecord, WalStats};
 use crate::telemetry::Metrics;
 use crate::types::{Lsn, Moment, Row};
 
-/// The in-memory tables may grow to this many times their limit before writes are refused.
-const BACKLOG_TABLES_MAX: usize = 4;
+/// The limit on unflushed data, as a multiple of the maximum memtable size. Above this limit, new
+/// writes are rejected as overloaded.
+const MAX_BACKLOG_MEMTABLES: usize = 4;
 
-/// Groups may fill the tables up to this in any case: one of their batches may have as much.
-const GROUP_BACKLOG_BYTES_MIN: usize = 16 << 20;
+/// The minimum value of the limit that [`Committer::unflushed_bytes_utilization_for_raft`] returns.
+///
+/// Raft groups stop accepting writes when the unflushed memtable data reaches that limit. A single
+/// batch of Raft writes can be this large, so the limit must not be lower.
+const MIN_GROUP_BACKLOG_BYTES: usize = 16 << 20;
 
-/// As much of that is there in ordinary operation.
-const ORDINARY_TABLES: usize = 2;
+/// The number of memtables in normal operation: one active and one being flushed.
+const NORMAL_MEMTABLES: usize = 2;
 
-pub(crate) trait Completions: Send + Sync {
-    /// Takes the outcome for `reply_to`: its submission is durable and visible, or was refused.
-    fn on_committed(&self, reply_to: ReplyTo, outcome: Result<Committed, Refusal>);
+/// Receives the outcome of each write that was submitted to the commit queue.
+pub(crate) trait CommitListener: Send + Sync {
+    /// Delivers an outcome to `reply_to`: the submission is durable and visible, or was rejected.
+    fn on_committed(&self, reply_to: ReplyTo, outcome: Result<CommittedWrite, ReplicaRejection>);
 }
 
-/// The queue before the log, the log, and the tables that it stands for.
+/// The write path of a node: the commit queue, the WAL and the store.
 pub(crate) struct Committer {
     pub(super) env: Arc<dyn Env>,
     pub(super) options: StorageOptions,
     pub(crate) wal: Arc<Mutex<Wal>>,
-    /// The log's counts after its last commit.
+    /// The WAL statistics as of the last commit.
     wal_stats: Arc<Mutex<WalStats>>,
-    /// To be locked after the log, never before.
+    /// The Raft logs of this node's groups. If both locks are needed, acquire `wal` before this
+    /// one.
     pub(crate) group_logs: Arc<Mutex<GroupLogs>>,
     pub(super) store: Arc<Store>,
-    pen: Arc<Pen>,
-    forerunners: Mutex<Forerunners>,
-    pub(super) health: Arc<Health>,
+    dot_generator: Arc<DotGenerator>,
+    recent_versions: Mutex<RecentVersions>,
+    pub(super) health: Arc<NodeHealth>,
     pub(super) metrics: Arc<Metrics>,
-    queue: Mutex<Queue>,
+    queue: Mutex<CommitQueue>,
     queued: Notify,
-    /// Tells the feeder that the in-memory table has reached its limit.
-    pub(crate) table_full: Notify,
-    /// Tells the segment keeper that the log wants its next segment.
-    pub(crate) segment_wanted: Notify,
+    /// Wakes the flusher when the active memtable reaches its size limit.
+    pub(crate) memtable_full: Notify,
+    /// Wakes the task that preallocates WAL segments.
+    pub(crate) segment_needed: Notify,
 }
 
 impl Committer {
     pub(crate) fn new(
         env: Arc<dyn Env>,
         options: StorageOptions,
-        (wal, group_logs): (Wal, Mutex<GroupLogs>),
-        (store, pen): (Store, Pen),
-        health: Arc<Health>,
+        wal: Wal,
+        group_logs: Mutex<GroupLogs>,
+        store: Store,
+        dot_generator: DotGenerator,
+        health: Arc<NodeHealth>,
     ) -> Self {
         Committer {
             env,
@@ -89,148 +102,173 @@ impl Committer {
             wal: Arc::new(Mutex::new(wal)),
             group_logs: Arc::new(group_logs),
             store: Arc::new(store),
-            pen: Arc::new(pen),
-            forerunners: Mutex::default(),
+            dot_generator: Arc::new(dot_generator),
+            recent_versions: Mutex::default(),
             health,
             metrics: Arc::new(Metrics::default()),
             queue: Mutex::default(),
             queued: Notify::new(),
-            table_full: Notify::new(),
-            segment_wanted: Notify::new(),
+            memtable_full: Notify::new(),
+            segment_needed: Notify::new(),
         }
     }
 
-    /// Queues rows that become durable together, or not at all; their outcomes go to `reply_to`.
+    /// Queues rows so that they all become part of one WAL commit. The outcome of each row is sent
+    /// to its `reply_to`.
     ///
     /// # Errors
-    /// A [`Refusal`] when none of the rows was queued; `reply_to` then hears nothing.
+    /// Returns a [`ReplicaRejection`] if none of the rows was queued. `reply_to` is not notified in
+    /// that case.
     pub(crate) fn submit(
         &self,
-        submissions: impl IntoIterator<Item = Submission>,
-    ) -> Result<(), Refusal> {
-        self.health.check_room(Room::ForDeletes)?;
+        submissions: impl IntoIterator<Item = RowSubmission>,
+    ) -> Result<(), ReplicaRejection> {
+        self.health.check_disk_space(DiskSpace::ReserveOnly)?;
         let mut queue = self.queue.lock();
         if queue.closed {
-            return Err(Refusal::NotServing);
+            return Err(ReplicaRejection::NotServing);
         }
-        let backlog = self.backlog();
-        if queue.bytes > self.options.wal_queue_bytes_max || backlog.used > backlog.max {
-            return Err(Refusal::Overloaded);
+        let unflushed_backlog = self.unflushed_bytes_utilization();
+        if queue.bytes > self.options.max_wal_queue_bytes
+            || unflushed_backlog.used > unflushed_backlog.max
+        {
+            return Err(ReplicaRejection::Overloaded);
         }
         let before = queue.records;
         let bytes_before = queue.bytes;
         let waiting = queue.waiting.len();
         for submission in submissions {
-            queue.bytes += submission.cost_bytes();
+            queue.bytes += submission.queue_cost_bytes();
             queue.records += 1;
-            queue.waiting.push(Queued::Row(submission));
+            queue.waiting.push(QueueEntry::Row(submission));
         }
-        if let Err(refusal) = self.health.check_writable()
-            && !queue.waiting[waiting..].iter().all(Queued::frees_room)
+        // A nearly full disk accepts only deletes. If any of the new rows is not a delete, remove
+        // all of them from the queue again.
+        if let Err(rejection) = self.health.check_writable()
+            && !queue.waiting[waiting..].iter().all(QueueEntry::is_allowed_when_disk_full)
         {
             queue.waiting.truncate(waiting);
-            (queue.records, queue.bytes) = (before, bytes_before);
-            return Err(refusal);
+            queue.records = before;
+            queue.bytes = bytes_before;
+            return Err(rejection);
         }
-        self.wake(queue, before);
+        self.wake_commit_task(queue, before);
         Ok(())
     }
 
-    /// Queues what groups remember and what their commands came to; single rows are not among it.
-    /// A crash may leave the first few of the records. However much waits, they are queued: groups
-    /// bound what they have under way, and keep to [`Committer::group_backlog`].
+    /// Queues Raft log records, and the rows produced by applied Raft commands, for the next WAL
+    /// commit. `records` must not contain [`WalRecord::Row`], which is queued with
+    /// [`Committer::submit`].
+    ///
+    /// A crash may persist only a prefix of the records. The queue's size limit does not apply,
+    /// because Raft groups bound their own writes in flight and respect
+    /// [`Committer::unflushed_bytes_utilization_for_raft`].
     ///
     /// # Errors
-    /// [`Refusal::LogFailed`], or [`Refusal::NotServing`] once the node has stopped, when nothing
-    /// was queued; `reply_to` then hears nothing.
-    pub(crate) fn submit_group(
+    /// Returns [`ReplicaRejection::LogFailed`] if the WAL has failed, or
+    /// [`ReplicaRejection::NotServing`] after shutdown. Nothing is queued and `reply_to` is not
+    /// notified.
+    pub(crate) fn submit_raft_records(
         &self,
-        records: Vec<LogRecord>,
+        records: Vec<WalRecord>,
         reply_to: ReplyTo,
-    ) -> Result<(), Refusal> {
-        let placed = |record: &LogRecord| !matches!(record, LogRecord::Row(_));
-        debug_assert!(records.iter().all(placed), "a single row has no partition here");
+    ) -> Result<(), ReplicaRejection> {
+        let has_partition = |record: &WalRecord| !matches!(record, WalRecord::Row(_));
+        debug_assert!(
+            records.iter().all(has_partition),
+            "single rows must be queued with submit, which records their partition"
+        );
         if self.health.is_failed() {
-            return Err(Refusal::LogFailed);
+            return Err(ReplicaRejection::LogFailed);
         }
         let mut queue = self.queue.lock();
         if queue.closed {
-            return Err(Refusal::NotServing);
+            return Err(ReplicaRejection::NotServing);
         }
         let before = queue.records;
         queue.records += records.len();
-        queue.has_gathered = true;
-        queue.waiting.push(Queued::Groups(records, reply_to));
-        self.wake(queue, before);
+        queue.has_raft_records = true;
+        queue.waiting.push(QueueEntry::Groups(records, reply_to));
+        self.wake_commit_task(queue, before);
         Ok(())
     }
 
-    /// Lets go of the queue. Wakes the task that commits, if what came since there were so many
-    /// records is a reason to.
-    fn wake(&self, queue: MutexGuard<'_, Queue>, before: usize) {
-        let has_enough = before < ENOUGH_WRITES && has_enough(&queue);
+    /// Releases the queue lock, and wakes the commit task if the queue was empty or the batch has
+    /// just become ready. `before` is the previous number of queued records.
+    fn wake_commit_task(&self, queue: MutexGuard<'_, CommitQueue>, before: usize) {
+        let is_batch_ready = before < TARGET_BATCH_WRITES && is_batch_ready(&queue);
         drop(queue);
-        if before == 0 || has_enough {
+        if before == 0 || is_batch_ready {
             self.queued.notify_one();
         }
     }
 
-    /// How full the queue is, and the tables beyond those that come and go all the time: the one
-    /// that is filled, and the one that is fed from.
-    pub(crate) fn fill(&self) -> (Share, Share) {
+    /// Returns two measures of write load, each as used and maximum bytes. The first is for the
+    /// commit queue. The second is for unflushed memtable data beyond the two memtables that exist
+    /// in normal operation.
+    pub(crate) fn write_load_utilization(&self) -> (Utilization, Utilization) {
         let used = self.queue.lock().bytes;
-        let max = self.options.wal_queue_bytes_max;
-        let ordinary = self.options.memtable_bytes_max.saturating_mul(ORDINARY_TABLES);
-        let Share { used: held, max: held_max } = self.backlog();
-        let tables = Share { used: held.saturating_sub(ordinary), max: held_max - ordinary };
-        (Share { used, max }, tables)
+        let max = self.options.max_wal_queue_bytes;
+        let normal = self.options.max_memtable_bytes.saturating_mul(NORMAL_MEMTABLES);
+        let Utilization { used: backlog_bytes, max: max_backlog } =
+            self.unflushed_bytes_utilization();
+        let tables =
+            Utilization { used: backlog_bytes.saturating_sub(normal), max: max_backlog - normal };
+        (Utilization { used, max }, tables)
     }
 
-    /// Bytes of rows that wait for the engine, and the bytes from which on writes are refused.
-    fn backlog(&self) -> Share {
-        let max = self.options.memtable_bytes_max.saturating_mul(BACKLOG_TABLES_MAX);
-        Share { used: self.store.active_bytes() + self.store.frozen_bytes(), max }
+    /// Returns the number of memtable bytes not yet flushed to the storage engine, and the limit
+    /// above which writes are rejected.
+    fn unflushed_bytes_utilization(&self) -> Utilization {
+        let max = self.options.max_memtable_bytes.saturating_mul(MAX_BACKLOG_MEMTABLES);
+        Utilization {
+            used: self.store.active_memtable_bytes() + self.store.frozen_memtable_bytes(),
+            max,
+        }
     }
 
-    /// Bytes of rows that wait for the engine, and the bytes from which on groups take no more.
-    pub(crate) fn group_backlog(&self) -> Share {
-        let Share { used, max } = self.backlog();
-        Share { used, max: max.max(GROUP_BACKLOG_BYTES_MIN) }
+    /// Returns the number of memtable bytes not yet flushed to the storage engine, and the limit at
+    /// which Raft groups stop accepting writes.
+    pub(crate) fn unflushed_bytes_utilization_for_raft(&self) -> Utilization {
+        let Utilization { used, max } = self.unflushed_bytes_utilization();
+        Utilization { used, max: max.max(MIN_GROUP_BACKLOG_BYTES) }
     }
 
-    pub(crate) fn queued_records(&self) -> usize {
+    pub(crate) fn queued_record_count(&self) -> usize {
         self.queue.lock().records
     }
 
-    /// Commits what is queued, group by group, until asked to stop and the queue is empty.
-    pub(crate) async fn run(&self, completions: Arc<dyn Completions>, mut stop: Stop) {
-        let mut gathering = Gathering::default();
+    /// Commits batches until shutdown is requested and the queue is empty.
+    pub(crate) async fn run(&self, completions: Arc<dyn CommitListener>, mut stop: StopSignal) {
+        let mut batching = BatchTimer::default();
         loop {
+            // Take the whole queue. Writes that arrive during the commit form the next batch.
             let waiting = std::mem::take(&mut *self.queue.lock()).waiting;
             if waiting.is_empty() {
-                if stop.is_requested() && self.close() {
+                if stop.is_stop_requested() && self.close_queue_if_empty() {
                     return;
                 }
                 tokio::select! { biased;
                     () = self.queued.notified() => {}
-                    () = stop.requested() => {}
+                    () = stop.wait_for_stop() => {}
                 }
-                self.gather(&gathering).await;
+                self.wait_for_batch(&batching).await;
                 continue;
             }
-            let began = self.env.now();
-            let batch = self.without_expired(waiting, &*completions);
-            gathering.note_commit(batch.placed.len(), began);
-            self.commit(batch, &*completions).await;
-            if self.queued_records() > 0 {
-                self.gather(&gathering).await;
+            let started = self.env.now();
+            let batch = self.build_batch(waiting, &*completions);
+            batching.record_commit(batch.metas.len(), started);
+            self.commit_batch_and_notify(batch, &*completions).await;
+            if self.queued_record_count() > 0 {
+                self.wait_for_batch(&batching).await;
             }
         }
     }
 
-    async fn gather(&self, gathering: &Gathering) {
-        while !has_enough(&self.queue.lock())
-            && let Some(until) = self.gathers_until(gathering)
+    /// Waits until the batch is large enough or the group commit interval ends.
+    async fn wait_for_batch(&self, batching: &BatchTimer) {
+        while !is_batch_ready(&self.queue.lock())
+            && let Some(until) = self.batch_deadline(batching)
         {
             tokio::select! { biased;
                 () = self.queued.notified() => {}
@@ -239,89 +277,116 @@ impl Committer {
         }
     }
 
-    /// Until when the next commit waits for more writes, unless enough have come; `None` if it does
+    /// Returns the time until which the next commit may wait for more writes, or `None` if it must
     /// not wait.
-    pub(crate) fn gathers_until(&self, gathering: &Gathering) -> Option<Moment> {
-        let until = gathering.until(self.options.group_commit_interval);
+    pub(crate) fn batch_deadline(&self, batching: &BatchTimer) -> Option<Moment> {
+        let until = batching.next_commit_deadline(self.options.group_commit_interval);
         until.filter(|until| self.env.now() < *until)
     }
 
-    /// Takes nothing more, if nothing waits: whoever is not told so would wait for ever.
-    fn close(&self) -> bool {
+    /// Closes the queue if it is empty, and returns whether it did. Later submissions are rejected,
+    /// because they would otherwise wait forever.
+    fn close_queue_if_empty(&self) -> bool {
         let mut queue = self.queue.lock();
         queue.closed = queue.waiting.is_empty();
         queue.closed
     }
 
-    async fn commit(&self, mut batch: Batch, completions: &dyn Completions) {
+    /// Commits a batch and reports the outcome of each submission.
+    async fn commit_batch_and_notify(
+        &self,
+        mut batch: CommitBatch,
+        completions: &dyn CommitListener,
+    ) {
         let replies = std::mem::take(&mut batch.replies);
         let mut outcome = match batch.records.is_empty() {
-            true => Ok(Outcomes::default()),
-            false => self.commit_records(batch).await,
+            true => Ok(CommitOutcomes::default()),
+            false => self.write_batch_to_wal_and_store(batch).await,
         };
-        for (at, reply_to) in replies.into_iter().enumerate() {
-            let done = outcome.as_mut().map_err(|refusal| *refusal);
-            completions.on_committed(reply_to, done.and_then(|outcomes| outcomes.of(at)));
+        for (index, reply_to) in replies.into_iter().enumerate() {
+            let done = outcome.as_mut().map_err(|rejection| *rejection);
+            completions
+                .on_committed(reply_to, done.and_then(|outcomes| outcomes.take_outcome(index)));
         }
     }
 
-    /// The log's sizes and counts. Does not wait for a commit, whose disk may hang.
+    /// Returns the WAL statistics. If a commit holds the WAL lock, returns the statistics of the
+    /// previous commit instead of waiting, because the disk may hang.
     pub(crate) fn wal_stats(&self) -> WalStats {
         self.wal.try_lock().map_or_else(|| *self.wal_stats.lock(), |wal| wal.stats())
     }
 
-    async fn commit_records(&self, batch: Batch) -> Result<Outcomes, Refusal> {
-        let Batch { records, placed, .. } = batch;
+    /// Writes a batch to the WAL and makes it visible.
+    async fn write_batch_to_wal_and_store(
+        &self,
+        batch: CommitBatch,
+    ) -> Result<CommitOutcomes, ReplicaRejection> {
+        let CommitBatch { records, metas, .. } = batch;
         let wal = Arc::clone(&self.wal);
         let group_logs = Arc::clone(&self.group_logs);
         let store = Arc::clone(&self.store);
-        let pen = Arc::clone(&self.pen);
+        let dot_generator = Arc::clone(&self.dot_generator);
         let env = Arc::clone(&self.env);
         let sync_time = self.metrics.wal_sync_seconds.clone();
         let stats = Arc::clone(&self.wal_stats);
         let job = move || {
-            // All that was committed before is visible, and nothing of this commit yet.
-            let met = conflict_detection::versions_met(&store, &records, &placed);
-            let settled = crdt_merge::settle((&store, &pen), records, placed);
+            // At this point the rows of all earlier commits are visible in the store, and the rows
+            // of this commit are not. Conflict detection and CRDT merges therefore see exactly the
+            // state before this commit.
+            let conflicts = conflict_detection::find_conflicts(&store, &records, &metas);
+            let merged = crdt_merge::merge_batch(&store, &dot_generator, records, metas);
             let mut wal = wal.lock();
-            let outcome = (!settled.records.is_empty()).then(|| {
-                let began = env.now();
-                let outcome = group_log::commit(&mut wal, &group_logs, &settled.records);
-                sync_time.observe(env.now().since(began));
+            // Skip the WAL write and sync if no record is left, which happens when all CRDT rows
+            // were unchanged or rejected.
+            let outcome = (!merged.records.is_empty()).then(|| {
+                let started = env.now();
+                let outcome =
+                    group_log::commit_and_apply_records(&mut wal, &group_logs, &merged.records);
+                sync_time.observe(env.now().since(started));
                 outcome
             });
             *stats.lock() = wal.stats();
-            (outcome, settled, wal.wants_segment(), met)
+            (outcome, merged, wal.needs_spare_segment(), conflicts)
         };
-        let (outcome, settled, wants_segment, met) = run_blocking(&*self.env, job).await;
+        let (outcome, merged, wants_segment, conflicts) = run_blocking(&*self.env, job).await;
         if wants_segment {
-            self.segment_wanted.notify_one();
+            self.segment_needed.notify_one();
         }
-        let Settled { records, placed, outcomes: joined, broken } = settled;
-        if let Some(error) = broken {
-            self.health.fail(format!("the storage engine failed: {error}"));
+        let MergedBatch { records, metas, outcomes: crdt_results, engine_error } = merged;
+        if let Some(error) = engine_error {
+            self.health.mark_failed(format!("the storage engine failed: {error}"));
         }
         let mut ranks = BTreeMap::new();
         if let Some(outcome) = outcome {
-            let last_lsn = self.judge(outcome)?;
-            self.forerunners.lock().note_seen(&placed, &met, self.pen.time_ms());
-            ranks = self.publish(last_lsn, records, placed).await;
+            // Add the rows to the store only after the WAL sync has succeeded, so that reads never
+            // see a row that is not durable.
+            let last_lsn = self.handle_commit_result(outcome)?;
+            self.recent_versions.lock().remember_versions_seen_by_clients(
+                &metas,
+                &conflicts,
+                self.dot_generator.time_ms(),
+            );
+            ranks = self.apply_to_store(last_lsn, records, metas).await;
         }
-        Ok(Outcomes { met, ranks, joined })
+        Ok(CommitOutcomes { conflicts, ranks, crdt_results })
     }
 
-    /// Makes a batch of what waits; refuses the rows that came too late.
-    fn without_expired(&self, waiting: Vec<Queued>, completions: &dyn Completions) -> Batch {
+    /// Builds a batch from the queued entries, and rejects the rows whose deadline has passed.
+    fn build_batch(
+        &self,
+        waiting: Vec<QueueEntry>,
+        completions: &dyn CommitListener,
+    ) -> CommitBatch {
         let now = self.env.now();
-        let mut batch = Batch::default();
+        let mut batch = CommitBatch::default();
         batch.records.reserve(waiting.len());
         for queued in waiting {
             match queued {
-                Queued::Row(late) if late.expires < now => {
-                    completions.on_committed(late.reply_to, Err(Refusal::Expired));
+                QueueEntry::Row(expired) if expired.deadline < now => {
+                    completions.on_committed(expired.reply_to, Err(ReplicaRejection::Expired));
                 }
-                Queued::Row(submission) => batch.add_row(submission),
-                Queued::Groups(records, reply_to) => {
+                QueueEntry::Row(submission) => batch.add_row(submission),
+                QueueEntry::Groups(records, reply_to) => {
                     batch.records.extend(records);
                     batch.replies.push(reply_to);
                 }
@@ -330,87 +395,104 @@ impl Committer {
         batch
     }
 
-    /// Makes what is durable visible. How the rows of writers stand that are not the newest of
-    /// their keys, by reply.
-    async fn publish(
+    /// Makes durable records visible to reads by adding them to the store.
+    ///
+    /// Returns a [`VersionRank`] for each write that is not known to be the newest version of its
+    /// key. The map's keys are indexes into the batch's `replies`.
+    async fn apply_to_store(
         &self,
         last_lsn: Lsn,
-        records: Vec<LogRecord>,
-        placed: Vec<Placed>,
-    ) -> BTreeMap<usize, Rank> {
+        records: Vec<WalRecord>,
+        metas: Vec<RowMeta>,
+    ) -> BTreeMap<usize, VersionRank> {
         self.metrics.wal_commits.inc();
         self.metrics.wal_records.inc_by(records.len() as u64);
+        // Apply keyspace and partition drops before any rows. Otherwise a drop would remove rows
+        // that were written after it in the same batch.
         for record in &records {
             match record {
-                LogRecord::DropKeyspace(keyspace) => {
+                WalRecord::DropKeyspace(keyspace) => {
                     self.store.drop_keyspace(*keyspace, self.env.now());
                 }
-                LogRecord::DropPartition(keyspace, partition) => {
+                WalRecord::DropPartition(keyspace, partition) => {
                     self.store.drop_partition((*keyspace, *partition), self.env.now());
                 }
                 _ => {}
             }
         }
-        let rows = outcome_of(records, placed);
-        let now_ms = self.pen.time_ms();
-        let contenders = ranking::contenders(&rows, now_ms);
-        let rows = rows.into_iter().map(|(placed, row)| (placed.partition, row));
-        let outranked = self.store.publish(last_lsn, rows, self.env.now());
-        if self.store.active_bytes() >= self.options.memtable_bytes_max {
-            self.table_full.notify_one();
+        let rows = collect_rows(records, metas);
+        let now_ms = self.dot_generator.time_ms();
+        let candidates = ranking::select_rank_candidates(&rows, now_ms);
+        let rows = rows.into_iter().map(|(meta, row)| (meta.partition, row));
+        let superseded = self.store.publish_rows(last_lsn, rows, self.env.now());
+        if self.store.active_memtable_bytes() >= self.options.max_memtable_bytes {
+            self.memtable_full.notify_one();
         }
-        let (doubtful, mut ranked) = ranking::rank(contenders, outranked);
-        if !doubtful.is_empty() {
+        // Determine whether each row is the newest version of its key. The memtable answers this
+        // for most rows. The others need a storage engine lookup, which may block.
+        let (unresolved, mut ranked) =
+            ranking::rank_versions_using_memtable(candidates, superseded);
+        if !unresolved.is_empty() {
             let store = Arc::clone(&self.store);
-            let looked_up = move || ranking::look_up(&store, doubtful);
-            ranked.extend(run_blocking(&*self.env, looked_up).await);
+            let lookup = move || ranking::rank_versions_using_store(&store, unresolved);
+            ranked.extend(run_blocking(&*self.env, lookup).await);
         }
-        self.forerunners.lock().settle(ranked, self.health.is_rebuilding(), now_ms)
+        self.recent_versions.lock().resolve_version_ranks(
+            ranked,
+            self.health.is_rebuilding(),
+            now_ms,
+        )
     }
 
-    fn judge(&self, outcome: Result<Lsn, CommitError>) -> Result<Lsn, Refusal> {
+    /// Maps a WAL error to a rejection and updates the node's health.
+    fn handle_commit_result(
+        &self,
+        outcome: Result<Lsn, CommitError>,
+    ) -> Result<Lsn, ReplicaRejection> {
         outcome.map_err(|error| match error {
             CommitError::Wal(WalError::DiskFull) => {
-                self.health.set_room(Room::None);
-                self.segment_wanted.notify_one();
-                Refusal::DiskFull
+                self.health.set_disk_space(DiskSpace::Exhausted);
+                self.segment_needed.notify_one();
+                ReplicaRejection::DiskFull
             }
-            // Files are closed all the time; whoever asks again finds room in the next segment.
-            CommitError::Wal(WalError::NoFileLeft) => Refusal::Overloaded,
+            // Running out of file descriptors is temporary, so the caller can retry.
+            CommitError::Wal(WalError::TooManyOpenFiles) => ReplicaRejection::Overloaded,
             error => {
-                self.health.fail(format!("the write-ahead log failed: {error}"));
-                Refusal::InDoubt
+                self.health.mark_failed(format!("the write-ahead log failed: {error}"));
+                ReplicaRejection::InDoubt
             }
         })
     }
 }
 
-/// Whether a commit need not wait for more. A driver of groups adds nothing to a batch that
-/// it has handed over, and makes the next one only once that is durable: a wait would save no sync.
-fn has_enough(queue: &Queue) -> bool {
-    queue.has_gathered || queue.records >= ENOUGH_WRITES
+/// Returns true if the commit should not wait for more writes.
+///
+/// The Raft driver submits its next batch only after the previous one is durable, so waiting with
+/// Raft records queued would not save a sync.
+fn is_batch_ready(queue: &CommitQueue) -> bool {
+    queue.has_raft_records || queue.records >= TARGET_BATCH_WRITES
 }
 
-/// The rows that records come to, in order: a partition that is dropped takes those before it
-/// along.
-fn outcome_of(records: Vec<LogRecord>, placed: Vec<Placed>) -> Vec<(Placed, Row)> {
-    let together = |(partition, row)| {
-        let origin = Origin::Other;
+/// Extracts the rows from WAL records, in order, each with its metadata. If a record drops a
+/// partition, the earlier rows of that partition are discarded.
+fn collect_rows(records: Vec<WalRecord>, metas: Vec<RowMeta>) -> Vec<(RowMeta, Row)> {
+    let with_meta = |(partition, row)| {
+        let origin = RowOrigin::Other;
         let reply = 0;
         let seen = None;
-        let mint = None;
-        (Placed { partition, origin, reply, seen, mint }, row)
+        let update = None;
+        (RowMeta { partition, origin, reply, seen, update }, row)
     };
-    let mut placed = placed.into_iter();
+    let mut metas = metas.into_iter();
     let mut rows = Vec::with_capacity(records.len());
     for record in records {
         match record {
-            LogRecord::Row(row) => rows.extend(placed.next().map(|it| (it, row))),
-            LogRecord::Rows(all) => rows.extend(all.into_iter().map(together)),
-            LogRecord::DropPartition(keyspace, partition) => {
-                rows.retain(|(at, row)| (row.keyspace, at.partition) != (keyspace, partition));
+            WalRecord::Row(row) => rows.extend(metas.next().map(|meta| (meta, row))),
+            WalRecord::Rows(all) => rows.extend(all.into_iter().map(with_meta)),
+            WalRecord::DropPartition(keyspace, partition) => {
+                rows.retain(|(meta, row)| (row.keyspace, meta.partition) != (keyspace, partition));
             }
-            LogRecord::DropKeyspace(_) | LogRecord::Group(_) => {}
+            WalRecord::DropKeyspace(_) | WalRecord::Group(_) => {}
         }
     }
     rows

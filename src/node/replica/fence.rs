@@ -1,83 +1,105 @@
-//! The stamp at and below which this node takes nothing new, promised durably.
+//! The reap fence: a persisted timestamp at or below which this node accepts no new writes.
+//!
+//! Tombstones up to that timestamp can then be reaped (purged), without the risk that an older
+//! write arrives later and resurrects a deleted key.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use crate::node::context::env::run_blocking;
-use crate::node::replica::Replica;
-use crate::protocol::message::Refusal;
-use crate::protocol::reaping::fence;
+use crate::node::replica::LocalNode;
+use crate::protocol::message::ReplicaRejection;
+use crate::protocol::reaping::write_cutoff_timestamp_at;
 use crate::types::Timestamp;
 
-/// Promises, and holds to it: see [`crate::protocol::reaping`].
-pub(crate) struct Fence {
-    replica: Arc<Replica>,
-    /// How long after their stamps tombstones are reaped; zero for never.
+/// This node's reap fence, which is a timestamp. The node accepts no new writes at or below the
+/// fence, so older tombstones can be removed safely. See [`crate::protocol::reaping`].
+pub(crate) struct ReapFence {
+    replica: Arc<LocalNode>,
+    /// The age at which tombstones may be reaped. Zero disables reaping.
     pub(crate) reap_after: Duration,
-    /// The highest promised stamp that this node heeds.
-    promised: AtomicU64,
-    /// The highest promise that other nodes may be told of. It outlives a crash, and all rows that
-    /// were taken in before it are visible.
-    holds: AtomicU64,
-    /// Whether anything may be promised yet.
-    open: AtomicBool,
+    /// The fence timestamp that this node enforces: it rejects new writes at or below it.
+    enforced: AtomicU64,
+    /// The highest fence timestamp that is safe to report to other nodes. A timestamp is safe once
+    /// it has been persisted, and all writes accepted before it was enforced are visible to reads.
+    confirmed: AtomicU64,
+    /// Whether the reap fence may be raised. This is false until the node has verified that its
+    /// data directory was not rolled back to an earlier state.
+    may_be_raised: AtomicBool,
 }
 
-impl Fence {
-    pub(crate) fn new(replica: &Arc<Replica>, reap_after: Duration) -> Fence {
-        Fence {
+impl ReapFence {
+    pub(crate) fn new(replica: &Arc<LocalNode>, reap_after: Duration) -> ReapFence {
+        ReapFence {
             replica: Arc::clone(replica),
-            promised: AtomicU64::new(replica.identity.get().reap_fence.0),
+            enforced: AtomicU64::new(replica.identity.get().reap_fence.0),
             reap_after,
-            holds: AtomicU64::new(0),
-            open: AtomicBool::new(false),
+            confirmed: AtomicU64::new(0),
+            may_be_raised: AtomicBool::new(false),
         }
     }
 
-    pub(crate) fn promised(&self) -> Timestamp {
-        Timestamp(self.promised.load(Ordering::Acquire))
+    /// Returns the timestamp at or below which new writes are currently rejected.
+    pub(crate) fn fence_timestamp(&self) -> Timestamp {
+        Timestamp(self.enforced.load(Ordering::Acquire))
     }
 
-    pub(crate) fn is_open(&self) -> bool {
-        self.open.load(Ordering::Acquire)
+    /// Returns whether the fence is allowed to advance yet.
+    pub(crate) fn may_be_raised(&self) -> bool {
+        self.may_be_raised.load(Ordering::Acquire)
     }
 
-    pub(crate) fn open(&self) {
-        self.open.store(true, Ordering::Release);
+    /// Allows the fence to advance from now on.
+    pub(crate) fn allow_raising(&self) {
+        self.may_be_raised.store(true, Ordering::Release);
     }
 
-    /// Promises as much as the clock allows, and lets what was taken in before become visible.
-    /// Refused while nothing may be promised yet.
-    pub(crate) async fn raise(&self) -> Result<Timestamp, Refusal> {
-        if !self.is_open() {
-            return Err(Refusal::NotServing);
+    /// Raises the reap fence, below which this node accepts no new writes, to the current time
+    /// minus `reap_after`. Returns the new fence timestamp once all previously accepted writes are
+    /// visible.
+    ///
+    /// Returns [`ReplicaRejection::NotServing`] until the node has verified that its data directory
+    /// was not rolled back to an earlier state.
+    pub(crate) async fn raise(&self) -> Result<Timestamp, ReplicaRejection> {
+        if !self.may_be_raised() {
+            return Err(ReplicaRejection::NotServing);
         }
         let clock = &self.replica.clock;
-        let wall_ms = clock.last().wall_ms().max(clock.time_ms());
-        let wanted = fence(wall_ms, self.reap_after);
-        if self.holds.load(Ordering::Acquire) < wanted.0 {
-            self.promise(wanted).await?;
-            self.replica.settle().await?;
-            self.holds.fetch_max(wanted.0, Ordering::AcqRel);
+        let wall_ms = clock.highest_timestamp().wall_ms().max(clock.corrected_wall_ms());
+        let target = write_cutoff_timestamp_at(wall_ms, self.reap_after);
+        if self.confirmed.load(Ordering::Acquire) < target.0 {
+            // First start rejecting writes at or below `target` and persist that timestamp. Then
+            // wait for the writes that are already queued. After that, no new write at or below
+            // `target` can become visible.
+            self.durably_reject_writes_up_to(target).await?;
+            self.replica.wait_for_queued_commits().await?;
+            self.confirmed.fetch_max(target.0, Ordering::AcqRel);
         }
-        Ok(wanted)
+        Ok(target)
     }
 
-    /// Heeds what was promised elsewhere.
-    pub(crate) fn heed(&self, at: Timestamp) {
-        self.promised.fetch_max(at.0, Ordering::AcqRel);
+    /// Starts rejecting new writes at or below `timestamp`. The fence is only raised in memory, not
+    /// persisted.
+    pub(crate) fn reject_writes_up_to(&self, timestamp: Timestamp) {
+        self.enforced.fetch_max(timestamp.0, Ordering::AcqRel);
     }
 
-    /// Promises up to a stamp, as others have for this node: with rows that were taken over from
-    /// those who share them.
-    pub(crate) async fn promise(&self, at: Timestamp) -> Result<(), Refusal> {
-        self.heed(at);
+    /// Starts rejecting new writes at or below `timestamp`, and persists that timestamp so that it
+    /// survives a restart.
+    pub(crate) async fn durably_reject_writes_up_to(
+        &self,
+        timestamp: Timestamp,
+    ) -> Result<(), ReplicaRejection> {
+        self.reject_writes_up_to(timestamp);
         let identity = Arc::clone(&self.replica.identity);
-        let kept = run_blocking(&*self.replica.env, move || identity.keep_reap_fence(at)).await;
-        kept.map_err(|error| {
-            tracing::warn!(%error, "the reap fence could not be kept");
-            Refusal::Storage
+        let result =
+            run_blocking(&*self.replica.env, move || identity.raise_reap_fence(timestamp)).await;
+        result.map_err(|error| {
+            tracing::warn!(%error,
+                "tombstone removal is delayed because its progress cannot be persisted; check \
+                 the disk that holds the data directory");
+            ReplicaRejection::Storage
         })
     }
 }

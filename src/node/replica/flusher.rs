@@ -1,36 +1,38 @@
-//! Behind the acknowledged path: feeds the engine, checkpoints it, lets go of the log, and keeps an
-//! eye on the room that is left on the disk.
+//! Background storage work: flushes memtables, checkpoints the engine, truncates the WAL and
+//! monitors free disk space.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use crate::node::context::env::run_blocking;
-use crate::node::context::health::Room;
-use crate::node::context::tasks::Stop;
-use crate::node::replica::Replica;
-use crate::protocol::pace::Pace;
+use crate::node::context::health::DiskSpace;
+use crate::node::context::tasks::StopSignal;
+use crate::node::replica::LocalNode;
+use crate::protocol::pacing::ThrottleFactor;
 use crate::storage::group_log::{self, CommitError};
 use crate::storage::identity::IdentityError;
 use crate::storage::store::StoreError;
 use crate::storage::wal::WalError;
 use crate::types::Moment;
 
-/// Rows fed per turn of a blocking thread: some milliseconds, after which others have their turn.
-pub(super) const SLICE_ROWS: usize = 32;
+/// The number of rows that one blocking task flushes to the storage engine. Such a slice of a flush
+/// takes a few milliseconds, so other work is not starved.
+pub(super) const FLUSH_SLICE_ROWS: usize = 32;
 
-/// The longest rest after a turn: what the next table needs is looked at again then.
-const REST_MAX: Duration = Duration::from_millis(100);
+/// The longest pause between two slices of a throttled memtable flush. The fill level of the active
+/// memtable is checked again after each pause.
+const MAX_FLUSH_PAUSE: Duration = Duration::from_millis(100);
 
-/// How often the table's age and the disk's room are looked at.
-pub(super) const WATCH_INTERVAL: Duration = Duration::from_secs(1);
+/// How often the memtable's age and the free disk space are checked.
+pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long the engine may have changes that are not durable and that nothing follows.
-const SETTLE_AFTER: Duration = Duration::from_secs(5);
+/// How long engine changes may remain non-durable before a checkpoint is forced.
+const CHECKPOINT_DELAY: Duration = Duration::from_secs(5);
 
-const NOT_FED: &str = "the engine could not be fed";
+const FLUSH_FAILED: &str = "cannot flush the memtable";
 
 #[derive(Debug, thiserror::Error)]
-enum FeedError {
+enum FlushError {
     #[error(transparent)]
     Store(#[from] StoreError),
     #[error(transparent)]
@@ -39,183 +41,227 @@ enum FeedError {
     Identity(#[from] IdentityError),
 }
 
-impl Replica {
-    /// Feeds the engine whenever the table in memory is large or old enough, until asked to stop.
-    pub(crate) async fn feed_engine(self: Arc<Self>, mut stop: Stop) {
-        let mut unsettled_since = None;
-        while !stop.is_requested() {
-            if self.is_feeding_due() && self.look_at_disk() {
-                self.feed_and_checkpoint(Some(stop.clone())).await;
+impl LocalNode {
+    /// Flushes the memtable whenever it is large or old enough, until shutdown.
+    pub(crate) async fn run_flusher(self: Arc<Self>, mut stop: StopSignal) {
+        let mut dirty_since = None;
+        while !stop.is_stop_requested() {
+            if self.needs_flush() && self.refresh_disk_space_state() {
+                self.flush_and_checkpoint(Some(stop.clone())).await;
             }
-            self.checkpoint_unsettled(&mut unsettled_since).await;
-            let next_look = self.env.now() + WATCH_INTERVAL;
+            self.checkpoint_if_dirty_too_long(&mut dirty_since).await;
+            let next_check = self.env.now() + CHECK_INTERVAL;
             tokio::select! { biased;
-                () = stop.requested() => {}
-                () = self.committer.table_full.notified() => {}
-                () = self.env.sleep_until(next_look) => {
-                    self.look_at_disk();
+                () = stop.wait_for_stop() => {}
+                () = self.committer.memtable_full.notified() => {}
+                () = self.env.sleep_until(next_check) => {
+                    self.refresh_disk_space_state();
                 }
             }
         }
     }
 
-    /// Prepares log segments ahead of their use, until asked to stop.
-    pub(crate) async fn prepare_segments(self: Arc<Self>, mut stop: Stop) {
-        while !stop.is_requested() {
-            let (preparer, wanted) = {
+    /// Preallocates WAL segments until shutdown.
+    pub(crate) async fn preallocate_wal_segments(self: Arc<Self>, mut stop: StopSignal) {
+        while !stop.is_stop_requested() {
+            let (preparer, needs_segment) = {
                 let wal = self.committer.wal.lock();
-                (wal.preparer(), wal.wants_segment())
+                (wal.segment_preparer(), wal.needs_spare_segment())
             };
-            if wanted {
+            if needs_segment {
                 let prepared = run_blocking(&*self.env, move || preparer.prepare()).await;
-                let prepared = prepared.map_err(|error| FeedError::Log(error.into()));
-                self.judge("no log segment could be prepared", prepared);
+                let prepared = prepared.map_err(|error| FlushError::Log(error.into()));
+                self.handle_background_result("cannot preallocate a WAL segment", prepared);
             }
-            // After a failure for want of room the next try comes with the next look at the disk.
-            let retry = self.env.now() + WATCH_INTERVAL;
-            let still_wanted = self.committer.wal.lock().wants_segment();
+            // If preallocation failed, for example on a full disk, retry after the check interval.
+            let retry = self.env.now() + CHECK_INTERVAL;
+            let still_needs_segment = self.committer.wal.lock().needs_spare_segment();
             tokio::select! { biased;
-                () = stop.requested() => {}
-                () = self.committer.segment_wanted.notified(), if !still_wanted => {}
-                () = self.env.sleep_until(retry), if still_wanted => {}
+                () = stop.wait_for_stop() => {}
+                () = self.committer.segment_needed.notified(), if !still_needs_segment => {}
+                () = self.env.sleep_until(retry), if still_needs_segment => {}
             }
         }
     }
 
-    /// Feeds everything and closes the log: what a clean stop does last.
-    pub(crate) async fn close(&self) {
+    /// Flushes all memtables and closes the WAL. This is the last step of a clean shutdown.
+    pub(crate) async fn flush_and_close_wal(&self) {
         if self.health.is_failed() {
             return;
         }
-        if self.store.active_bytes() + self.store.frozen_bytes() > 0 {
-            self.feed_and_checkpoint(None).await;
-            self.feed_and_checkpoint(None).await;
+        if self.store.active_memtable_bytes() + self.store.frozen_memtable_bytes() > 0 {
+            // Each call flushes one memtable. Call it twice, because an immutable memtable may be
+            // waiting for its flush in addition to the active one.
+            self.flush_and_checkpoint(None).await;
+            self.flush_and_checkpoint(None).await;
         }
         let wal = Arc::clone(&self.committer.wal);
         if let Err(error) = run_blocking(&*self.env, move || wal.lock().close()).await {
-            tracing::warn!(%error, "the log was not closed; the next start recovers it");
+            tracing::warn!(%error, "cannot close the WAL; it will be recovered at the next start");
         }
     }
 
-    /// Whether the table has reached its limits or its age, or the log has segments in clear: these
-    /// go once the engine has all that they hold.
-    fn is_feeding_due(&self) -> bool {
-        let aged = self.store.oldest().is_some_and(|oldest| {
-            self.env.now().since(oldest) >= self.committer.options.memtable_age_max
+    /// Returns true in any of these cases:
+    ///
+    /// - The memtable is too large or too old.
+    /// - A flush is unfinished.
+    /// - Plaintext WAL segments are waiting for a flush so that they can be deleted.
+    fn needs_flush(&self) -> bool {
+        let aged = self.store.oldest_write_at().is_some_and(|oldest| {
+            self.env.now().since(oldest) >= self.committer.options.max_memtable_age
         });
-        let large = self.store.active_bytes() >= self.committer.options.memtable_bytes_max;
-        let is_log_clear = || self.has_old_data() && self.committer.wal.lock().is_partly_clear();
-        let is_due = aged || large || self.store.frozen_bytes() > 0 || is_log_clear();
-        is_due && !self.health.is_failed()
+        let large = self.store.active_memtable_bytes() >= self.committer.options.max_memtable_bytes;
+        let has_plaintext_wal = || {
+            self.has_plaintext_data() && self.committer.wal.lock().has_leftover_plaintext_segments()
+        };
+        let is_needed =
+            aged || large || self.store.frozen_memtable_bytes() > 0 || has_plaintext_wal();
+        is_needed && !self.health.is_failed()
     }
 
-    /// Notes how much room the disk has, and the engine within its files; true when there is enough
-    /// to feed the engine.
-    pub(super) fn look_at_disk(&self) -> bool {
+    /// Updates the node's disk space state. Returns true if there is enough space to flush.
+    pub(super) fn refresh_disk_space_state(&self) -> bool {
         match self.files.free_bytes() {
             Ok(free) => {
                 self.metrics.disk_free_bytes.set(free);
                 let engine = self.store.engine_stats();
-                let reserve = self.live.disk_reserve_bytes.get().max(engine.reserve_bytes_min);
-                // What was acknowledged and waits to be fed will take its room yet.
-                let waiting = (self.store.active_bytes() + self.store.frozen_bytes()) as u64;
-                let room = room(free, engine.reusable_bytes, waiting, reserve);
-                self.health.set_room(room);
-                room != Room::None
+                let reserve = self.live.disk_reserve_bytes.get().max(engine.min_reserve_bytes);
+                // Acknowledged rows that are not flushed yet will also need space.
+                let unflushed = (self.store.active_memtable_bytes()
+                    + self.store.frozen_memtable_bytes()) as u64;
+                let space = classify_disk_space(free, engine.reusable_bytes, unflushed, reserve);
+                self.health.set_disk_space(space);
+                space != DiskSpace::Exhausted
             }
             Err(error) => {
-                tracing::warn!(%error, "cannot tell how much room the disk has");
+                tracing::warn!(%error, "cannot determine the free disk space of the data directory; assuming that \
+                     there is enough");
                 true
             }
         }
     }
 
-    /// Makes a checkpoint for what was done to the engine beside feeding it, such as reaping: until
-    /// it is durable, reads may have to wait.
-    async fn checkpoint_unsettled(&self, unsettled_since: &mut Option<Moment>) {
-        if !self.store.is_unsettled() || self.health.is_failed() || self.store.frozen_bytes() > 0 {
-            *unsettled_since = None;
+    /// Checkpoints the storage engine once it has held non-durable changes for `CHECKPOINT_DELAY`.
+    ///
+    /// This covers changes that are made outside a memtable flush, such as the removal of
+    /// tombstones. They must not stay non-durable for long, because reads may have to wait for
+    /// them.
+    async fn checkpoint_if_dirty_too_long(&self, dirty_since: &mut Option<Moment>) {
+        if !self.store.is_dirty()
+            || self.health.is_failed()
+            || self.store.frozen_memtable_bytes() > 0
+        {
+            *dirty_since = None;
             return;
         }
         let now = self.env.now();
-        if now.since(*unsettled_since.get_or_insert(now)) >= SETTLE_AFTER {
-            *unsettled_since = None;
-            self.judge(NOT_FED, self.checkpoint().await);
+        if now.since(*dirty_since.get_or_insert(now)) >= CHECKPOINT_DELAY {
+            *dirty_since = None;
+            self.handle_background_result(
+                FLUSH_FAILED,
+                self.checkpoint_engine_and_trim_wal().await,
+            );
         }
     }
 
-    async fn feed_and_checkpoint(&self, paced_until: Option<Stop>) {
-        self.judge(NOT_FED, self.try_feed_and_checkpoint(paced_until).await);
+    async fn flush_and_checkpoint(&self, throttle_until: Option<StopSignal>) {
+        self.handle_background_result(
+            FLUSH_FAILED,
+            self.try_flush_and_checkpoint(throttle_until).await,
+        );
     }
 
-    /// Has the node go on after a failure that passes; any other ends its promises.
-    fn judge(&self, failed: &str, outcome: Result<(), FeedError>) {
+    /// Handles the result of a background operation. Transient errors are tolerated, and any other
+    /// error puts the node into the failed state.
+    fn handle_background_result(&self, context: &str, outcome: Result<(), FlushError>) {
         match outcome {
             Ok(()) => {}
-            // Nothing is lost: the log keeps its segments, and the next checkpoint tries again.
-            Err(FeedError::Identity(error)) => {
-                tracing::warn!(%error, "the clock's floor could not be kept; the log stays whole");
+            // Persisting the clock's lower bound in the identity file failed. No data is lost: the
+            // WAL keeps its segments, and the next checkpoint retries.
+            Err(FlushError::Identity(error)) => {
+                tracing::warn!(%error,
+                    "cannot truncate the WAL until a later checkpoint succeeds: failed to \
+                     persist the node's latest timestamp; check the disk that holds the data \
+                     directory");
             }
-            Err(FeedError::Log(CommitError::Wal(WalError::DiskFull))) => {
-                self.health.set_room(Room::None);
+            Err(FlushError::Log(CommitError::Wal(WalError::DiskFull))) => {
+                self.health.set_disk_space(DiskSpace::Exhausted);
             }
-            Err(FeedError::Log(CommitError::Wal(error @ WalError::NoFileLeft))) => {
+            Err(FlushError::Log(CommitError::Wal(error @ WalError::TooManyOpenFiles))) => {
                 tracing::warn!(%error);
             }
-            Err(error) => self.health.fail(format!("{failed}: {error}")),
+            Err(error) => self.health.mark_failed(format!("{context}: {error}")),
         }
     }
 
-    /// At the node's pace until it stops, and at once from then on.
-    async fn try_feed_and_checkpoint(
+    /// Flushes one memtable and checkpoints the engine. The flush is throttled until
+    /// `throttle_until` fires, and runs at full speed if it is `None`.
+    async fn try_flush_and_checkpoint(
         &self,
-        mut paced_until: Option<Stop>,
-    ) -> Result<(), FeedError> {
-        self.store.freeze();
+        mut throttle_until: Option<StopSignal>,
+    ) -> Result<(), FlushError> {
+        self.store.freeze_memtable();
         loop {
             let store = Arc::clone(&self.store);
-            let began = self.env.now();
-            let fed = run_blocking(&*self.env, move || store.feed(SLICE_ROWS)).await?;
-            self.metrics.engine_rows_fed.inc_by(fed.rows as u64);
-            if fed.done {
+            let started = self.env.now();
+            let flushed =
+                run_blocking(&*self.env, move || store.flush_batch(FLUSH_SLICE_ROWS)).await?;
+            self.metrics.engine_rows_flushed.inc_by(flushed.rows as u64);
+            if flushed.done {
                 break;
             }
-            if !self.look_at_disk() {
+            // Stop before the engine fills the disk. The partly flushed memtable is kept, and its
+            // flush resumes later.
+            if !self.refresh_disk_space_state() {
                 return Ok(());
             }
-            if let Some(stop) = &mut paced_until {
-                stop.or(self.rest_after(self.env.now().since(began))).await;
+            if let Some(stop) = &mut throttle_until {
+                stop.run_until_stopped(self.pause_after_work(self.env.now().since(started))).await;
             }
         }
-        self.checkpoint().await
+        self.checkpoint_engine_and_trim_wal().await
     }
 
-    /// Leaves the processor to others for a while after a turn: the longer, the less time the node
-    /// has, and not at all once the next table is half full.
-    pub(super) async fn rest_after(&self, turn: Duration) {
-        let needed =
-            Pace::of(self.store.active_bytes(), self.committer.options.memtable_bytes_max / 2);
-        let rest = self.admission.pacing.pace().max(needed).rest_after(turn).min(REST_MAX);
-        if !rest.is_zero() {
-            self.env.sleep_until(self.env.now() + rest).await;
+    /// Pauses after a slice of background work that took `elapsed`, to leave CPU time for other
+    /// tasks.
+    ///
+    /// The pause grows with the node's load, and shrinks to zero as the active memtable becomes
+    /// half full.
+    pub(super) async fn pause_after_work(&self, elapsed: Duration) {
+        let needed = ThrottleFactor::from_ratio(
+            self.store.active_memtable_bytes(),
+            self.committer.options.max_memtable_bytes / 2,
+        );
+        let pause = self
+            .admission
+            .pacing
+            .throttle_factor()
+            .max(needed)
+            .sleep_time_after_work(elapsed)
+            .min(MAX_FLUSH_PAUSE);
+        if !pause.is_zero() {
+            self.env.sleep_until(self.env.now() + pause).await;
         }
     }
 
-    async fn checkpoint(&self) -> Result<(), FeedError> {
+    /// Makes the engine durable and deletes the WAL segments that it covers.
+    async fn checkpoint_engine_and_trim_wal(&self) -> Result<(), FlushError> {
         let committer = Arc::clone(&self.committer);
         let identity = Arc::clone(&self.identity);
-        let floor = self.clock.last();
-        let dropped = run_blocking(&*self.env, move || -> Result<_, FeedError> {
+        let floor = self.clock.highest_timestamp();
+        let dropped = run_blocking(&*self.env, move || -> Result<_, FlushError> {
             let through = committer.store.checkpoint()?;
-            // The log's stamps go with its segments; the clock must stay above them.
-            identity.change(|it| it.clock_floor = it.clock_floor.max(floor))?;
+            // Persist the clock's latest timestamp as its lower bound (floor) before deleting WAL
+            // segments. After a restart, the deleted segments are not replayed, but the clock must
+            // still start above their timestamps.
+            identity.update(|stored| stored.clock_floor = stored.clock_floor.max(floor))?;
             let wal = &committer.wal;
             let group_logs = &committer.group_logs;
-            Ok((through, group_log::drop_through(wal, group_logs, through)?))
+            Ok((through, group_log::truncate_wal_through(wal, group_logs, through)?))
         });
         let (through, segments) = dropped.await?;
-        if self.committer.wal.lock().wants_segment() {
-            self.committer.segment_wanted.notify_one();
+        if self.committer.wal.lock().needs_spare_segment() {
+            self.committer.segment_needed.notify_one();
         }
         self.metrics.engine_checkpoints.inc();
         tracing::debug!(through = through.0, segments, "checkpoint");
@@ -223,25 +269,29 @@ impl Replica {
     }
 }
 
-/// Judges a disk by its free bytes, the room that the engine has within its files, and the bytes
-/// that wait to be fed to it.
+/// Decides whether the disk has enough space for all writes, only for deletes, or for nothing.
 ///
-/// A reserve is kept from writes, and half of it from deletes and from the engine, which may not
-/// meet a full disk. Rows take up to twice their bytes there. An engine with much room within its
-/// files hardly grows and may use more of the reserve, but it finds less of that room than it seems
-/// to have.
-fn room(free: u64, reusable: u64, waiting: u64, reserve: u64) -> Room {
-    let has_some = reusable > 2 * waiting;
-    let has_much = reusable >= reserve.saturating_add(2 * waiting);
-    let for_deletes = if has_some { waiting.max(reserve / 8) } else { reserve / 2 };
+/// `free` is the free disk space, `reusable` is the unused space inside the engine's files, and
+/// `unflushed` is the size of the memtables, all in bytes.
+///
+/// Ordinary writes must leave `reserve` bytes free, after allowing for unflushed rows to take twice
+/// their size on disk. Deletes and memtable flushes may continue until half of the reserve is left.
+/// They stop there because the engine must never hit a full disk.
+///
+/// If the engine has a lot of reusable space, its files barely grow, so the thresholds are lowered.
+/// They never drop to zero, because the engine cannot actually reuse all the space that it reports.
+fn classify_disk_space(free: u64, reusable: u64, unflushed: u64, reserve: u64) -> DiskSpace {
+    let has_some = reusable > 2 * unflushed;
+    let has_much = reusable >= reserve.saturating_add(2 * unflushed);
+    let for_deletes = if has_some { unflushed.max(reserve / 8) } else { reserve / 2 };
     let for_writes = match has_much {
-        true => reserve / 4 + waiting,
-        false => (reserve / 2).max(reserve.saturating_sub(reusable)).saturating_add(2 * waiting),
+        true => reserve / 4 + unflushed,
+        false => (reserve / 2).max(reserve.saturating_sub(reusable)).saturating_add(2 * unflushed),
     };
     match free {
-        _ if free < for_deletes => Room::None,
-        _ if free < for_writes => Room::ForDeletes,
-        _ => Room::Enough,
+        _ if free < for_deletes => DiskSpace::Exhausted,
+        _ if free < for_writes => DiskSpace::ReserveOnly,
+        _ => DiskSpace::Available,
     }
 }
 
@@ -250,23 +300,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn room_is_kept_for_deletes_and_for_what_waits_to_be_fed() {
-        // Of a reserve of 100: free, within the engine's files, waiting.
+    fn disk_space_is_reserved_for_deletes_and_unflushed_rows() {
+        // Each case gives the free disk space, the reusable space inside the engine's files and the
+        // unflushed memtable size, in bytes. The disk reserve is 100 bytes.
         let cases = [
-            ((100, 0, 0), Room::Enough),
-            ((99, 0, 0), Room::ForDeletes),
-            ((119, 0, 10), Room::ForDeletes),
-            ((49, 0, 0), Room::None),
-            ((49, 15, 10), Room::None),
-            ((49, 25, 10), Room::ForDeletes),
-            ((60, 50, 0), Room::Enough),
-            ((30, 200, 5), Room::Enough),
-            ((29, 200, 5), Room::ForDeletes),
-            ((19, 200, 20), Room::None),
+            ((100, 0, 0), DiskSpace::Available),
+            ((99, 0, 0), DiskSpace::ReserveOnly),
+            ((119, 0, 10), DiskSpace::ReserveOnly),
+            ((49, 0, 0), DiskSpace::Exhausted),
+            ((49, 15, 10), DiskSpace::Exhausted),
+            ((49, 25, 10), DiskSpace::ReserveOnly),
+            ((60, 50, 0), DiskSpace::Available),
+            ((30, 200, 5), DiskSpace::Available),
+            ((29, 200, 5), DiskSpace::ReserveOnly),
+            ((19, 200, 20), DiskSpace::Exhausted),
         ];
-        for ((free, reusable, waiting), expected) in cases {
-            assert_eq!(room(free, reusable, waiting, 100), expected, "{free} {reusable} {waiting}");
+        for ((free, reusable, unflushed), expected) in cases {
+            assert_eq!(
+                classify_disk_space(free, reusable, unflushed, 100),
+                expected,
+                "{free} {reusable} {unflushed}"
+            );
         }
-        assert_eq!(room(100, 0, 10, u64::MAX), Room::None, "an operator may set any reserve");
+        assert_eq!(
+            classify_disk_space(100, 0, 10, u64::MAX),
+            DiskSpace::Exhausted,
+            "a huge reserve must not overflow"
+        );
     }
 }

@@ -1,72 +1,83 @@
-//! State of a Raft group that its rows on this node show: how far they have come, and whether they
-//! are of one moment.
+//! Raft group state that is stored in rows: the applied position, and a marker for rows that do not
+//! form a consistent snapshot.
 
 use std::collections::BTreeSet;
 
-use crate::node::replica::held_values::Full;
-use crate::protocol::group::StoredError;
-use crate::protocol::group::stored::AppliedState;
-use crate::protocol::system::placing::partition_ids;
+use crate::node::replica::value_budget::ValueBudgetExceeded;
+use crate::protocol::group::StoredValueError;
+use crate::protocol::group::applied_state::AppliedState;
+use crate::protocol::system::partition_map::partition_ids;
 use crate::storage::group_log::GroupLogs;
 use crate::storage::store::{Store, StoreError};
-use crate::storage::wal::{GroupRecord, LogRecord};
+use crate::storage::wal::{GroupRecord, WalRecord};
 use crate::types::{
     GroupId, Incarnation, Key, KeyspaceId, PartitionId, Record, Row, Timestamp, Version,
 };
 
-/// The row that marks a table of no single moment.
-const MARK: &str = "installing";
+/// The key of the row that marks a group's rows as inconsistent until a snapshot is installed.
+const INSTALLING_KEY: &str = "installing";
 
-/// Why a group cannot be opened, apply an entry, or read a row. Nothing was changed.
+/// An error from opening a Raft group, applying an entry or reading a row. No state was changed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum GroupError {
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// The row is none that a group writes.
+    /// A row is not in the format that Raft groups write.
     #[error(transparent)]
-    Stored(#[from] StoredError),
-    /// The table holds for the group what no program wrote.
-    #[error("the rows of group {group} cannot be read: {detail}")]
+    Stored(#[from] StoredValueError),
+    /// The rows that store the Raft group's own state, such as its applied position, are invalid.
+    #[error("the stored state of Raft group {group} is invalid: {detail}")]
     Rows { group: GroupId, detail: String },
-    /// Rows that are needed are damaged, the one of this key first.
+    /// A required row is corrupt. `key` is the first such row.
     #[error("the stored record of {key:?} in keyspace {} is corrupt", keyspace.0)]
-    Damaged { keyspace: KeyspaceId, key: Key },
-    /// Reading it may wait for the disk: it has to be fetched first.
-    #[error("a row has to be fetched first")]
-    Behind,
-    /// A value was read for a client, and there is no room for it.
+    Corrupt { keyspace: KeyspaceId, key: Key },
+    /// The row is not in memory and reading it may block on the disk, so the caller must prefetch
+    /// it and try again.
+    #[error("the row is not in memory and must be prefetched")]
+    NeedsPrefetch,
+    /// A value that was read for a client exceeds the memory budget.
     #[error(transparent)]
-    Full(#[from] Full),
-    /// The entry does not follow what was applied.
+    OverBudget(#[from] ValueBudgetExceeded),
+    /// The Raft log entry to apply does not directly follow the last applied entry.
     #[error("{detail}")]
     Entry { detail: String },
 }
 
 impl GroupError {
-    pub(crate) fn is_damage(&self) -> bool {
+    pub(crate) fn is_corruption(&self) -> bool {
         match self {
-            GroupError::Store(error) => error.is_damage(),
-            other => matches!(other, GroupError::Damaged { .. }),
+            GroupError::Store(error) => error.is_corruption(),
+            other => matches!(other, GroupError::Corrupt { .. }),
         }
     }
 }
 
-/// The row that says whether the table is of no single moment.
-pub(crate) fn mark(stamp: Timestamp, installing: bool) -> Row {
-    let version = Version { timestamp: stamp, incarnation: Incarnation(0) };
+/// Returns the row that sets or clears a Raft group's "installing" marker. While the marker is set,
+/// the group's rows are not a consistent snapshot and must not be served.
+pub(crate) fn snapshot_install_marker_row(timestamp: Timestamp, installing: bool) -> Row {
+    let version = Version { timestamp, incarnation: Incarnation(0) };
     let value = installing.then(|| bytes::Bytes::from_static(b"1"));
-    Row { keyspace: KeyspaceId::GROUP, key: Key::from(MARK), record: Record::new(version, value) }
+    Row {
+        keyspace: KeyspaceId::GROUP,
+        key: Key::from(INSTALLING_KEY),
+        record: Record::new(version, value),
+    }
 }
 
-pub(crate) fn is_marked(group: GroupId, store: &Store) -> Result<bool, GroupError> {
-    let mark = store.read_rising((KeyspaceId::GROUP, group.partition()), &Key::from(MARK))?;
-    Ok(mark.is_some_and(|record| record.value.is_some()))
+pub(crate) fn is_installing_snapshot(group: GroupId, store: &Store) -> Result<bool, GroupError> {
+    let marker =
+        store.read_monotonic((KeyspaceId::GROUP, group.partition()), &Key::from(INSTALLING_KEY))?;
+    Ok(marker.is_some_and(|record| record.value.is_some()))
 }
 
-/// How far a group's rows have come; `None` for a group that has none.
-pub(crate) fn applied(group: GroupId, store: &Store) -> Result<Option<AppliedState>, GroupError> {
-    let key = AppliedState::key();
-    let Some(record) = store.read_rising((KeyspaceId::GROUP, group.partition()), &key)? else {
+/// Returns a Raft group's applied state, or `None` if the store has none. The applied state records
+/// how much of the group's log has been applied to the store.
+pub(crate) fn read_applied_state(
+    group: GroupId,
+    store: &Store,
+) -> Result<Option<AppliedState>, GroupError> {
+    let key = AppliedState::row_key();
+    let Some(record) = store.read_monotonic((KeyspaceId::GROUP, group.partition()), &key)? else {
         return Ok(None);
     };
     let row = Row { keyspace: KeyspaceId::GROUP, key, record };
@@ -74,32 +85,36 @@ pub(crate) fn applied(group: GroupId, store: &Store) -> Result<Option<AppliedSta
     applied.map_err(|error| GroupError::Rows { group, detail: error.to_string() })
 }
 
-/// Rows that mark tables of no single moment, with where they lie.
-type Marks = Vec<(PartitionId, Row)>;
+/// The rows that mark Raft groups as needing a snapshot, each with its group's partition.
+type SnapshotInstallMarkerRows = Vec<(PartitionId, Row)>;
 
-/// Records that give up every replica whose rows are lost, and the marks among these records. The
-/// marks keep the replicas that take their places from doing anything before a snapshot is in
-/// place.
-pub(crate) fn give_up(
+/// Builds the WAL records that remove all of this node's Raft replicas after data loss. Also
+/// returns the "installing" marker rows that these records contain.
+///
+/// The markers keep the replacement replicas inactive until they have installed a snapshot.
+pub(crate) fn build_replica_removal_records(
     logs: &GroupLogs,
     store: &Store,
     partitions: u32,
-    stamp: Timestamp,
-) -> Result<(Vec<LogRecord>, Marks), GroupError> {
+    timestamp: Timestamp,
+) -> Result<(Vec<WalRecord>, SnapshotInstallMarkerRows), GroupError> {
     let mut groups: BTreeSet<GroupId> = logs.groups().collect();
-    for group in partition_ids(partitions).map(GroupId::of).chain([GroupId::SYSTEM]) {
-        if applied(group, store)?.is_some() {
+    for group in partition_ids(partitions).map(GroupId::from_partition).chain([GroupId::SYSTEM]) {
+        if read_applied_state(group, store)?.is_some() {
             groups.insert(group);
         }
     }
     let removed = logs.groups().filter_map(|group| {
-        let replica = logs.restored(group)?.replica;
-        Some(LogRecord::Group(GroupRecord::removed(group, replica)))
+        let replica = logs.get(group)?.replica;
+        Some(WalRecord::Group(GroupRecord::for_removed_replica(group, replica)))
     });
-    let marks: Marks = groups.iter().map(|group| (group.partition(), mark(stamp, true))).collect();
-    let mut records: Vec<LogRecord> = removed.collect();
-    if !marks.is_empty() {
-        records.push(LogRecord::Rows(marks.clone()));
+    let markers: SnapshotInstallMarkerRows = groups
+        .iter()
+        .map(|group| (group.partition(), snapshot_install_marker_row(timestamp, true)))
+        .collect();
+    let mut records: Vec<WalRecord> = removed.collect();
+    if !markers.is_empty() {
+        records.push(WalRecord::Rows(markers.clone()));
     }
-    Ok((records, marks))
+    Ok((records, markers))
 }

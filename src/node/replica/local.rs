@@ -1,25 +1,26 @@
-//! The parts of a node that need no cluster: its storage, its clock and what they recovered.
+//! Opens and recovers the parts of a node that do not depend on the cluster: identity, storage and
+//! clock.
 
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 
 use crate::config::live::LiveSettings;
-use crate::config::{ClusterSettings, Config, ROW_BYTES_MAX};
+use crate::config::{ClusterSettings, Config, MAX_ROW_BYTES};
 use crate::net::budget::ByteBudget;
 use crate::node::context::clock::Clock;
 use crate::node::context::env::Env;
-use crate::node::context::health::Health;
-use crate::node::context::hot_keys::KeySampler;
-use crate::node::context::identity::IdentityKeeper;
-use crate::node::context::pacing::Pacing;
+use crate::node::context::health::NodeHealth;
+use crate::node::context::hot_keys::HotKeySampler;
+use crate::node::context::identity::IdentityStore;
+use crate::node::context::pacing::BackgroundPacer;
 use crate::node::context::start_error::StartError;
 use crate::node::context::traces::Tracer;
-use crate::node::replica::Replica;
-use crate::node::replica::admission::Admission;
-use crate::node::replica::committer::{Committer, Pen};
-use crate::node::replica::group_rows::give_up;
-use crate::node::replica::held_values::HeldValues;
+use crate::node::replica::LocalNode;
+use crate::node::replica::admission::AdmissionControl;
+use crate::node::replica::committer::{Committer, DotGenerator};
+use crate::node::replica::group_rows::build_replica_removal_records;
+use crate::node::replica::value_budget::ValueBudget;
 use crate::protocol::membership::MemberSet;
 use crate::protocol::ring::Ring;
 use crate::storage::encryption::{Cipher, EncryptedEngine};
@@ -27,74 +28,89 @@ use crate::storage::engine::Engine;
 use crate::storage::files::Files;
 use crate::storage::group_log::{self, GroupLogs};
 use crate::storage::hint_log::HintLog;
-use crate::storage::identity::Identity;
+use crate::storage::identity::NodeIdentity;
 use crate::storage::store::{Store, StoreError};
-use crate::storage::wal::{LogRecord, Recovery, ReplayError, Wal, WalError};
+use crate::storage::wal::{ReplayError, Wal, WalError, WalRecord, WalRecoveryReport};
 use crate::types::{
     Epoch, Incarnation, KeyspaceId, Lsn, Moment, NodeId, PartitionId, Row, Timestamp,
 };
 
 const HINT_SEGMENT_BYTES: u64 = 8 << 20;
 
-/// The seams of a node: its machine, its disk and its engine.
-pub struct Parts {
+/// The environment and storage that a node runs on. Tests substitute their own implementations.
+pub struct NodeResources {
     /// Clock, randomness and blocking threads.
     pub env: Arc<dyn Env>,
-    /// The data directory, but for the engine.
+    /// The data directory, except for the engine's files.
     pub files: Arc<dyn Files>,
-    /// The table of rows.
+    /// The storage engine.
     pub engine: Arc<dyn Engine>,
-    /// Set when the engine's earlier contents are lost: why, and where they were put aside.
+    /// Set if the engine's previous contents were lost. Describes the cause and where the old files
+    /// were moved.
     pub engine_lost: Option<String>,
 }
 
-impl Replica {
-    /// Opens everything and recovers what the log holds beyond the engine. Blocks on the disk. A
-    /// node that has a certificate already is the one that it names.
+impl LocalNode {
+    /// Opens the node's storage and replays the WAL. Blocks on the disk.
+    ///
+    /// `certificate_id` is the node ID in the node's certificate, if it has one.
     pub(crate) fn open(
         config: &Config,
-        parts: Parts,
-        named: Option<NodeId>,
-    ) -> Result<Arc<Replica>, StartError> {
-        let Parts { env, files, engine, engine_lost } = parts;
-        let health = Arc::new(Health::default());
-        let mut identity = load_identity(&*env, &*files, named)?;
+        resources: NodeResources,
+        certificate_id: Option<NodeId>,
+    ) -> Result<Arc<LocalNode>, StartError> {
+        let NodeResources { env, files, engine, engine_lost } = resources;
+        let health = Arc::new(NodeHealth::default());
+        let mut identity = load_or_create_identity(&*env, &*files, certificate_id)?;
         let store = open_store(engine, files.cipher())
             .map_err(|error| StartError::new("cannot read the storage engine", &error))?;
-        let mut recovered = recover(config, &identity, &files, &store, &*env)?;
-        if let Some(lost) = engine_lost.or_else(|| recovered.loss(&identity)) {
-            recovered.give_up_groups(&identity, &store, &*env)?;
-            store.forget_up_to(identity.reap_fence, env.now());
-            // A node that has lost rows begins a new life, and refills before its answers count.
-            // One that belongs to no cluster yet had nothing to lose.
+        let mut recovered = replay_wal(config, &identity, &files, &store, &*env)?;
+        if let Some(lost) = engine_lost.or_else(|| recovered.describe_data_loss(&identity)) {
+            // Remove this node's Raft replicas before persisting its new incarnation (the random ID
+            // that changes whenever the node loses data). In the opposite order, a crash between
+            // the two steps would leave a node that looks healthy but runs Raft replicas with
+            // missing rows.
+            recovered.remove_raft_replicas(&identity, &store, &*env)?;
+            store.remove_memtable_rows_up_to(identity.reap_fence, env.now());
+            // A node that has lost rows starts a new incarnation, and must copy its partitions from
+            // other replicas (refill) before its reads count toward a quorum. A node that has not
+            // joined a cluster had no rows to lose.
             identity.incarnation = Incarnation(env.random());
             identity.rebuilding = identity.cluster.is_some();
             identity.outdated = false;
-            health.notice(lost);
+            health.add_operator_notice(lost);
         }
         health.set_rebuilding(identity.rebuilding);
-        let floor = recovered.floor.max(identity.clock_floor);
-        let hint_log = open_hints(&files, &health)?;
-        let identity = IdentityKeeper::new(Arc::clone(&files), identity)
-            .map_err(|error| StartError::new("cannot keep the node's identity", &error))?;
+        // Start the clock above every timestamp that was replayed or checkpointed.
+        let floor = recovered.max_timestamp.max(identity.clock_floor);
+        let hint_log = open_hint_log(&files, &health)?;
+        let identity = IdentityStore::new(Arc::clone(&files), identity)
+            .map_err(|error| StartError::new("cannot persist the node's identity", &error))?;
         let clock = Clock::new(Arc::clone(&env), floor, config.limits.max_clock_offset);
         let identity = Arc::new(identity);
         let clock = Arc::new(clock);
-        let pen = Pen::new(Arc::clone(&env), Arc::clone(&clock), ROW_BYTES_MAX);
-        let logs = (recovered.wal, recovered.group_logs);
-        let committer =
-            Committer::new(Arc::clone(&env), config.storage, logs, (store, pen), health);
+        let dot_generator = DotGenerator::new(Arc::clone(&env), Arc::clone(&clock), MAX_ROW_BYTES);
+        let RecoveredState { wal, group_logs, .. } = recovered;
+        let committer = Committer::new(
+            Arc::clone(&env),
+            config.storage,
+            wal,
+            group_logs,
+            store,
+            dot_generator,
+            health,
+        );
         let committer = Arc::new(committer);
         let Committer { health, store, metrics, .. } = &*committer;
-        let live = LiveSettings::of(config);
-        let admission = Admission {
+        let live = LiveSettings::from_config(config);
+        let admission = AdmissionControl {
             committer: Arc::clone(&committer),
             requests: Default::default(),
-            requests_max: live.requests_in_flight_max.clone(),
-            values: HeldValues(ByteBudget::new(config.limits.pending_bytes())),
-            pacing: Arc::new(Pacing::new(Arc::clone(&env), Arc::clone(metrics))),
+            max_requests: live.max_requests_in_flight.clone(),
+            values: ValueBudget(ByteBudget::new(config.limits.effective_max_pending_bytes())),
+            pacing: Arc::new(BackgroundPacer::new(Arc::clone(&env), Arc::clone(metrics))),
         };
-        Ok(Arc::new(Replica {
+        Ok(Arc::new(LocalNode {
             live,
             tracer: Tracer::open(config, identity.node_id(), &env, metrics)?,
             identity,
@@ -104,8 +120,8 @@ impl Replica {
             admission,
             hint_log,
             meters: Arc::default(),
-            hot_keys: KeySampler::new(env.now()),
-            encrypting: Default::default(),
+            hot_keys: HotKeySampler::new(env.now()),
+            encryption: Default::default(),
             metrics: Arc::clone(metrics),
             files,
             committer,
@@ -114,23 +130,27 @@ impl Replica {
     }
 }
 
-/// How far the generations of two starts may lie apart while the clock is behind them.
-const STARTS_APART_MAX: u64 = 10_000;
+/// The maximum random increase of the gossip generation number at startup.
+///
+/// The generation must increase at every start, and is normally set to the wall-clock time. The
+/// random increase matters only if the stored generation is ahead of the clock.
+const MAX_GENERATION_STEP: u64 = 10_000;
 
-/// Loads the identity, or makes one, and counts this start.
-fn load_identity(
+/// Loads or creates the node's identity, and increases its generation number, which distinguishes
+/// this start of the node from earlier ones in gossip.
+fn load_or_create_identity(
     env: &dyn Env,
     files: &dyn Files,
-    named: Option<NodeId>,
-) -> Result<Identity, StartError> {
-    let loaded = Identity::load(files)
+    certificate_id: Option<NodeId>,
+) -> Result<NodeIdentity, StartError> {
+    let loaded = NodeIdentity::load(files)
         .map_err(|error| StartError::new("cannot read the node's identity", &error))?;
-    let mut identity = loaded.unwrap_or_else(|| Identity {
-        node_id: named.unwrap_or_else(|| NodeId(env.random())),
+    let mut identity = loaded.unwrap_or_else(|| NodeIdentity {
+        node_id: certificate_id.unwrap_or_else(|| NodeId(env.random())),
         incarnation: Incarnation(env.random()),
         generation: 0,
         cluster: None,
-        founder: false,
+        is_bootstrap_node: false,
         members: MemberSet::default(),
         clock_floor: Timestamp::default(),
         reap_fence: Timestamp::default(),
@@ -140,140 +160,164 @@ fn load_identity(
         certified: false,
         denied: Default::default(),
     });
-    if let Some(named) = named.filter(|named| *named != identity.node_id) {
-        let why = format!("it is that of {named}, and this is {}", identity.node_id);
-        return Err(StartError::because("the node's certificate is another's", why));
+    if let Some(certificate_id) =
+        certificate_id.filter(|certificate_id| *certificate_id != identity.node_id)
+    {
+        let cause = format!(
+            "it was issued to {certificate_id}, but this data directory belongs to {}; use the \
+             certificate that was issued for this node",
+            identity.node_id
+        );
+        return Err(StartError::with_message("the certificate belongs to another node", cause));
     }
-    identity.certified |= named.is_some();
-    // A generation that starts at the wall clock stays above those of an identity that was lost.
-    // Where the clock was ahead once, chance tells the runs of a copied directory apart.
-    let next = identity.generation + 1 + env.random() % STARTS_APART_MAX;
+    identity.certified |= certificate_id.is_some();
+    // Use at least the wall-clock time, so that the generation exceeds earlier ones even if the
+    // identity file was lost. The random increase matters if the stored generation is ahead of the
+    // clock. It ensures that two nodes get different generations even if they start from copies of
+    // one data directory.
+    let next = identity.generation + 1 + env.random() % MAX_GENERATION_STEP;
     identity.generation = next.max(env.wall_ms());
     Ok(identity)
 }
 
-struct Recovered {
+/// The state recovered from the WAL.
+struct RecoveredState {
     wal: Wal,
     group_logs: Mutex<GroupLogs>,
-    recovery: Recovery,
-    /// The highest stamp among the rows that were replayed.
-    floor: Timestamp,
+    recovery: WalRecoveryReport,
+    /// The highest timestamp among the replayed rows.
+    max_timestamp: Timestamp,
     engine_was_empty: bool,
 }
 
-impl Recovered {
-    /// Rows are lost: what is left of the groups' rows is of no single moment, and their replicas
-    /// here are given up, durably and before the node begins its new life.
-    fn give_up_groups(
+impl RecoveredState {
+    /// Durably removes this node's Raft replicas after data loss, because their remaining rows are
+    /// not a consistent snapshot. Must run before the node persists its new incarnation ID.
+    fn remove_raft_replicas(
         &mut self,
-        identity: &Identity,
+        identity: &NodeIdentity,
         store: &Store,
         env: &dyn Env,
     ) -> Result<(), StartError> {
         let Some(cluster) = &identity.cluster else { return Ok(()) };
         let failed = |error: &dyn std::error::Error| {
-            StartError::new("cannot give up the replicas of Raft groups whose rows are lost", error)
+            StartError::new("cannot remove the Raft replicas whose rows were lost", error)
         };
-        let above = Timestamp::from_wall_ms(env.wall_ms()).max(self.floor);
-        let stamp = Timestamp(above.0 + 1);
+        let above = Timestamp::from_wall_ms(env.wall_ms()).max(self.max_timestamp);
+        let timestamp = Timestamp(above.0 + 1);
         let logs = self.group_logs.lock();
-        let (records, marks) =
-            give_up(&logs, store, cluster.partitions, stamp).map_err(|error| failed(&error))?;
+        let (records, markers) =
+            build_replica_removal_records(&logs, store, cluster.partitions, timestamp)
+                .map_err(|error| failed(&error))?;
         drop(logs);
-        let last = group_log::commit(&mut self.wal, &self.group_logs, &records)
+        let last = group_log::commit_and_apply_records(&mut self.wal, &self.group_logs, &records)
             .map_err(|error| failed(&error))?;
-        store.publish(last, marks.into_iter(), env.now());
-        self.floor = self.floor.max(stamp);
+        store.publish_rows(last, markers.into_iter(), env.now());
+        self.max_timestamp = self.max_timestamp.max(timestamp);
         Ok(())
     }
 
-    /// Describes the loss, if log and engine together cannot hold all acknowledged writes.
-    fn loss(&self, identity: &Identity) -> Option<String> {
+    /// Returns a description of the data loss, or `None` if nothing was lost. Data counts as lost
+    /// if acknowledged writes may be missing from both the WAL and the storage engine.
+    fn describe_data_loss(&self, identity: &NodeIdentity) -> Option<String> {
         identity.cluster.as_ref()?;
         if identity.outdated {
-            return Some("the data directory had been put back to an earlier state".to_owned());
+            return Some("the data directory was rolled back to an earlier state".to_owned());
         }
-        let begins_late = self.recovery.first_lsn > Lsn(1);
+        // An empty storage engine means data loss only if the WAL has been truncated. Otherwise,
+        // replaying the WAL has restored every row.
+        let is_truncated = self.recovery.first_lsn > Lsn(1);
         if self.recovery.first_segment == 0 {
             Some("the write-ahead log was missing; rows may be lost".to_owned())
-        } else if self.engine_was_empty && begins_late {
-            Some("the storage engine was missing; rows older than the log are lost".to_owned())
+        } else if self.engine_was_empty && is_truncated {
+            Some(
+                "the storage engine was missing; rows older than the write-ahead log are lost"
+                    .to_owned(),
+            )
         } else {
             None
         }
     }
 }
 
-/// Replays the log: rows above the engine's into the store, what groups remember into its mirror.
-fn recover(
+/// Replays the WAL. Rows that the storage engine lacks are added to the store, and Raft records are
+/// added to the logs of their groups.
+fn replay_wal(
     config: &Config,
-    identity: &Identity,
+    identity: &NodeIdentity,
     files: &Arc<dyn Files>,
     store: &Store,
     env: &dyn Env,
-) -> Result<Recovered, StartError> {
+) -> Result<RecoveredState, StartError> {
     let ring = identity.cluster.as_ref().map(empty_ring).transpose()?;
     let segment_bytes = config.storage.wal_segment_bytes;
-    let floor = Timestamp::default();
-    let group_logs = GroupLogs::recovering();
-    let mut replay = Replay { store, ring, now: env.now(), floor, group_logs };
+    let max_timestamp = Timestamp::default();
+    let group_logs = GroupLogs::new_for_recovery();
+    let mut replay = WalReplay { store, ring, now: env.now(), max_timestamp, group_logs };
     let applied = store.applied_lsn();
-    let mut take = |lsn, record| replay.take(lsn, record);
-    let (wal, recovery) = Wal::open(Arc::clone(files), segment_bytes, applied, &mut take)
+    let mut apply = |lsn, record| replay.apply_wal_record(lsn, record);
+    let (wal, recovery) = Wal::open(Arc::clone(files), segment_bytes, applied, &mut apply)
         .map_err(|error| StartError::new("cannot recover the write-ahead log", &error))?;
-    let Replay { floor, mut group_logs, .. } = replay;
-    group_logs.recovered().map_err(|error| match recovery.first_segment {
+    let WalReplay { max_timestamp, mut group_logs, .. } = replay;
+    group_logs.finish_recovery().map_err(|error| match recovery.first_segment {
         0 | 1 => StartError::new("cannot recover the logs of the Raft groups", &error),
-        // Whatever a segment that may go holds of a group is written anew before it goes.
+        // Before a WAL segment is deleted, the Raft state in it is copied to a newer segment. Here
+        // the recovered Raft state is incomplete and earlier segments are gone, so one of them was
+        // lost and not deleted normally. Report the segment just before the first existing one as
+        // missing.
         first => {
             let reason = format!("the file is missing: {error}");
-            let lost = WalError::Damaged { segment: first - 1, offset: 0, reason };
+            let lost = WalError::Corrupt { segment: first - 1, offset: 0, reason };
             StartError::new("cannot recover the logs of the Raft groups", &lost)
         }
     })?;
     tracing::debug!(?recovery, "recovered the write-ahead log");
-    // The log may end in records that make no rows. They are covered, too: its segments can go.
-    store.publish(wal.last_lsn(), std::iter::empty(), env.now());
+    // The WAL may end with records that contain no rows. Advance the store's log sequence number
+    // (LSN) to the end of the WAL, so that the next checkpoint can delete the segments that hold
+    // those records.
+    store.publish_rows(wal.last_lsn(), std::iter::empty(), env.now());
     let engine_was_empty = applied == Lsn(0);
     let group_logs = Mutex::new(group_logs);
-    Ok(Recovered { wal, group_logs, recovery, floor, engine_was_empty })
+    Ok(RecoveredState { wal, group_logs, recovery, max_timestamp, engine_was_empty })
 }
 
-struct Replay<'a> {
+/// Applies WAL records to the store and the Raft logs during recovery.
+struct WalReplay<'a> {
     store: &'a Store,
-    /// None for a node that has no cluster yet, and so no rows.
+    /// The ring that maps keys to partitions. `None` if the node has not joined a cluster yet, in
+    /// which case it has no rows.
     ring: Option<Ring>,
     now: Moment,
-    floor: Timestamp,
+    max_timestamp: Timestamp,
     group_logs: GroupLogs,
 }
 
-impl Replay<'_> {
-    fn take(&mut self, lsn: Lsn, record: LogRecord) -> Result<(), ReplayError> {
+impl WalReplay<'_> {
+    fn apply_wal_record(&mut self, lsn: Lsn, record: WalRecord) -> Result<(), ReplayError> {
         match record {
-            LogRecord::Row(row) => {
+            WalRecord::Row(row) => {
                 let placed = self.ring.as_ref().map(|ring| (ring.partition_of(&row.key), row));
-                self.publish(lsn, placed);
+                self.add_rows_to_store(lsn, placed);
             }
-            LogRecord::Rows(rows) => self.publish(lsn, rows),
-            LogRecord::Group(record) => self.group_logs.on_record(lsn, &record)?,
-            LogRecord::DropKeyspace(keyspace) => {
+            WalRecord::Rows(rows) => self.add_rows_to_store(lsn, rows),
+            WalRecord::Group(record) => self.group_logs.apply_record(lsn, &record)?,
+            WalRecord::DropKeyspace(keyspace) => {
                 self.store.drop_keyspace(keyspace, self.now);
-                self.publish(lsn, None);
+                self.add_rows_to_store(lsn, None);
             }
-            LogRecord::DropPartition(keyspace, partition) => {
+            WalRecord::DropPartition(keyspace, partition) => {
                 self.store.drop_partition((keyspace, partition), self.now);
-                self.publish(lsn, None);
+                self.add_rows_to_store(lsn, None);
             }
         }
         Ok(())
     }
 
-    fn publish(&mut self, lsn: Lsn, rows: impl IntoIterator<Item = (PartitionId, Row)>) {
-        let floor = &mut self.floor;
-        let seen =
+    fn add_rows_to_store(&mut self, lsn: Lsn, rows: impl IntoIterator<Item = (PartitionId, Row)>) {
+        let floor = &mut self.max_timestamp;
+        let raise_floor =
             |(_, row): &(PartitionId, Row)| *floor = (*floor).max(row.record.version.timestamp);
-        self.store.publish(lsn, rows.into_iter().inspect(seen), self.now);
+        self.store.publish_rows(lsn, rows.into_iter().inspect(raise_floor), self.now);
     }
 }
 
@@ -291,17 +335,20 @@ fn open_store(
     Ok(store)
 }
 
-/// A ring without members: enough to tell a key's partition.
+/// Returns a ring without members, which is enough to map keys to partitions.
 fn empty_ring(cluster: &ClusterSettings) -> Result<Ring, StartError> {
     Ring::new(Epoch(0), cluster.partitions, cluster.replication.factor, &[])
-        .map_err(|error| StartError::new("the cluster's settings make no ring", &error))
+        .map_err(|error| StartError::new("cannot build a ring from the cluster settings", &error))
 }
 
-fn open_hints(files: &Arc<dyn Files>, health: &Health) -> Result<Arc<HintLog>, StartError> {
+fn open_hint_log(files: &Arc<dyn Files>, health: &NodeHealth) -> Result<Arc<HintLog>, StartError> {
     let (hint_log, recovery) = HintLog::open(Arc::clone(files), HINT_SEGMENT_BYTES)
-        .map_err(|error| StartError::new("cannot open the hints", &error))?;
-    for segment in recovery.damaged_segments {
-        health.notice(format!("hints after a damaged place of {segment} are lost"));
+        .map_err(|error| StartError::new("cannot open the hint log", &error))?;
+    for segment in recovery.corrupt_segments {
+        health.add_operator_notice(format!(
+            "some hints (writes kept for unreachable nodes) are lost because hint segment \
+             {segment} is corrupt; run `coterie repair` to synchronize the replicas"
+        ));
     }
     Ok(Arc::new(hint_log))
 }

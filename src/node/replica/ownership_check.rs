@@ -1,199 +1,259 @@
-//! Checks requests against the ring before they reach this node's rows.
+//! Checks requests against the ring before they reach the local replica.
 //!
-//! Requests that were made by an older ring and would do harm are turned away. Those that were made
-//! by a newer ring wait until this node has heard of it.
+//! A request that was routed with an older ring is rejected if serving it would be unsafe. A
+//! request that was routed with a newer ring waits until this node has that ring.
 //!
-//! A write is checked and queued in one step, and the ring cannot change in between. So once a node
-//! has heard that a partition moves, and the writes that it had queued by then are visible, it
-//! holds every write that it will ever take under the old owners.
+//! The ring cannot change between checking a write and queuing it. Partition transfers rely on
+//! this. Once a node has learned of a transfer and committed the writes in its queue, no further
+//! write that was accepted under the old set of owners can appear on that node.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::oneshot;
 
-use crate::node::context::blocking_reads::BlockingReads;
+use crate::node::context::blocking_reads::BlockingReadLimiter;
 use crate::node::context::env::{Env, run_blocking};
-use crate::node::context::tasks::Tasks;
+use crate::node::context::tasks::NodeTasks;
 use crate::node::replica::committer::{self, ReplyTo};
-use crate::node::replica::fence::Fence;
-use crate::node::replica::{Lookup, Replica};
-pub(crate) use crate::node::topology::Turned;
-use crate::node::topology::{Access, TopologyCell};
-use crate::protocol::message::{Class, Found, List, Mint, Refusal};
-use crate::protocol::planted::{Planted, planted};
+use crate::node::replica::fence::ReapFence;
+use crate::node::replica::{KeyLookup, LocalNode};
+pub(crate) use crate::node::topology::RejectReason;
+use crate::node::topology::{AccessKind, TopologyCell};
+use crate::protocol::message::{
+    CrdtUpdate, List, ReplicaReadResult, ReplicaRejection, TrafficClass,
+};
+use crate::protocol::planted::{PlantedBug, planted};
 use crate::protocol::reaping::ReapFloor;
 use crate::types::{Epoch, NodeId, PartitionId, Record, Row, Version};
 
-pub(crate) struct OwnershipCheck {
-    pub(crate) own: NodeId,
+/// The entry point to the local replica. It rejects a request if this node does not own the
+/// partition. It also rejects a write that is old enough to resurrect a key whose tombstone was
+/// removed.
+pub(crate) struct OwnershipCheckedReplica {
+    pub(crate) local_id: NodeId,
     pub(crate) topology: Arc<TopologyCell>,
-    pub(crate) replica: Arc<Replica>,
-    pub(crate) fence: Fence,
+    pub(crate) replica: Arc<LocalNode>,
+    pub(crate) fence: ReapFence,
     pub(crate) env: Arc<dyn Env>,
-    pub(crate) tasks: Arc<Tasks>,
-    aside: Arc<BlockingReads>,
+    pub(crate) tasks: Arc<NodeTasks>,
+    blocking_reads: Arc<BlockingReadLimiter>,
 }
 
-impl OwnershipCheck {
-    /// The way to the rows of a node, which reaps tombstones so long after their stamps.
+impl OwnershipCheckedReplica {
+    /// Creates the check for `replica`. Tombstones may be reaped once they are older than
+    /// `reap_after`.
     pub(crate) fn new(
         topology: &Arc<TopologyCell>,
-        replica: &Arc<Replica>,
+        replica: &Arc<LocalNode>,
         reap_after: Duration,
-        tasks: &Arc<Tasks>,
-    ) -> OwnershipCheck {
-        OwnershipCheck {
-            own: replica.identity.node_id(),
+        tasks: &Arc<NodeTasks>,
+    ) -> OwnershipCheckedReplica {
+        OwnershipCheckedReplica {
+            local_id: replica.identity.node_id(),
             topology: Arc::clone(topology),
             replica: Arc::clone(replica),
-            fence: Fence::new(replica, reap_after),
+            fence: ReapFence::new(replica, reap_after),
             env: Arc::clone(&replica.env),
             tasks: Arc::clone(tasks),
-            aside: BlockingReads::new(tasks, &replica.metrics),
+            blocking_reads: BlockingReadLimiter::new(tasks, &replica.metrics),
         }
     }
 
-    /// Queues a row for the log, if this node owns it by the ring; `reply_to` hears what becomes
-    /// of it.
+    /// Queues a row for commit if this node owns its partition. The outcome is sent to `reply_to`.
     pub(crate) fn write(
         &self,
         row: Row,
         partition: PartitionId,
         epoch: Epoch,
-        (class, time_left): (Class, Duration),
+        class: TrafficClass,
+        time_left: Duration,
         reply_to: ReplyTo,
-    ) -> Result<(), Turned> {
-        self.topology.with(|topology| {
-            let rows = (row.keyspace, partition);
-            topology.admits(self.own, Access::Write, rows, epoch)?;
-            let is_new = reply_to.is_writer();
+    ) -> Result<(), RejectReason> {
+        // Hold the topology until the row is queued, so that the ring cannot change after the
+        // check.
+        self.topology.with_current(|topology| {
+            let partition_key = (row.keyspace, partition);
+            topology.check_can_serve_request(
+                self.local_id,
+                AccessKind::Write,
+                partition_key,
+                epoch,
+            )?;
+            let is_client_write = reply_to.is_client_write();
             let floor = topology.reap_floor(partition);
-            self.check_age(floor, &row.record, epoch, is_new)?;
-            // What so old a hint says may have been deleted, and the delete reaped. Whoever the
-            // floor was decided with has what it says, or something newer.
-            let is_old = || row.record.version.timestamp <= floor.at.max(self.fence.promised());
-            if class == Class::Hint && is_old() && !planted(Planted::HintsPassTheFloor) {
+            self.check_cannot_resurrect_key(floor, &row.record, epoch, is_client_write)?;
+            // A hinted write at or below the reap floor (the timestamp up to which tombstones may
+            // have been removed) could resurrect a deleted key. Acknowledge it without writing it.
+            // Nothing is lost, because the owners that agreed on the floor have this write or a
+            // newer one.
+            let is_old =
+                || row.record.version.timestamp <= floor.at.max(self.fence.fence_timestamp());
+            if class == TrafficClass::Hint && is_old() && !planted(PlantedBug::HintsIgnoreReapFloor)
+            {
                 self.replica.metrics.late_hints_dropped.inc();
-                let done = self.replica.committer.submit_group(Vec::new(), reply_to);
-                return done.map_err(Turned::Away);
+                let done = self.replica.committer.submit_raft_records(Vec::new(), reply_to);
+                return done.map_err(RejectReason::Rejected);
             }
-            let taken = self.replica.write(row, None, partition, (class, time_left), reply_to);
-            taken.map_err(Turned::Away)
+            let queued = self.replica.write(row, None, partition, class, time_left, reply_to);
+            queued.map_err(RejectReason::Rejected)
         })
     }
 
-    /// Queues a copy of a row in the same way; what is returned resolves once it is durable.
-    pub(crate) fn copy(
+    /// Queues a row like [`OwnershipCheckedReplica::write`], and returns a receiver that resolves
+    /// once it is durable.
+    pub(crate) fn write_with_ack(
         &self,
         row: Row,
         partition: PartitionId,
         epoch: Epoch,
-        urgency: (Class, Duration),
-    ) -> Result<oneshot::Receiver<Result<(), Refusal>>, Refusal> {
+        class: TrafficClass,
+        time_left: Duration,
+    ) -> Result<oneshot::Receiver<Result<(), ReplicaRejection>>, ReplicaRejection> {
         let (sender, durable) = oneshot::channel();
-        let taken = self.write(row, partition, epoch, urgency, ReplyTo::Waiter(sender));
-        taken.map(|()| durable).map_err(Turned::refusal)
+        let queued = self.write(row, partition, epoch, class, time_left, ReplyTo::Waiter(sender));
+        queued.map(|()| durable).map_err(RejectReason::into_rejection)
     }
 
-    /// Queues a write that is to be minted into a row of this node, if it owns it by the ring.
-    pub(crate) fn mint(
+    /// Queues a CRDT update if this node owns its partition.
+    pub(crate) fn apply_crdt_update(
         &self,
         partition: PartitionId,
-        mint: Mint,
+        update: CrdtUpdate,
         reply_to: ReplyTo,
-    ) -> Result<(), Turned> {
-        let Mint { keyspace, key, change, context, epoch, time_left, .. } = mint;
-        if !change.fits(keyspace.merge()) {
-            return Err(Turned::Away(Refusal::NotServing));
+    ) -> Result<(), RejectReason> {
+        let CrdtUpdate { keyspace, key, change, context, epoch, time_left, .. } = update;
+        if !change.is_valid_for(keyspace.merge_strategy()) {
+            return Err(RejectReason::Rejected(ReplicaRejection::NotServing));
         }
-        // The stamp that it gets must lie above what this node has promised.
-        self.replica.clock.observe(self.fence.promised());
+        // This node accepts no new writes at or below the reap fence. Advance the clock past the
+        // fence, so that the update gets a later timestamp.
+        self.replica.clock.observe_remote_timestamp(self.fence.fence_timestamp());
         let row = Row { keyspace, key, record: Record::new(Version::NONE, None) };
-        let mint = committer::Mint { change, context };
-        let urgency = (Class::Client, time_left);
-        self.topology.with(|topology| {
-            topology.admits(self.own, Access::Write, (keyspace, partition), epoch)?;
-            let taken = self.replica.write(row, Some(mint), partition, urgency, reply_to);
-            taken.map_err(Turned::Away)
+        let update = committer::ClientCrdtUpdate { change, context };
+        self.topology.with_current(|topology| {
+            topology.check_can_serve_request(
+                self.local_id,
+                AccessKind::Write,
+                (keyspace, partition),
+                epoch,
+            )?;
+            let queued = self.replica.write(
+                row,
+                Some(update),
+                partition,
+                TrafficClass::Client,
+                time_left,
+                reply_to,
+            );
+            queued.map_err(RejectReason::Rejected)
         })
     }
 
-    /// Refuses what may be older than deletes that were reaped: rows that were read, or written,
-    /// before their partition's floor was decided, and new writes from below this node's fence.
-    pub(crate) fn check_age(
+    /// Rejects a write that could resurrect a deleted key whose tombstone was already purged
+    /// (reaped).
+    ///
+    /// `floor` holds the timestamp up to which the partition's tombstones may be purged. Two kinds
+    /// of writes are rejected:
+    ///
+    /// * An old row whose sender did not know about `floor` yet, as shown by the sender's ring
+    ///   `epoch`.
+    /// * A new client write with a timestamp at or below this node's reap fence, the timestamp up
+    ///   to which the node has promised to accept no new writes.
+    pub(crate) fn check_cannot_resurrect_key(
         &self,
         floor: ReapFloor,
         record: &Record,
         epoch: Epoch,
-        is_new: bool,
-    ) -> Result<(), Turned> {
-        if floor.outdates(record, epoch) {
-            self.replica.metrics.outdated_writes_refused.inc();
-            return Err(Turned::Away(Refusal::StaleRing));
+        is_client_write: bool,
+    ) -> Result<(), RejectReason> {
+        if floor.may_resurrect_key(record, epoch) {
+            self.replica.metrics.outdated_writes_rejected.inc();
+            return Err(RejectReason::Rejected(ReplicaRejection::StaleRing));
         }
-        if is_new && record.version.timestamp <= self.fence.promised() {
-            self.replica.metrics.outdated_writes_refused.inc();
-            return Err(Turned::Away(Refusal::ClockOffset));
+        if is_client_write && record.version.timestamp <= self.fence.fence_timestamp() {
+            self.replica.metrics.outdated_writes_rejected.inc();
+            return Err(RejectReason::Rejected(ReplicaRejection::ClockOffset));
         }
         Ok(())
     }
 
-    /// Reads a key from this node's rows, if this node answers for the key by the ring. Returns
-    /// `None` where the read may wait for the disk: then [`OwnershipCheck::read_behind`] does it.
-    pub(crate) fn read(&self, lookup: &Lookup) -> Result<Option<Found>, Turned> {
-        self.judge_read(lookup)?;
-        self.replica.read_at_once(lookup).map_err(Turned::Away)
+    /// Reads a key if this node serves reads for it.
+    ///
+    /// Returns `None` if the read may block on the disk. Use
+    /// [`OwnershipCheckedReplica::queue_read`] in that case.
+    pub(crate) fn read(
+        &self,
+        lookup: &KeyLookup,
+    ) -> Result<Option<ReplicaReadResult>, RejectReason> {
+        self.check_can_serve_read(lookup)?;
+        self.replica.try_read(lookup).map_err(RejectReason::Rejected)
     }
 
-    /// Reads a key like [`OwnershipCheck::read`], but on another thread, which may wait for the
-    /// disk.
-    pub(crate) async fn read_aside(self: &Arc<Self>, lookup: Lookup) -> Result<Found, Turned> {
-        let gate = Arc::clone(self);
+    /// Reads a key like [`OwnershipCheckedReplica::read`], but on the blocking pool.
+    pub(crate) async fn read_on_blocking_pool(
+        self: &Arc<Self>,
+        lookup: KeyLookup,
+    ) -> Result<ReplicaReadResult, RejectReason> {
+        let ownership = Arc::clone(self);
         let read = move || {
-            gate.judge_read(&lookup)?;
-            let found = gate.replica.read(&lookup).map_err(Turned::Away)?;
-            // The rows may have gone to others meanwhile, and from here.
-            gate.judge_read(&lookup)?;
+            ownership.check_can_serve_read(&lookup)?;
+            let found = ownership.replica.read(&lookup).map_err(RejectReason::Rejected)?;
+            // Check again: the partition may have moved away and been dropped during the read.
+            ownership.check_can_serve_read(&lookup)?;
             Ok(found)
         };
         run_blocking(&*self.env, read).await
     }
 
-    /// Reads aside in its turn, if anybody waits for it then, and hands on what is found.
-    pub(crate) fn read_behind(
+    /// Queues a read for the blocking pool and passes the result to `on_result`. The read is
+    /// skipped if its deadline passes in the queue.
+    pub(crate) fn queue_read(
         self: &Arc<Self>,
-        lookup: Lookup,
-        then: impl FnOnce(Result<Found, Turned>) + Send + 'static,
+        lookup: KeyLookup,
+        on_result: impl FnOnce(Result<ReplicaReadResult, RejectReason>) + Send + 'static,
     ) {
-        let Some(place) = self.aside.queue() else {
-            return then(Err(Turned::Away(Refusal::Overloaded)));
+        let Some(slot) = self.blocking_reads.try_reserve() else {
+            return on_result(Err(RejectReason::Rejected(ReplicaRejection::Overloaded)));
         };
-        let gate = Arc::clone(self);
-        self.aside.take_turn(Some(place), async move {
-            let found = match gate.env.now() < lookup.deadline {
-                true => gate.read_aside(lookup).await,
-                false => Err(Turned::Away(Refusal::Expired)),
+        let ownership = Arc::clone(self);
+        self.blocking_reads.spawn(Some(slot), async move {
+            let found = match ownership.env.now() < lookup.deadline {
+                true => ownership.read_on_blocking_pool(lookup).await,
+                false => Err(RejectReason::Rejected(ReplicaRejection::Expired)),
             };
-            then(found);
+            on_result(found);
         });
     }
 
-    fn judge_read(&self, lookup: &Lookup) -> Result<(), Turned> {
-        let rows = (lookup.keyspace, lookup.partition);
-        self.topology.with(|it| it.admits(self.own, Access::Read, rows, lookup.epoch))
+    fn check_can_serve_read(&self, lookup: &KeyLookup) -> Result<(), RejectReason> {
+        let partition_key = (lookup.keyspace, lookup.partition);
+        self.topology.with_current(|topology| {
+            topology.check_can_serve_request(
+                self.local_id,
+                AccessKind::Read,
+                partition_key,
+                lookup.epoch,
+            )
+        })
     }
 
-    /// Whether this node answers for the rows that are to be listed, and has them all.
-    pub(crate) fn admits_list(&self, list: &List) -> Result<(), Turned> {
+    /// Checks that this node can serve a list request: it must serve reads for the partition, and
+    /// must not still be copying its rows back from other replicas after data loss.
+    pub(crate) fn check_can_serve_list(&self, list: &List) -> Result<(), RejectReason> {
         let List { keyspace, partition, epoch, .. } = *list;
-        self.topology.with(|topology| {
-            topology.check_keyspace(keyspace)?;
-            topology.admits(self.own, Access::Read, (keyspace, partition), epoch)
+        self.topology.with_current(|topology| {
+            topology.check_keyspace_accessible(keyspace)?;
+            topology.check_can_serve_request(
+                self.local_id,
+                AccessKind::Read,
+                (keyspace, partition),
+                epoch,
+            )
         })?;
-        match self.replica.is_complete() {
+        match self.replica.has_all_data() {
             true => Ok(()),
-            false => Err(Turned::Away(Refusal::NotServing)),
+            false => Err(RejectReason::Rejected(ReplicaRejection::NotServing)),
         }
     }
 }

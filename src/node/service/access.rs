@@ -1,377 +1,458 @@
-//! Users' rights, as this node has heard of them, and administrators' requests about them.
+//! Authorization checks, and the administration of users, roles and tokens.
 //!
-//! A node that starts does not know what was decided while it was down: a token that it knows may
-//! have been dropped. So it serves nobody before it has heard, for ten seconds at most.
+//! Permissions are checked against the local copy of the system state. After a restart that copy
+//! may be stale: a token may have been revoked while the node was down. A restarted node therefore
+//! rejects all requests until it has caught up with the system group, or for at most ten seconds.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use crate::node::context::env::run_blocking;
-use crate::node::raft::system::QUESTION_TIME;
-use crate::node::service::call::Target;
-use crate::node::service::{Attached, Node};
+use crate::node::raft::system::SYSTEM_READ_TIMEOUT;
+use crate::node::service::call::ResolvedKeyspace;
+use crate::node::service::{ClusterComponents, Node};
 use crate::protocol::access::{
-    AccessCommand, Caller, Demand, Denied, Grant, INVITATION_MS, Right, Token,
+    AccessCommand, Caller, DEFAULT_JOIN_AND_LOGIN_TTL_MS, DenyEntry, Grant, Permission,
+    RequiredAccess, Token,
 };
 use crate::protocol::kv::{Operation, Request, RequestError, RequestOptions};
-use crate::protocol::planted::{Planted, planted};
+use crate::protocol::planted::{PlantedBug, planted};
 use crate::protocol::system::{SystemCommand, SystemReply, SystemState};
 use crate::telemetry;
-use crate::tls::authority::is_of_nodes;
+use crate::tls::ca::is_reserved_for_nodes;
 use crate::types::{NodeId, Sha256, hex, random_bytes};
 
-/// The beginning of every token, by which people and scanners of files know one.
+/// Prefix of every token, so that people and secret scanners can recognize one.
 const TOKEN_PREFIX: &str = "coterie_";
 
-/// How long a node that starts serves nobody while the system group does not say which rights hold.
-const RIGHTS_WAIT_MAX: Duration = Duration::from_secs(10);
+/// How long a restarted node rejects requests while it waits for current permissions.
+const MAX_PERMISSION_SYNC_WAIT: Duration = Duration::from_secs(10);
 
-/// How long is waited before the system group is asked again.
-const RETRY: Duration = Duration::from_millis(200);
+/// Delay between attempts to fetch the current permissions from the system group.
+const PERMISSION_SYNC_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
-/// A secret that was just made; nobody can read it again.
+/// A newly created token. The secret is not stored and cannot be retrieved later.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NewToken {
-    /// The secret.
+    /// The secret that the client presents.
     pub secret: String,
-    /// Its hash, by which the cluster knows it.
+    /// The hash of the secret, which identifies the token in the system state.
     pub hash: Sha256,
-    /// The user whom it stands for.
+    /// The token's user, expiry and other metadata.
     pub token: Token,
 }
 
 impl Node {
-    /// Checks that a caller may do something, as far as this node has heard; the user, if it is
-    /// one.
+    /// Checks that the caller has the required permission. Returns the user name, if the caller is
+    /// authenticated as a user.
     ///
     /// # Errors
-    /// [`RequestError::Denied`] says what is missing; [`RequestError::NotServing`] while a node
-    /// that starts does not know which rights hold.
-    pub fn permit(
+    /// [`RequestError::Denied`] names the missing permission. [`RequestError::NotServing`] while a
+    /// restarted node is still syncing permissions.
+    pub fn authorize(
         &self,
         caller: Option<&Caller>,
-        demand: Demand<'_>,
+        required: RequiredAccess<'_>,
     ) -> Result<Option<String>, RequestError> {
-        // First of all: until it passes, the state may be an old one.
-        self.check_rights_known()?;
-        let Some(state) = self.system() else {
-            // Before it has heard of any user, a node has nothing to tell but why it does not
-            // serve. It begins nothing that it would refuse once it has heard.
-            if matches!(demand, Demand::Cluster(Right::Admin | Right::Operate)) {
-                self.attached()?;
-                self.known_system()?;
+        // Check this before reading the system state: a restarted node's copy of the users and
+        // tokens may be stale until it has synced with the system group.
+        self.check_permissions_synced()?;
+        let Some(state) = self.system_state() else {
+            // This node has no cluster metadata yet, so it does not know the users. Calls that need
+            // the operate or admin permission are rejected, because the caller may turn out not to
+            // have it. Other calls are allowed: they can only reveal why the node is not serving.
+            if matches!(required, RequiredAccess::Cluster(Permission::Admin | Permission::Operate))
+            {
+                self.require_cluster_components()?;
+                self.require_system_state()?;
             }
             return Ok(None);
         };
-        let user = state.access().check(caller, demand, self.local.env.wall_ms())?;
-        Denied::check(&self.local.identity.denied(), caller, user)?;
+        let user = state.access().authorize(caller, required, self.local.env.wall_ms())?;
+        DenyEntry::check_not_denied(&self.local.identity.deny_list(), caller, user)?;
         Ok(user.map(str::to_owned))
     }
 
-    /// Has this node serve a user, a token or a node no more, or again. Neither a majority nor any
-    /// other node is asked for it, and none hears of it.
+    /// Adds a user, token or node to this node's deny list, or removes it if `allow` is set.
+    ///
+    /// The change is local. It needs no quorum and is not propagated to other nodes.
     ///
     /// # Errors
-    /// [`RequestError::Invalid`] when there is none of that name; [`RequestError::Rejected`] when
-    /// it would do nothing or harm, or cannot be kept.
-    pub async fn deny(&self, kind: &str, name: &str, allow: bool) -> Result<(), RequestError> {
-        let attached = self.attached()?;
-        let state = self.known_system()?;
+    /// [`RequestError::Invalid`] if the name is unknown. [`RequestError::Rejected`] if the denial
+    /// would be ineffective or harmful, or cannot be persisted.
+    pub async fn update_deny_list(
+        &self,
+        kind: &str,
+        name: &str,
+        allow: bool,
+    ) -> Result<(), RequestError> {
+        let attached = self.require_cluster_components()?;
+        let state = self.require_system_state()?;
         let denied = match kind {
-            "user" if state.access().users().contains_key(name) => Denied::User(name.to_owned()),
-            "token" => Denied::Token(self.token_named(name)?),
-            "node" => Denied::Node(self.member_named(name)?),
-            _ => return Err(RequestError::invalid("name", format!("there is no {kind} {name:?}"))),
+            "user" if state.access().users().contains_key(name) => DenyEntry::User(name.to_owned()),
+            "token" => DenyEntry::Token(self.find_token_hash_by_prefix(name)?),
+            "node" => DenyEntry::Node(self.find_member(name)?),
+            _ => {
+                return Err(RequestError::invalid_field(
+                    "name",
+                    format!("{kind} {name:?} does not exist"),
+                ));
+            }
         };
         let rejected = |reason: &str| Err(RequestError::Rejected { reason: reason.to_owned() });
         match &denied {
-            // By its certificate, administrators who are denied come back.
-            Denied::Node(node) if *node == attached.gate.own => {
+            // Never deny the local node: an administrator who has been denied uses this node's own
+            // certificate to regain access.
+            DenyEntry::Node(node) if *node == attached.ownership.local_id => {
                 return rejected("a node cannot deny itself; stop it instead");
             }
-            Denied::User(_) | Denied::Token(_) if !state.access().is_enforced() => {
-                return rejected("this cluster serves everybody, until `coterie cluster secure`");
+            DenyEntry::User(_) | DenyEntry::Token(_) if !state.access().is_enforced() => {
+                return rejected(
+                    "cannot deny a user or token while authentication is disabled; enable it \
+                     with `coterie cluster secure`",
+                );
             }
             _ => {}
         }
         let identity = Arc::clone(&self.local.identity);
-        let keep = move || {
-            identity.change(|it| {
-                // Whoever is gone from the cluster need not be denied any more.
-                it.denied.retain(|known| *known != denied && known.shown(&state).is_some());
-                it.denied.extend(Some(denied).filter(|_| !allow));
+        let persist = move || {
+            identity.update(|identity| {
+                // Also prune entries for users, tokens and nodes that no longer exist.
+                identity
+                    .denied
+                    .retain(|entry| *entry != denied && entry.describe(&state).is_some());
+                identity.denied.extend(Some(denied).filter(|_| !allow));
             })
         };
-        if let Err(error) = run_blocking(&*self.local.env, keep).await {
+        if let Err(error) = run_blocking(&*self.local.env, persist).await {
             return rejected(&error.to_string());
         }
-        // Connections and watches that are under way end now.
-        attached.members.announce();
-        attached.groups.gateway.rouse();
+        // Wake up open connections and watches so that they check the deny list again. Those that
+        // are now denied close immediately.
+        attached.members.sync_transport_and_gossip();
+        attached.groups.gateway.notify_system_state_subscribers();
         Ok(())
     }
 
-    /// Whether this node was told to deny another one.
-    pub(crate) fn denies(&self, node: NodeId) -> bool {
-        self.local.identity.denied().contains(&Denied::Node(node))
+    /// Returns whether `node` is on this node's deny list.
+    pub(crate) fn is_node_on_deny_list(&self, node: NodeId) -> bool {
+        self.local.identity.deny_list().contains(&DenyEntry::Node(node))
     }
 
-    /// A warning while this node denies somebody.
-    pub(crate) fn denied_warning(&self) -> Option<String> {
-        let denied = self.local.identity.denied();
-        let state = self.system()?;
-        let shown: Vec<String> = denied.iter().filter_map(|it| it.shown(&state)).collect();
-        (!shown.is_empty())
-            .then(|| format!("this node denies {}, until `coterie node allow`", shown.join(", ")))
+    /// Returns a warning if the deny list is not empty.
+    pub(crate) fn deny_list_warning(&self) -> Option<String> {
+        let denied = self.local.identity.deny_list();
+        let state = self.system_state()?;
+        let descriptions: Vec<String> =
+            denied.iter().filter_map(|entry| entry.describe(&state)).collect();
+        (!descriptions.is_empty()).then(|| {
+            format!(
+                "access to this node is denied for {}; restore it with `coterie node allow`",
+                descriptions.join(", ")
+            )
+        })
     }
 
-    /// Refuses to serve by rights that may not hold any more.
-    pub(crate) fn check_rights_known(&self) -> Result<(), RequestError> {
-        let waits = self.dispatcher.attached.get().and_then(Attached::waits_for_rights);
-        let Some(reason) = waits else { return Ok(()) };
-        Err(RequestError::not_serving(self.local.health.barred().unwrap_or(reason)))
+    /// Fails while a restarted node's permissions may be stale.
+    pub(crate) fn check_permissions_synced(&self) -> Result<(), RequestError> {
+        let pending = self
+            .dispatcher
+            .attached
+            .get()
+            .and_then(ClusterComponents::permission_sync_rejection_reason);
+        let Some(reason) = pending else { return Ok(()) };
+        Err(RequestError::not_serving(self.local.health.disabled_reason().unwrap_or(reason)))
     }
 
-    /// Asks the system group which rights hold until this node goes by them.
-    pub(crate) async fn hear_of_rights(&self) {
+    /// Queries the system group until this node has applied the current permissions.
+    pub(crate) async fn sync_permissions(&self) {
         let Some(attached) = self.dispatcher.attached.get() else { return };
         let env = &self.local.env;
         let mut has_warned = false;
-        while !self.has_heard_of_rights(attached).await {
-            if let Some(warning) = attached.rights_warning().filter(|_| !has_warned) {
+        while !self.try_sync_permissions(attached).await {
+            if let Some(warning) = attached.stale_permissions_warning().filter(|_| !has_warned) {
                 tracing::warn!("{warning}");
                 has_warned = true;
             }
-            env.sleep_until(env.now() + RETRY).await;
+            env.sleep_until(env.now() + PERMISSION_SYNC_RETRY_INTERVAL).await;
         }
-        attached.knows_rights.store(true, Ordering::Release);
+        attached.permissions_current.store(true, Ordering::Release);
     }
 
-    /// A warning where the node was to be secure, and its cluster serves everybody.
-    pub(crate) fn openness_warning(&self) -> Option<&'static str> {
-        let is_open = self.config.enrolment.secure && !self.system()?.access().is_enforced();
-        is_open.then_some(
-            "this node was started with --secure, but its cluster serves everybody until it is \
-             closed with `coterie cluster secure` (docs/security.md, \"Users and rights\")",
+    /// Returns a warning if the node runs with `--secure` but authentication is disabled.
+    pub(crate) fn auth_disabled_warning(&self) -> Option<&'static str> {
+        let is_auth_disabled =
+            self.config.enrollment.secure && !self.system_state()?.access().is_enforced();
+        is_auth_disabled.then_some(
+            "this node was started with --secure, but authentication is disabled and any client \
+             has full access; enable it with `coterie cluster secure` (see \
+             docs/how-to/secure-a-cluster.md)",
         )
     }
 
-    async fn has_heard_of_rights(&self, attached: &Attached) -> bool {
-        if attached.groups.gateway.system().is_none() {
-            // Others tell a node nothing before it is a member.
+    /// Fetches the committed permissions and waits until they are applied locally. Returns whether
+    /// that succeeded.
+    async fn try_sync_permissions(&self, attached: &ClusterComponents) -> bool {
+        if attached.groups.gateway.durable_system_state().is_none() {
+            // This node has no cluster metadata, so it is not a member yet, and other nodes would
+            // ignore its request.
             return false;
         }
-        let Some(decided) = attached.groups.system.decided().await else { return false };
-        let until = self.local.env.now() + QUESTION_TIME;
-        let find = |state: &SystemState| state.has_rights_of(&decided).then_some(());
-        self.hear(attached, until, find).await.is_some()
+        let Some(committed) = attached.groups.system.read_committed_state().await else {
+            return false;
+        };
+        let deadline = self.local.env.now() + SYSTEM_READ_TIMEOUT;
+        let find = |state: &SystemState| state.includes_access_changes_of(&committed).then_some(());
+        self.wait_for_system_state(attached, deadline, find).await.is_some()
     }
 
-    /// Whether callers need rights, or may need them once this node knows its cluster.
-    pub(crate) fn is_guarded(&self) -> bool {
+    /// Returns whether authentication is enabled. Also returns true before the node has joined a
+    /// cluster, because it cannot know yet.
+    pub(crate) fn requires_auth(&self) -> bool {
         let attached = self.dispatcher.attached.get();
-        attached.is_none_or(|attached| attached.groups.gateway.is_guarded())
+        attached.is_none_or(|attached| attached.groups.gateway.requires_auth())
     }
 
-    /// Checks that a request for keys may be made, each of its keys by itself.
-    pub(crate) fn permit_keys(
+    /// Checks the caller's permissions for each key of a request.
+    pub(crate) fn authorize_keys(
         &self,
-        attached: &Attached,
-        target: &Target,
+        attached: &ClusterComponents,
+        target: &ResolvedKeyspace,
         request: &Request,
     ) -> Result<(), RequestError> {
-        let Some(state) = attached.groups.gateway.guarded() else { return Ok(()) };
-        let keyspace = target.keyspace();
-        let (reads, writes) = request.reads_and_writes();
-        let tells = match target {
-            // Where copies are joined, the answer to a write tells what stands beside it.
-            Target::Quorum(keyspace) => keyspace.merge().joins(),
-            // The answer tells whether there was a value.
-            Target::Strong(_) => matches!(request.operation, Operation::Delete),
+        let Some(state) = attached.groups.gateway.system_state_if_auth_enabled() else {
+            return Ok(());
         };
-        let reads = (reads || tells) && !planted(Planted::ReadsUnchecked);
+        let keyspace = target.keyspace_id();
+        let (reads, writes) = request.required_read_write_access();
+        // Some writes reveal stored data in their response, so they also need read permission.
+        let reveals_data = match target {
+            // In a CRDT keyspace, the response to a write contains the merged state.
+            ResolvedKeyspace::Quorum(keyspace) => keyspace.merge_strategy().is_crdt(),
+            // The response to a delete reveals whether the key existed.
+            ResolvedKeyspace::Strong(_) => matches!(request.operation, Operation::Delete),
+        };
+        let reads = (reads || reveals_data) && !planted(PlantedBug::ReadsUnchecked);
         let caller = request.options.caller.as_deref();
         let now_ms = self.local.env.wall_ms();
-        request.each_sent(|key, _| {
-            let demand = Demand::Keys { keyspace, prefix: key.as_bytes(), reads, writes };
-            state.access().check(caller, demand, now_ms)?;
+        request.try_for_each_key(|key, _| {
+            let required = RequiredAccess::Keys { keyspace, prefix: key.as_bytes(), reads, writes };
+            state.access().authorize(caller, required, now_ms)?;
             Ok(())
         })
     }
 
-    /// Checks that all items of a batch may be done. It is refused as a whole, at the first key
-    /// that is denied: otherwise one request would cost as many refusals as it has keys.
+    /// Checks the caller's permissions for all items of a batch.
+    ///
+    /// The first denied key fails the whole batch. If items were denied individually, a single
+    /// request could record one denial per key in the metrics and the audit log.
     ///
     /// # Errors
-    /// [`RequestError::Denied`]. All else that may be wrong is an error of the items.
-    pub(crate) fn permit_batch(
+    /// [`RequestError::Denied`]. Any other problem is reported per item when the batch runs.
+    pub(crate) fn authorize_batch(
         &self,
         options: &RequestOptions,
         items: impl Iterator<Item = Request>,
     ) -> Result<(), RequestError> {
         let Some(attached) = self.dispatcher.attached.get() else { return Ok(()) };
-        if !attached.groups.gateway.is_guarded() {
+        if !attached.groups.gateway.requires_auth() {
             return Ok(());
         }
-        let Ok(target) = attached.target(options.keyspace_name()) else { return Ok(()) };
+        let Ok(target) = attached.find_keyspace(options.keyspace_name()) else { return Ok(()) };
         let items: Vec<Request> = items.collect();
         let denied = items.iter().filter(|item| !item.key.as_bytes().is_empty()).find_map(|item| {
-            let denial = self.permit_keys(attached, &target, item).err()?;
+            let denial = self.authorize_keys(attached, &target, item).err()?;
             Some((item, denial))
         });
         let Some((item, denial)) = denied else { return Ok(()) };
-        let counted = telemetry::Operation::of(&item.operation);
-        let (_, writes) = item.reads_and_writes();
-        let first = || items.first().map(|item| item.key.clone()).into_iter().collect();
-        let mut deed = self.deed(counted, writes, options, first);
-        if let Some(deed) = &mut deed {
-            deed.key_count = items.len();
+        // Record the denial once for the whole batch, in the metrics and the audit log.
+        let operation = telemetry::OperationKind::from_request(&item.operation);
+        let (_, writes) = item.required_read_write_access();
+        let first_key = || items.first().map(|item| item.key.clone()).into_iter().collect();
+        let mut audit_event = self.start_audit_event(operation, writes, options, first_key);
+        if let Some(audit_event) = &mut audit_event {
+            audit_event.key_count = items.len();
         }
-        self.finish((counted, options.keyspace.clone()), (self.local.env.now(), deed), Err(denial))
+        self.record_finished_request(
+            operation,
+            options.keyspace.clone(),
+            self.local.env.now(),
+            audit_event,
+            Err(denial),
+        )
     }
 
-    /// Has users, roles or tokens changed; returns once this node goes by it.
+    /// Changes users, roles or tokens, and waits until this node has applied the change.
     ///
     /// # Errors
-    /// [`RequestError::Invalid`] for a new user with a name of nodes, else as [`Node::decide`].
-    pub async fn change_access(&self, command: AccessCommand) -> Result<(), RequestError> {
+    /// [`RequestError::Invalid`] if a new user's name is reserved for nodes. Otherwise the same as
+    /// [`Node::propose`].
+    pub async fn apply_access_command(&self, command: AccessCommand) -> Result<(), RequestError> {
         if let AccessCommand::ChangeUser { name, create: true, .. } = &command
-            && is_of_nodes(name)
+            && is_reserved_for_nodes(name)
         {
-            let problem = format!("{name} is in the certificates of nodes; choose another one");
-            return Err(RequestError::invalid("name", problem));
+            let problem =
+                format!("{name} is reserved for node certificates; choose another user name");
+            return Err(RequestError::invalid_field("name", problem));
         }
-        let is_heard = |reply: &SystemReply, state: &SystemState| match reply {
-            SystemReply::AccessChanged { changes } => {
-                (state.access().changes() >= *changes).then_some(())
+        let is_applied = |reply: &SystemReply, state: &SystemState| match reply {
+            SystemReply::AccessChanged { revision } => {
+                (state.access().revision() >= *revision).then_some(())
             }
             _ => None,
         };
-        self.decide_here(SystemCommand::Access(command), None, is_heard).await
+        self.propose_and_wait_until_applied(SystemCommand::Access(command), None, is_applied).await
     }
 
-    /// Has all nodes check rights from now on.
+    /// Enables authentication and permission checks on all nodes.
     ///
     /// # Errors
-    /// [`RequestError::Rejected`] while a member takes connections in clear, or nobody could change
-    /// users afterwards; else as [`Node::decide`].
-    pub async fn enforce_rights(&self) -> Result<(), RequestError> {
-        let reports = self.attached()?.members.reports();
-        let state = self.known_system()?;
-        let is_open =
-            |node: &NodeId| reports.get(node).is_none_or(|report| !report.up || !report.encrypts);
-        let open = state.members().iter().filter(|(node, _)| is_open(node));
-        let open: Vec<&str> = open.map(|(_, known)| &*known.member.name).collect();
-        if !open.is_empty() {
+    /// [`RequestError::Rejected`] if a member is down or accepts plaintext connections, or if no
+    /// user would be able to manage users afterwards. Otherwise the same as [`Node::propose`].
+    pub async fn enable_auth(&self) -> Result<(), RequestError> {
+        let reports = self.require_cluster_components()?.members.member_reports();
+        let state = self.require_system_state()?;
+        let is_insecure = |node: &NodeId| {
+            reports.get(node).is_none_or(|report| !report.up || !report.requires_tls)
+        };
+        let insecure = state.members().iter().filter(|(node, _)| is_insecure(node));
+        let insecure: Vec<&str> = insecure.map(|(_, record)| &*record.member.name).collect();
+        if !insecure.is_empty() {
             let reason = format!(
-                "rights need encryption, and these nodes are down or take connections in clear: \
-                 {}; give them certificates, without --tls optional",
-                open.join(", ")
+                "authentication requires TLS on every node, but these nodes are down or accept \
+                 plaintext connections: {}; run them with certificates and without --tls \
+                 optional",
+                insecure.join(", ")
             );
             return Err(RequestError::Rejected { reason });
         }
-        self.change_access(AccessCommand::Enforce {}).await
+        self.apply_access_command(AccessCommand::EnableAuth {}).await
     }
 
-    /// Makes a token for a user: one to work with, or a login code that is exchanged for one.
+    /// Creates an access token for a user or, if `is_login` is set, a one-time login code.
     ///
     /// # Errors
-    /// [`RequestError::Rejected`] when there is no such user, else as [`Node::decide`].
+    /// [`RequestError::Rejected`] if the user does not exist. Otherwise the same as
+    /// [`Node::propose`].
     pub async fn create_token(
         &self,
         user: String,
-        lifetime_ms: Option<u64>,
+        ttl_ms: Option<u64>,
         is_login: bool,
     ) -> Result<NewToken, RequestError> {
-        self.add_token(user, lifetime_ms, is_login, None).await
+        self.generate_and_store_token(user, ttl_ms, is_login, None).await
     }
 
-    /// Gives a token for a login code, which ends by it.
+    /// Exchanges a one-time login code for an access token.
     ///
     /// # Errors
-    /// [`RequestError::Invalid`] when the code is none or has ended.
+    /// [`RequestError::Invalid`] if the code is unknown, already used or expired.
     pub async fn log_in(&self, code: &str) -> Result<NewToken, RequestError> {
-        let login = Sha256::of(code.trim().as_bytes());
-        let state = self.known_system()?;
+        let login = Sha256::digest(code.trim().as_bytes());
+        let state = self.require_system_state()?;
         let user = state.access().tokens().get(&login).filter(|token| token.is_login);
-        let unknown = || RequestError::invalid("code", "is no login code, was used, or has ended");
+        let unknown = || {
+            RequestError::invalid_field(
+                "code",
+                "the login code is invalid, already used or expired",
+            )
+        };
         let user = user.ok_or_else(unknown)?.user.clone();
         let caller = Caller { token: Some(login), ..Caller::default() };
-        Denied::check(&self.local.identity.denied(), Some(&caller), Some(&user))?;
-        self.add_token(user, None, false, Some(login)).await
+        DenyEntry::check_not_denied(&self.local.identity.deny_list(), Some(&caller), Some(&user))?;
+        self.generate_and_store_token(user, None, false, Some(login)).await
     }
 
-    async fn add_token(
+    /// Creates a token for `user`: generates a secret and stores its hash in the cluster metadata.
+    /// `login_code` is the hash of the one-time login code that is consumed in exchange, if any.
+    async fn generate_and_store_token(
         &self,
         user: String,
-        lifetime_ms: Option<u64>,
+        ttl_ms: Option<u64>,
         is_login: bool,
-        for_login: Option<Sha256>,
+        login_code: Option<Sha256>,
     ) -> Result<NewToken, RequestError> {
         let created_ms = self.local.env.wall_ms();
-        let lifetime_ms = lifetime_ms.or(is_login.then_some(INVITATION_MS));
-        let expires_ms = lifetime_ms.map(|lifetime| created_ms.saturating_add(lifetime));
+        let ttl_ms = ttl_ms.or(is_login.then_some(DEFAULT_JOIN_AND_LOGIN_TTL_MS));
+        let expires_ms = ttl_ms.map(|ttl| created_ms.saturating_add(ttl));
         let token = Token { user, created_ms, expires_ms, is_login };
         let secret: [u8; 32] = random_bytes(|| self.local.env.random());
         let secret = format!("{TOKEN_PREFIX}{}", hex(&secret));
-        let hash = Sha256::of(secret.as_bytes());
-        let command = AccessCommand::AddToken { hash, token: token.clone(), for_login };
-        self.change_access(command).await?;
+        let hash = Sha256::digest(secret.as_bytes());
+        let command = AccessCommand::AddToken { hash, token: token.clone(), login_code };
+        self.apply_access_command(command).await?;
         Ok(NewToken { secret, hash, token })
     }
 
-    /// The hash of the one token, or join token, whose name begins so.
+    /// Returns the hash of the only access token or join token whose name starts with `name`.
     ///
     /// # Errors
-    /// [`RequestError::Invalid`] when there is none, or there are several.
-    pub fn token_named(&self, name: &str) -> Result<Sha256, RequestError> {
-        let state = self.known_system()?;
+    /// [`RequestError::Invalid`] if no token or more than one token matches.
+    pub fn find_token_hash_by_prefix(&self, name: &str) -> Result<Sha256, RequestError> {
+        let state = self.require_system_state()?;
         let access = state.access();
-        let hashes = access.tokens().keys().chain(access.join_tickets().map(|(hash, _)| hash));
+        let hashes = access.tokens().keys().chain(access.join_tokens().map(|(hash, _)| hash));
         let mut found =
             hashes.filter(|hash| !name.is_empty() && hash.to_string().starts_with(name));
         match (found.next(), found.next()) {
             (Some(hash), None) => Ok(*hash),
-            (None, _) => Err(RequestError::invalid("token", format!("there is no token {name:?}"))),
-            _ => Err(RequestError::invalid("token", format!("{name:?} names several; give more"))),
+            (None, _) => {
+                Err(RequestError::invalid_field("token", format!("token {name:?} does not exist")))
+            }
+            _ => Err(RequestError::invalid_field(
+                "token",
+                format!("{name:?} matches more than one token; use a longer prefix"),
+            )),
         }
     }
 
-    /// A grant on keys of the keyspace of that name; of all where it is empty.
+    /// Builds a grant on a key prefix in the named keyspace, or in all keyspaces if `name` is
+    /// empty.
     ///
     /// # Errors
-    /// [`RequestError::UnknownKeyspace`].
-    pub fn grant(&self, right: Right, name: String, prefix: String) -> Result<Grant, RequestError> {
-        let state = self.known_system()?;
+    /// [`RequestError::UnknownKeyspace`] if the keyspace does not exist.
+    pub fn build_grant(
+        &self,
+        permission: Permission,
+        name: String,
+        prefix: String,
+    ) -> Result<Grant, RequestError> {
+        let state = self.require_system_state()?;
         let keyspace = state.keyspace_named(&name).map(|keyspace| keyspace.id);
         if keyspace.is_none() && !name.is_empty() {
             return Err(RequestError::UnknownKeyspace { name });
         }
-        Ok(Grant { right, keyspace, prefix })
+        Ok(Grant { permission, keyspace, prefix })
     }
 }
 
-impl Attached {
-    /// The reason why the node serves nobody yet, if it waits to hear which rights hold.
-    pub(crate) fn waits_for_rights(&self) -> Option<&'static str> {
-        let reason = "it asks the other nodes which rights hold by now";
-        self.doubts_rights().filter(|time| *time < RIGHTS_WAIT_MAX).map(|_| reason)
+impl ClusterComponents {
+    /// Returns the reason for rejecting requests while the node is still syncing permissions.
+    pub(crate) fn permission_sync_rejection_reason(&self) -> Option<&'static str> {
+        let reason = "fetching the current permissions from other nodes";
+        self.time_with_unconfirmed_permissions()
+            .filter(|elapsed| *elapsed < MAX_PERMISSION_SYNC_WAIT)
+            .map(|_| reason)
     }
 
-    /// A warning while the node serves although it could not hear that.
-    pub(crate) fn rights_warning(&self) -> Option<&'static str> {
-        let warning = "this node serves by the rights that it knew when it stopped, as no majority \
-                       of the system group says which hold by now: a token that was dropped since \
-                       may still be good here";
-        self.doubts_rights().filter(|time| *time >= RIGHTS_WAIT_MAX).map(|_| warning)
+    /// Returns a warning if this node is serving requests with possibly stale permissions. That
+    /// happens when it could not fetch the current permissions in time after a restart.
+    pub(crate) fn stale_permissions_warning(&self) -> Option<&'static str> {
+        let warning = "permissions may be stale: this node has not reached a majority of the system group \
+             since it restarted, so it may still accept tokens that were revoked while it was \
+             down";
+        self.time_with_unconfirmed_permissions()
+            .filter(|elapsed| *elapsed >= MAX_PERMISSION_SYNC_WAIT)
+            .map(|_| warning)
     }
 
-    /// For how long the node has not known whether the rights that it goes by still hold; `None`
-    /// once it does, and where rights are not checked.
-    fn doubts_rights(&self) -> Option<Duration> {
-        let knows = self.knows_rights.load(Ordering::Acquire);
-        let doubts = !knows && self.groups.gateway.guarded().is_some();
-        doubts.then(|| self.gate.replica.env.now().since(self.since))
+    /// Returns how long the node has been running with unconfirmed permissions, or `None` if they
+    /// are confirmed or authentication is disabled.
+    fn time_with_unconfirmed_permissions(&self) -> Option<Duration> {
+        let is_synced = self.permissions_current.load(Ordering::Acquire);
+        let is_unconfirmed =
+            !is_synced && self.groups.gateway.system_state_if_auth_enabled().is_some();
+        is_unconfirmed.then(|| self.ownership.replica.env.now().since(self.attached_at))
     }
 }

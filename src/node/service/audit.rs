@@ -1,100 +1,115 @@
-//! Requests for keys and for certificates, as the audit log tells of them.
+//! Audit events for key-value requests, rejected connections and certificate requests.
 
 use std::net::SocketAddr;
 
 use serde_json::json;
 
-use crate::net::connections::Peer;
-use crate::node::context::audit::{Deed, REFUSED};
+use crate::net::connections::RemoteIdentity;
+use crate::node::context::audit::{AuditEvent, OUTCOME_REJECTED};
 use crate::node::service::Node;
 use crate::protocol::access::{Caller, NODE_PREFIX};
 use crate::protocol::kv::{RequestError, RequestOptions};
-use crate::telemetry::Operation;
-use crate::tls::authority::{Application, NodeName, Papers};
+use crate::telemetry::OperationKind;
+use crate::tls::ca::{CertificateRequest, IssuedCertificate, NodeDnsName};
 use crate::types::{Key, Sha256};
 
 impl Node {
-    /// The user who sends a request, if it is one, or the node whose certificate it shows. No
-    /// user's name has a space.
-    pub(crate) fn user(&self, caller: Option<&Caller>) -> Option<String> {
-        if let Some(node) = caller.and_then(Caller::as_node) {
+    /// Returns the name of the authenticated user, or of the node whose certificate the caller
+    /// presented. A node's name here starts with `node` and a space, so it cannot equal a user
+    /// name, which contains no spaces.
+    pub(crate) fn caller_name(&self, caller: Option<&Caller>) -> Option<String> {
+        if let Some(node) = caller.and_then(Caller::node_description) {
             return Some(node);
         }
-        let state = self.system()?;
-        let user = state.access().identify(caller, self.local.env.wall_ms()).ok()?;
+        let state = self.system_state()?;
+        let user = state.access().authenticate(caller, self.local.env.wall_ms()).ok()?;
         Some(user.to_owned())
     }
 
-    /// Has the audit log tell of a connection that is not let in.
-    pub(crate) fn tell_refused(&self, event: &'static str, from: Option<SocketAddr>) {
+    /// Records a rejected connection in the audit log.
+    pub(crate) fn audit_rejected_connection(&self, event: &'static str, from: Option<SocketAddr>) {
         if let Some(log) = &self.audit {
-            Deed::new(log, event, from).outcome = Some(REFUSED);
+            AuditEvent::new(log, event, from).outcome = Some(OUTCOME_REJECTED);
         }
     }
 
-    /// Gives a node a certificate, if that may be, and has the audit log tell of it.
-    pub(crate) async fn enrol_audited(
+    /// Handles a node's certificate request and records the outcome in the audit log.
+    pub(crate) async fn enroll_node_and_audit(
         &self,
-        application: Application,
-        (address, shown): &Peer,
-    ) -> Result<Papers, RequestError> {
-        let deed = self.audit.as_ref().map(|log| {
-            let hash = Sha256::of(&application.secret);
-            let state = self.system();
-            let is_known = state.is_some_and(|state| state.access().join_ticket(&hash).is_some());
-            let mut deed = Deed::new(log, "Enrol", *address);
-            deed.user = self.is_named_by(shown).then(|| name_of_node(&shown.names));
-            deed.request = Some(json!({
-                "node_id": application.node.to_string(),
-                "addresses": application.addresses,
-                "join_token": is_known.then(|| hash.name()),
+        request: CertificateRequest,
+        peer: &RemoteIdentity,
+    ) -> Result<IssuedCertificate, RequestError> {
+        let (address, certificate) = peer;
+        let audit_event = self.audit.as_ref().map(|log| {
+            let hash = Sha256::digest(&request.secret);
+            let state = self.system_state();
+            let is_known = state.is_some_and(|state| state.access().join_token(&hash).is_some());
+            let mut audit_event = AuditEvent::new(log, "Enroll", *address);
+            audit_event.user =
+                self.is_node_certificate(certificate).then(|| node_audit_name(&certificate.names));
+            audit_event.request = Some(json!({
+                "node_id": request.node.to_string(),
+                "addresses": request.addresses,
+                "join_token": is_known.then(|| hash.short_id()),
             }));
-            deed
+            audit_event
         });
-        let outcome = self.enrol(application, shown).await;
-        if let Some(mut deed) = deed {
-            deed.end(outcome.as_ref().err());
-            if outcome.is_err() && deed.user.is_none() {
-                // Strangers have few lines.
-                deed.outcome = Some(REFUSED);
+        let outcome = self.issue_node_certificate(request, certificate).await;
+        if let Some(mut audit_event) = audit_event {
+            audit_event.set_outcome(outcome.as_ref().err());
+            if outcome.is_err() && audit_event.user.is_none() {
+                // Mark the event as a rejection. The audit log rate-limits rejections, so
+                // unauthenticated clients cannot flood it.
+                audit_event.outcome = Some(OUTCOME_REJECTED);
             }
         }
         outcome
     }
 
-    /// A request for keys that the audit log is to tell of: whatever comes of it, where its
-    /// keyspace is audited, and else if it is denied.
-    pub(crate) fn deed(
+    /// Starts the audit event for a key-value request, or returns `None` if the request cannot
+    /// produce one.
+    ///
+    /// Requests in audited keyspaces are logged whatever their outcome. All others are logged only
+    /// if they are denied.
+    pub(crate) fn start_audit_event(
         &self,
-        operation: Operation,
+        operation: OperationKind,
         writes: bool,
         options: &RequestOptions,
         keys: impl FnOnce() -> Vec<Key>,
-    ) -> Option<Box<Deed>> {
+    ) -> Option<Box<AuditEvent>> {
         let log = self.audit.as_ref()?;
-        let audited = &self.config.audit;
-        let audited = if writes { &audited.writes } else { &audited.reads };
-        let mut audited = audited.iter();
-        let is_audited = audited.any(|name| name == "*" || name == options.keyspace_name());
-        let is_guarded = self.is_guarded();
-        if !is_audited && !is_guarded {
+        let audited_keyspaces = &self.config.audit;
+        let audited_keyspaces =
+            if writes { &audited_keyspaces.writes } else { &audited_keyspaces.reads };
+        let mut audited_keyspaces = audited_keyspaces.iter();
+        let is_audited =
+            audited_keyspaces.any(|name| name == "*" || name == options.keyspace_name());
+        let requires_auth = self.requires_auth();
+        if !is_audited && !requires_auth {
             return None;
         }
         let caller = options.caller.as_deref();
-        let mut deed = Deed::new(log, operation.name(), caller.and_then(|caller| caller.address));
-        (deed.keyspace, deed.keys) = (options.keyspace.clone(), keys());
-        deed.user = is_audited.then(|| self.user(caller)).flatten();
-        if !is_audited || (is_guarded && deed.user.is_none()) {
-            deed.outcome = None;
+        let mut audit_event =
+            AuditEvent::new(log, operation.name(), caller.and_then(|caller| caller.address));
+        audit_event.keyspace = options.keyspace.clone();
+        audit_event.keys = keys();
+        audit_event.user = is_audited.then(|| self.caller_name(caller)).flatten();
+        // If the keyspace is not audited or the caller is not authenticated, the request is logged
+        // only if it is denied. An event without an outcome is not written, so clear the outcome
+        // here.
+        if !is_audited || (requires_auth && audit_event.user.is_none()) {
+            audit_event.outcome = None;
         }
-        Some(Box::new(deed))
+        Some(Box::new(audit_event))
     }
 }
 
-/// The name in the audit log for a node whose certificate bears these names.
-pub(super) fn name_of_node(names: &[String]) -> String {
-    // One by an operator's authority need not say which node it is.
-    NodeName::among(names).map_or("a node".to_owned(), |name| format!("{NODE_PREFIX}{}", name.node))
+/// Returns the name under which the audit log lists a node, given the names in its certificate.
+pub(super) fn node_audit_name(names: &[String]) -> String {
+    // A certificate issued by an external CA does not have to identify the node.
+    NodeDnsName::from_certificate_names(names)
+        .map_or("a node".to_owned(), |name| format!("{NODE_PREFIX}{}", name.node))
 }
 
 #[cfg(test)]
@@ -102,10 +117,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_is_named_as_its_certificate_names_it() {
+    fn node_audit_name_comes_from_certificate() {
         let names = ["000000000000000a.000000000000000b.coterie-node", "coterie-node"];
         let names = names.map(str::to_owned);
-        assert_eq!(name_of_node(&names), "node 000000000000000a");
-        assert_eq!(name_of_node(&names[1..]), "a node");
+        assert_eq!(node_audit_name(&names), "node 000000000000000a");
+        assert_eq!(node_audit_name(&names[1..]), "a node");
     }
 }

@@ -1,13 +1,16 @@
-//! Whole backups: created, listed, checked and deleted by the node that is asked.
+//! Creates, lists, verifies and deletes backups. The node that receives the request coordinates the
+//! operation.
 //!
-//! A backup goes on under its name whoever conducts it. If two nodes do, as when the first one was
-//! only thought to be lost, the manifest that is written first counts. If two begin one anew under
-//! one name, that counts which `begun.json` is of.
+//! A backup is identified by its name, and any node can resume an interrupted one. If two nodes
+//! coordinate the same backup, for example because the first was wrongly presumed dead, the first
+//! manifest written wins. If two nodes start different backups under one name, the one recorded in
+//! `begun.json` wins.
 //!
-//! [`RequestError::Unfinished`] says which part was not done, and why.
+//! Failures are reported as [`RequestError::Unfinished`], which names the part that failed and the
+//! cause.
 
-mod conductor;
-mod restoring;
+mod coordinator;
+mod restore;
 pub(crate) mod schedules;
 mod users;
 
@@ -17,319 +20,437 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use self::conductor::{Conductor, Crew, Files, holders};
-use crate::backup::catalogue::{BEGUN, Catalogue, MANIFEST, USERS, last, name_at};
-use crate::backup::manifest::{KeyspaceCopy, Manifest, Part, part_file};
-use crate::backup::piece::name_of;
+use self::coordinator::{BackupCoordinator, CandidateNodes, FileLocations, nodes_with_part_files};
+use crate::backup::catalog::{
+    BackupCatalog, MANIFEST_FILE, START_FILE, USERS_FILE, backup_name_for_time,
+    latest_complete_backup_name,
+};
+use crate::backup::chunk::object_name;
+use crate::backup::manifest::{BackupKeyspace, BackupPart, Manifest, part_metadata_file_name};
 use crate::backup::{Backup, BackupProgress, BackupRequest};
-use crate::node::backups::parts::PartWish;
-use crate::node::backups::{FileWork, Work};
+use crate::node::backups::parts::PartitionBackupRequest;
+use crate::node::backups::{BackupFileJob, BackupJob};
 use crate::node::service::Node;
 use crate::protocol::compatibility::ProtocolVersion;
 use crate::protocol::kv::RequestError;
 use crate::protocol::system::SystemState;
 use crate::protocol::system::keyspace::Keyspace;
-use crate::protocol::system::placing::partition_ids;
+use crate::protocol::system::partition_map::partition_ids;
 use crate::types::{KeyspaceId, PartitionId};
 
-/// Bytes of a backup's name.
-const NAME_BYTES_MAX: usize = 64;
+/// Maximum length of a backup name.
+const MAX_BACKUP_NAME_BYTES: usize = 64;
 
 impl Node {
-    /// Writes, checks or restores a backup, and says how far it is.
-    pub(crate) async fn run_backup(
+    /// Creates, verifies or restores a backup, and publishes the progress in `progress`.
+    pub(crate) async fn run_backup_operation(
         &self,
-        order: &BackupRequest,
-        told: &Arc<Mutex<BackupProgress>>,
+        request: &BackupRequest,
+        progress: &Arc<Mutex<BackupProgress>>,
     ) -> Result<(), RequestError> {
-        let conductor = self.conductor(&order.place, told)?;
-        let kind = ["restore", "verify"].into_iter().find(|kind| *kind == order.work);
-        self.show_backup(kind.unwrap_or("backup"), told);
-        match &*order.work {
-            "create" => self.create_backup(&conductor, order).await,
-            "restore" => self.restore_backup(&conductor, order).await,
-            "verify" => conductor.verify(&order.name).await.map_err(unfinished),
+        let coordinator = self.backup_coordinator(&request.destination, progress)?;
+        let kind = ["restore", "verify"].into_iter().find(|kind| *kind == request.action);
+        self.track_backup(kind.unwrap_or("backup"), progress);
+        match &*request.action {
+            "create" => self.create_backup(&coordinator, request).await,
+            "restore" => self.restore_backup(&coordinator, request).await,
+            "verify" => {
+                coordinator.verify_backup(&request.name).await.map_err(unfinished_backup_error)
+            }
             other => {
-                let problem = format!("{other:?} is none; use create, verify or restore");
-                Err(RequestError::invalid("work", problem))
+                let problem =
+                    format!("unknown action {other:?}; expected create, verify or restore");
+                Err(RequestError::invalid_field("action", problem))
             }
         }
     }
 
-    /// Writes a backup, or goes on with one that was broken off.
+    /// Creates a backup, or resumes an interrupted one with the same name.
     async fn create_backup(
         &self,
-        conductor: &Conductor<'_>,
-        order: &BackupRequest,
+        coordinator: &BackupCoordinator<'_>,
+        request: &BackupRequest,
     ) -> Result<(), RequestError> {
-        // This node may not have heard yet of a keyspace, or that one was restored.
-        let state = conductor.attached.backups.decided().await.map_err(unfinished)?;
-        let begun_ms = self.local.clock.time_ms();
-        let mark = self.local.env.random();
-        let name = match &*order.name {
-            // Two nodes may begin one in the same second.
-            "" => format!("{}-{:06x}", name_at(begun_ms), mark & 0xff_ffff),
+        // Read the committed state: the local copy may not include a keyspace that was just created
+        // or restored.
+        let state = coordinator
+            .attached
+            .backups
+            .fetch_system_state()
+            .await
+            .map_err(unfinished_backup_error)?;
+        let started_ms = self.local.clock.corrected_wall_ms();
+        let random_id = self.local.env.random();
+        let name = match &*request.name {
+            // The random suffix keeps the name unique if two nodes start in the same second.
+            "" => format!("{}-{:06x}", backup_name_for_time(started_ms), random_id & 0xff_ffff),
             name => name.to_owned(),
         };
-        check_name(&name)?;
-        conductor.told.lock().name.clone_from(&name);
-        let files = conductor.files(&name).await.map_err(unfinished)?;
-        // One that was begun says itself which keyspaces it has. Some may be dropped by now.
-        let is_begun = files.contains_key(&name_of(&name, BEGUN));
-        let is_unknown = |name: &&String| !is_begun && state.keyspace_named(name).is_none();
-        if let Some(name) = order.keyspaces.iter().find(is_unknown) {
+        check_backup_name(&name)?;
+        coordinator.progress.lock().name.clone_from(&name);
+        let files = coordinator.list_files(&name).await.map_err(unfinished_backup_error)?;
+        // Check that the requested keyspaces exist only when starting a new backup. A resumed
+        // backup has already recorded its keyspaces, and some of them may have been dropped since.
+        let is_started = files.contains_key(&object_name(&name, START_FILE));
+        let is_unknown = |name: &&String| !is_started && state.keyspace_named(name).is_none();
+        if let Some(name) = request.keyspaces.iter().find(is_unknown) {
             return Err(RequestError::UnknownKeyspace { name: name.clone() });
         }
         let cluster_id = state.settings().cluster_id.to_string();
-        let head = Backup { name, cluster_id, begun_ms, ..Backup::default() };
-        let asked = order.keyspaces.iter().cloned().collect();
-        let begun = Manifest { head, mark, asked, ..Manifest::default() };
-        conductor.write((&*state, &files), begun, order).await.map_err(unfinished)
+        let summary = Backup { name, cluster_id, started_ms, ..Backup::default() };
+        let requested = request.keyspaces.iter().cloned().collect();
+        let started =
+            Manifest { summary, random_id, requested_keyspaces: requested, ..Manifest::default() };
+        coordinator
+            .write_backup(&state, &files, started, request)
+            .await
+            .map_err(unfinished_backup_error)
     }
 
-    /// The backups at a place, and those that were begun or cannot be read.
-    pub(crate) async fn list_backups(&self, place: &str) -> Result<Catalogue, RequestError> {
-        self.conductor(place, &Mutex::default())?.catalogue().await.map_err(unfinished)
+    /// Lists the backups at a destination, including incomplete and unreadable ones.
+    pub(crate) async fn list_backups(
+        &self,
+        destination: &str,
+    ) -> Result<BackupCatalog, RequestError> {
+        self.backup_coordinator(destination, &Mutex::default())?
+            .list_backups()
+            .await
+            .map_err(unfinished_backup_error)
     }
 
-    /// Deletes a backup, complete or not, unless another one builds on it.
-    pub(crate) async fn delete_backup(&self, place: &str, name: &str) -> Result<(), RequestError> {
-        check_name(name)?;
-        self.conductor(place, &Mutex::default())?.delete(name).await.map_err(unfinished)
+    /// Deletes a complete or incomplete backup, unless an incremental backup depends on it.
+    pub(crate) async fn delete_backup(
+        &self,
+        destination: &str,
+        name: &str,
+    ) -> Result<(), RequestError> {
+        check_backup_name(name)?;
+        self.backup_coordinator(destination, &Mutex::default())?
+            .delete_backup_files(name)
+            .await
+            .map_err(unfinished_backup_error)
     }
 
-    fn conductor<'n>(
+    fn backup_coordinator<'n>(
         &'n self,
-        place: &'n str,
-        told: &'n Mutex<BackupProgress>,
-    ) -> Result<Conductor<'n>, RequestError> {
-        self.known_system()?;
-        let attached = self.attached()?;
-        // Members with the earlier program know other chores, and other entries of restorations.
-        attached.groups.gateway.check_version(ProtocolVersion(11))?;
-        Ok(Conductor { attached, place, told, busy: Mutex::default() })
+        destination: &'n str,
+        progress: &'n Mutex<BackupProgress>,
+    ) -> Result<BackupCoordinator<'n>, RequestError> {
+        self.require_system_state()?;
+        let attached = self.require_cluster_components()?;
+        // Before protocol version 11, backup tasks and restore commands had a different format.
+        attached.groups.gateway.check_protocol_version(ProtocolVersion(11))?;
+        Ok(BackupCoordinator { attached, destination, progress, in_flight: Mutex::default() })
     }
 }
 
-impl Conductor<'_> {
-    async fn write(
+impl BackupCoordinator<'_> {
+    /// Writes every partition, then the users and roles, and finally the manifest, which marks the
+    /// backup as complete.
+    async fn write_backup(
         &self,
-        (state, files): (&SystemState, &Files),
-        begun: Manifest,
-        order: &BackupRequest,
+        state: &SystemState,
+        files: &FileLocations,
+        started: Manifest,
+        request: &BackupRequest,
     ) -> Result<(), String> {
-        let name = begun.head.name.clone();
-        if files.contains_key(&name_of(&name, MANIFEST)) {
-            return if order.resumes { Ok(()) } else { Err(self.taken(&name)) };
+        let name = started.summary.name.clone();
+        if files.contains_key(&object_name(&name, MANIFEST_FILE)) {
+            return if request.is_retry { Ok(()) } else { Err(self.name_taken_error(&name)) };
         }
-        self.compare_keys().await?;
-        let begun = self.begin((state, files), begun, order.incremental).await?;
-        self.note_lacking(&begun.keyspaces);
-        let wishes = self.wishes(&begun).await?;
-        self.told.lock().parts = wishes.len() as u64;
-        let jobs = wishes.into_iter().map(|wish| self.write_part(files, wish));
-        let parts = self.run(jobs.collect()).await?;
-        let whole = self.without_dropped(begun, parts.into_iter().flatten().collect()).await?;
-        self.store(name_of(&name, USERS), &users::copy(state)).await?;
-        self.complete(whole).await
+        self.check_encryption_keys_match().await?;
+        let started =
+            self.start_or_resume_backup(state, files, started, request.incremental).await?;
+        self.note_incomplete_keyspaces(&started.keyspaces);
+        let part_requests = self.build_partition_backup_requests(&started).await?;
+        self.progress.lock().parts = part_requests.len() as u64;
+        let jobs = part_requests
+            .into_iter()
+            .map(|part_request| self.back_up_partition(files, part_request));
+        let parts = self.run_concurrently(jobs.collect()).await?;
+        let manifest = self.build_manifest(started, parts.into_iter().flatten().collect()).await?;
+        self.store_document(
+            object_name(&name, USERS_FILE),
+            &users::snapshot_users_and_roles(state),
+        )
+        .await?;
+        self.store_final_manifest(manifest).await
     }
 
-    fn taken(&self, name: &str) -> String {
-        format!("{} has a backup {name:?}; choose another name", self.place)
+    fn name_taken_error(&self, name: &str) -> String {
+        format!(
+            "{} already contains a backup named {name:?}; choose another name",
+            self.destination
+        )
     }
 
-    /// Leaves out keyspaces that were dropped while the backup was written, and says so.
-    async fn without_dropped(
+    /// Builds the final manifest from the written parts, each of which holds one partition of one
+    /// keyspace. Keyspaces that were dropped during the backup are omitted, and listed in a note
+    /// for the user.
+    async fn build_manifest(
         &self,
-        mut begun: Manifest,
-        mut parts: Vec<Part>,
+        mut started: Manifest,
+        mut parts: Vec<BackupPart>,
     ) -> Result<Manifest, String> {
-        let state = self.attached.backups.decided().await?;
-        let is_dropped = |it: &mut KeyspaceCopy| state.keyspace(it.keyspace.id).is_none();
-        let dropped = begun.keyspaces.extract_if(.., is_dropped).map(|it| it.keyspace.name);
+        let state = self.attached.backups.fetch_system_state().await?;
+        let is_dropped = |entry: &mut BackupKeyspace| state.keyspace(entry.keyspace.id).is_none();
+        let dropped = started.keyspaces.extract_if(.., is_dropped).map(|entry| entry.keyspace.name);
         let dropped: Vec<String> = dropped.collect();
         if !dropped.is_empty() {
-            let note = format!("left out, as dropped meanwhile: {}", dropped.join(", "));
-            self.told.lock().add_note(&note);
+            let note = format!(
+                "skipped keyspaces that were dropped during the backup: {}",
+                dropped.join(", ")
+            );
+            self.progress.lock().add_note(&note);
         }
-        let Backup { keyspaces, rows, bytes, .. } = &mut begun.head;
+        let Backup { keyspaces, rows, bytes, .. } = &mut started.summary;
         keyspaces.retain(|name| !dropped.contains(name));
         parts.retain(|part| !dropped.contains(&part.keyspace));
         let written = |name: &str| parts.iter().filter(|part| part.keyspace == name).count();
         let partitions = partition_ids(state.partitions()).count();
-        if let Some(torn) = keyspaces.iter().find(|name| written(name) != partitions) {
-            return Err(format!("not all partitions of {torn:?} were written"));
+        if let Some(incomplete) = keyspaces.iter().find(|name| written(name) != partitions) {
+            return Err(format!(
+                "cannot complete the backup: some partitions of keyspace {incomplete:?} were not \
+                 written"
+            ));
         }
         *rows = parts.iter().map(|part| part.rows).sum();
-        *bytes = parts.iter().map(Part::bytes).sum();
-        Ok(Manifest { parts, ..begun })
+        *bytes = parts.iter().map(BackupPart::stored_bytes).sum();
+        Ok(Manifest { parts, ..started })
     }
 
-    /// Stores the manifest, unless another node has begun anew under the name, or was faster. Rows
-    /// that no manifest names stay until the backup is deleted: others may still count on them.
-    async fn complete(&self, mut whole: Manifest) -> Result<(), String> {
-        let name = &whole.head.name;
-        let files = self.files(name).await?;
-        let manifest = name_of(name, MANIFEST);
+    /// Stores the manifest, unless another node has already completed this backup or started a
+    /// different one under the same name.
+    ///
+    /// Data files that no manifest refers to are kept until the backup is deleted, because another
+    /// coordinator may still rely on them.
+    async fn store_final_manifest(&self, mut completed: Manifest) -> Result<(), String> {
+        let name = &completed.summary.name;
+        let files = self.list_files(name).await?;
+        let manifest = object_name(name, MANIFEST_FILE);
         let is_complete = files.contains_key(&manifest);
-        let last = if is_complete { manifest.clone() } else { name_of(name, BEGUN) };
-        if self.read::<Manifest>(&files, last).await?.mark != whole.mark {
-            return Err(self.taken(name));
+        // Each backup has a random ID. If the stored manifest or start file has a different one,
+        // another backup has taken this name.
+        let latest_file =
+            if is_complete { manifest.clone() } else { object_name(name, START_FILE) };
+        if self.read_document::<Manifest>(&files, latest_file).await?.random_id
+            != completed.random_id
+        {
+            return Err(self.name_taken_error(name));
         }
         if is_complete {
             return Ok(());
         }
-        whole.head.ended_ms = Some(self.attached.gate.replica.clock.time_ms());
-        self.store(manifest, &whole).await
+        completed.summary.completed_ms =
+            Some(self.attached.ownership.replica.clock.corrected_wall_ms());
+        self.store_document(manifest, &completed).await
     }
 
-    /// Finds what was begun under the name, or else begins it.
-    async fn begin(
+    /// Starts a new backup or resumes an interrupted one, and returns its initial manifest.
+    ///
+    /// If a backup with this name was already started, its stored manifest is returned. Otherwise,
+    /// the list of keyspaces and the base of an incremental backup are filled into `started`, which
+    /// is then stored and returned.
+    async fn start_or_resume_backup(
         &self,
-        (state, files): (&SystemState, &Files),
-        mut begun: Manifest,
+        state: &SystemState,
+        files: &FileLocations,
+        mut started: Manifest,
         incremental: bool,
     ) -> Result<Manifest, String> {
-        let name = &begun.head.name;
-        let cluster_id = &begun.head.cluster_id;
-        let file = name_of(name, BEGUN);
+        let name = &started.summary.name;
+        let cluster_id = &started.summary.cluster_id;
+        let file = object_name(name, START_FILE);
         if files.contains_key(&file) {
-            let before: Manifest = self.read(files, file).await?;
-            if before.head.cluster_id != *cluster_id {
-                return Err(format!("another cluster has begun a backup {name:?} there"));
-            }
-            if before.asked != begun.asked {
-                let [before, now] = [&before.asked, &begun.asked].map(show_asked);
+            let existing: Manifest = self.read_document(files, file).await?;
+            if existing.summary.cluster_id != *cluster_id {
                 return Err(format!(
-                    "{name:?} was begun with {before}, and not with {now}: ask for those, or \
-                     choose another name"
+                    "another cluster has already started a backup named {name:?} at this \
+                     destination; choose another name"
                 ));
             }
-            return Ok(before);
+            if existing.requested_keyspaces != started.requested_keyspaces {
+                let [existing, requested] =
+                    [&existing.requested_keyspaces, &started.requested_keyspaces]
+                        .map(describe_keyspaces);
+                return Err(format!(
+                    "cannot resume backup {name:?}: it was started for {existing}, not for {requested}; \
+                     request the same keyspaces or choose another name"
+                ));
+            }
+            return Ok(existing);
         }
-        let copy = |keyspace: &Keyspace| KeyspaceCopy {
+        let copy = |keyspace: &Keyspace| BackupKeyspace {
             keyspace: keyspace.clone(),
-            restored: state.backups().restored.get(&keyspace.id).copied(),
-            lacks: state.backups().restoring.get(&keyspace.id).cloned(),
+            last_restore: state.backups().restored.get(&keyspace.id).copied(),
+            restoring_from: state.backups().restoring.get(&keyspace.id).cloned(),
         };
-        let is_asked = |name: &String| begun.asked.is_empty() || begun.asked.contains(name);
-        begun.keyspaces = state.keyspaces().filter(|it| is_asked(&it.name)).map(copy).collect();
-        begun.head.keyspaces = begun.keyspaces.iter().map(|it| it.keyspace.name.clone()).collect();
-        self.check_quorums(&begun.keyspaces)?;
+        let is_requested = |name: &String| {
+            started.requested_keyspaces.is_empty() || started.requested_keyspaces.contains(name)
+        };
+        started.keyspaces =
+            state.keyspaces().filter(|keyspace| is_requested(&keyspace.name)).map(copy).collect();
+        started.summary.keyspaces =
+            started.keyspaces.iter().map(|entry| entry.keyspace.name.clone()).collect();
+        self.check_read_quorums_available(&started.keyspaces)?;
+        // An incremental backup builds on this cluster's most recent complete backup.
         if incremental {
-            let backups = self.catalogue().await?;
-            let ours = backups.values().filter(|head| head.cluster_id == *cluster_id);
-            begun.head.base = last(ours).unwrap_or_default().to_owned();
+            let backups = self.list_backups().await?;
+            let same_cluster = backups.values().filter(|summary| summary.cluster_id == *cluster_id);
+            started.summary.base =
+                latest_complete_backup_name(same_cluster).unwrap_or_default().to_owned();
         }
-        self.store(file, &begun).await?;
-        Ok(begun)
+        self.store_document(file, &started).await?;
+        Ok(started)
     }
 
-    /// A wish for each partition of each keyspace.
-    async fn wishes(&self, begun: &Manifest) -> Result<Vec<PartWish>, String> {
-        let name = &begun.head.base;
+    /// Returns the requests to write the backup's data: one for each partition of each keyspace in
+    /// `started`.
+    async fn build_partition_backup_requests(
+        &self,
+        started: &Manifest,
+    ) -> Result<Vec<PartitionBackupRequest>, String> {
+        let name = &started.summary.base;
         let mut base = Manifest::default();
         if !name.is_empty() {
-            base = self.read(&self.files(name).await?, name_of(name, MANIFEST)).await?;
+            base = self
+                .read_document(&self.list_files(name).await?, object_name(name, MANIFEST_FILE))
+                .await?;
         }
-        let mut wishes = Vec::new();
-        let keys = self.attached.backups.keys().await?.mark();
-        for KeyspaceCopy { keyspace, restored, lacks } in &begun.keyspaces {
-            // One that was made anew under its old name begins with nothing. Rows that were
-            // restored since have stamps from before the base.
-            let is_same =
-                |it: &KeyspaceCopy| (it.keyspace.id, it.restored) == (keyspace.id, *restored);
-            let adds = lacks.is_none() && base.keyspaces.iter().any(is_same);
-            let bases = base.parts.iter().filter(|part| adds && part.keyspace == keyspace.name);
-            let mut bases: BTreeMap<u16, &Part> = bases.map(|it| (it.partition, it)).collect();
-            for partition in partition_ids(self.attached.topology.load().ring.partitions()) {
-                wishes.push(PartWish {
-                    backup: begun.head.name.clone(),
+        let mut part_requests = Vec::new();
+        let keys = self.attached.backups.read_encryption_keys().await?.fingerprint();
+        for BackupKeyspace { keyspace, last_restore, restoring_from } in &started.keyspaces {
+            // Back up a keyspace in full, not incrementally, if it was recreated under the same
+            // name or restored since the base backup. Restored rows keep their old timestamps, so
+            // an incremental backup would miss them.
+            let is_same = |entry: &BackupKeyspace| {
+                (entry.keyspace.id, entry.last_restore) == (keyspace.id, *last_restore)
+            };
+            let is_incremental = restoring_from.is_none() && base.keyspaces.iter().any(is_same);
+            let bases =
+                base.parts.iter().filter(|part| is_incremental && part.keyspace == keyspace.name);
+            let mut bases: BTreeMap<u16, &BackupPart> =
+                bases.map(|part| (part.partition, part)).collect();
+            for partition in partition_ids(self.attached.topology.load().ring.partition_count()) {
+                part_requests.push(PartitionBackupRequest {
+                    backup: started.summary.name.clone(),
                     keyspace: keyspace.name.clone(),
-                    place: (keyspace.id, partition),
+                    partition: (keyspace.id, partition),
                     base: bases.remove(&partition.0).cloned(),
-                    keys: keys.clone(),
+                    key_fingerprint: keys.clone(),
                 });
             }
         }
-        Ok(wishes)
+        Ok(part_requests)
     }
 
-    /// Has an owner write a partition, unless one has done so before the backup was broken off.
-    /// `None` if the keyspace was dropped.
-    async fn write_part(&self, files: &Files, wish: PartWish) -> Result<Option<Part>, String> {
-        let (id, PartitionId(partition)) = wish.place;
-        let heard = self.attached.groups.gateway.system();
-        // It was dropped, or this node has not heard of it yet.
-        let is_unknown = heard.is_some_and(|state| state.keyspace(id).is_none());
-        if is_unknown && self.is_dropped(id).await? {
+    /// Backs up one partition by sending the task to one of its owners, and returns the description
+    /// of the written files. Reuses the files of an interrupted attempt if possible. Returns `None`
+    /// if the keyspace was dropped.
+    async fn back_up_partition(
+        &self,
+        files: &FileLocations,
+        part_request: PartitionBackupRequest,
+    ) -> Result<Option<BackupPart>, String> {
+        let (id, PartitionId(partition)) = part_request.partition;
+        let local_state = self.attached.groups.gateway.durable_system_state();
+        // A keyspace that is missing from this node's metadata was either dropped, or created so
+        // recently that this node has not learned of it. Check the committed state to find out
+        // which.
+        let is_unknown = local_state.is_some_and(|state| state.keyspace(id).is_none());
+        if is_unknown && self.is_keyspace_dropped(id).await? {
             return Ok(None);
         }
-        let which = format!("partition {partition} of {:?}", wish.keyspace);
-        let file = name_of(&wish.backup, &part_file(&wish.keyspace, partition));
-        let before = self.read::<Part>(files, file).await.ok();
-        let reaches = wish.base.as_ref().map(|base| base.through);
-        let before = before.filter(|part| {
-            let is_there = holders(files, &self.members(), (&wish.backup, part)).is_ok();
-            // Another node may have written it to add to another backup.
-            is_there && part.since <= reaches
+        let description = format!("partition {partition} of keyspace {:?}", part_request.keyspace);
+        let file = object_name(
+            &part_request.backup,
+            &part_metadata_file_name(&part_request.keyspace, partition),
+        );
+        // If an interrupted attempt already backed up this partition, reuse its files, provided
+        // that all of them are still available.
+        let existing = self.read_document::<BackupPart>(files, file).await.ok();
+        let base_end = part_request.base.as_ref().map(|base| base.through);
+        let existing = existing.filter(|part| {
+            let is_available =
+                nodes_with_part_files(files, &self.reachable_members(), &part_request.backup, part)
+                    .is_ok();
+            // Another coordinator may have written this partition as an increment on a newer base
+            // backup. Reusing it would omit the changes between the two bases.
+            is_available && part.since <= base_end
         });
-        let written = match before {
+        let written = match existing {
             Some(part) => Ok(part),
-            None => self.have_done(&Crew::Owners(wish.place), &Work::Write(wish)).await,
+            None => {
+                self.run_task_on_any_candidate(
+                    &CandidateNodes::Owners(part_request.partition),
+                    &BackupJob::Write(part_request),
+                )
+                .await
+            }
         };
-        if written.is_err() && self.is_dropped(id).await? {
+        if written.is_err() && self.is_keyspace_dropped(id).await? {
             return Ok(None);
         }
-        let part = written.map_err(|why| format!("{which}: {why}"))?;
-        self.note(&part);
+        let part = written.map_err(|error| format!("{description}: {error}"))?;
+        self.record_part_done(&part);
         Ok(Some(part))
     }
 
-    async fn is_dropped(&self, keyspace: KeyspaceId) -> Result<bool, String> {
-        Ok(self.attached.backups.decided().await?.keyspace(keyspace).is_none())
+    async fn is_keyspace_dropped(&self, keyspace: KeyspaceId) -> Result<bool, String> {
+        Ok(self.attached.backups.fetch_system_state().await?.keyspace(keyspace).is_none())
     }
 
-    async fn verify(&self, name: &str) -> Result<(), String> {
-        // Else it would hang on who is asked whether a part can be read.
-        self.compare_keys().await?;
-        let (manifests, files) = self.open(name).await?;
-        self.work_through((&manifests, &files), &manifests[0].keyspaces, None).await
+    /// Reads and checks the data of every partition in a backup and in the backups that it depends
+    /// on.
+    async fn verify_backup(&self, name: &str) -> Result<(), String> {
+        // All members must have the same backup encryption keys. Otherwise the result would depend
+        // on which member reads a file.
+        self.check_encryption_keys_match().await?;
+        let (manifests, files) = self.load_manifests(name).await?;
+        self.verify_or_restore_keyspaces(&manifests, &files, &manifests[0].keyspaces, None).await
     }
 
-    /// The manifest goes first: what is left is no backup, and can be deleted as well.
-    async fn delete(&self, name: &str) -> Result<(), String> {
-        let backups = self.catalogue().await?;
-        if let Some(other) = backups.values().find(|it| it.base == name) {
-            return Err(format!("{0:?} builds on {name:?}; delete {0:?} first", other.name));
+    /// Deletes all files of a backup.
+    ///
+    /// The manifest is removed first, so an interrupted deletion leaves an incomplete backup that
+    /// can be deleted again.
+    async fn delete_backup_files(&self, name: &str) -> Result<(), String> {
+        let backups = self.list_backups().await?;
+        if let Some(other) = backups.values().find(|backup| backup.base == name) {
+            return Err(format!(
+                "incremental backup {0:?} depends on {name:?}; delete {0:?} first",
+                other.name
+            ));
         }
-        let files = self.files(name).await?;
+        let files = self.list_files(name).await?;
         if files.is_empty() {
-            return Err(format!("{} has no backup {name:?}", self.place));
+            return Err(format!("{} contains no backup named {name:?}", self.destination));
         }
         let mut names: Vec<String> = files.into_keys().collect();
-        names.sort_by_key(|file| (!file.ends_with(MANIFEST), file.ends_with(BEGUN)));
-        self.everywhere::<()>(FileWork::Remove { names }).await.map(drop)
+        names.sort_by_key(|file| (!file.ends_with(MANIFEST_FILE), file.ends_with(START_FILE)));
+        self.run_file_job_on_all_members::<()>(BackupFileJob::Remove { names }).await.map(drop)
     }
 }
 
-fn unfinished(reason: String) -> RequestError {
+/// Returns the error for a backup operation that started but did not complete.
+fn unfinished_backup_error(reason: String) -> RequestError {
     RequestError::Unfinished { reason }
 }
 
-fn show_asked(keyspaces: &BTreeSet<String>) -> String {
+fn describe_keyspaces(keyspaces: &BTreeSet<String>) -> String {
     match keyspaces.is_empty() {
         true => "all keyspaces".to_owned(),
         false => keyspaces.iter().map(String::as_str).collect::<Vec<_>>().join(", "),
     }
 }
 
-/// Checks the name of a backup, which is that of a folder.
-fn check_name(name: &str) -> Result<(), RequestError> {
-    let plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || matches!(c, '_' | '-');
-    if (1..=NAME_BYTES_MAX).contains(&name.len()) && name.chars().all(plain) {
+/// Validates a backup name, which is also used as a directory name.
+fn check_backup_name(name: &str) -> Result<(), RequestError> {
+    let is_allowed =
+        |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || matches!(c, '_' | '-');
+    if (1..=MAX_BACKUP_NAME_BYTES).contains(&name.len()) && name.chars().all(is_allowed) {
         return Ok(());
     }
-    let right = format!("use 1 to {NAME_BYTES_MAX} characters of a-z, 0-9, '_' and '-'");
-    Err(RequestError::invalid("name", format!("{name:?} is no name of a backup; {right}")))
+    let rule = format!("use 1 to {MAX_BACKUP_NAME_BYTES} characters of a-z, 0-9, '_' and '-'");
+    Err(RequestError::invalid_field("name", format!("invalid backup name {name:?}; {rule}")))
 }

@@ -1,276 +1,317 @@
-//! The way of every request through a node: its keyspace is resolved, its sender's rights and its
-//! limits are checked, it is served by a quorum or by a Raft group, and it is accounted for.
+//! The path of a key-value request through its coordinator.
 //!
-//! The coordinator of a request keeps to the limits that the system group sets for a keyspace on
-//! each node, before it sends anything. A keyspace without limits costs a look at one flag.
+//! The coordinator resolves the keyspace, checks permissions and limits, passes the request to the
+//! quorum or Raft layer, and records the result in the metrics and the audit log.
+//!
+//! Keyspace rate limits apply per node and are enforced before any replica is contacted. For a
+//! keyspace without limits, the check reads a single flag.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::net::budget::ByteShare;
-use crate::node::context::audit::Deed;
+use crate::net::budget::ByteReservation;
+use crate::node::context::audit::AuditEvent;
 use crate::node::context::traces::RequestSpan;
-use crate::node::raft::strong::{TRANSACTION_BYTES_MAX, check_outcome, check_room};
-use crate::node::raft::system::QUESTION_TIME;
-use crate::node::service::{Attached, Node};
-use crate::protocol::access::Demand;
-use crate::protocol::admission::{Cost, UsedUp};
+use crate::node::raft::strong::{MAX_TRANSACTION_BYTES, check_disk_space, check_result_size};
+use crate::node::raft::system::SYSTEM_READ_TIMEOUT;
+use crate::node::service::{ClusterComponents, Node};
+use crate::protocol::access::RequiredAccess;
 use crate::protocol::kv::{Operation, Reply, Request, RequestError, RequestOptions};
-use crate::protocol::system::keyspace::{DEFAULT_NAME, Keyspace, Mode};
+use crate::protocol::rate_limit::{RateLimitExceeded, RequestCost};
+use crate::protocol::system::keyspace::{DEFAULT_KEYSPACE_NAME, Keyspace, Mode};
 use crate::telemetry;
 use crate::types::{Epoch, Key, KeyspaceId, Moment};
 
-/// The keyspace that a request names.
-pub(crate) enum Target {
-    /// A leaderless one: its replicas are asked, as many as the request says.
+/// The keyspace that a request names, after the name has been looked up.
+pub(crate) enum ResolvedKeyspace {
+    /// A quorum keyspace: the coordinator contacts the replicas directly.
     Quorum(KeyspaceId),
-    /// A strong one: the groups of its partitions are asked.
+    /// A strong keyspace: the request goes to the partition's Raft group.
     Strong(Keyspace),
 }
 
-impl Target {
-    pub(crate) fn keyspace(&self) -> KeyspaceId {
+impl ResolvedKeyspace {
+    pub(crate) fn keyspace_id(&self) -> KeyspaceId {
         match self {
-            Target::Quorum(keyspace) => *keyspace,
-            Target::Strong(keyspace) => keyspace.id,
+            ResolvedKeyspace::Quorum(keyspace) => *keyspace,
+            ResolvedKeyspace::Strong(keyspace) => keyspace.id,
         }
     }
 
     pub(crate) fn mode(&self) -> Mode {
         match self {
-            Target::Quorum(_) => Mode::Quorum,
-            Target::Strong(_) => Mode::Strong,
+            ResolvedKeyspace::Quorum(_) => Mode::Quorum,
+            ResolvedKeyspace::Strong(_) => Mode::Strong,
         }
     }
 }
 
 impl Node {
-    /// Serves a request for keys.
+    /// Serves a key-value request.
     ///
     /// # Errors
-    /// Any [`RequestError`]; its outcome says what is known of the effect.
+    /// Any [`RequestError`]. The error's outcome indicates whether the request may have taken
+    /// effect.
     pub async fn call(&self, request: Request) -> Result<Reply, RequestError> {
-        let counted =
-            (telemetry::Operation::of(&request.operation), request.options.keyspace.clone());
-        let (_, writes) = request.reads_and_writes();
-        let deed = self.deed(counted.0, writes, &request.options, || request.keys());
-        let began = self.local.env.now();
-        let outcome = if let Some(span) = self.span(counted.0, &request.options) {
-            Box::pin(span.around(self.serve(request))).await
+        let operation = telemetry::OperationKind::from_request(&request.operation);
+        let keyspace = request.options.keyspace.clone();
+        let (_, writes) = request.required_read_write_access();
+        let audit_event =
+            self.start_audit_event(operation, writes, &request.options, || request.keys());
+        let started = self.local.env.now();
+        let outcome = if let Some(span) = self.start_span(operation, &request.options) {
+            Box::pin(span.instrument(self.serve_key_value_request(request))).await
         } else {
-            self.serve(request).await
+            self.serve_key_value_request(request).await
         };
-        self.finish(counted, (began, deed), outcome)
+        self.record_finished_request(operation, keyspace, started, audit_event, outcome)
     }
 
-    async fn serve(&self, mut request: Request) -> Result<Reply, RequestError> {
-        let attached = self.attached()?;
-        request.each_sent(|key, value_bytes| self.check_sizes(key, value_bytes))?;
-        let (target, _epoch) = self.resolve(attached, &mut request.options).await?;
-        request.check_mode(request.options.keyspace_name(), target.mode())?;
-        let id = target.keyspace();
-        self.permit_keys(attached, &target, &request)?;
-        let _until_it_is_done = self.admit(&target, &request)?;
+    async fn serve_key_value_request(&self, mut request: Request) -> Result<Reply, RequestError> {
+        let attached = self.require_cluster_components()?;
+        request.try_for_each_key(|key, value_bytes| {
+            self.check_key_and_value_sizes(key, value_bytes)
+        })?;
+        let (target, _epoch) = self.resolve_keyspace(attached, &mut request.options).await?;
+        let id = target.keyspace_id();
+        request.check_supported_by_keyspace(target.mode(), id.merge_strategy())?;
+        self.authorize_keys(attached, &target, &request)?;
+        let _reservation = self.admit_request(&target, &request)?;
         let reply = match target {
-            // In a box each, as the future of a request is copied several times before it begins.
-            Target::Quorum(keyspace) => {
-                Box::pin(attached.coordinator.serve(keyspace, request)).await?
+            // Box the futures of both match arms to keep the future of `serve` small. It is moved
+            // several times before it is first polled, and each move copies it.
+            ResolvedKeyspace::Quorum(keyspace) => {
+                Box::pin(attached.coordinator.serve_request(keyspace, request)).await?
             }
-            Target::Strong(keyspace) => {
-                self.check_steps(&request.operation)?;
+            ResolvedKeyspace::Strong(keyspace) => {
                 let topology = attached.topology.load();
-                Box::pin(self.strong(attached, &topology.ring, &keyspace).serve(request)).await?
+                self.check_transaction_limits(&request.operation).map_err(|error| {
+                    error.with_node_names(|node| topology.state.node_name(node))
+                })?;
+                Box::pin(
+                    self.strong_coordinator(attached, &topology.ring, &keyspace).serve(request),
+                )
+                .await?
             }
         };
         if let Some(value) = &reply.value {
-            self.charge_value(id, value.len());
+            self.charge_read_bytes(id, value.len());
         }
         Ok(reply)
     }
 
-    /// The span of a request that begins now, if it is traced.
-    pub(crate) fn span(
+    /// Starts a trace span for a request, if the request is traced.
+    pub(crate) fn start_span(
         &self,
-        operation: telemetry::Operation,
+        operation: telemetry::OperationKind,
         options: &RequestOptions,
     ) -> Option<Box<RequestSpan>> {
-        self.local.tracer.as_ref()?.begin_request(operation, options)
+        self.local.tracer.as_ref()?.start_request_span(operation, options)
     }
 
-    /// Counts a finished request, and has the audit log tell of it.
-    pub(crate) fn finish<T>(
+    /// Records a finished request in the metrics and the audit log, and returns `outcome`
+    /// unchanged.
+    pub(crate) fn record_finished_request<T>(
         &self,
-        (operation, keyspace): (telemetry::Operation, Option<Arc<str>>),
-        (began, deed): (Moment, Option<Box<Deed>>),
+        operation: telemetry::OperationKind,
+        keyspace: Option<Arc<str>>,
+        started: Moment,
+        audit_event: Option<Box<AuditEvent>>,
         outcome: Result<T, RequestError>,
     ) -> Result<T, RequestError> {
-        let took = self.local.env.now().since(began);
+        let elapsed = self.local.env.now().since(started);
         let error = outcome.as_ref().err();
-        self.local.metrics.requests.count(keyspace.as_deref(), operation, error, took);
-        if let Some(mut deed) = deed {
-            deed.end(error);
+        self.local.metrics.requests.record(keyspace.as_deref(), operation, error, elapsed);
+        if let Some(mut audit_event) = audit_event {
+            audit_event.set_outcome(error);
         }
         outcome
     }
 
-    fn check_sizes(&self, key: &Key, value_bytes: usize) -> Result<(), RequestError> {
+    fn check_key_and_value_sizes(&self, key: &Key, value_bytes: usize) -> Result<(), RequestError> {
         let limits = &self.config.limits;
-        self.check_key(key.as_bytes())?;
-        let limit = "value_bytes_max";
-        let max = limits.value_bytes_max;
+        self.check_key_size(key.as_bytes())?;
+        let limit = "--max-value-size";
+        let max = limits.max_value_bytes;
         if value_bytes > max {
             return Err(RequestError::TooLarge { limit, max, got: value_bytes });
         }
-        if value_bytes >= self.local.live.value_bytes_warn.get() {
-            tracing::warn!(%key, value_bytes, "a large value slows its partition down");
+        if value_bytes >= self.local.live.warn_value_bytes.get() {
+            tracing::warn!(%key, value_bytes, "large value may slow down other requests to its partition");
         }
         Ok(())
     }
 
-    /// Refuses a key that is empty or too large.
-    pub(crate) fn check_key(&self, key: &[u8]) -> Result<(), RequestError> {
-        let limit = "key_bytes_max";
-        let max = self.config.limits.key_bytes_max;
-        let got = key.len();
-        match got {
-            0 => Err(RequestError::invalid("key", "is empty; a key has at least one byte")),
-            got if got > max => Err(RequestError::TooLarge { limit, max, got }),
+    /// Rejects a key that is empty or too large.
+    pub(crate) fn check_key_size(&self, key: &[u8]) -> Result<(), RequestError> {
+        let limit = "--max-key-size";
+        let max = self.config.limits.max_key_bytes;
+        let actual = key.len();
+        match actual {
+            0 => Err(RequestError::invalid_field("key", "must not be empty")),
+            actual if actual > max => Err(RequestError::TooLarge { limit, max, got: actual }),
             _ => Ok(()),
         }
     }
 
-    /// Counts a request for keys of a keyspace, and lets it through unless the keyspace has used up
-    /// what this node may do for it, or the node holds too many bytes of requests.
-    fn admit(&self, target: &Target, request: &Request) -> Result<Option<ByteShare>, RequestError> {
-        let keyspace = target.keyspace();
-        // The clock is read only for those who want to know: most requests go by.
+    /// Applies admission control to a request, and samples its keys for hot key detection.
+    ///
+    /// The request must fit within the keyspace's rate limits and the node's limit on the total
+    /// bytes of in-flight requests. Returns the request's reservation against that byte limit,
+    /// which must be held until the request completes.
+    fn admit_request(
+        &self,
+        target: &ResolvedKeyspace,
+        request: &Request,
+    ) -> Result<Option<ByteReservation>, RequestError> {
+        let keyspace = target.keyspace_id();
+        // Read the clock lazily, because most requests are neither sampled nor rate limited.
         let now = || self.local.env.now();
-        let mut cost = Cost { operations: 0, bytes: 0 };
-        request.each_sent(|key, value_bytes| {
-            self.local.hot_keys.note(keyspace, key, now);
-            let Cost { operations, bytes } = cost_of(key, value_bytes);
-            cost = Cost { operations: cost.operations + operations, bytes: cost.bytes + bytes };
+        let mut cost = RequestCost { operations: 0, bytes: 0 };
+        request.try_for_each_key(|key, value_bytes| {
+            self.local.hot_keys.record_request(keyspace, key, now);
+            let RequestCost { operations, bytes } = operation_cost(key, value_bytes);
+            cost =
+                RequestCost { operations: cost.operations + operations, bytes: cost.bytes + bytes };
             Ok::<(), RequestError>(())
         })?;
         let values = &self.local.admission.values;
-        let full = RequestError::Overloaded { limit: "pending_bytes_max", max: values.0.bytes_max };
-        // A group has a value as a command, and once more as a row.
+        let full =
+            RequestError::Overloaded { limit: "--max-pending-bytes", max: values.0.max_bytes };
+        // Reserve twice the bytes in a strong keyspace, because a Raft group holds each value in
+        // memory twice: in the log entry and in the resulting row.
         let bytes = cost.bytes * if target.mode() == Mode::Strong { 2 } else { 1 };
-        let held = values.hold(usize::try_from(bytes).unwrap_or(usize::MAX)).or(Err(full))?;
-        self.pay(keyspace, cost, &request.options)?;
-        Ok(held)
+        let reservation =
+            values.reserve(usize::try_from(bytes).unwrap_or(usize::MAX)).or(Err(full))?;
+        self.charge_request_to_rate_limits(keyspace, cost, &request.options)?;
+        Ok(reservation)
     }
 
-    /// Has a keyspace pay for what is about to be done.
-    pub(crate) fn pay(
+    /// Charges a request to the keyspace's rate limits, or rejects it if a limit is exhausted.
+    pub(crate) fn charge_request_to_rate_limits(
         &self,
         keyspace: KeyspaceId,
-        cost: Cost,
+        cost: RequestCost,
         options: &RequestOptions,
     ) -> Result<(), RequestError> {
-        self.local.meters.admit(keyspace, cost, || self.local.env.now()).map_err(|refused| {
-            let UsedUp { limit, max, sent, retry_after } = refused;
-            let keyspace = options.keyspace_name().to_owned();
-            RequestError::RateLimited { keyspace, limit, max, sent, retry_after }
-        })
+        self.local.meters.try_admit_request(keyspace, cost, || self.local.env.now()).map_err(
+            |exceeded| {
+                let RateLimitExceeded { limit, max, requested, retry_after } = exceeded;
+                let keyspace = options.keyspace_name().to_owned();
+                RequestError::RateLimited { keyspace, limit, max, requested, retry_after }
+            },
+        )
     }
 
-    /// Has a keyspace pay for the value that a read has brought.
-    pub(crate) fn charge_value(&self, keyspace: KeyspaceId, value_bytes: usize) {
-        let cost = Cost { operations: 0, bytes: value_bytes as u64 };
-        self.local.meters.charge(keyspace, cost, || self.local.env.now());
+    /// Charges the bytes that a read returned to the keyspace's rate limits.
+    pub(crate) fn charge_read_bytes(&self, keyspace: KeyspaceId, value_bytes: usize) {
+        let cost = RequestCost { operations: 0, bytes: value_bytes as u64 };
+        self.local.meters.charge_completed_work(keyspace, cost, || self.local.env.now());
     }
 
-    fn check_steps(&self, operation: &Operation) -> Result<(), RequestError> {
-        let Operation::Transact(steps) = operation else { return Ok(()) };
-        check_outcome(steps, self.config.limits.value_bytes_max, TRANSACTION_BYTES_MAX)?;
-        check_room(steps, &self.local.health, self.local.identity.node_id())
+    /// Checks a transaction against the response size limit and the free disk space.
+    fn check_transaction_limits(&self, operation: &Operation) -> Result<(), RequestError> {
+        let Operation::Transact(operations) = operation else { return Ok(()) };
+        check_result_size(operations, self.config.limits.max_value_bytes, MAX_TRANSACTION_BYTES)?;
+        check_disk_space(operations, &self.local.health, self.local.identity.node_id())
     }
 
-    /// Finds the keyspace that a request names. A node hears of keyspaces as it applies what the
-    /// system group has decided, which others may have done a moment before it, so it asks for a
-    /// name that it does not know: whoever was told that a keyspace was made can use it on every
-    /// node. Names that nobody knows cost the leader of the system group one question at a time
-    /// from each node.
+    /// Resolves the keyspace that a request names. Also returns a guard that pins the current ring
+    /// epoch.
     ///
-    /// The wait is taken off the request's time. The epoch is to be kept until the request is over:
-    /// nodes that leave wait for it.
+    /// Another node may have applied the creation of a keyspace slightly earlier than this one. An
+    /// unknown name is therefore checked with the system group, so that a client can use a new
+    /// keyspace on any node as soon as its creation returns. Each node has at most one such query
+    /// in flight, which bounds the load that nonexistent names put on the system group's leader.
+    /// Time spent on this query is deducted from the request's timeout.
+    ///
+    /// The caller must hold the epoch guard until the request completes. A node that is leaving the
+    /// cluster waits for such guards to be dropped, because the requests may still be routed to it.
     ///
     /// # Errors
-    /// [`RequestError::UnknownKeyspace`]; [`RequestError::NotServing`] when neither this node knows
-    /// the name nor the system group says whether there is such a keyspace.
-    pub(crate) async fn resolve(
+    /// [`RequestError::UnknownKeyspace`] if the keyspace does not exist.
+    /// [`RequestError::NotServing`] if the name is unknown locally and the system group does not
+    /// respond.
+    pub(crate) async fn resolve_keyspace(
         &self,
-        attached: &Attached,
+        attached: &ClusterComponents,
         options: &mut RequestOptions,
-    ) -> Result<(Target, Arc<Epoch>), RequestError> {
-        let epoch = attached.members.epochs.begin();
-        if attached.groups.gateway.is_guarded() {
-            // Strangers learn nothing about keyspaces, and cost the system group nothing.
-            self.permit(options.caller.as_deref(), Demand::Known)?;
+    ) -> Result<(ResolvedKeyspace, Arc<Epoch>), RequestError> {
+        let epoch = attached.members.epochs.pin_current_epoch();
+        if attached.groups.gateway.requires_auth() {
+            // Authenticate first, so that anonymous clients can neither probe keyspace names nor
+            // put load on the system group.
+            self.authorize(options.caller.as_deref(), RequiredAccess::Authenticated)?;
         }
-        match attached.target(options.keyspace_name()) {
+        match attached.find_keyspace(options.keyspace_name()) {
             Err(RequestError::UnknownKeyspace { .. }) => {}
-            known => return Ok((known?, epoch)),
+            result => return Ok((result?, epoch)),
         }
-        options.timeout = Some(Box::pin(self.hear_of_keyspace(attached, options)).await?);
-        Ok((attached.target(options.keyspace_name())?, epoch))
+        options.timeout = Some(Box::pin(self.wait_for_keyspace(attached, options)).await?);
+        Ok((attached.find_keyspace(options.keyspace_name())?, epoch))
     }
 
-    /// Waits until this node has heard of a keyspace, or there is none; the time that the request
-    /// has left then.
-    async fn hear_of_keyspace(
+    /// Waits until the keyspace is known locally or is confirmed not to exist. Returns the
+    /// request's remaining timeout.
+    async fn wait_for_keyspace(
         &self,
-        attached: &Attached,
+        attached: &ClusterComponents,
         options: &RequestOptions,
     ) -> Result<Duration, RequestError> {
         let name = options.keyspace_name();
-        let began = self.local.env.now();
-        let deadline = began + attached.coordinator.timeout(options.timeout);
-        let answered = tokio::select! { biased;
-            answered = attached.ask_for_keyspace(name) => answered,
-            () = self.local.env.sleep_until(deadline.min(began + QUESTION_TIME)) => None,
+        let started = self.local.env.now();
+        let deadline = started + attached.coordinator.request_timeout(options.timeout);
+        let response = tokio::select! { biased;
+            response = attached.confirm_keyspace_with_system_group(name) => response,
+            () = self.local.env.sleep_until(deadline.min(started + SYSTEM_READ_TIMEOUT)) => None,
         };
         let unknown = || {
             RequestError::not_serving(format!(
-                "this node has not heard of a keyspace {name:?}, and the system group does not say \
-                 whether there is one"
+                "keyspace {name:?} is unknown to this node, and the system group did not respond \
+                 in time to confirm whether it exists"
             ))
         };
-        answered.ok_or_else(unknown)?;
+        response.ok_or_else(unknown)?;
         Ok(deadline.since(self.local.env.now()))
     }
 }
 
-/// The cost of a request for a key, with the bytes of the value that it brings along.
-pub(crate) fn cost_of(key: &Key, value_bytes: usize) -> Cost {
-    Cost { operations: 1, bytes: (key.0.len() + value_bytes) as u64 }
+/// Returns the rate limit cost of one operation on `key` with a value of the given size.
+pub(crate) fn operation_cost(key: &Key, value_bytes: usize) -> RequestCost {
+    RequestCost { operations: 1, bytes: (key.0.len() + value_bytes) as u64 }
 }
 
-impl Attached {
-    /// The keyspace of that name, as far as this node has heard.
+impl ClusterComponents {
+    /// Looks up a keyspace by name in the local system state.
     ///
     /// # Errors
-    /// [`RequestError::UnknownKeyspace`]; [`RequestError::NotServing`] where it has heard of none.
-    pub(crate) fn target(&self, name: &str) -> Result<Target, RequestError> {
-        if name == DEFAULT_NAME {
-            return Ok(Target::Quorum(KeyspaceId::DEFAULT));
+    /// [`RequestError::UnknownKeyspace`] if it is not found. [`RequestError::NotServing`] if the
+    /// node has no system state yet.
+    pub(crate) fn find_keyspace(&self, name: &str) -> Result<ResolvedKeyspace, RequestError> {
+        if name == DEFAULT_KEYSPACE_NAME {
+            return Ok(ResolvedKeyspace::Quorum(KeyspaceId::DEFAULT));
         }
-        let unheard = || RequestError::not_serving("this node has not heard of the keyspaces yet");
-        let state = self.groups.gateway.system().ok_or_else(unheard)?;
+        let not_loaded =
+            || RequestError::not_serving("this node has not received the list of keyspaces yet");
+        let state = self.groups.gateway.durable_system_state().ok_or_else(not_loaded)?;
         match state.keyspace_named(name) {
             None => Err(RequestError::UnknownKeyspace { name: name.to_owned() }),
-            Some(keyspace) if keyspace.mode == Mode::Quorum => Ok(Target::Quorum(keyspace.id)),
-            Some(keyspace) => Ok(Target::Strong(keyspace.clone())),
+            Some(keyspace) if keyspace.mode == Mode::Quorum => {
+                Ok(ResolvedKeyspace::Quorum(keyspace.id))
+            }
+            Some(keyspace) => Ok(ResolvedKeyspace::Strong(keyspace.clone())),
         }
     }
 
-    /// Returns once this node has heard of a keyspace, or there is none; `None` where nobody says.
-    async fn ask_for_keyspace(&self, name: &str) -> Option<()> {
-        let decided = self.groups.system.decided().await?;
-        if let Some(keyspace) = decided.keyspace_named(name) {
-            // The topology follows the state, which says what the name stands for.
-            self.topology.until(|topology| topology.has_heard_of(keyspace.id)).await;
+    /// Checks with the system group whether a keyspace exists and, if so, waits until it is usable
+    /// locally. Returns `None` if the system group does not respond.
+    async fn confirm_keyspace_with_system_group(&self, name: &str) -> Option<()> {
+        let committed = self.groups.system.read_committed_state().await?;
+        if let Some(keyspace) = committed.keyspace_named(name) {
+            // Wait for the keyspace to appear in the topology. The topology is derived from the
+            // local system state, so by then `find_keyspace` can resolve the keyspace's name as
+            // well.
+            self.topology.wait_until(|topology| topology.knows_keyspace(keyspace.id)).await;
         }
         Some(())
     }
@@ -282,14 +323,16 @@ mod tests {
 
     use super::*;
 
-    fn room<F: Future>(_: impl FnOnce(&'static Node, Request) -> F) -> usize {
+    fn future_size<F: Future>(_: impl FnOnce(&'static Node, Request) -> F) -> usize {
         size_of::<F>()
     }
 
     #[test]
-    fn a_request_under_way_takes_little_room() {
-        // It is copied several times before it begins. What is rarely done is to be boxed.
-        let bytes = room(|node, request| node.call(request));
+    fn node_call_future_stays_within_size_limit() {
+        // The future returned by `Node::call` is moved, and therefore copied, several times before
+        // it is first polled. If this assertion fails, box rarely used branches to shrink the
+        // future.
+        let bytes = future_size(|node, request| node.call(request));
         assert!(bytes <= 3_100, "{bytes}");
     }
 }

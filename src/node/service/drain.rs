@@ -1,105 +1,114 @@
-//! Draining: before a node stops, or while it is worked on, other nodes lead its groups and serve
+//! Drains a node before shutdown or maintenance, so that other nodes lead its Raft groups and serve
 //! its clients.
 //!
-//! 1. The node says that it does not serve, and tells the others that it wants no leaders.
-//! 2. It hands its leaders on. Clients are served meanwhile.
-//! 3. It refuses what clients ask from now on, so that they go on at other nodes, and ends watches.
-//! 4. It waits for the requests that had begun. Connections are closed as they fall idle.
+//! 1. The node reports that it is not ready, and announces that it accepts no leadership.
+//! 2. It transfers leadership of its groups, and keeps serving clients in the meantime.
+//! 3. It rejects new client requests and ends watches, so that clients fail over to other nodes.
+//! 4. It waits for the requests in flight. Connections are closed as they become idle.
 //!
-//! Its replicas notice nothing of this: they acknowledge writes and vote until the node stops.
+//! The node's replicas are unaffected: they acknowledge writes and vote until the node stops.
 
 use std::future::ready;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use crate::node::service::{Attached, Node};
+use crate::node::service::{ClusterComponents, Node};
 use crate::protocol::kv::RequestError;
 
-/// How long leaders are waited for that other nodes can take.
-const LEADERS_TIME_MAX: Duration = Duration::from_secs(10);
+/// How long a drain waits for this node to transfer the leadership of its Raft groups.
+const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long requests are waited for that had begun: longer than their default timeout.
-const REQUESTS_TIME_MAX: Duration = Duration::from_secs(5);
+/// How long a drain waits for the client requests in flight to finish. This is longer than the
+/// default request timeout.
+const IN_FLIGHT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long busy clients have to hear that they are refused, before their connections are closed.
-/// Longer than a round of heartbeats: by then new leaders have said what is committed of that which
-/// other nodes proposed here, and those have their answers.
-const HEARING_TIME: Duration = Duration::from_millis(300);
+/// How long a drain pauses after it starts rejecting client requests.
+///
+/// The pause serves two purposes:
+///
+/// * Busy clients receive a rejection before their connections are closed.
+/// * Other nodes may have forwarded proposals to this node while it was the leader. This node needs
+///   time to learn from the new leaders which of them were committed, and to respond. The pause is
+///   therefore longer than a Raft heartbeat interval.
+const REJECTION_GRACE: Duration = Duration::from_millis(300);
 
-/// How often it is looked how much is left.
-const LOOK_INTERVAL: Duration = Duration::from_millis(50);
+/// How often a drain checks whether this node still leads Raft groups or has requests in flight.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-pub(crate) const DRAINED: &str = "this node is drained; go on at another";
+pub(crate) const DRAINED_REASON: &str = "this node is drained; connect to another node";
 
-/// The work that a drained node could not hand over or end in time.
+/// The work that was still outstanding when a drain returned.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Drained {
-    /// Groups that it leads still, although other nodes have replicas.
+pub struct DrainOutcome {
+    /// Number of Raft groups that this node still leads. A group counts only if another node has a
+    /// replica that could take over leadership.
     pub leaders_left: usize,
-    /// Requests of clients that are under way.
+    /// Client requests still in flight.
     pub requests_left: usize,
 }
 
 impl Node {
-    /// Has other nodes lead this node's groups and serve its clients, until [`Node::resume`] or the
-    /// next start.
-    pub async fn drain(&self) -> Drained {
-        let Some(attached) = self.dispatcher.attached.get() else { return Drained::default() };
+    /// Moves leadership and clients to other nodes. The node stays drained until [`Node::resume`]
+    /// is called or it restarts.
+    pub async fn drain(&self) -> DrainOutcome {
+        let Some(attached) = self.dispatcher.attached.get() else { return DrainOutcome::default() };
         attached.members.set_drained(true);
-        let leaders = move || attached.groups.gateway.drain();
-        self.dwindle(leaders, LEADERS_TIME_MAX).await;
-        self.follow_drain(attached);
-        self.local.env.sleep_until(self.local.env.now() + HEARING_TIME).await;
-        let requests = move || ready(attached.members.epochs.requests());
-        let requests_left = self.dwindle(requests, REQUESTS_TIME_MAX).await;
-        // Others may have handed it more before they heard.
-        let leaders_left = self.dwindle(leaders, LEADERS_TIME_MAX / 10).await;
-        tracing::info!(leaders_left, requests_left, "drained");
-        Drained { leaders_left, requests_left }
+        let leaders = move || attached.groups.gateway.drain_leadership();
+        self.wait_until_zero(leaders, LEADER_TRANSFER_TIMEOUT).await;
+        self.apply_drain_state(attached);
+        self.local.env.sleep_until(self.local.env.now() + REJECTION_GRACE).await;
+        let requests = move || ready(attached.members.epochs.in_flight_request_count());
+        let requests_left = self.wait_until_zero(requests, IN_FLIGHT_TIMEOUT).await;
+        // Transfer leadership once more, because other nodes may have made this node a leader
+        // before they learned that it is draining.
+        let leaders_left = self.wait_until_zero(leaders, LEADER_TRANSFER_TIMEOUT / 10).await;
+        tracing::info!(leaders_left, requests_left, "node drained");
+        DrainOutcome { leaders_left, requests_left }
     }
 
-    /// Serves clients again, and takes leaders.
+    /// Ends a drain: the node accepts clients and leadership again.
     pub fn resume(&self) {
         let Some(attached) = self.dispatcher.attached.get() else { return };
         attached.members.set_drained(false);
-        self.follow_drain(attached);
+        self.apply_drain_state(attached);
     }
 
-    /// Refuses new work of clients, once the node is drained.
+    /// Rejects new client requests while the node is drained.
     ///
     /// # Errors
-    /// [`RequestError::NotServing`], by which clients know that nothing was begun.
-    pub(crate) fn check_drained(&self) -> Result<(), RequestError> {
-        match self.clients.turned_away.load(Ordering::Relaxed) {
-            true => Err(RequestError::not_serving(DRAINED)),
+    /// [`RequestError::NotServing`], which guarantees to the client that the request had no effect.
+    pub(crate) fn check_not_drained(&self) -> Result<(), RequestError> {
+        match self.clients.draining.load(Ordering::Relaxed) {
+            true => Err(RequestError::not_serving(DRAINED_REASON)),
             false => Ok(()),
         }
     }
 
-    /// Turns clients away if the node is drained, and takes them if it is not, or no longer.
-    fn follow_drain(&self, attached: &Attached) {
-        // No change comes in between, so the last one holds.
-        attached.topology.with(|topology| {
-            let is_drained = topology.drained.contains(&attached.gate.own);
-            self.clients.turned_away.store(is_drained, Ordering::Relaxed);
-            self.watches.end(is_drained);
+    /// Starts or stops rejecting clients to match the node's current drain state.
+    fn apply_drain_state(&self, attached: &ClusterComponents) {
+        // Hold the topology lock while reading and applying the drain state. Otherwise, if a drain
+        // and a resume raced, an outdated state could be applied last.
+        attached.topology.with_current(|topology| {
+            let is_drained = topology.drained.contains(&attached.ownership.local_id);
+            self.clients.draining.store(is_drained, Ordering::Relaxed);
+            self.watches.set_closed(is_drained);
         });
     }
 
-    /// Waits until nothing is left of something, or the time is up; says how much is left then.
-    async fn dwindle<F: Future<Output = usize>>(
+    /// Polls `count` until it returns zero or the timeout expires, and returns its last value.
+    async fn wait_until_zero<F: Future<Output = usize>>(
         &self,
-        look: impl Fn() -> F,
-        time: Duration,
+        count: impl Fn() -> F,
+        timeout: Duration,
     ) -> usize {
         let env = &self.local.env;
-        let until = env.now() + time;
+        let deadline = env.now() + timeout;
         loop {
-            let left = look().await;
-            if left == 0 || env.now() >= until {
-                return left;
+            let remaining = count().await;
+            if remaining == 0 || env.now() >= deadline {
+                return remaining;
             }
-            env.sleep_until(env.now() + LOOK_INTERVAL).await;
+            env.sleep_until(env.now() + POLL_INTERVAL).await;
         }
     }
 }

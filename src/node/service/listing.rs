@@ -1,4 +1,7 @@
-//! One page of a listing: through the partitions by number, each by its own replicas or its group.
+//! Lists keys, one page at a time.
+//!
+//! A list request scans the partitions in order of their IDs. Each partition is read from a quorum
+//! of its replicas or from its Raft group.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -6,60 +9,64 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::future::join_all;
 
-use crate::node::service::call::{Target, cost_of};
-use crate::node::service::{Attached, Node};
-use crate::protocol::access::Demand;
+use crate::node::service::call::{ResolvedKeyspace, operation_cost};
+use crate::node::service::{ClusterComponents, Node};
+use crate::protocol::access::RequiredAccess;
 use crate::protocol::kv::{RequestError, RequestOptions};
+use crate::protocol::listing::page_builder::{PageBuilder, PageRow, PartitionRowsRequest};
 use crate::protocol::listing::{
-    self, Counted, LIST_PAGE_BYTES_MAX, LIST_ROWS, LIST_ROWS_MAX, Position, Walk, Wanted,
+    DEFAULT_LIST_ROWS, ListPosition, MAX_LIST_PAGE_BYTES, MAX_LIST_ROWS, cursor,
 };
 use crate::protocol::message::ListRange;
 use crate::protocol::version::dvv::Siblings;
-use crate::protocol::version::merging::Reading;
+use crate::protocol::version::merging::CrdtContent;
 use crate::telemetry;
-use crate::types::{Expiry, Key, KeyspaceId, Merge, Moment, Record, Version};
+use crate::types::{Expiry, Key, KeyspaceId, MergeStrategy, Moment, Record, Version};
 
-/// A request to list keys of a keyspace.
+/// A request to list the keys of a keyspace.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ListRequest {
-    /// Only keys that begin with this; empty for all.
+    /// Lists only keys with this prefix. Empty for all keys.
     pub prefix: Bytes,
-    /// So many rows at most, from 1 to 1000; 100 when absent.
+    /// Maximum number of rows, from 1 to 1000. Defaults to 100.
     pub limit: Option<u32>,
-    /// Where the page before ended; absent for the first one.
+    /// The cursor returned with the previous page, or `None` for the first page.
     pub cursor: Option<String>,
-    /// Whether values are left out.
+    /// Whether to omit the values.
     pub keys_only: bool,
 }
 
-/// One page. It may have fewer rows than were asked for, or none, though more follow: it ends also
-/// at 1 MiB, and when half of the request's time is over.
+/// One page of a list response.
+///
+/// A page also ends at 1 MiB, or when half of the timeout has elapsed. It can therefore be short or
+/// even empty although more rows follow.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Listing {
-    /// Keys that have a value: by partition, and within one in the order of their bytes.
+pub struct KeyPage {
+    /// The keys that have a value, ordered by partition and then by key.
     pub rows: Vec<ListedRow>,
-    /// The cursor to ask for the next page with; `None` when this was the last.
+    /// The cursor for the next page, or `None` if this is the last page.
     pub cursor: Option<String>,
 }
 
-/// A key that has a value.
+/// One key in a list response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ListedRow {
     /// The key.
     pub key: Key,
-    /// Its value; `None` when only keys were asked for.
+    /// The value, or `None` if only keys were requested.
     pub value: Option<Bytes>,
     /// The version of the value.
     pub version: Version,
-    /// When the value ends by itself.
+    /// When the value expires, if it has a TTL.
     pub expires_at: Option<Expiry>,
-    /// How many values the key has, where there are several; the one above was written last.
+    /// The number of siblings (concurrently written values), if there is more than one. In that
+    /// case, `value` holds the most recently written sibling.
     pub siblings: Option<u32>,
-    /// Of a strong keyspace: whether the value is a set, as an array in JSON.
+    /// Whether the value is a set, encoded as a JSON array. Strong keyspaces only.
     pub is_set: bool,
 }
 
-impl Counted for ListedRow {
+impl PageRow for ListedRow {
     fn key(&self) -> &Key {
         &self.key
     }
@@ -70,195 +77,239 @@ impl Counted for ListedRow {
     }
 }
 
-/// A partition's part of a page: its rows, and the key up to which they are complete. Without a key
-/// they are complete to the partition's end.
-type Page = Result<(Vec<ListedRow>, Option<Key>), RequestError>;
+/// The result of scanning one partition: the rows that were found, and the last key that was
+/// scanned. The key is `None` if the scan reached the end of the partition.
+type PartitionPage = Result<(Vec<ListedRow>, Option<Key>), RequestError>;
 
-/// Parameters that all partitions of a page are asked with.
-struct Asked<'r> {
-    attached: &'r Attached,
-    target: &'r Target,
+/// The parameters shared by all partition scans of one page.
+struct ListScanContext<'r> {
+    attached: &'r ClusterComponents,
+    target: &'r ResolvedKeyspace,
     request: &'r ListRequest,
     options: &'r RequestOptions,
     deadline: Moment,
 }
 
 impl Node {
-    /// One page of the keys of a keyspace that have a value.
+    /// Returns one page of the keys that have a value.
     ///
     /// # Errors
-    /// [`RequestError::Invalid`] naming `limit`, `prefix` or `cursor`; else any error of a read, if
-    /// nothing was listed by then.
-    pub async fn list(
+    /// [`RequestError::Invalid`] for a bad `limit`, `prefix` or `cursor`. A failure to read a
+    /// partition is returned only if no partition has been read yet for this page. Otherwise, the
+    /// page just ends early.
+    pub async fn list_keys(
         &self,
         request: ListRequest,
         options: RequestOptions,
-    ) -> Result<Listing, RequestError> {
-        let began = self.local.env.now();
-        let counted = (telemetry::Operation::List, options.keyspace.clone());
-        let deed = self.deed(counted.0, false, &options, || vec![Key(request.prefix.clone())]);
-        let outcome = match self.span(counted.0, &options) {
-            None => self.list_page(&request, options, began).await,
-            Some(span) => Box::pin(span.around(self.list_page(&request, options, began))).await,
+    ) -> Result<KeyPage, RequestError> {
+        let started = self.local.env.now();
+        let operation = telemetry::OperationKind::List;
+        let keyspace = options.keyspace.clone();
+        let audit_event = self
+            .start_audit_event(operation, false, &options, || vec![Key(request.prefix.clone())]);
+        let outcome = match self.start_span(operation, &options) {
+            None => self.list_page(&request, options, started).await,
+            Some(span) => {
+                Box::pin(span.instrument(self.list_page(&request, options, started))).await
+            }
         };
-        self.finish(counted, (began, deed), outcome)
+        self.record_finished_request(operation, keyspace, started, audit_event, outcome)
     }
 
+    /// Validates a list request and scans partitions to build one page of the response.
     async fn list_page(
         &self,
         request: &ListRequest,
         mut options: RequestOptions,
-        began: Moment,
-    ) -> Result<Listing, RequestError> {
-        let attached = self.attached()?;
-        let limit = check_limit(request.limit)?;
+        started: Moment,
+    ) -> Result<KeyPage, RequestError> {
+        let attached = self.require_cluster_components()?;
+        let limit = check_row_limit(request.limit)?;
         if !request.prefix.is_empty() {
-            self.check_key(&request.prefix)?;
+            self.check_key_size(&request.prefix)?;
         }
-        // Its time is counted from when it began, so that the wait for the name is taken off.
-        let time = options.timeout;
-        let (target, _epoch) = self.resolve(attached, &mut options).await?;
-        options.timeout = time;
+        // `resolve_keyspace` deducts the time that it waits from `options.timeout`. Restore the
+        // original timeout afterward: the deadline below is measured from `started`, so the wait
+        // would otherwise be deducted twice.
+        let original_timeout = options.timeout;
+        let (target, _epoch) = self.resolve_keyspace(attached, &mut options).await?;
+        options.timeout = original_timeout;
         let name = options.keyspace_name();
         let mode = target.mode();
-        if let Some(what) = options.guarantee.missing_in(mode) {
-            return Err(RequestError::not_available(what, name, mode));
+        if let Some(feature) = options.guarantee.find_unsupported_option(mode) {
+            return Err(RequestError::feature_not_available(
+                feature,
+                name,
+                target.keyspace_id().merge_strategy(),
+            ));
         }
-        let keyspace = target.keyspace();
-        let demand = Demand::Keys { keyspace, prefix: &request.prefix, reads: true, writes: false };
-        self.permit(options.caller.as_deref(), demand)?;
-        let _place = attached.lists.admit()?;
-        let partitions = attached.topology.load().ring.partitions();
-        let begun = match &request.cursor {
-            None => Position::first(),
-            Some(cursor) => listing::resume(cursor, keyspace, &request.prefix, partitions)
-                .map_err(|error| RequestError::invalid("cursor", error))?,
+        let keyspace = target.keyspace_id();
+        let required =
+            RequiredAccess::Keys { keyspace, prefix: &request.prefix, reads: true, writes: false };
+        self.authorize(options.caller.as_deref(), required)?;
+        let _permit = attached.lists.acquire_list_permit()?;
+        let partitions = attached.topology.load().ring.partition_count();
+        let start = match &request.cursor {
+            None => ListPosition::start_of_listing(),
+            Some(cursor) => cursor::decode_cursor(cursor, keyspace, &request.prefix, partitions)
+                .map_err(|error| RequestError::invalid_field("cursor", error))?,
         };
         let prefix = Key(request.prefix.clone());
-        self.pay(keyspace, cost_of(&prefix, 0), &options)?;
-        let timeout = attached.coordinator.timeout(options.timeout);
-        let asked = Asked {
+        self.charge_request_to_rate_limits(keyspace, operation_cost(&prefix, 0), &options)?;
+        let timeout = attached.coordinator.request_timeout(options.timeout);
+        let context = ListScanContext {
             attached,
             target: &target,
             request,
             options: &options,
-            deadline: began + timeout,
+            deadline: started + timeout,
         };
-        let walk = Walk::new(begun, partitions, limit, LIST_PAGE_BYTES_MAX);
-        let (rows, next) = self.walk(walk, &asked, began + timeout / 2).await?;
-        self.charge_value(keyspace, rows.iter().map(Counted::cost_bytes).sum());
-        let cursor = next.map(|next| listing::cursor(keyspace, &request.prefix, &next));
-        Ok(Listing { rows, cursor })
+        let walk = PageBuilder::new(start, partitions, limit, MAX_LIST_PAGE_BYTES);
+        let (rows, next) = self.scan_partitions(walk, &context, started + timeout / 2).await?;
+        self.charge_read_bytes(keyspace, rows.iter().map(PageRow::cost_bytes).sum());
+        let cursor = next.map(|next| cursor::encode_cursor(keyspace, &request.prefix, &next));
+        Ok(KeyPage { rows, cursor })
     }
 
-    /// Asks partition after partition until the page is full. What there is by `enough`, or before
-    /// a partition that fails, is a page, too.
-    async fn walk(
+    /// Scans partitions until the page is full. Returns the rows and the position at which the next
+    /// page starts.
+    ///
+    /// Once at least one partition has been read, the page ends early, without an error, if
+    /// `soft_deadline` passes or a partition cannot be read.
+    async fn scan_partitions(
         &self,
-        mut walk: Walk<ListedRow>,
-        asked: &Asked<'_>,
-        enough: Moment,
-    ) -> Result<(Vec<ListedRow>, Option<Position>), RequestError> {
-        let mut moved = false;
+        mut walk: PageBuilder<ListedRow>,
+        context: &ListScanContext<'_>,
+        soft_deadline: Moment,
+    ) -> Result<(Vec<ListedRow>, Option<ListPosition>), RequestError> {
+        let mut made_progress = false;
         loop {
-            let wanted = walk.wanted();
-            if wanted.is_empty() || (moved && self.local.env.now() >= enough) {
+            let scans = walk.next_requests();
+            if scans.is_empty() || (made_progress && self.local.env.now() >= soft_deadline) {
                 return Ok(walk.finish());
             }
-            let pages = wanted.into_iter().map(|wanted| self.partition_page(asked, wanted));
-            let mut through = true;
+            // Scan several partitions concurrently, but add their rows to the page in partition
+            // order. If a partition still has rows left, discard the results of the partitions
+            // after it, so that the page has no gaps.
+            let pages = scans.into_iter().map(|scans| self.scan_partition_page(context, scans));
+            let mut is_exhausted = true;
             for page in join_all(pages).await {
-                let (rows, reached) = match page {
+                let (rows, last_key) = match page {
                     Ok(page) => page,
-                    Err(_) if moved => return Ok(walk.finish()),
+                    Err(_) if made_progress => return Ok(walk.finish()),
                     Err(error) => return Err(error),
                 };
-                moved = true;
-                through = walk.take(rows, reached);
-                if !through {
+                made_progress = true;
+                is_exhausted = walk.add_rows(rows, last_key);
+                if !is_exhausted {
                     break;
                 }
             }
-            if through {
-                walk.goes_on();
+            if is_exhausted {
+                walk.double_concurrency();
             }
         }
     }
 
-    async fn partition_page(&self, asked: &Asked<'_>, wanted: Wanted) -> Page {
-        let Wanted { position: Position { partition, after }, rows_max, bytes_max } = wanted;
-        let prefix = asked.request.prefix.clone();
-        let keys_only = asked.request.keys_only;
-        let merge = asked.target.keyspace().merge();
-        // Whether anything is left is known only to who has joined the rows.
-        let range_keys_only = keys_only && !merge.joins();
-        let range = ListRange { prefix, after, rows_max, bytes_max, keys_only: range_keys_only };
-        let (rows, reached, sets, wall_ms) = match asked.target {
-            Target::Quorum(keyspace) => {
-                let place = (*keyspace, partition);
-                let how = (asked.options, asked.deadline);
-                let lists = &asked.attached.lists;
-                let merged = asked.attached.coordinator.list(lists, place, range, how).await?;
-                self.mend(asked, *keyspace, merged.stale);
-                (merged.rows, merged.reached, Vec::new(), self.local.clock.time_ms())
+    async fn scan_partition_page(
+        &self,
+        context: &ListScanContext<'_>,
+        scan: PartitionRowsRequest,
+    ) -> PartitionPage {
+        let PartitionRowsRequest {
+            position: ListPosition { partition, after },
+            max_rows,
+            max_bytes,
+        } = scan;
+        let prefix = context.request.prefix.clone();
+        let keys_only = context.request.keys_only;
+        let merge = context.target.keyspace_id().merge_strategy();
+        // In a CRDT keyspace, whether a key still exists is known only after merging the values
+        // from its replicas. Values are therefore fetched even for a keys-only request.
+        let range_keys_only = keys_only && !merge.is_crdt();
+        let range = ListRange { prefix, after, max_rows, max_bytes, keys_only: range_keys_only };
+        let (rows, last_key, sets, wall_ms) = match context.target {
+            ResolvedKeyspace::Quorum(keyspace) => {
+                let lists = &context.attached.lists;
+                let merged = context
+                    .attached
+                    .coordinator
+                    .list(lists, *keyspace, partition, range, context.options, context.deadline)
+                    .await?;
+                self.repair_stale_keys(context, *keyspace, merged.stale);
+                (
+                    merged.rows,
+                    merged.complete_up_to,
+                    Vec::new(),
+                    self.local.clock.corrected_wall_ms(),
+                )
             }
-            Target::Strong(keyspace) => {
-                let topology = asked.attached.topology.load();
-                let strong = self.strong(asked.attached, &topology.ring, keyspace);
-                let page = strong.list(partition, range, asked.options, asked.deadline);
+            ResolvedKeyspace::Strong(keyspace) => {
+                let topology = context.attached.topology.load();
+                let strong = self.strong_coordinator(context.attached, &topology.ring, keyspace);
+                let page = strong.list(partition, range, context.options, context.deadline);
                 let (page, sets) = page.await?;
-                // The group has judged which values have ended.
+                // The Raft group has already omitted expired values. Use 0 as the current time, so
+                // that `to_listed_row` treats no row as expired.
                 (page.rows, page.reached, sets, 0)
             }
         };
         let row = |(key, record)| {
-            let row = listed(key, record, (merge, keys_only), wall_ms)?;
+            let row = to_listed_row(key, record, merge, keys_only, wall_ms)?;
             Some(ListedRow { is_set: sets.binary_search(&row.key).is_ok(), ..row })
         };
-        Ok((rows.into_iter().filter_map(row).collect(), reached))
+        Ok((rows.into_iter().filter_map(row).collect(), last_key))
     }
 
-    /// Has stale replicas repaired, behind the answer.
-    fn mend(&self, asked: &Asked<'_>, keyspace: KeyspaceId, stale: BTreeSet<Key>) {
+    /// Starts a background read repair for the keys on which replicas disagreed.
+    fn repair_stale_keys(
+        &self,
+        context: &ListScanContext<'_>,
+        keyspace: KeyspaceId,
+        stale: BTreeSet<Key>,
+    ) {
         if stale.is_empty() {
             return;
         }
-        self.local.metrics.listed_stale.inc_by(stale.len() as u64);
-        let coordinator = Arc::clone(&asked.attached.coordinator);
-        let options = asked.options.clone();
-        self.tasks.spawn(async move { coordinator.read_again(keyspace, stale, &options).await });
+        self.local.metrics.list_stale_keys.inc_by(stale.len() as u64);
+        let coordinator = Arc::clone(&context.attached.coordinator);
+        let options = context.options.clone();
+        self.tasks.spawn(async move { coordinator.repair_keys(keyspace, stale, &options).await });
     }
 }
 
-/// The row as a client sees it, unless the key has no value.
-fn listed(
+/// Converts a key's stored, versioned value to a row of the list response. Returns `None` if the
+/// key is deleted or expired.
+fn to_listed_row(
     key: Key,
     record: Record,
-    (merge, keys_only): (Merge, bool),
+    merge: MergeStrategy,
+    keys_only: bool,
     wall_ms: u64,
 ) -> Option<ListedRow> {
     if record.is_expired(wall_ms) {
         return None;
     }
-    // A row that is none of siblings is one that no sound node has sent.
-    let joined = merge.joins().then(|| Siblings::of_record(&record)).transpose().ok()?;
+    // In a CRDT keyspace, skip a stored value that cannot be decoded as a set of siblings. A
+    // healthy replica never sends such a value.
+    let merged = merge.is_crdt().then(|| Siblings::from_record(&record)).transpose().ok()?;
     let Record { version, value, expires_at } = record;
-    let Reading { value, siblings } = match joined {
-        None => Reading { value, ..Reading::default() },
-        Some(row) => Reading::of(&row, merge),
+    let CrdtContent { value, siblings } = match merged {
+        None => CrdtContent { value, ..CrdtContent::default() },
+        Some(row) => CrdtContent::from_row(&row, merge),
     };
     let value = value.map(|value| (!keys_only).then_some(value))?;
     let siblings = Some(siblings.len() as u32).filter(|siblings| *siblings > 1);
     Some(ListedRow { key, value, version, expires_at, siblings, is_set: false })
 }
 
-fn check_limit(limit: Option<u32>) -> Result<u32, RequestError> {
+fn check_row_limit(limit: Option<u32>) -> Result<u32, RequestError> {
     match limit {
-        None => Ok(LIST_ROWS),
-        Some(limit) if (1..=LIST_ROWS_MAX).contains(&limit) => Ok(limit),
+        None => Ok(DEFAULT_LIST_ROWS),
+        Some(limit) if (1..=MAX_LIST_ROWS).contains(&limit) => Ok(limit),
         Some(limit) => {
-            let problem = format!("is {limit}; a page has from 1 to {LIST_ROWS_MAX} rows");
-            Err(RequestError::invalid("limit", problem))
+            let problem = format!("must be between 1 and {MAX_LIST_ROWS}, got {limit}");
+            Err(RequestError::invalid_field("limit", problem))
         }
     }
 }
@@ -269,27 +320,29 @@ mod tests {
     use crate::types::{Incarnation, Timestamp};
 
     #[test]
-    fn a_limit_is_from_one_to_a_thousand() {
-        assert_eq!(check_limit(None), Ok(100));
-        assert_eq!(check_limit(Some(1000)), Ok(1000));
+    fn row_limit_must_be_between_1_and_1000() {
+        assert_eq!(check_row_limit(None), Ok(100));
+        assert_eq!(check_row_limit(Some(1000)), Ok(1000));
         for limit in [0, 1001] {
-            let error = check_limit(Some(limit)).expect_err("a limit").to_string();
-            assert_eq!(error, format!("limit: is {limit}; a page has from 1 to 1000 rows"));
+            let error =
+                check_row_limit(Some(limit)).expect_err("the limit is out of range").to_string();
+            assert_eq!(error, format!("limit: must be between 1 and 1000, got {limit}"));
         }
     }
 
     #[test]
-    fn what_has_no_value_is_not_listed() {
+    fn deleted_and_expired_keys_are_not_listed() {
         let version = Version { timestamp: Timestamp(1), incarnation: Incarnation(1) };
         let value = Record::new(version, Some(Bytes::from_static(b"v")));
-        let show = |record: Record, keys_only| {
-            listed(Key::from("k"), record, (Merge::Lww, keys_only), 100)
+        let convert = |record: Record, keys_only| {
+            to_listed_row(Key::from("k"), record, MergeStrategy::Lww, keys_only, 100)
         };
-        let shown = |record, keys_only| show(record, keys_only).map(|row| row.value.is_some());
-        assert_eq!(shown(value.clone(), false), Some(true));
-        assert_eq!(shown(value.clone(), true), Some(false));
-        assert_eq!(shown(Record::new(version, None), false), None);
-        assert_eq!(shown(value.clone().expiring(Some(Expiry(100))), true), None);
-        assert_eq!(shown(value.expiring(Some(Expiry(101))), true), Some(false));
+        let has_value =
+            |record, keys_only| convert(record, keys_only).map(|row| row.value.is_some());
+        assert_eq!(has_value(value.clone(), false), Some(true));
+        assert_eq!(has_value(value.clone(), true), Some(false));
+        assert_eq!(has_value(Record::new(version, None), false), None);
+        assert_eq!(has_value(value.clone().with_expiry(Some(Expiry(100))), true), None);
+        assert_eq!(has_value(value.with_expiry(Some(Expiry(101))), true), Some(false));
     }
 }

@@ -1,71 +1,84 @@
-//! Groups that have lost their majority for good, and go on with what this node has of them.
+//! Forced recovery of Raft groups that have permanently lost their majority.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::node::raft::gateway::Event;
+use crate::node::raft::gateway::DriverEvent;
 use crate::node::raft::report::GroupStatus;
-use crate::node::service::{Attached, Node};
+use crate::node::service::{ClusterComponents, Node};
 use crate::protocol::kv::RequestError;
 use crate::protocol::system::{SystemCommand, SystemState};
 use crate::types::{GroupId, NodeId};
 
 impl Node {
-    /// Has groups go on with what this node has of them. Writes that only other nodes had are lost,
-    /// acknowledged ones among them. The node should have the log that ends last of all that are
-    /// left. Returns once that is decided, and before the groups serve.
+    /// Forces the recovery of Raft groups that have lost their majority, by restarting them from
+    /// this node's replicas.
+    ///
+    /// Writes that reached only other nodes are lost, even if they were acknowledged. Run this on
+    /// the surviving node with the most up-to-date log. Returns once the recovery is committed,
+    /// which is before the groups serve requests again.
     ///
     /// # Errors
-    /// [`RequestError::Rejected`] for a group that may still decide by itself, of which this node
-    /// has no whole replica, or which goes on with what another node has; else as [`Node::decide`].
+    /// [`RequestError::Rejected`] if a group can still make progress, has no complete replica on
+    /// this node, or is already being recovered from another node. Otherwise the same as
+    /// [`Node::propose`].
     pub async fn recover_groups(&self, groups: &BTreeSet<GroupId>) -> Result<(), RequestError> {
-        let attached = self.attached()?;
-        let state = self.known_system()?;
-        let here = self.groups().await;
+        let attached = self.require_cluster_components()?;
+        let state = self.require_system_state()?;
+        let local_groups = self.group_statuses().await;
         let node = self.local.identity.node_id();
         for group in groups {
-            let found = here.iter().find(|status| status.group == *group);
-            let obstacle = match found {
-                None => Some("it has no replica here".to_owned()),
-                Some(status) => obstacle(attached, &state, node, status),
+            let found = local_groups.iter().find(|status| status.group == *group);
+            let blocker = match found {
+                None => Some(
+                    "this node has no replica of it; run the command on a node that \
+                     has one"
+                        .to_owned(),
+                ),
+                Some(status) => reason_to_refuse_recovery(attached, &state, node, status),
             };
-            if let Some(obstacle) = obstacle {
-                let reason = format!("group {group} cannot go on with what is here: {obstacle}");
+            if let Some(blocker) = blocker {
+                let reason = format!("cannot recover group {group} from this node: {blocker}");
                 return Err(RequestError::Rejected { reason });
             }
         }
+        // Recover the system group first, because the recovery of every other group must be
+        // committed through the system group.
         if groups.contains(&GroupId::SYSTEM) {
-            attached.groups.gateway.push(Event::RecoverSystem);
+            attached.groups.gateway.push_event(DriverEvent::RecoverSystem);
         }
-        let placed = |group: &GroupId| Some((*group, state.groups().get(group)?.generation));
-        let groups: BTreeMap<GroupId, u64> = groups.iter().filter_map(placed).collect();
+        let with_generation =
+            |group: &GroupId| Some((*group, state.groups().get(group)?.generation));
+        let groups: BTreeMap<GroupId, u64> = groups.iter().filter_map(with_generation).collect();
         if !groups.is_empty() {
-            self.decide(SystemCommand::RecoverGroups { node, groups }).await?;
+            self.propose(SystemCommand::RecoverGroups { node, groups }).await?;
         }
         Ok(())
     }
 }
 
-/// The reason why a group must not go on with what this node has.
-fn obstacle(
-    attached: &Attached,
+/// Returns the reason why the group must not be recovered from this node, if there is one.
+fn reason_to_refuse_recovery(
+    attached: &ClusterComponents,
     state: &SystemState,
-    own: NodeId,
+    local_id: NodeId,
     status: &GroupStatus,
 ) -> Option<String> {
     if let Some(leader) = status.leader {
-        return Some(format!("node {leader} leads it"));
+        return Some(format!("it still has a leader, node {}", state.node_name(leader)));
     }
     if status.has_majority {
-        return Some("a majority of its replicas is on nodes that are up".to_owned());
+        return Some("a majority of its replicas is still up".to_owned());
     }
     if status.installing {
-        return Some("a snapshot has come in part".to_owned());
+        return Some("the local replica has only part of a snapshot".to_owned());
     }
-    // Until that node's replica has been heard of, this one does not know whom to follow.
+    // Reject the request if the group has already been force-recovered from another node that is
+    // up. The checks above do not detect this, because the local replica still appears leaderless
+    // until the recovered replica contacts it.
     let survivor = state.groups().get(&status.group)?.survivor?;
-    let is_heard = status.replicas.iter().any(|(replica, ..)| *replica == survivor);
+    let knows_survivor = status.replicas.iter().any(|(replica, ..)| *replica == survivor);
     let up = attached.topology.load().up.clone();
-    let mut others = up.into_iter().filter(|node| *node != own && !is_heard);
-    let other = others.find(|node| state.groups()[&status.group].goes_on_from(*node))?;
-    Some(format!("it goes on with what node {other} has"))
+    let mut others = up.into_iter().filter(|node| *node != local_id && !knows_survivor);
+    let other = others.find(|node| state.groups()[&status.group].is_recovered_from(*node))?;
+    Some(format!("it is already being recovered from node {other}"))
 }

@@ -1,7 +1,7 @@
-//! Repairs that operators ask for.
+//! Anti-entropy repairs requested by an operator.
 
 pub use crate::node::partitions::anti_entropy::RepairProgress;
-use crate::node::partitions::anti_entropy::RepairWish;
+use crate::node::partitions::anti_entropy::RepairScope;
 use crate::node::service::Node;
 use crate::protocol::kv::RequestError;
 use crate::protocol::system::SystemState;
@@ -9,53 +9,65 @@ use crate::protocol::system::keyspace::Mode;
 use crate::types::{KeyspaceId, PartitionId};
 
 impl Node {
-    /// Begins to compare what this node owns with the other owners, before anything else that
-    /// anti-entropy has to do: of one leaderless keyspace or all, and of one partition or all.
+    /// Starts comparing this node's partitions with their other owners, ahead of scheduled
+    /// anti-entropy work. The repair can be restricted to one quorum keyspace, one partition, or
+    /// both.
     ///
     /// # Errors
-    /// [`RequestError::Invalid`] for a keyspace or partition that there is not, or that is not to
-    /// be repaired; [`RequestError::NotServing`] while the node has no cluster.
-    pub fn repair(
+    /// [`RequestError::Invalid`] for an unknown keyspace or partition, or for a strong keyspace.
+    /// [`RequestError::NotServing`] before the node has joined.
+    pub fn start_repair(
         &self,
         keyspace: Option<&str>,
         partition: Option<u32>,
     ) -> Result<RepairProgress, RequestError> {
-        let attached = self.attached()?;
-        let state = self.known_system()?;
-        let keyspace = keyspace.map(|name| keyspace_id(&state, name)).transpose()?;
-        let partition = partition.map(|number| partition_id(&state, number)).transpose()?;
-        Ok(attached.anti_entropy.begin_run(&RepairWish { keyspace, partition }))
+        let attached = self.require_cluster_components()?;
+        let state = self.require_system_state()?;
+        let keyspace = keyspace.map(|name| resolve_quorum_keyspace_id(&state, name)).transpose()?;
+        let partition =
+            partition.map(|number| validate_partition_number(&state, number)).transpose()?;
+        Ok(attached.anti_entropy.start_repair(&RepairScope { keyspace, partition }))
     }
 
-    /// How far a repair is.
+    /// Returns the progress of a repair run.
     ///
     /// # Errors
-    /// [`RequestError::Invalid`] when there is none of that number any more.
+    /// [`RequestError::Invalid`] if the run is unknown or no longer tracked.
     pub fn repair_progress(&self, run: u64) -> Result<RepairProgress, RequestError> {
-        let progress = self.attached()?.anti_entropy.progress(run);
-        let over = "it is over for long, or the node was restarted";
-        let gone =
-            || RequestError::invalid("run", format!("there is no repair {run} here; {over}"));
-        progress.ok_or_else(gone)
+        let progress = self.require_cluster_components()?.anti_entropy.repair_progress(run);
+        let explanation =
+            "it may have finished long ago, or the node may have restarted since it began";
+        let not_found = || {
+            RequestError::invalid_field(
+                "run",
+                format!("repair {run} not found on this node; {explanation}"),
+            )
+        };
+        progress.ok_or_else(not_found)
     }
 }
 
-fn keyspace_id(state: &SystemState, name: &str) -> Result<KeyspaceId, RequestError> {
-    let invalid = |problem: String| RequestError::invalid("keyspace", problem);
+fn resolve_quorum_keyspace_id(state: &SystemState, name: &str) -> Result<KeyspaceId, RequestError> {
+    let invalid = |problem: String| RequestError::invalid_field("keyspace", problem);
     match state.keyspace_named(name) {
-        None => Err(invalid(format!("there is no keyspace named {name:?}"))),
+        None => Err(invalid(format!("keyspace {name:?} does not exist"))),
         Some(keyspace) if keyspace.mode == Mode::Strong => Err(invalid(format!(
-            "{name:?} is strong: its replicas follow one log, and there is nothing to repair"
+            "{name:?} is a strong keyspace; Raft keeps its replicas consistent, so it needs no \
+             repair"
         ))),
         Some(keyspace) => Ok(keyspace.id),
     }
 }
 
-fn partition_id(state: &SystemState, number: u32) -> Result<PartitionId, RequestError> {
+fn validate_partition_number(
+    state: &SystemState,
+    number: u32,
+) -> Result<PartitionId, RequestError> {
     let partitions = state.partitions();
-    let known = u16::try_from(number).ok().filter(|_| number < partitions);
-    known.map(PartitionId).ok_or_else(|| {
-        let problem = format!("there is no partition {number}; give 0 to {}", partitions - 1);
-        RequestError::invalid("partition", problem)
+    let valid = u16::try_from(number).ok().filter(|_| number < partitions);
+    valid.map(PartitionId).ok_or_else(|| {
+        let problem =
+            format!("partition {number} does not exist; expected 0 to {}", partitions - 1);
+        RequestError::invalid_field("partition", problem)
     })
 }

@@ -1,190 +1,227 @@
-//! Operators' requests about the ring: plans, changes, and their progress.
+//! Ring administration: plans and applies membership changes, and reports their progress.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 
-use crate::node::context::status::{MoveView, PlanView, ShareView, StandingView, TransfersView};
-use crate::node::raft::system::DECISION_TIMEOUT;
-use crate::node::service::{Attached, Node};
-use crate::overview::listed;
+use crate::node::context::status::{
+    MemberTransitionView, NodePartitionChangeView, PartitionMoveView, RingChangePreview,
+    TransfersView,
+};
+use crate::node::raft::system::SYSTEM_PROPOSAL_TIMEOUT;
+use crate::node::service::{ClusterComponents, Node};
+use crate::overview::join_names;
 use crate::protocol::kv::RequestError;
-use crate::protocol::membership::State;
-use crate::protocol::ring::Move;
-use crate::protocol::system::placing::Step;
-use crate::protocol::system::state::{Standing, SystemState};
-use crate::protocol::system::transfers::{Plan, Risk, plan, shares, under_way};
-use crate::protocol::system::voters::moves_due;
+use crate::protocol::membership::liveness::Liveness;
+use crate::protocol::ring::OwnerChange;
+use crate::protocol::system::group_moves::pending_group_moves;
+use crate::protocol::system::partition_map::MovePhase;
+use crate::protocol::system::ring_change_plan::{
+    DataLossRisk, RingChangePlan, partitions_gained_and_lost_per_node, plan_ring_change,
+};
+use crate::protocol::system::state::{RingState, SystemState};
+use crate::protocol::system::transfers::moves_in_progress;
 use crate::protocol::system::{SystemCommand, SystemReply};
 use crate::types::{Epoch, GroupId, NodeId};
 
-/// Why a node that has just begun knows nothing of the ring.
-const UNPLACED: &str = "the system group has not told it where partitions lie";
+/// The reason reported by a node that has just started and has not yet received the partition
+/// placement from the system group.
+const NO_PLACEMENT_REASON: &str = "waiting for the partition placement from the system group";
 
-/// A change of the ring as an operator asks for it; nodes by id or name.
+/// A ring change requested by an operator. Nodes are given by ID or name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RingChange {
-    /// Members that take a place.
+    /// Members to add to the ring.
     pub join: Vec<String>,
-    /// Members that give theirs up.
+    /// Members that leave the ring after transferring their data.
     pub leave: Vec<String>,
-    /// Members that give theirs up to another.
+    /// Pairs of an old member and the new member that takes over its partitions.
     pub replace: Vec<(String, String)>,
-    /// Members that are gone for good.
+    /// Members that are permanently lost, and are removed without transferring their data.
     pub remove: Vec<String>,
-    /// Whether members are removed although writes may be lost, or while they are up.
+    /// Whether to remove members even if they are up or acknowledged writes may be lost.
     pub force: bool,
-    /// The epoch that it was planned in; another one is refused.
+    /// The ring epoch that the change was planned against. If set, the change is rejected unless
+    /// the ring is still at this epoch.
     pub expected_epoch: Option<Epoch>,
 }
 
 impl Node {
-    /// The plan of a ring change: the partitions that it would move.
+    /// Computes which partitions a ring change would move, without applying it.
     ///
     /// # Errors
-    /// [`RequestError::Invalid`] for nodes that there are not; [`RequestError::Rejected`] when the
-    /// change would be refused; [`RequestError::NotServing`] before the node has joined.
-    pub fn plan_ring(&self, change: &RingChange) -> Result<PlanView, RequestError> {
-        let attached = self.attached()?;
+    /// [`RequestError::Invalid`] for an unknown node, [`RequestError::Rejected`] if the change is
+    /// not allowed, and [`RequestError::NotServing`] before the node has joined.
+    pub fn plan_ring_change(&self, change: &RingChange) -> Result<RingChangePreview, RequestError> {
+        let attached = self.require_cluster_components()?;
         let state = system_state(attached)?;
-        let (_, planned) = planned(attached, &state, change)?;
-        let sizes = self.sizes.by_keyspace().into_values();
+        let (_, planned) = plan_commands_and_moves(attached, &state, change)?;
+        let sizes = self.sizes.sizes_by_keyspace().into_values();
         let bytes = sizes.map(|(partitions, size)| size.bytes / u64::from(partitions)).sum();
-        Ok(plan_view(attached, &state, planned, bytes))
+        Ok(to_ring_change_preview(attached, &state, planned, bytes))
     }
 
-    /// Has a change of the ring decided; the epoch of the ring with it.
+    /// Commits a ring change and returns the resulting ring epoch.
     ///
     /// # Errors
-    /// As [`Node::plan_ring`]; [`RequestError::Rejected`] also when members that are up, or that
-    /// hold what nobody else may have, would be removed without force.
+    /// Same as [`Node::plan_ring_change`]. Without `force`, also fails if a member to remove is up
+    /// or may hold the only copy of acknowledged writes.
     pub async fn change_ring(&self, change: &RingChange) -> Result<Epoch, RequestError> {
-        let attached = self.attached()?;
+        let attached = self.require_cluster_components()?;
         let state = system_state(attached)?;
-        let (commands, planned) = planned(attached, &state, change)?;
+        let (commands, planned) = plan_commands_and_moves(attached, &state, change)?;
         if !change.force {
-            check_unforced(attached, &commands, &planned)?;
+            check_ring_change_is_safe(attached, &commands, &planned)?;
         }
         let mut epoch = state.epoch();
-        let began = self.local.env.now();
-        for (decided, command) in commands.into_iter().enumerate() {
-            epoch = match attached.groups.system.propose(command, DECISION_TIMEOUT).await {
-                Ok(SystemReply::Reshaped { epoch } | SystemReply::Removed { epoch }) => epoch,
+        let started = self.local.env.now();
+        for (committed, command) in commands.into_iter().enumerate() {
+            epoch = match attached.groups.system.propose(command, SYSTEM_PROPOSAL_TIMEOUT).await {
+                Ok(SystemReply::RingChanged { epoch } | SystemReply::Removed { epoch }) => epoch,
                 Ok(_) => epoch,
-                Err(error) if decided == 0 => return Err(error),
-                // A part of the change holds already: nobody must hear that nothing was done.
+                Err(error) if committed == 0 => return Err(error),
+                // An earlier command of this change is already committed. Report an unknown
+                // outcome, because the original error could suggest that nothing changed.
                 Err(_) => {
-                    let waited_ms = self.local.env.now().since(began).as_millis() as u64;
+                    let waited_ms = self.local.env.now().since(started).as_millis() as u64;
                     return Err(RequestError::OutcomeUnknown { group: GroupId::SYSTEM, waited_ms });
                 }
             };
         }
-        // Whoever asks this node then how far the change is sees it.
-        let until = self.local.env.now() + DECISION_TIMEOUT;
-        self.hear(attached, until, |state| (state.epoch() >= epoch).then_some(())).await;
+        // Wait until the change is applied locally, so that a progress query to this node sees it.
+        let deadline = self.local.env.now() + SYSTEM_PROPOSAL_TIMEOUT;
+        self.wait_for_system_state(attached, deadline, |state| {
+            (state.epoch() >= epoch).then_some(())
+        })
+        .await;
         Ok(epoch)
     }
 
-    /// A node that has just joined is ready once its place on the ring is filled, so that it is not
-    /// sent more work than it can share. It is asked only until that is so for the first time.
-    pub(crate) fn waits_for_partitions(&self, attached: &Attached) -> Option<String> {
-        let Some(state) = attached.groups.gateway.system() else {
-            return Some(UNPLACED.to_owned());
+    /// Returns the reason why this node, which is joining the cluster, is not ready yet. Returns
+    /// `None` once it has joined.
+    ///
+    /// A new node becomes ready only once it has received its partitions, so that it is not sent
+    /// client traffic before it can take its share of the load. Later partition moves do not affect
+    /// readiness.
+    pub(crate) fn join_in_progress_reason(&self, attached: &ClusterComponents) -> Option<String> {
+        let Some(state) = attached.groups.gateway.durable_system_state() else {
+            return Some(NO_PLACEMENT_REASON.to_owned());
         };
-        let own = self.local.identity.node_id();
-        let known = state.members().get(&own);
-        if known.is_none() && attached.joins.load(Ordering::Relaxed) {
-            return Some("it asks to become a member".to_owned());
+        let local_id = self.local.identity.node_id();
+        let record = state.members().get(&local_id);
+        if record.is_none() && attached.is_joining.load(Ordering::Relaxed) {
+            return Some("waiting to be admitted to the cluster".to_owned());
         }
-        let takes_place = known.is_some_and(|own| own.standing == Standing::Active);
-        let waits = takes_place && !state.placing().is_settled();
-        if waits && attached.joins.load(Ordering::Relaxed) {
-            let left = state.placing().unsettled(state.partitions());
-            let ways = format!("it is joining, and {left} partitions are still moving");
-            return Some(ways + &absent(attached));
+        let is_active = record.is_some_and(|record| record.ring_state == RingState::Active);
+        let is_moving = is_active && !state.partition_map().is_settled();
+        if is_moving && attached.is_joining.load(Ordering::Relaxed) {
+            let remaining = state.partition_map().unfinished_move_count(state.partitions());
+            let reason = format!("joining the ring: {remaining} partitions are still moving");
+            return Some(reason + &down_members_suffix(attached));
         }
-        attached.joins.store(false, Ordering::Relaxed);
+        attached.is_joining.store(false, Ordering::Relaxed);
         None
     }
 
-    /// How far the partitions are on their way, as far as this node has heard.
+    /// Returns the progress of partition transfers according to the local system state.
     ///
     /// # Errors
     /// [`RequestError::NotServing`] before the node has joined.
-    pub fn transfers(&self) -> Result<TransfersView, RequestError> {
-        let attached = self.attached()?;
+    pub fn transfer_progress(&self) -> Result<TransfersView, RequestError> {
+        let attached = self.require_cluster_components()?;
         let state = system_state(attached)?;
-        let moves = under_way(&state).into_iter().map(|(change, moving)| {
-            let (step, waiting) = match &moving.step {
-                Step::Copying { waiting } => ("copying", waiting.iter().copied().collect()),
-                Step::Serving { .. } => ("serving", Vec::new()),
+        let moves = moves_in_progress(&state).into_iter().map(|(change, moving)| {
+            let (phase, waiting) = match &moving.phase {
+                MovePhase::Copying { waiting } => ("copying", waiting.iter().copied().collect()),
+                MovePhase::Serving { .. } => ("serving", Vec::new()),
             };
-            move_view(change, step, waiting)
+            to_partition_move_view(change, phase, waiting)
         });
         let members = state.members().iter();
         Ok(TransfersView {
             epoch: state.epoch(),
-            settled: state.placing().is_settled(),
+            settled: state.partition_map().is_settled(),
             partitions: state.partitions(),
-            unmoved: state.placing().unmoved(state.partitions()).count(),
+            pending: state.partition_map().partitions_awaiting_move(state.partitions()).count(),
             moves: moves.collect(),
-            groups: groups_on_their_way(&state),
+            groups: count_moving_groups(&state),
             members: members
-                .filter(|(_, known)| known.standing != Standing::Active)
-                .map(|(node, known)| StandingView {
+                .filter(|(_, record)| record.ring_state != RingState::Active)
+                .map(|(node, record)| MemberTransitionView {
                     node_id: *node,
-                    name: known.member.name.clone(),
-                    standing: known.standing.name(),
-                    holds: match state.needs(*node) {
+                    name: record.member.name.clone(),
+                    ring_state: record.ring_state.name(),
+                    holds: match state.reason_cannot_retire(*node) {
                         Some(needed) => needed,
-                        None if known.standing != Standing::Leaving => String::new(),
-                        None => farewell(attached, state.epoch()),
+                        None if record.ring_state != RingState::Leaving => String::new(),
+                        None => pending_leave_reason(attached, state.epoch()),
                     },
                 })
                 .collect(),
-            bytes_taken_over: self.local.metrics.transfer_bytes.get(),
+            bytes_received: self.local.metrics.transfer_bytes.get(),
         })
     }
 }
 
-/// The members that are down: partitions that come from one wait for it.
-fn absent(attached: &Attached) -> String {
-    let set = attached.members.set();
-    let down = set.iter().filter(|(node, _)| attached.members.state(*node) != State::Up);
+/// Returns a suffix for the "joining the ring" message. The suffix names the members that are down,
+/// because they may block partition transfers. It is empty if all members are up.
+fn down_members_suffix(attached: &ClusterComponents) -> String {
+    let set = attached.members.member_set();
+    let down = set.iter().filter(|(node, _)| attached.members.liveness(*node) != Liveness::Up);
     let names: Vec<String> = down.map(|(_, member)| member.name.clone()).collect();
     match names.is_empty() {
         true => String::new(),
-        false => format!("; some may wait until {} can be reached, or removed", listed(&names)),
+        false => format!(
+            "; some transfers may be blocked by nodes that are down ({}); restart or remove them",
+            join_names(&names)
+        ),
     }
 }
 
-/// Why a member that nothing lies on has not gone yet.
-fn farewell(attached: &Attached, epoch: Epoch) -> String {
-    let set = attached.members.set();
-    let name = |node| set.get(node).map_or_else(|| node.to_string(), |it| it.name.clone());
-    let reports = attached.members.reports();
-    let unheard = reports.into_iter().filter(|(_, it)| it.up && it.epoch < epoch);
-    let unheard: Vec<String> = unheard.map(|(node, _)| name(node)).collect();
-    match unheard.is_empty() {
-        true => "hints to deliver, a vote of the system group, or requests under way".to_owned(),
-        false => format!("{} may not have heard that nothing lies on it", unheard.join(", ")),
+/// Returns the reason why a leaving member is still in the cluster although it no longer owns any
+/// partitions.
+fn pending_leave_reason(attached: &ClusterComponents, epoch: Epoch) -> String {
+    let set = attached.members.member_set();
+    let name = |node| set.get(node).map_or_else(|| node.to_string(), |member| member.name.clone());
+    let reports = attached.members.member_reports();
+    let lagging = reports.into_iter().filter(|(_, report)| report.up && report.epoch < epoch);
+    let lagging: Vec<String> = lagging.map(|(node, _)| name(node)).collect();
+    match lagging.is_empty() {
+        true => "waiting for it to deliver its hints, give up its vote in the system group, or \
+             finish requests in flight"
+            .to_owned(),
+        false => format!(
+            "waiting for {} to learn that it no longer owns any partitions",
+            lagging.join(", ")
+        ),
     }
 }
 
-/// Groups that are to be placed elsewhere, or have not followed where they were placed.
-fn groups_on_their_way(state: &SystemState) -> usize {
-    let due: BTreeSet<GroupId> = moves_due(state).into_iter().map(|due| due.group).collect();
+/// Counts the Raft groups whose membership change is pending or in progress.
+fn count_moving_groups(state: &SystemState) -> usize {
+    let due: BTreeSet<GroupId> =
+        pending_group_moves(state).into_iter().map(|due| due.group).collect();
     let groups = state.groups().iter();
-    groups.filter(|(id, placement)| !placement.is_followed() || due.contains(*id)).count()
+    groups.filter(|(id, placement)| !placement.is_converged() || due.contains(*id)).count()
 }
 
-fn system_state(attached: &Attached) -> Result<std::sync::Arc<SystemState>, RequestError> {
-    attached.groups.gateway.system().ok_or_else(|| RequestError::not_serving(UNPLACED))
+fn system_state(attached: &ClusterComponents) -> Result<std::sync::Arc<SystemState>, RequestError> {
+    attached
+        .groups
+        .gateway
+        .durable_system_state()
+        .ok_or_else(|| RequestError::not_serving(NO_PLACEMENT_REASON))
 }
 
-/// Commands for the system group that make up a change. Changes of places come before removals, so
-/// that a dead node's partitions go to their final owners at once.
-fn commands(attached: &Attached, change: &RingChange) -> Result<Vec<SystemCommand>, RequestError> {
-    let find = |field, node: &String| attached.members.find(field, node);
+/// Translates a ring change into commands for the system group.
+///
+/// Joins, leaves and replacements share one command, which is followed by one command per removal.
+/// If the removals came first, a removed node's partitions would be assigned to interim owners and
+/// then have to move again.
+fn ring_change_commands(
+    attached: &ClusterComponents,
+    change: &RingChange,
+) -> Result<Vec<SystemCommand>, RequestError> {
+    let find = |field, node: &String| attached.members.find_member_id(field, node);
     let all = |field, nodes: &[String]| -> Result<BTreeSet<NodeId>, RequestError> {
         nodes.iter().map(|node| find(field, node)).collect()
     };
@@ -197,7 +234,7 @@ fn commands(attached: &Attached, change: &RingChange) -> Result<Vec<SystemComman
     let expected_epoch = change.expected_epoch;
     let mut commands = Vec::new();
     if !(join.is_empty() && leave.is_empty() && replace.is_empty()) {
-        commands.push(SystemCommand::Reshape { join, leave, replace, expected_epoch });
+        commands.push(SystemCommand::ChangeRing { join, leave, replace, expected_epoch });
     }
     for node in all("remove", &change.remove)? {
         commands.push(SystemCommand::Remove { node, expected_epoch: None });
@@ -205,97 +242,122 @@ fn commands(attached: &Attached, change: &RingChange) -> Result<Vec<SystemComman
     Ok(commands)
 }
 
-/// Plans a change: the commands that it takes, and the partitions that they would move.
-fn planned(
-    attached: &Attached,
+/// Returns the commands for a change, and the partition moves that they would cause.
+fn plan_commands_and_moves(
+    attached: &ClusterComponents,
     state: &SystemState,
     change: &RingChange,
-) -> Result<(Vec<SystemCommand>, Plan), RequestError> {
-    let commands = commands(attached, change)?;
-    let planned = plan(state, &commands, &attached.topology.load().up);
-    let planned = planned.map_err(|it| RequestError::Rejected { reason: it.to_string() })?;
+) -> Result<(Vec<SystemCommand>, RingChangePlan), RequestError> {
+    let commands = ring_change_commands(attached, change)?;
+    let planned = plan_ring_change(state, &commands, &attached.topology.load().up);
+    let planned = planned.map_err(|error| RequestError::Rejected {
+        reason: attached.topology.load().state.replace_node_ids_with_names(&error.to_string()),
+    })?;
     Ok((commands, planned))
 }
 
-/// Refuses to remove members that are up, or that hold what nobody else may have, and to have a
-/// node leave that is down: it has to hand over its rows first.
-fn check_unforced(
-    attached: &Attached,
+/// Runs the safety checks that `--force` skips.
+///
+/// A member cannot be removed while it is up or if it may hold the only copy of acknowledged
+/// writes. A member cannot leave while it is down, because it must transfer its rows first.
+fn check_ring_change_is_safe(
+    attached: &ClusterComponents,
     commands: &[SystemCommand],
-    planned: &Plan,
+    planned: &RingChangePlan,
 ) -> Result<(), RequestError> {
     let mut leaving = Vec::new();
     let mut removed = Vec::new();
     for command in commands {
         match command {
-            SystemCommand::Reshape { leave, .. } => leaving.extend(leave.iter().copied()),
+            SystemCommand::ChangeRing { leave, .. } => leaving.extend(leave.iter().copied()),
             SystemCommand::Remove { node, .. } => removed.push(*node),
             _ => {}
         }
     }
-    let state = |node: &NodeId| attached.members.state(*node);
-    if let Some(node) = removed.iter().copied().find(|node| state(node) == State::Up) {
-        let problem = format!("node {node} is up; have it leave, or stop it first");
-        return Err(RequestError::invalid("remove", problem));
+    let state = |node: &NodeId| attached.members.liveness(*node);
+    let name = |node: NodeId| attached.topology.load().state.node_name(node);
+    if let Some(node) = removed.iter().copied().find(|node| state(node) == Liveness::Up) {
+        let problem = format!(
+            "node {} is up; use `coterie cluster leave`, or stop the node before removing it",
+            name(node)
+        );
+        return Err(RequestError::invalid_field("remove", problem));
     }
     if !removed.is_empty() && !planned.at_risk.is_empty() {
-        let risks: Vec<String> = planned.at_risk.iter().map(risk_text).collect();
+        let risks: Vec<String> = planned.at_risk.iter().map(describe_data_loss_risk).collect();
         let risks = risks.join("; ");
-        let reason = format!("acknowledged writes may be lost: {risks}; --force accepts that");
+        let reason =
+            format!("acknowledged writes may be lost: {risks}; use --force to proceed anyway");
         return Err(RequestError::Rejected { reason });
     }
-    match leaving.into_iter().find(|node| state(node) == State::Down) {
+    match leaving.into_iter().find(|node| state(node) == Liveness::Down) {
         None => Ok(()),
         Some(node) => Err(RequestError::Rejected {
             reason: format!(
-                "node {node} is down and cannot hand over what it holds: start it, or, if it is \
-                 gone for good: coterie cluster remove {node}"
+                "node {} is down and cannot transfer its data; start it, or run `coterie \
+                 cluster remove {node}` if it is permanently lost",
+                name(node)
             ),
         }),
     }
 }
 
-fn risk_text(risk: &Risk) -> String {
-    let Risk { keyspace, thinned, lost, leaderless } = risk;
+fn describe_data_loss_risk(risk: &DataLossRisk) -> String {
+    let DataLossRisk { keyspace, degraded, lost, leaderless } = risk;
     if *leaderless > 0 {
         return format!(
-            "keyspace {keyspace}: {leaderless} partitions have no majority of replicas left, and \
-             may not be read or written again before `coterie raft recover`"
+            "keyspace {keyspace}: {leaderless} partitions would lose a majority of their \
+             replicas and may be unavailable until `coterie raft recover` is run"
         );
     }
     format!(
-        "keyspace {keyspace}: {lost} partitions have no owner left, {thinned} have fewer than a \
-         write quorum can do without"
+        "keyspace {keyspace}: {lost} partitions would lose all replicas, and {degraded} would \
+         keep too few to guarantee a copy of every acknowledged write"
     )
 }
 
-fn plan_view(
-    attached: &Attached,
+fn to_ring_change_preview(
+    attached: &ClusterComponents,
     state: &SystemState,
-    planned: Plan,
+    planned: RingChangePlan,
     partition_bytes: u64,
-) -> PlanView {
-    let set = attached.members.set();
+) -> RingChangePreview {
+    let set = attached.members.member_set();
     let name = |node: NodeId| set.get(node).map(|member| member.name.clone()).unwrap_or_default();
-    let share = |(node, (gains, loses)): (NodeId, (usize, usize))| ShareView {
+    let share = |(node, (gains, loses)): (NodeId, (usize, usize))| NodePartitionChangeView {
         node_id: node,
         name: name(node),
         gains,
         loses,
     };
-    let copies: usize = planned.moves.iter().map(|it| it.gained.len()).sum();
-    PlanView {
+    let copies: usize = planned.moves.iter().map(|planned_move| planned_move.gained.len()).sum();
+    RingChangePreview {
         epoch: state.epoch(),
         partitions: planned.moves.len(),
         copies,
         bytes_estimated: partition_bytes.saturating_mul(copies as u64),
         groups: planned.groups,
-        shares: shares(&planned.moves).into_iter().map(share).collect(),
-        at_risk: planned.at_risk.iter().map(risk_text).collect(),
-        moves: (planned.moves.into_iter()).map(|it| move_view(it, "planned", Vec::new())).collect(),
+        shares: partitions_gained_and_lost_per_node(&planned.moves)
+            .into_iter()
+            .map(share)
+            .collect(),
+        at_risk: planned.at_risk.iter().map(describe_data_loss_risk).collect(),
+        moves: (planned.moves.into_iter())
+            .map(|planned_move| to_partition_move_view(planned_move, "planned", Vec::new()))
+            .collect(),
     }
 }
 
-fn move_view(it: Move, step: &'static str, waiting: Vec<NodeId>) -> MoveView {
-    MoveView { partition: it.partition, to: it.gained, from: it.lost, step, waiting }
+fn to_partition_move_view(
+    partition_move: OwnerChange,
+    phase: &'static str,
+    waiting: Vec<NodeId>,
+) -> PartitionMoveView {
+    PartitionMoveView {
+        partition: partition_move.partition,
+        to: partition_move.gained,
+        from: partition_move.lost,
+        phase,
+        waiting,
+    }
 }

@@ -1,66 +1,89 @@
-//! The cluster's protocol version as operators see it: which one is in use, what the next one waits
-//! for, and the order to use it.
+//! Rolling upgrades: reports the cluster's protocol version and activates a newer one.
 
-use crate::node::context::status::Activity;
-use crate::node::service::{Attached, Node};
+use crate::node::context::status::ActivityStatus;
+use crate::node::service::{ClusterComponents, Node};
 use crate::protocol::compatibility::ProtocolVersion;
 use crate::protocol::kv::RequestError;
-use crate::protocol::system::transfers::next_version;
+use crate::protocol::system::upgrade::protocol_version_to_activate;
 use crate::protocol::system::{SystemCommand, SystemState};
 
 impl Node {
-    /// Has the cluster use the newest protocol version that all members speak; the version in use
-    /// then. The program that spoke only the earlier one cannot come back afterwards.
+    /// Activates the newest protocol version that all members support, and returns the active
+    /// version.
+    ///
+    /// Afterwards, nodes cannot be rolled back to a binary that supports only the previous version.
     ///
     /// # Errors
-    /// [`RequestError::Rejected`] naming members that do not speak the version of this node;
-    /// [`RequestError::NotServing`] before the node has joined; else what kept it from being
-    /// decided.
+    /// [`RequestError::Rejected`] names the members that are down or do not support this node's
+    /// version. [`RequestError::NotServing`] before the node has joined. Other errors explain why
+    /// the change could not be committed.
     pub async fn finalize_upgrade(&self) -> Result<ProtocolVersion, RequestError> {
-        let attached = self.attached()?;
-        let waits = || RequestError::not_serving("it has not heard of its cluster");
-        let state = attached.groups.gateway.system().ok_or_else(waits)?;
-        let newest = self.config.protocol_version_max;
+        let attached = self.require_cluster_components()?;
+        let not_loaded =
+            || RequestError::not_serving("this node has not received the cluster metadata yet");
+        let state = attached.groups.gateway.durable_system_state().ok_or_else(not_loaded)?;
+        let newest = self.config.max_protocol_version;
         if state.version() >= newest {
             return Ok(state.version());
         }
-        let Some(version) = next_version(&state, &attached.members.reports()) else {
-            let behind = behind(attached, &state, newest).join(", ");
-            let reason = format!("protocol {newest} cannot be used yet, because of {behind}");
+        let Some(version) =
+            protocol_version_to_activate(&state, &attached.members.member_reports())
+        else {
+            let blockers = upgrade_blockers(attached, &state, newest).join(", ");
+            let reason = format!(
+                "cannot activate protocol {newest} until all members are up and support it; \
+                 waiting for {blockers}"
+            );
             return Err(RequestError::Rejected { reason });
         };
-        let is_used = |state: &SystemState| Some(state.version()).filter(|used| *used >= version);
+        let is_active =
+            |state: &SystemState| Some(state.version()).filter(|active| *active >= version);
         let command = SystemCommand::Activate { version };
-        self.decide_here(command, None, |_, state| is_used(state)).await
+        self.propose_and_wait_until_applied(command, None, |_, state| is_active(state)).await
     }
 }
 
-/// The line of `coterie status`.
-pub(super) fn activity(node: &Node, attached: &Attached) -> Activity {
-    let state = attached.groups.gateway.system();
-    let used = state.as_ref().map(|state| state.version()).unwrap_or_default();
-    let newest = node.config.protocol_version_max;
-    let behind = state.map(|state| behind(attached, &state, newest)).unwrap_or_default();
-    let (state, waits) = match behind.as_slice() {
-        _ if used >= newest => ("idle", String::new()),
-        [] => ("waiting", format!("; `coterie cluster finalize` has {newest} used")),
-        behind => ("waiting", format!("; {newest} waits for {}", behind.join(", "))),
+/// Returns the `upgrade` line of `coterie status`.
+pub(super) fn upgrade_activity_status(node: &Node, attached: &ClusterComponents) -> ActivityStatus {
+    let state = attached.groups.gateway.durable_system_state();
+    let active = state.as_ref().map(|state| state.version()).unwrap_or_default();
+    let newest = node.config.max_protocol_version;
+    let blockers =
+        state.map(|state| upgrade_blockers(attached, &state, newest)).unwrap_or_default();
+    let (state, suffix) = match blockers.as_slice() {
+        _ if active >= newest => ("idle", String::new()),
+        [] => {
+            ("waiting", format!("; run `coterie cluster finalize` to activate protocol {newest}"))
+        }
+        blockers => {
+            ("waiting", format!("; protocol {newest} is waiting for {}", blockers.join(", ")))
+        }
     };
-    Activity { name: "upgrade", state, detail: format!("protocol {used} is in use{waits}") }
+    ActivityStatus {
+        name: "upgrade",
+        state,
+        detail: format!("protocol {active} is in use{suffix}"),
+    }
 }
 
-/// Members that do not speak a version or are down, by name and with the reason.
-fn behind(attached: &Attached, state: &SystemState, version: ProtocolVersion) -> Vec<String> {
-    let reports = attached.members.reports();
-    let behind = state.members().iter().filter_map(|(node, known)| {
+/// Lists the members that are down or do not support `version`, each with the reason.
+fn upgrade_blockers(
+    attached: &ClusterComponents,
+    state: &SystemState,
+    version: ProtocolVersion,
+) -> Vec<String> {
+    let reports = attached.members.member_reports();
+    let blockers = state.members().iter().filter_map(|(node, record)| {
         let reason = match reports.get(node).filter(|report| report.up) {
             None => "down".to_owned(),
-            Some(report) if report.speaks < version => format!("speaks {}", report.speaks),
+            Some(report) if report.max_version < version => {
+                format!("supports protocol {}", report.max_version)
+            }
             Some(_) => return None,
         };
-        Some(format!("{} ({reason})", known.member.name))
+        Some(format!("{} ({reason})", record.member.name))
     });
-    let mut behind: Vec<String> = behind.collect();
-    behind.sort_unstable();
-    behind
+    let mut blockers: Vec<String> = blockers.collect();
+    blockers.sort_unstable();
+    blockers
 }

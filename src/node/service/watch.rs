@@ -1,9 +1,12 @@
-//! A watch of a strong keyspace, for one client: asks a replica of each partition for what came
-//! behind the watch's position, over and over, and puts together what they tell.
+//! Serves one client's watch on a strong keyspace.
 //!
-//! Each partition has one question under way at most, and the next is asked once the client has
-//! taken the answer: a slow client holds up nobody, and keeps a page of each partition at most.
-//! What is asked, and of whom, is in [`crate::protocol::watch`].
+//! The watch long-polls one replica of each partition for the changes after its current position,
+//! and merges the responses into a single stream.
+//!
+//! Each partition has at most one poll in flight, and the next poll starts only after the client
+//! has consumed the previous response. A slow client therefore blocks no other client and buffers
+//! at most one page per partition. [`crate::protocol::watch`] defines the requests and chooses the
+//! replica.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -16,131 +19,139 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::config::live::Live;
-use crate::node::raft::client::{GroupClient, Way};
-use crate::node::replica::Replica;
-use crate::node::service::call::Target;
-use crate::node::service::drain::DRAINED;
-use crate::node::service::{Attached, Node};
-use crate::protocol::access::{Caller, Demand, Denied};
+use crate::node::raft::client::{GroupClient, GroupRoute};
+use crate::node::replica::LocalNode;
+use crate::node::service::call::ResolvedKeyspace;
+use crate::node::service::drain::DRAINED_REASON;
+use crate::node::service::{ClusterComponents, Node};
+use crate::protocol::access::{Caller, DenyEntry, RequiredAccess};
+use crate::protocol::kv::error::KeyspaceFeature;
 use crate::protocol::kv::{RequestError, RequestOptions};
-use crate::protocol::message::{Ask, Told};
+use crate::protocol::message::{GroupRequest, GroupResponse};
 use crate::protocol::ring::Partitioning;
 use crate::protocol::system::SystemState;
-use crate::protocol::system::keyspace::Mode;
-use crate::protocol::watch::token::{self, Positions};
+use crate::protocol::watch::selector::{ReplicaSelector, WatchAction};
+use crate::protocol::watch::token::{self, WatchPositions};
 use crate::protocol::watch::{
-    Selection, Source, Turn, WATCH_WAIT, WatchAsk, WatchEntry, WatchPage, Watched,
+    KeySelection, WATCH_WAIT, WatchEntry, WatchPage, WatchPoll, WatchTarget,
 };
-use crate::telemetry::Operation;
+use crate::telemetry::OperationKind;
 use crate::types::{GroupId, Key, LogIndex, Moment, PartitionId};
 
-/// How long a client hears nothing at most: then it is told how far the watch has come.
+/// How long a watch may be idle before the client is sent a progress message.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
-/// A message to the client is cut once its events have this many bytes.
-const MESSAGE_BYTES: usize = 1 << 20;
+/// Target size of a watch message. No more events are added to a message once it has reached this
+/// size.
+const TARGET_MESSAGE_BYTES: usize = 1 << 20;
 
-/// Partitions that are asked at once where a watch begins.
-const BEGINNINGS_AT_ONCE: usize = 64;
+/// Number of partitions whose current Raft log position is fetched concurrently when a watch starts
+/// without a resume token.
+const START_CONCURRENCY: usize = 64;
 
-/// How long after it should have answered a replica counts as lost.
-const ANSWER_GRACE: Duration = Duration::from_secs(2);
+/// How long past the long-poll timeout to wait before a replica is considered unreachable.
+const RESPONSE_GRACE: Duration = Duration::from_secs(2);
 
-/// How long a question rests that nobody can be asked now.
-const REST: Duration = Duration::from_millis(100);
+/// Delay before polling again when no replica is reachable.
+const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 
-/// Bytes that pages of all partitions have together, if each ends where it should.
-const PAGES_BYTES: usize = 4 << 20;
-const PAGE_BYTES_MIN: usize = 16 << 10;
-const PAGE_BYTES_MAX: usize = 1 << 20;
+/// Target for the total size of the responses that one watch buffers. It is divided among the
+/// watched partitions to get the size limit for each poll response.
+const TOTAL_PAGE_BYTES: usize = 4 << 20;
+const MIN_PAGE_BYTES: usize = 16 << 10;
+const MAX_PAGE_BYTES: usize = 1 << 20;
 
 /// A client's request to watch keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WatchRequest {
-    /// Which keys.
-    pub selection: Selection,
-    /// The token of where to go on; from now on when absent.
+    /// The key or prefix to watch.
+    pub selection: KeySelection,
+    /// A resume token from an earlier watch, or `None` to watch from now on.
     pub from: Option<String>,
 }
 
-/// A message to a client that watches.
+/// A message in a watch stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WatchMessage {
-    /// The news that the message brings.
-    pub news: News,
-    /// Where a watch goes on that is begun anew once this message was heard.
+    /// The content of the message.
+    pub update: WatchUpdate,
+    /// The resume token for continuing the watch after this message.
     pub token: String,
 }
 
-/// News of a watch: changes, progress, or its end.
+/// The content of a watch message.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum News {
-    /// Keys changed.
-    Changes(Vec<Changes>),
-    /// Nothing, up to the token.
+pub enum WatchUpdate {
+    /// One or more keys changed.
+    Changes(Vec<LogEntryChanges>),
+    /// No watched key changed. The message only updates the client's resume token.
     Progress,
-    /// Changes after the watch's position are no longer available. The client has to list the keys
-    /// and begin a new watch. This is the last message.
-    Lost(LostPosition),
-    /// The watch ends, and why. It is the last message.
+    /// The changes after the watch's position are no longer retained. The client must list the keys
+    /// and start a new watch. This is the last message.
+    Lost(LostWatchPosition),
+    /// The watch ended with an error. This is the last message.
     Ended(RequestError),
 }
 
-/// Changes that one entry of a partition's log made at once, under one revision.
+/// The changes that one Raft log entry made. They were applied atomically.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Changes {
-    /// The partition.
+pub struct LogEntryChanges {
+    /// The partition whose Raft log contains the entry.
     pub partition: PartitionId,
-    /// The entry.
+    /// The log entry and its events.
     pub entry: WatchEntry,
 }
 
-/// A position that no replica of a partition can go on from.
+/// Describes a watch that cannot continue, because no replica of a partition retains changes as far
+/// back as the watch's position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct LostPosition {
-    /// The partition.
+pub struct LostWatchPosition {
+    /// The partition in which the watch fell behind.
     pub partition: PartitionId,
-    /// The last entry of it that the watch has seen.
+    /// The last log index that the watch has seen in this partition.
     pub position: LogIndex,
-    /// The first entry from which on a replica has all.
+    /// The oldest log index from which a replica can still resume a watch.
     pub oldest: LogIndex,
 }
 
-/// The watches of a node.
-pub(crate) struct Watches {
+/// Tracks and limits the open watches on a node.
+pub(crate) struct WatchRegistry {
     max: Live<usize>,
     open: Arc<Mutex<OpenWatches>>,
-    ending: watch::Sender<bool>,
+    closing: watch::Sender<bool>,
 }
 
-/// How many watches each user has open. Where rights are not checked, all clients count as one that
-/// is no user.
+/// The number of open watches per user. Without authentication, all clients count under `None`.
 type OpenWatches = BTreeMap<Option<String>, usize>;
 
-impl Watches {
-    pub(crate) fn new(max: Live<usize>) -> Watches {
-        Watches { max, open: Arc::default(), ending: watch::Sender::new(false) }
+impl WatchRegistry {
+    pub(crate) fn new(max: Live<usize>) -> WatchRegistry {
+        WatchRegistry { max, open: Arc::default(), closing: watch::Sender::new(false) }
     }
 
-    /// How many clients have open.
-    pub(crate) fn open(&self) -> usize {
+    /// Returns the number of open watches.
+    pub(crate) fn open_count(&self) -> usize {
         self.open.lock().values().sum()
     }
 
-    /// Ends all watches, now and later, or lets them begin again.
-    pub(crate) fn end(&self, end: bool) {
-        self.ending.send_replace(end);
+    /// Closes or reopens this node for watches. While it is closed, all open watches end, and newly
+    /// opened watches end immediately.
+    pub(crate) fn set_closed(&self, closed: bool) {
+        self.closing.send_replace(closed);
     }
 
-    /// Tells when clients are to go on at other nodes.
-    pub(crate) fn ending(&self) -> watch::Receiver<bool> {
-        self.ending.subscribe()
+    /// Returns a receiver whose value becomes `true` when this node is drained. Watch clients must
+    /// then reconnect to another node.
+    pub(crate) fn subscribe_closing(&self) -> watch::Receiver<bool> {
+        self.closing.subscribe()
     }
 
-    /// Finds a place for another watch. A user may have no more watches than are left free, so that
-    /// one alone cannot take all.
-    fn admit(&self, user: Option<String>) -> Result<Place, RequestError> {
-        let limit = "watches_max";
+    /// Admits a new watch, unless the node's watch limit is reached.
+    ///
+    /// A user's watch is also rejected if that user already holds at least as many watches as are
+    /// still available. One user therefore cannot use up the whole limit.
+    fn acquire_permit(&self, user: Option<String>) -> Result<WatchPermit, RequestError> {
+        let limit = "--max-watches";
         let max = self.max.get();
         let mut open = self.open.lock();
         let free = max.saturating_sub(open.values().sum());
@@ -155,17 +166,17 @@ impl Watches {
             return Err(RequestError::ShareExceeded { limit, max, user, held });
         }
         open.insert(user.clone(), held + 1);
-        Ok(Place { user, open: Arc::clone(&self.open) })
+        Ok(WatchPermit { user, open: Arc::clone(&self.open) })
     }
 }
 
-/// The place of one watch, which is free again once this is dropped.
-struct Place {
+/// Counts one watch against the limit until it is dropped.
+struct WatchPermit {
     user: Option<String>,
     open: Arc<Mutex<OpenWatches>>,
 }
 
-impl Drop for Place {
+impl Drop for WatchPermit {
     fn drop(&mut self) {
         let mut open = self.open.lock();
         if let Some(held) = open.get_mut(&self.user) {
@@ -175,214 +186,228 @@ impl Drop for Place {
     }
 }
 
-/// A watch under way. It is asked for one message after the other; dropping it ends it.
+/// An open watch. Call [`Watch::next`] for each message, and drop the watch to cancel it.
 pub struct Watch {
-    subject: Arc<Subject>,
+    context: Arc<WatchContext>,
     partitioning: Partitioning,
-    positions: Positions,
-    polls: FuturesUnordered<Poll>,
-    /// News to send next, before the watch waits for more.
-    last_words: Option<News>,
-    is_over: bool,
-    said_at: Moment,
-    local: Arc<Replica>,
-    ending: watch::Receiver<bool>,
-    /// Told when the system group has decided something, such as who may read.
-    decided: watch::Receiver<Option<Arc<SystemState>>>,
-    _place: Place,
+    positions: WatchPositions,
+    polls: FuturesUnordered<PollFuture>,
+    /// The update that ends the watch. It is held back until the changes that were collected before
+    /// it have been sent to the client.
+    final_update: Option<WatchUpdate>,
+    is_finished: bool,
+    last_message_at: Moment,
+    local: Arc<LocalNode>,
+    closing: watch::Receiver<bool>,
+    /// Notified when the system state changes, which may revoke the caller's permission.
+    system_changes: watch::Receiver<Option<Arc<SystemState>>>,
+    _permit: WatchPermit,
 }
 
 impl Node {
-    /// Watches keys of a strong keyspace: from now on, so that every write that begins after this
-    /// has returned is seen, or from where a token says.
+    /// Opens a watch on keys of a strong keyspace.
+    ///
+    /// With a resume token, the watch continues from that position. Without one, it reports every
+    /// write that starts after this call returns.
     ///
     /// # Errors
-    /// [`RequestError::NotAvailable`] in a quorum keyspace; [`RequestError::Overloaded`] and
-    /// [`RequestError::ShareExceeded`] naming `watches_max`; [`RequestError::Invalid`] naming
-    /// `from` or `key`; without a token also what keeps a linearizable read from being answered.
+    /// [`RequestError::NotAvailable`] in a quorum keyspace. [`RequestError::Overloaded`] or
+    /// [`RequestError::ShareExceeded`] if `max_watches` is reached. [`RequestError::Invalid`] for a
+    /// bad `from` or `key`. Without a token, also any error of a linearizable read.
     pub async fn watch(
         &self,
         request: WatchRequest,
         options: RequestOptions,
     ) -> Result<Watch, RequestError> {
-        let began = self.local.env.now();
-        let counted = (Operation::Watch, options.keyspace.clone());
-        let watched = request.selection.bytes();
-        let deed = self.deed(counted.0, false, &options, || vec![Key(watched.clone())]);
-        let outcome = self.begin_watch(request, options).await;
-        self.finish(counted, (began, deed), outcome)
+        let started = self.local.env.now();
+        let keyspace = options.keyspace.clone();
+        let watched = request.selection.key_or_prefix();
+        let audit_event = self.start_audit_event(OperationKind::Watch, false, &options, || {
+            vec![Key(watched.clone())]
+        });
+        let outcome = self.open_watch(request, options).await;
+        self.record_finished_request(OperationKind::Watch, keyspace, started, audit_event, outcome)
     }
 
-    async fn begin_watch(
+    async fn open_watch(
         &self,
         request: WatchRequest,
         mut options: RequestOptions,
     ) -> Result<Watch, RequestError> {
-        let attached = self.attached()?;
+        let attached = self.require_cluster_components()?;
         match &request.selection {
-            Selection::Prefix(prefix) if prefix.is_empty() => {}
-            selection => self.check_key(selection.bytes())?,
+            KeySelection::Prefix(prefix) if prefix.is_empty() => {}
+            selection => self.check_key_size(selection.key_or_prefix())?,
         }
-        let (target, _epoch) = self.resolve(attached, &mut options).await?;
-        let Target::Strong(keyspace) = target else {
+        let (target, _epoch) = self.resolve_keyspace(attached, &mut options).await?;
+        let ResolvedKeyspace::Strong(keyspace) = target else {
             let name = options.keyspace_name();
-            return Err(RequestError::not_available(NEEDS_STRONG, name, Mode::Quorum));
+            let feature = KeyspaceFeature::StrongOnly("watch");
+            return Err(RequestError::feature_not_available(
+                feature,
+                name,
+                target.keyspace_id().merge_strategy(),
+            ));
         };
         let partitioning = attached.topology.load().ring.partitioning();
-        let watched = Watched { keyspace: keyspace.id, selection: request.selection };
-        let partitions = watched.selection.partitions(partitioning);
-        let page_bytes = PAGES_BYTES / partitions.len().max(1);
-        let subject = Subject {
+        let watched = WatchTarget { keyspace: keyspace.id, selection: request.selection };
+        let partitions = watched.selection.candidate_partitions(partitioning);
+        let page_bytes = TOTAL_PAGE_BYTES / partitions.len().max(1);
+        let context = WatchContext {
             client: Arc::clone(&attached.groups.client),
             watched,
             caller: options.caller.clone(),
             keyspace_name: keyspace.name,
-            page_bytes: page_bytes.clamp(PAGE_BYTES_MIN, PAGE_BYTES_MAX) as u32,
+            page_bytes: page_bytes.clamp(MIN_PAGE_BYTES, MAX_PAGE_BYTES) as u32,
         };
-        let decided = attached.groups.gateway.follow_system();
-        subject.check(&self.local)?;
-        let is_guarded = attached.groups.gateway.is_guarded();
-        let user = is_guarded.then(|| self.user(options.caller.as_deref())).flatten();
-        let place = self.watches.admit(user)?;
+        // Subscribe to system state changes before checking the caller's permission, so that a
+        // permission revoked right after the check is not missed.
+        let system_changes = attached.groups.gateway.subscribe_to_system_state();
+        context.check_keyspace_and_permission(&self.local)?;
+        let requires_auth = attached.groups.gateway.requires_auth();
+        let user = requires_auth.then(|| self.caller_name(options.caller.as_deref())).flatten();
+        let permit = self.watches.acquire_permit(user)?;
         let positions = match &request.from {
-            Some(text) => token::resume(text, &subject.watched, partitioning)
-                .map_err(|error| RequestError::invalid("from", error))?,
-            None => self.beginnings(attached, &subject, partitions, &options).await?,
+            Some(text) => token::decode(text, &context.watched, partitioning)
+                .map_err(|error| RequestError::invalid_field("from", error))?,
+            None => self.fetch_start_positions(attached, &context, partitions, &options).await?,
         };
-        let subject = Arc::new(subject);
+        let context = Arc::new(context);
         let first = |(partition, position): (&PartitionId, &LogIndex)| {
-            poll(Arc::clone(&subject), *partition, *position, Source::default())
+            poll_partition(Arc::clone(&context), *partition, *position, ReplicaSelector::default())
         };
         Ok(Watch {
             polls: positions.iter().map(first).collect(),
-            subject: Arc::clone(&subject),
+            context: Arc::clone(&context),
             partitioning,
             positions,
-            last_words: None,
-            is_over: false,
-            said_at: self.local.env.now(),
+            final_update: None,
+            is_finished: false,
+            last_message_at: self.local.env.now(),
             local: Arc::clone(&self.local),
-            ending: self.watches.ending(),
-            decided,
-            _place: place,
+            closing: self.watches.subscribe_closing(),
+            system_changes,
+            _permit: permit,
         })
     }
 
-    /// How far all partitions have come by now: whatever was acknowledged lies no further.
-    async fn beginnings(
+    /// Reads the current Raft log position of each partition, which is where a new watch starts.
+    /// Every write acknowledged so far is at or before that position.
+    async fn fetch_start_positions(
         &self,
-        attached: &Attached,
-        subject: &Subject,
+        attached: &ClusterComponents,
+        context: &WatchContext,
         partitions: Vec<PartitionId>,
         options: &RequestOptions,
-    ) -> Result<Positions, RequestError> {
+    ) -> Result<WatchPositions, RequestError> {
         let topology = attached.topology.load();
-        let state = attached.groups.gateway.system();
-        let keyspace = state.as_ref().and_then(|state| state.keyspace(subject.watched.keyspace));
-        let gone = || RequestError::UnknownKeyspace { name: subject.keyspace_name.clone() };
-        let keyspace = keyspace.ok_or_else(gone)?;
-        let strong = self.strong(attached, &topology.ring, keyspace);
+        let state = attached.groups.gateway.durable_system_state();
+        let keyspace = state.as_ref().and_then(|state| state.keyspace(context.watched.keyspace));
+        let not_found = || RequestError::UnknownKeyspace { name: context.keyspace_name.clone() };
+        let keyspace = keyspace.ok_or_else(not_found)?;
+        let strong = self.strong_coordinator(attached, &topology.ring, keyspace);
         let position = async |partition| {
-            let position = strong.position(partition, options).await?;
+            let position = strong.current_log_position(partition, options).await?;
             Ok::<_, RequestError>((partition, position))
         };
-        let asked = stream::iter(partitions).map(position);
-        asked.buffer_unordered(BEGINNINGS_AT_ONCE).try_collect().await
+        let requests = stream::iter(partitions).map(position);
+        requests.buffer_unordered(START_CONCURRENCY).try_collect().await
     }
 }
 
-/// The feature that a keyspace of another mode does not offer, as the error names it.
-const NEEDS_STRONG: &str = "a watch, which needs a keyspace of mode strong,";
-
 impl Watch {
-    /// Where a watch goes on that is begun anew now.
-    pub fn token(&self) -> String {
-        token::encode(&self.subject.watched, self.partitioning, &self.positions)
+    /// Returns the resume token for the current position.
+    pub fn resume_token(&self) -> String {
+        token::encode(&self.context.watched, self.partitioning, &self.positions)
     }
 
-    /// The last entry of each partition that the watch has told of, or passed over as none of its
-    /// own.
-    pub fn positions(&self) -> &Positions {
+    /// Returns, for each partition, the last log index that the watch has delivered or skipped as
+    /// irrelevant.
+    pub fn positions(&self) -> &WatchPositions {
         &self.positions
     }
 
-    /// The next message; `None` after the last. There is one every ten seconds at least.
+    /// Returns the next message, or `None` after the last. A message arrives at least every ten
+    /// seconds.
     pub async fn next(&mut self) -> Option<WatchMessage> {
-        if self.is_over {
+        if self.is_finished {
             return None;
         }
-        let barred = self.local.health.barred().map(str::to_owned);
-        let news = match (self.last_words.take(), barred) {
+        let disabled_reason = self.local.health.disabled_reason().map(str::to_owned);
+        let update = match (self.final_update.take(), disabled_reason) {
             (Some(last), _) => last,
-            (None, Some(reason)) => News::Ended(RequestError::NotServing { reason }),
-            (None, None) => self.wait_for_news().await,
+            (None, Some(reason)) => WatchUpdate::Ended(RequestError::NotServing { reason }),
+            (None, None) => self.wait_for_update().await,
         };
-        self.is_over = matches!(news, News::Lost(_) | News::Ended(_));
-        match &news {
-            News::Changes(changes) => {
+        self.is_finished = matches!(update, WatchUpdate::Lost(_) | WatchUpdate::Ended(_));
+        match &update {
+            WatchUpdate::Changes(changes) => {
                 let events = changes.iter().map(|changes| changes.entry.events.len() as u64);
                 self.local.metrics.watch_events.inc_by(events.sum());
             }
-            News::Lost(_) => {
+            WatchUpdate::Lost(_) => {
                 self.local.metrics.watches_lost.inc();
             }
-            News::Progress | News::Ended(_) => {}
+            WatchUpdate::Progress | WatchUpdate::Ended(_) => {}
         }
-        self.said_at = self.local.env.now();
-        Some(WatchMessage { news, token: self.token() })
+        self.last_message_at = self.local.env.now();
+        Some(WatchMessage { update, token: self.resume_token() })
     }
 
-    async fn wait_for_news(&mut self) -> News {
-        let quiet_until = self.said_at + PROGRESS_INTERVAL;
+    async fn wait_for_update(&mut self) -> WatchUpdate {
+        let progress_deadline = self.last_message_at + PROGRESS_INTERVAL;
         loop {
             let polled = tokio::select! { biased;
-                // An error means that the node is gone, which ends the watch as well.
-                _ = self.ending.wait_for(|ending| *ending) => {
-                    return News::Ended(RequestError::not_serving(DRAINED));
+                // End the watch when the node is drained. `wait_for` also returns, with an error,
+                // if the node has been dropped, which ends the watch too.
+                _ = self.closing.wait_for(|closing| *closing) => {
+                    return WatchUpdate::Ended(RequestError::not_serving(DRAINED_REASON));
                 }
-                // Whoever may read no more is told so at once, though nothing changes.
-                Ok(()) = self.decided.changed() => None,
+                // When the system state changes, recheck the caller's permission right away, even
+                // if no watched key has changed.
+                Ok(()) = self.system_changes.changed() => None,
                 polled = self.polls.next() => Some(
-                    polled.expect("invariant: each partition is asked until the watch is over"),
+                    polled.expect("invariant: every partition has a poll in flight until the watch ends"),
                 ),
-                () = self.local.env.sleep_until(quiet_until) => {
-                    let checked = self.subject.check(&self.local);
-                    return checked.map_or_else(News::Ended, |()| News::Progress);
+                () = self.local.env.sleep_until(progress_deadline) => {
+                    let checked = self.context.check_keyspace_and_permission(&self.local);
+                    return checked.map_or_else(WatchUpdate::Ended, |()| WatchUpdate::Progress);
                 }
             };
-            if let Err(error) = self.subject.check(&self.local) {
-                return News::Ended(error);
+            if let Err(error) = self.context.check_keyspace_and_permission(&self.local) {
+                return WatchUpdate::Ended(error);
             }
-            let changes = polled.map(|polled| self.gather(polled)).unwrap_or_default();
+            let changes = polled.map(|polled| self.collect_changes(polled)).unwrap_or_default();
             if !changes.is_empty() {
-                return News::Changes(changes);
+                return WatchUpdate::Changes(changes);
             }
-            if let Some(last) = self.last_words.take() {
+            if let Some(last) = self.final_update.take() {
                 return last;
             }
         }
     }
 
-    /// Gathers the changes that one partition has told, and those that others have told by now.
-    fn gather(&mut self, first: Polled) -> Vec<Changes> {
+    /// Collects the changes from `first` and from any other polls that have already completed, and
+    /// starts the next poll of each partition.
+    fn collect_changes(&mut self, first: PollResult) -> Vec<LogEntryChanges> {
         let mut changes = Vec::new();
         let mut bytes = 0;
         let mut polled = Some(first);
-        while let Some(Polled { partition, source, outcome }) = polled.take() {
+        while let Some(PollResult { partition, source, outcome }) = polled.take() {
             let position = self.positions.get(&partition).copied().unwrap_or_default();
             let (entries, through) = match outcome {
                 Ok(page) => page,
                 Err(oldest) => {
-                    let lost = LostPosition { partition, position, oldest };
-                    self.last_words = Some(News::Lost(lost));
+                    let lost = LostWatchPosition { partition, position, oldest };
+                    self.final_update = Some(WatchUpdate::Lost(lost));
                     return changes;
                 }
             };
             self.positions.insert(partition, through);
-            self.polls.push(poll(Arc::clone(&self.subject), partition, through, source));
-            bytes += entries.iter().map(WatchEntry::cost_bytes).sum::<usize>();
-            changes.extend(entries.into_iter().map(|entry| Changes { partition, entry }));
-            if bytes < MESSAGE_BYTES {
+            self.polls.push(poll_partition(Arc::clone(&self.context), partition, through, source));
+            bytes += entries.iter().map(WatchEntry::estimated_size_bytes).sum::<usize>();
+            changes.extend(entries.into_iter().map(|entry| LogEntryChanges { partition, entry }));
+            if bytes < TARGET_MESSAGE_BYTES {
                 polled = self.polls.next().now_or_never().flatten();
             }
         }
@@ -390,84 +415,98 @@ impl Watch {
     }
 }
 
-/// Data that all questions of a watch share.
-struct Subject {
+/// The state shared by all polls of one watch.
+struct WatchContext {
     client: Arc<GroupClient>,
-    watched: Watched,
+    watched: WatchTarget,
     caller: Option<Arc<Caller>>,
     keyspace_name: String,
     page_bytes: u32,
 }
 
-/// The result of a question.
-struct Polled {
+/// The result of polling one partition.
+struct PollResult {
     partition: PartitionId,
-    /// Where to ask the next.
-    source: Source,
-    /// Entries, and the position up to which they are complete. The error is the first position
-    /// that a replica can go on from.
+    /// Tracks which replica to poll next.
+    source: ReplicaSelector,
+    /// On success, the new log entries and the log index up to which the partition has now been
+    /// read. If no replica retains the requested position, the error holds the oldest position from
+    /// which a watch can still resume.
     outcome: Result<(Vec<WatchEntry>, LogIndex), LogIndex>,
 }
 
-/// A question under way.
-type Poll = Pin<Box<dyn Future<Output = Polled> + Send>>;
+/// A pending long poll for the changes in one partition.
+type PollFuture = Pin<Box<dyn Future<Output = PollResult> + Send>>;
 
-impl Subject {
-    /// Checks that the keyspace is still there, and the client still allowed to read it, as far as
-    /// this node has heard.
-    fn check(&self, local: &Replica) -> Result<(), RequestError> {
-        let Some(state) = self.client.gateway.system() else { return Ok(()) };
-        let Watched { keyspace, selection } = &self.watched;
+impl WatchContext {
+    /// Checks that the keyspace still exists and that the caller may still read it. Both checks use
+    /// the local system state.
+    fn check_keyspace_and_permission(&self, local: &LocalNode) -> Result<(), RequestError> {
+        let Some(state) = self.client.gateway.durable_system_state() else { return Ok(()) };
+        let WatchTarget { keyspace, selection } = &self.watched;
         if state.keyspace(*keyspace).is_none() {
             return Err(RequestError::UnknownKeyspace { name: self.keyspace_name.clone() });
         }
-        let prefix = selection.bytes();
-        let demand = Demand::Keys { keyspace: *keyspace, prefix, reads: true, writes: false };
+        let prefix = selection.key_or_prefix();
+        let required =
+            RequiredAccess::Keys { keyspace: *keyspace, prefix, reads: true, writes: false };
         let caller = self.caller.as_deref();
         let now_ms = local.env.wall_ms();
-        let user = state.access().check(caller, demand, now_ms)?;
-        Denied::check(&local.identity.denied(), caller, user)?;
+        let user = state.access().authorize(caller, required, now_ms)?;
+        DenyEntry::check_not_denied(&local.identity.deny_list(), caller, user)?;
         Ok(())
     }
 
-    fn ask(&self, after: LogIndex) -> Ask {
-        let watched = self.watched.clone();
-        let bytes_max = self.page_bytes;
-        Ask::Watch(Box::new(WatchAsk { watched, after, bytes_max, wait: WATCH_WAIT }))
+    fn build_poll_request(&self, after: LogIndex) -> GroupRequest {
+        let target = self.watched.clone();
+        let max_bytes = self.page_bytes;
+        GroupRequest::Watch(Box::new(WatchPoll { target, after, max_bytes, wait: WATCH_WAIT }))
     }
 }
 
-/// Asks replicas until one tells what came, or that nothing did for a while, or until all say that
-/// it is gone.
-fn poll(
-    subject: Arc<Subject>,
+/// Long-polls the replicas of a partition for the changes after the log index `after`. Completes
+/// when a replica returns a page of changes, which may be empty, or when all replicas report that
+/// they no longer retain that position.
+fn poll_partition(
+    context: Arc<WatchContext>,
     partition: PartitionId,
     after: LogIndex,
-    mut source: Source,
-) -> Poll {
+    mut source: ReplicaSelector,
+) -> PollFuture {
     Box::pin(async move {
-        let group = GroupId::of(partition);
-        let client = &subject.client;
+        let group = GroupId::from_partition(partition);
+        let client = &context.client;
         loop {
-            let replicas = client.candidates(group);
-            let node = match source.turn(&replicas, |node| client.can_be_asked(node)) {
-                Turn::Ask(node) => node,
-                Turn::Lost { oldest } => return Polled { partition, source, outcome: Err(oldest) },
-                Turn::Rest => {
-                    client.env.sleep_until(client.env.now() + REST).await;
+            let replicas = client.candidate_nodes(group);
+            let node = match source.next_action(&replicas, |node| client.is_reachable(node)) {
+                WatchAction::Poll(node) => node,
+                WatchAction::Lost { oldest } => {
+                    return PollResult { partition, source, outcome: Err(oldest) };
+                }
+                WatchAction::Backoff => {
+                    client.env.sleep_until(client.env.now() + RETRY_BACKOFF).await;
                     continue;
                 }
             };
-            let deadline = client.env.now() + WATCH_WAIT + ANSWER_GRACE;
+            let deadline = client.env.now() + WATCH_WAIT + RESPONSE_GRACE;
             match client
-                .ask_once(Way { node, hand_on: false }, group, subject.ask(after), deadline)
+                .send_once(
+                    GroupRoute { node, relay: false },
+                    group,
+                    context.build_poll_request(after),
+                    deadline,
+                )
                 .await
             {
-                Ok(Told::Watched(WatchPage::Changed { entries, through })) if through >= after => {
-                    source.on_page();
-                    return Polled { partition, source, outcome: Ok((entries, through)) };
+                Ok(GroupResponse::Watched(WatchPage::Changed { entries, through }))
+                    if through >= after =>
+                {
+                    source.on_page_received();
+                    return PollResult { partition, source, outcome: Ok((entries, through)) };
                 }
-                Ok(Told::Watched(WatchPage::Gone { oldest })) => source.on_gone(node, oldest),
+                Ok(GroupResponse::Watched(WatchPage::Gone { oldest })) => {
+                    source.on_history_gap(node, oldest)
+                }
                 _ => source.on_failure(node),
             }
         }
@@ -479,25 +518,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_user_cannot_take_all_watches() {
-        let watches = Watches::new(Live::new(8));
+    fn one_user_cannot_exhaust_watch_limit() {
+        let watches = WatchRegistry::new(Live::new(8));
         let take_all = |user: Option<&str>| {
-            let mut places = Vec::new();
+            let mut permits = Vec::new();
             loop {
-                match watches.admit(user.map(str::to_owned)) {
-                    Ok(place) => places.push(place),
-                    Err(error) => return (places, error.to_string()),
+                match watches.acquire_permit(user.map(str::to_owned)) {
+                    Ok(permit) => permits.push(permit),
+                    Err(error) => return (permits, error),
                 }
             }
         };
-        let (greedy, refused) = take_all(Some("greedy"));
-        let named = "overloaded: watches_max is 8, and greedy has 4 of them; one user may have no \
-                     more than are left free";
-        assert_eq!((greedy.len(), refused.as_str()), (4, named));
+        let (greedy, error) = take_all(Some("greedy"));
+        let expected = RequestError::ShareExceeded {
+            limit: "--max-watches",
+            max: 8,
+            user: "greedy".to_owned(),
+            held: 4,
+        };
+        assert_eq!((greedy.len(), error), (4, expected));
         let (other, _) = take_all(Some("other"));
-        assert_eq!((other.len(), watches.open()), (2, 6));
+        assert_eq!((other.len(), watches.open_count()), (2, 6));
         drop((greedy, other));
-        let (open, refused) = take_all(None);
-        assert_eq!((open.len(), refused.as_str()), (8, "overloaded: watches_max is 8"));
+        let (open, error) = take_all(None);
+        assert_eq!(open.len(), 8);
+        assert_eq!(error, RequestError::Overloaded { limit: "--max-watches", max: 8 });
     }
 }

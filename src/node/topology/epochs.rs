@@ -1,10 +1,12 @@
-//! Since which epochs requests are under way: a node that leaves waits for those that began before
-//! it was needed no more.
+//! Tracks the ring epochs (ring versions) of in-flight requests, so that a leaving node can wait
+//! for requests that may still be routed to it.
 //!
-//! A request goes by the ring as it was when it began, or by a newer one where it had to begin
-//! again. So it keeps hold of the epoch in which it began, for as long as its client waits. What it
-//! leaves behind its answer, late replicas and repairs, is not counted: whoever went cannot spoil
-//! an answer that was given.
+//! A request uses the ring that was current when it started, or a newer one if it is retried. It
+//! therefore pins its starting epoch, which marks that epoch as in use, until the client receives
+//! the response.
+//!
+//! Work after the response, such as late replica replies and read repair, is not tracked, because a
+//! node that leaves cannot affect a response that has already been sent.
 
 use std::sync::{Arc, Weak};
 
@@ -12,49 +14,52 @@ use parking_lot::Mutex;
 
 use crate::types::Epoch;
 
-/// The epochs in which the requests under way began.
+/// Tracks which ring epochs are still in use by in-flight requests.
 #[derive(Default)]
-pub(crate) struct EpochsInUse(Mutex<Known>);
+pub(crate) struct EpochsInUse(Mutex<EpochState>);
 
+/// The current ring epoch, and the earlier epochs that requests may still have pinned.
 #[derive(Default)]
-struct Known {
-    present: Arc<Epoch>,
-    /// Earlier ones, in order, as long as a request keeps hold of them.
+struct EpochState {
+    current: Arc<Epoch>,
+    /// The ring epochs before `current`, in ascending order. Each is kept only while a request that
+    /// started in it is still in flight.
     earlier: Vec<Weak<Epoch>>,
 }
 
 impl EpochsInUse {
-    /// Counts a request until what is returned is dropped. To be called before it looks at a ring,
-    /// which may then be a newer one, but none from before.
-    pub(crate) fn begin(&self) -> Arc<Epoch> {
-        Arc::clone(&self.0.lock().present)
+    /// Marks the current ring epoch as in use until the returned guard is dropped. Call this before
+    /// loading the ring, so that the request's ring is at least as new as the pinned epoch.
+    pub(crate) fn pin_current_epoch(&self) -> Arc<Epoch> {
+        Arc::clone(&self.0.lock().current)
     }
 
-    /// Requests that begin from now on find the ring of this epoch.
-    pub(crate) fn advance(&self, epoch: Epoch) {
-        let mut known = self.0.lock();
-        if *known.present == epoch {
+    /// Sets the ring epoch that requests pin from now on.
+    pub(crate) fn advance_to_epoch(&self, epoch: Epoch) {
+        let mut state = self.0.lock();
+        if *state.current == epoch {
             return;
         }
-        let before = std::mem::replace(&mut known.present, Arc::new(epoch));
-        known.earlier.push(Arc::downgrade(&before));
-        drop(before);
-        known.earlier.retain(|epoch| epoch.strong_count() > 0);
+        let previous = std::mem::replace(&mut state.current, Arc::new(epoch));
+        state.earlier.push(Arc::downgrade(&previous));
+        drop(previous);
+        state.earlier.retain(|epoch| epoch.strong_count() > 0);
     }
 
-    /// The earliest epoch in which a request began that is under way; the present one if there is
-    /// none. It never goes back.
-    pub(crate) fn earliest(&self) -> Epoch {
-        let mut known = self.0.lock();
-        known.earlier.retain(|epoch| epoch.strong_count() > 0);
-        let earliest = known.earlier.iter().find_map(Weak::upgrade);
-        *earliest.unwrap_or_else(|| Arc::clone(&known.present))
+    /// Returns the oldest ring epoch that an in-flight request has pinned, or the current epoch if
+    /// there is none. The result never decreases.
+    pub(crate) fn oldest_pinned_epoch(&self) -> Epoch {
+        let mut state = self.0.lock();
+        state.earlier.retain(|epoch| epoch.strong_count() > 0);
+        let oldest_pinned_epoch = state.earlier.iter().find_map(Weak::upgrade);
+        *oldest_pinned_epoch.unwrap_or_else(|| Arc::clone(&state.current))
     }
 
-    pub(crate) fn requests(&self) -> usize {
-        let known = self.0.lock();
-        let earlier: usize = known.earlier.iter().map(Weak::strong_count).sum();
-        Arc::strong_count(&known.present) - 1 + earlier
+    /// Returns the number of in-flight requests.
+    pub(crate) fn in_flight_request_count(&self) -> usize {
+        let state = self.0.lock();
+        let earlier: usize = state.earlier.iter().map(Weak::strong_count).sum();
+        Arc::strong_count(&state.current) - 1 + earlier
     }
 }
 
@@ -63,34 +68,38 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_epoch_is_in_use_as_long_as_a_request_that_began_in_it() {
+    fn epoch_stays_pinned_until_its_requests_finish() {
         let epochs = EpochsInUse::default();
-        epochs.advance(Epoch(3));
-        assert_eq!(epochs.earliest(), Epoch(3));
-        let first = epochs.begin();
-        let second = epochs.begin();
-        epochs.advance(Epoch(4));
-        epochs.advance(Epoch(5));
-        let third = epochs.begin();
-        epochs.advance(Epoch(6));
-        assert_eq!((epochs.earliest(), epochs.requests()), (Epoch(3), 3));
+        epochs.advance_to_epoch(Epoch(3));
+        assert_eq!(epochs.oldest_pinned_epoch(), Epoch(3));
+        let first = epochs.pin_current_epoch();
+        let second = epochs.pin_current_epoch();
+        epochs.advance_to_epoch(Epoch(4));
+        epochs.advance_to_epoch(Epoch(5));
+        let third = epochs.pin_current_epoch();
+        epochs.advance_to_epoch(Epoch(6));
+        assert_eq!((epochs.oldest_pinned_epoch(), epochs.in_flight_request_count()), (Epoch(3), 3));
         drop(first);
-        assert_eq!(epochs.earliest(), Epoch(3), "another began in it, too");
+        assert_eq!(
+            epochs.oldest_pinned_epoch(),
+            Epoch(3),
+            "a second request still pins this epoch"
+        );
         drop(second);
-        assert_eq!(epochs.earliest(), Epoch(5));
+        assert_eq!(epochs.oldest_pinned_epoch(), Epoch(5));
         drop(third);
-        assert_eq!((epochs.earliest(), epochs.requests()), (Epoch(6), 0));
+        assert_eq!((epochs.oldest_pinned_epoch(), epochs.in_flight_request_count()), (Epoch(6), 0));
         assert!(epochs.0.lock().earlier.is_empty());
     }
 
     #[test]
-    fn the_same_epoch_again_is_nothing_new() {
+    fn advancing_to_the_same_epoch_is_a_no_op() {
         let epochs = EpochsInUse::default();
-        epochs.advance(Epoch(3));
-        let request = epochs.begin();
-        epochs.advance(Epoch(3));
+        epochs.advance_to_epoch(Epoch(3));
+        let request = epochs.pin_current_epoch();
+        epochs.advance_to_epoch(Epoch(3));
         assert!(epochs.0.lock().earlier.is_empty());
         drop(request);
-        assert_eq!(epochs.earliest(), Epoch(3));
+        assert_eq!(epochs.oldest_pinned_epoch(), Epoch(3));
     }
 }

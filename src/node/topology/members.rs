@@ -1,10 +1,12 @@
-//! Keeps the member set, the view of who is up, and the ring made from them.
+//! Tracks the member set and node liveness, and derives the topology from them.
 //!
-//! The system group decides which nodes are members, and under which epoch. Gossip only says which
-//! nodes are alive and where. An open stream to a node outweighs gossip's word that the node is
-//! down, because pings end the streams of dead nodes within seconds. A node that has not heard of
-//! the system group yet works with the members that it knew when it stopped, or that a seed told it
-//! of. A digest in each node's gossip shows which nodes are behind.
+//! The system Raft group decides membership and the ring epoch. Gossip only reports which nodes are
+//! alive, and their addresses. A node with an open peer connection counts as alive even if gossip
+//! reports it as down, because keepalive pings close the connections of dead nodes within seconds.
+//!
+//! Until a node has received the system state, it uses the members that it persisted before it
+//! stopped, or those reported by a seed. Each node gossips a digest of its member set, so that
+//! nodes with an outdated member set can be detected.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -14,454 +16,545 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::config::ClusterSettings;
-use crate::net::transport::{Condition, Discovery, NodeFacts, Sighting, Transport};
+use crate::net::transport::{DiscoveredNode, Discovery, DiscoveryHealth, NodeMetadata, Transport};
 use crate::node::context::env::{Env, run_blocking};
-use crate::node::context::health::Health;
-use crate::node::context::identity::IdentityKeeper;
+use crate::node::context::health::NodeHealth;
+use crate::node::context::identity::IdentityStore;
 use crate::node::topology::epochs::EpochsInUse;
 use crate::node::topology::{Topology, TopologyCell};
-use crate::protocol::access::Denied;
+use crate::protocol::access::DenyEntry;
 use crate::protocol::kv::RequestError;
-use crate::protocol::membership::{ClusterView, Heard, Member, MemberSet, State};
+use crate::protocol::membership::liveness::{GossipEntry, Liveness, LivenessChange, LivenessView};
+use crate::protocol::membership::{Member, MemberSet};
 use crate::protocol::ring::RingError;
 use crate::protocol::system::SystemState;
-use crate::protocol::system::state::Standing;
-use crate::protocol::system::transfers::Report;
+use crate::protocol::system::member_report::MemberReport;
+use crate::protocol::system::state::RingState;
 use crate::types::{Epoch, NodeId};
 
-const LEFT: &str = "this node has left its cluster; it can be stopped for good";
+const LEFT_CLUSTER_MESSAGE: &str = "node has left the cluster and can be shut down permanently";
 
-/// The reason for which a removed node is refused by the others.
-const FORGOTTEN: &str = "it was forgotten by this cluster, and needs a new data directory to join";
+/// The reason given when rejecting a removed node.
+const REMOVED_NODE_REASON: &str =
+    "it was removed from this cluster and needs an empty data directory to rejoin";
 
-/// The reason for which this node alone refuses another.
-const DENIED: &str = "an administrator has denied it there, until `coterie node allow`";
+/// The reason given when rejecting a node on the local deny list.
+const DENIED_REASON: &str = "it was denied by an administrator; run `coterie node allow` on the rejecting node to undo \
+     this";
 
-pub(crate) const REMOVED: &str =
-    "this node was removed from its cluster; empty its data directory to have it join as a new one";
+pub(crate) const REMOVED_FROM_CLUSTER_MESSAGE: &str =
+    "node was removed from the cluster; empty its data directory to rejoin as a new node";
 
-/// Nodes that are no members and are connected at once. More that want to join do so after them.
-const STRANGERS_MAX: usize = 64;
+/// Maximum number of non-members connected at the same time. Other joining nodes wait their turn.
+const MAX_JOINING_NODES: usize = 64;
 
-struct Known {
-    /// The members, and who of them is up.
-    view: ClusterView,
-    sightings: BTreeMap<NodeId, Sighting>,
-    facts: NodeFacts,
-    /// The decisions of the system group.
+/// This node's view of the membership, combined from gossip and the system state.
+struct MembershipState {
+    /// The members and their liveness.
+    view: LivenessView,
+    discovered: BTreeMap<NodeId, DiscoveredNode>,
+    metadata: NodeMetadata,
+    /// The latest system state.
     state: Arc<SystemState>,
-    /// Whether this node was told to leave.
-    leaves: bool,
+    /// Whether this node was asked to leave.
+    is_leaving: bool,
 }
 
-impl Known {
-    /// Where a member is reached: gossip hears of a new address before the system group decides
-    /// anything, which it may not be able to before its voters have found each other.
-    fn address(&self, node: NodeId, member: &Member) -> SocketAddr {
+impl MembershipState {
+    /// Returns a member's peer address. The gossiped address is used unless the system state has a
+    /// newer revision of the member's metadata.
+    ///
+    /// The system state alone is not enough. If the voters of the system group restart with new
+    /// addresses, they cannot commit those addresses until they have reconnected, and only gossip
+    /// lets them find each other.
+    fn member_address(&self, node: NodeId, member: &Member) -> SocketAddr {
         let newer =
-            self.sightings.get(&node).filter(|sighting| sighting.facts.revision >= member.revision);
-        newer.map_or(member.peer_address, |sighting| sighting.facts.peer_address)
+            self.discovered.get(&node).filter(|entry| entry.metadata.revision >= member.revision);
+        newer.map_or(member.peer_address, |entry| entry.metadata.peer_address)
     }
 
-    /// The other members, with where they are reached. One that was where this node is now is
-    /// reached nowhere.
-    fn others(&self) -> Vec<(NodeId, SocketAddr)> {
-        let NodeFacts { node_id: own, peer_address: here, .. } = self.facts;
-        let others = self.view.members.iter().filter(|(node, _)| *node != own);
-        let reached = others.map(|(node, member)| (node, self.address(node, member)));
-        reached.filter(|(_, address)| *address != here).collect()
+    /// Returns the other members and their addresses. Skips a member whose last known address now
+    /// belongs to this node.
+    fn other_members(&self) -> Vec<(NodeId, SocketAddr)> {
+        let NodeMetadata { node_id: local_id, peer_address: local_address, .. } = self.metadata;
+        let others = self.view.members.iter().filter(|(node, _)| *node != local_id);
+        let addresses = others.map(|(node, member)| (node, self.member_address(node, member)));
+        addresses.filter(|(_, address)| *address != local_address).collect()
     }
 
-    /// The message of this node once it is no longer a member.
-    fn let_go_text(&self) -> &'static str {
-        if self.leaves { LEFT } else { REMOVED }
+    /// Returns the status message for this node once it is no longer a member.
+    fn removal_message(&self) -> &'static str {
+        if self.is_leaving { LEFT_CLUSTER_MESSAGE } else { REMOVED_FROM_CLUSTER_MESSAGE }
     }
 
-    /// Nodes that gossip shows and that are no members: they want to become some, and must be
-    /// connected to ask.
-    fn strangers(&self) -> impl Iterator<Item = (NodeId, SocketAddr)> + '_ {
-        let own = self.facts.node_id;
-        let shown = self.sightings.values().filter(|sighting| sighting.alive);
-        let others = shown.map(|sighting| (sighting.facts.node_id, sighting.facts.peer_address));
+    /// Returns the live nodes that appear in gossip but are not members. This node must accept
+    /// connections from them, so that they can send their join requests.
+    fn joining_nodes(&self) -> impl Iterator<Item = (NodeId, SocketAddr)> + '_ {
+        let local_id = self.metadata.node_id;
+        let alive = self.discovered.values().filter(|entry| entry.alive);
+        let others = alive.map(|entry| (entry.metadata.node_id, entry.metadata.peer_address));
         let others = others.filter(move |(node, _)| {
-            *node != own
+            *node != local_id
                 && self.view.members.get(*node).is_none()
-                && !self.view.members.is_forgotten(*node)
+                && !self.view.members.is_removed(*node)
         });
-        others.take(STRANGERS_MAX)
+        others.take(MAX_JOINING_NODES)
     }
 }
 
-/// The seams through which members are learned and told.
-pub(crate) struct MemberSeams {
+/// The dependencies of [`MembershipTracker`].
+pub(crate) struct MembershipDependencies {
     pub(crate) env: Arc<dyn Env>,
     pub(crate) transport: Arc<dyn Transport>,
     pub(crate) discovery: Arc<dyn Discovery>,
-    pub(crate) identity: Arc<IdentityKeeper>,
-    pub(crate) health: Arc<Health>,
+    pub(crate) identity: Arc<IdentityStore>,
+    pub(crate) health: Arc<NodeHealth>,
 }
 
-pub(crate) struct Members {
-    seams: MemberSeams,
+/// Tracks the cluster's members and their liveness on this node, and rebuilds the topology when
+/// they change.
+pub(crate) struct MembershipTracker {
+    deps: MembershipDependencies,
     topology: Arc<TopologyCell>,
-    /// Since when the requests are under way that this node coordinates.
+    /// The ring epochs in use by the in-flight requests that this node coordinates.
     pub(crate) epochs: EpochsInUse,
-    known: Mutex<Known>,
+    inner: Mutex<MembershipState>,
     changed: Notify,
 }
 
-impl Members {
-    /// Begins with the set kept from earlier, and what a seed told.
+impl MembershipTracker {
+    /// Creates the membership view from `set`: either the members that this node persisted before
+    /// it stopped, or the members that a seed node reported.
     ///
     /// # Errors
-    /// [`RingError`] when the settings make no ring.
+    /// Returns [`RingError`] if the cluster settings are invalid.
     pub(crate) fn new(
         settings: &ClusterSettings,
         set: MemberSet,
-        facts: NodeFacts,
-        seams: MemberSeams,
+        metadata: NodeMetadata,
+        deps: MembershipDependencies,
     ) -> Result<(Self, Arc<TopologyCell>), RingError> {
-        let mut view = ClusterView::new(facts.node_id);
-        view.on_members(&set, seams.env.now());
-        let known = Known {
+        let mut view = LivenessView::new(metadata.node_id);
+        view.on_members_changed(&set, deps.env.now());
+        let inner = MembershipState {
             view,
-            sightings: BTreeMap::new(),
-            facts,
-            state: Arc::new(SystemState::unheard(settings)),
-            leaves: false,
+            discovered: BTreeMap::new(),
+            metadata,
+            state: Arc::new(SystemState::empty(settings)),
+            is_leaving: false,
         };
-        let topology = Arc::new(TopologyCell::new(make_topology(&known)?));
+        let topology = Arc::new(TopologyCell::new(build_topology(&inner)?));
         let shared = Arc::clone(&topology);
-        let known = Mutex::new(known);
+        let inner = Mutex::new(inner);
         let changed = Notify::new();
         let epochs = EpochsInUse::default();
-        Ok((Members { seams, topology, epochs, known, changed }, shared))
+        Ok((MembershipTracker { deps, topology, epochs, inner, changed }, shared))
     }
 
-    /// Follows gossip and keeps the data directory up to date.
+    /// Runs the membership task, which applies gossip updates and persists the member set until
+    /// gossip stops.
     pub(crate) async fn run(self: Arc<Self>) {
-        let mut sightings = self.seams.discovery.sightings();
-        self.announce();
+        let mut discovered = self.deps.discovery.watch_discovered_nodes();
+        self.sync_transport_and_gossip();
         loop {
-            let latest = Arc::clone(&sightings.borrow_and_update());
-            self.on_sightings(&latest);
-            self.persist().await;
+            let latest = Arc::clone(&discovered.borrow_and_update());
+            self.on_nodes_discovered(&latest);
+            self.persist_member_set().await;
             tokio::select! { biased;
                 () = self.changed.notified() => {}
-                changed = sightings.changed() => {
+                changed = discovered.changed() => {
                     if changed.is_err() {
-                        return tracing::error!("gossip has ended; members are no longer followed");
+                        return tracing::error!(
+                            "gossip has stopped, so this node no longer detects whether other \
+                             members are up or down; restart this node");
                     }
                 }
             }
         }
     }
 
-    /// Takes over what the system group has decided.
-    pub(crate) fn on_state(&self, state: &Arc<SystemState>) {
-        self.seams.transport.set_active_version(state.version());
-        if let Err(outdated) = self.known.lock().facts.speaks.check_active(state.version()) {
-            self.seams.health.bar(&outdated);
+    /// Applies a new system state.
+    pub(crate) fn on_system_state(&self, state: &Arc<SystemState>) {
+        self.deps.transport.set_active_protocol_version(state.version());
+        // Stop serving if the cluster has moved to a protocol version that this node does not
+        // support.
+        if let Err(outdated) =
+            self.inner.lock().metadata.max_protocol_version.check_supports(state.version())
+        {
+            self.deps.health.disable(&outdated);
         }
-        let now = self.seams.env.now();
-        self.update(true, |known| {
-            let own = state.members().get(&known.facts.node_id);
-            known.leaves |= own.is_some_and(|own| own.standing == Standing::Leaving);
-            known.view.on_members(&member_set(state), now);
-            known.state = Arc::clone(state);
+        let now = self.deps.env.now();
+        self.apply_membership_change(true, |inner| {
+            let local = state.members().get(&inner.metadata.node_id);
+            inner.is_leaving |= local.is_some_and(|local| local.ring_state == RingState::Leaving);
+            inner.view.on_members_changed(&member_set_from_state(state), now);
+            inner.state = Arc::clone(state);
         });
     }
 
-    /// The cluster has let this node go, as it asked for.
-    pub(crate) fn has_left(&self) {
-        self.known.lock().leaves = true;
-        self.on_let_go();
+    /// Stops serving after this node has left the cluster on request.
+    pub(crate) fn on_left(&self) {
+        self.inner.lock().is_leaving = true;
+        self.on_removed();
     }
 
-    /// The cluster has let this node go, whether it asked for that or not.
-    pub(crate) fn on_let_go(&self) {
-        let text = self.known.lock().let_go_text();
-        self.seams.health.bar(text);
+    /// Stops serving because this node is no longer a member, whether it left or was removed.
+    pub(crate) fn on_removed(&self) {
+        let text = self.inner.lock().removal_message();
+        self.deps.health.disable(text);
     }
 
-    pub(crate) fn is_forgotten(&self, node: NodeId) -> bool {
-        self.known.lock().view.members.is_forgotten(node)
+    pub(crate) fn is_removed(&self, node: NodeId) -> bool {
+        self.inner.lock().view.members.is_removed(node)
     }
 
     pub(crate) fn is_member(&self, node: NodeId) -> bool {
-        self.known.lock().view.members.get(node).is_some()
+        self.inner.lock().view.members.get(node).is_some()
     }
 
-    pub(crate) fn others(&self) -> Vec<(NodeId, SocketAddr)> {
-        self.known.lock().others()
+    pub(crate) fn other_members(&self) -> Vec<(NodeId, SocketAddr)> {
+        self.inner.lock().other_members()
     }
 
-    pub(crate) fn own_member(&self) -> Member {
-        member(&self.known.lock().facts)
+    pub(crate) fn local_member(&self) -> Member {
+        to_member(&self.inner.lock().metadata)
     }
 
-    pub(crate) fn set(&self) -> MemberSet {
-        self.known.lock().view.members.clone()
+    pub(crate) fn member_set(&self) -> MemberSet {
+        self.inner.lock().view.members.clone()
     }
 
-    pub(crate) fn state(&self, node: NodeId) -> State {
-        self.known.lock().view.state(node)
+    pub(crate) fn liveness(&self, node: NodeId) -> Liveness {
+        self.inner.lock().view.liveness(node)
     }
 
-    pub(crate) fn sighting(&self, node: NodeId) -> Option<Sighting> {
-        self.known.lock().sightings.get(&node).cloned()
+    pub(crate) fn discovered_node(&self, node: NodeId) -> Option<DiscoveredNode> {
+        self.inner.lock().discovered.get(&node).cloned()
     }
 
-    /// Reports of all members about themselves, as far as moves of partitions depend on them.
-    pub(crate) fn reports(&self) -> BTreeMap<NodeId, Report> {
-        let known = self.known.lock();
-        let report = |facts: &NodeFacts, epoch, up| {
-            let NodeFacts { node_id, speaks, encrypts, authorities, .. } = *facts;
-            (node_id, Report { epoch, up, speaks, encrypts, authorities })
+    /// Returns the state that each member gossips about itself, such as its ring epoch and protocol
+    /// version, and whether it is up. These reports determine when partition moves, upgrades and CA
+    /// rotations can advance.
+    pub(crate) fn member_reports(&self) -> BTreeMap<NodeId, MemberReport> {
+        let inner = self.inner.lock();
+        let report = |metadata: &NodeMetadata, epoch, up| {
+            let NodeMetadata { node_id, max_protocol_version, requires_tls, ca_version, .. } =
+                *metadata;
+            (
+                node_id,
+                MemberReport {
+                    epoch,
+                    up,
+                    max_version: max_protocol_version,
+                    requires_tls,
+                    ca_revision: ca_version,
+                },
+            )
         };
-        let own = report(&known.facts, known.state.epoch(), true);
-        let heard = known.sightings.values().map(|it| report(&it.facts, it.facts.epoch, it.alive));
-        heard.filter(|(node, _)| known.view.members.get(*node).is_some()).chain([own]).collect()
+        let local = report(&inner.metadata, inner.state.epoch(), true);
+        let gossiped = inner
+            .discovered
+            .values()
+            .map(|entry| report(&entry.metadata, entry.metadata.epoch, entry.alive));
+        gossiped
+            .filter(|(node, _)| inner.view.members.get(*node).is_some())
+            .chain([local])
+            .collect()
     }
 
-    /// Whether a member that is up may have requests under way which began before it had heard of
-    /// an epoch.
-    pub(crate) fn have_requests_before(&self, epoch: Epoch) -> bool {
-        let known = self.known.lock();
-        let own = known.facts.node_id;
-        let others = known.sightings.values().filter(|it| it.facts.node_id != own && it.alive);
-        let mut members = others.filter(|it| known.view.members.get(it.facts.node_id).is_some());
-        self.epochs.earliest() < epoch || members.any(|it| it.facts.requests_since < epoch)
+    /// Returns whether any live member may still have in-flight requests that were routed with a
+    /// ring older than ring epoch `epoch`.
+    pub(crate) fn has_requests_before_epoch(&self, epoch: Epoch) -> bool {
+        let inner = self.inner.lock();
+        let local_id = inner.metadata.node_id;
+        let others = inner
+            .discovered
+            .values()
+            .filter(|entry| entry.metadata.node_id != local_id && entry.alive);
+        let mut members =
+            others.filter(|entry| inner.view.members.get(entry.metadata.node_id).is_some());
+        self.epochs.oldest_pinned_epoch() < epoch
+            || members.any(|entry| entry.metadata.oldest_request_epoch < epoch)
     }
 
-    /// Tells the others since when requests are under way here.
-    pub(crate) fn tell_of_requests(&self) {
-        self.describe(|facts| facts.requests_since = self.epochs.earliest());
+    /// Gossips the oldest ring epoch that this node's in-flight requests use. A leaving node uses
+    /// this value to wait for requests that may still be routed to it.
+    pub(crate) fn gossip_oldest_request_epoch(&self) {
+        self.update_metadata(|metadata| {
+            metadata.oldest_request_epoch = self.epochs.oldest_pinned_epoch()
+        });
     }
 
-    /// For how long a node has been down; `None` while it is up.
-    pub(crate) fn down_for(&self, node: NodeId) -> Option<std::time::Duration> {
-        let since = self.known.lock().view.down_since(node)?;
-        Some(self.seams.env.now().since(since))
+    /// Returns how long `node` has been down, or `None` if it is up.
+    pub(crate) fn downtime_of(&self, node: NodeId) -> Option<std::time::Duration> {
+        let since = self.inner.lock().view.down_since(node)?;
+        Some(self.deps.env.now().since(since))
     }
 
-    /// Changes what this node says of itself, and tells it if it is something else then.
-    pub(crate) fn describe(&self, change: impl FnOnce(&mut NodeFacts)) {
-        let mut known = self.known.lock();
-        let before = known.facts.clone();
-        change(&mut known.facts);
-        let facts = known.facts.clone();
-        drop(known);
-        if facts != before {
-            self.seams.discovery.publish(facts);
+    /// Updates this node's metadata, and gossips it if it changed.
+    pub(crate) fn update_metadata(&self, change: impl FnOnce(&mut NodeMetadata)) {
+        let mut inner = self.inner.lock();
+        let previous = inner.metadata.clone();
+        change(&mut inner.metadata);
+        let metadata = inner.metadata.clone();
+        drop(inner);
+        if metadata != previous {
+            self.deps.discovery.publish_metadata(metadata);
         }
     }
 
-    /// Tells the others, and this node's own groups, whether this node is drained.
+    /// Sets whether this node is drained, both in gossip and in the local topology.
     pub(crate) fn set_drained(&self, drained: bool) {
-        self.describe(|facts| facts.drained = drained);
-        self.swap_topology(&self.known.lock());
+        self.update_metadata(|metadata| metadata.drained = drained);
+        self.rebuild_topology(&self.inner.lock());
     }
 
-    /// The member whose id or name stands in a field of a request.
+    /// Resolves the node ID or member name given in the request field `field`.
     ///
     /// # Errors
-    /// [`RequestError::Invalid`] when there is none, or several have the name.
-    pub(crate) fn find(&self, field: &'static str, asked: &str) -> Result<NodeId, RequestError> {
-        let known = self.known.lock();
-        if let Ok(node) = asked.parse::<NodeId>()
-            && known.view.members.get(node).is_some()
+    /// Returns [`RequestError::Invalid`] if no member matches or the name is ambiguous.
+    pub(crate) fn find_member_id(
+        &self,
+        field: &'static str,
+        id_or_name: &str,
+    ) -> Result<NodeId, RequestError> {
+        let inner = self.inner.lock();
+        if let Ok(node) = id_or_name.parse::<NodeId>()
+            && inner.view.members.get(node).is_some()
         {
             return Ok(node);
         }
-        let named = known.view.members.iter().filter(|(_, member)| member.name == asked);
+        let named = inner.view.members.iter().filter(|(_, member)| member.name == id_or_name);
         let named: Vec<NodeId> = named.map(|(node, _)| node).collect();
         let problem = match named.as_slice() {
             [node] => return Ok(*node),
-            [] => format!("no member has the id or name {asked:?}"),
-            several => format!("{} members are named {asked:?}; use the node id", several.len()),
+            [] => format!("the cluster has no member with name or ID {id_or_name:?}"),
+            several => {
+                format!("{} members are named {id_or_name:?}; use the node id", several.len())
+            }
         };
-        Err(RequestError::invalid(field, problem))
+        Err(RequestError::invalid_field(field, problem))
     }
 
-    /// A stream to a node stands, or stands no more.
-    pub(crate) fn on_stream(&self) {
+    /// Wakes the membership task to recompute node liveness. Called when a peer stream opens or
+    /// closes.
+    pub(crate) fn on_connection_change(&self) {
         self.changed.notify_one();
     }
 
-    pub(crate) fn gossip(&self) -> Condition {
-        self.seams.discovery.condition()
+    pub(crate) fn gossip_health(&self) -> DiscoveryHealth {
+        self.deps.discovery.health()
     }
 
-    /// How many nodes gossip and streams show to be alive.
-    pub(crate) fn alive(&self) -> usize {
-        self.known.lock().sightings.values().filter(|sighting| sighting.alive).count()
+    /// Returns the number of nodes that are alive according to gossip or an open stream.
+    pub(crate) fn alive_count(&self) -> usize {
+        self.inner.lock().discovered.values().filter(|entry| entry.alive).count()
     }
 
-    fn on_sightings(&self, sightings: &[Sighting]) {
-        let now = self.seams.env.now();
-        self.update(false, |known| {
-            let transport = &self.seams.transport;
+    fn on_nodes_discovered(&self, discovered: &[DiscoveredNode]) {
+        let now = self.deps.env.now();
+        self.apply_membership_change(false, |inner| {
+            let transport = &self.deps.transport;
             let is_connected = |node| transport.is_connected(node);
-            let sightings = corrected(sightings, &known.sightings, is_connected);
-            let heard: Vec<Heard> = sightings.values().map(heard).collect();
-            for change in known.view.on_heard(&heard, now) {
-                tracing::info!(?change, "member");
+            let discovered =
+                correct_liveness_with_connections(discovered, &inner.discovered, is_connected);
+            let gossiped: Vec<GossipEntry> = discovered.values().map(to_gossip_entry).collect();
+            for change in inner.view.on_gossip(&gossiped, now) {
+                let (node, event) = match change {
+                    LivenessChange::CameUp(node) => (node, "is up"),
+                    LivenessChange::WentDown(node) => (node, "is down"),
+                    LivenessChange::Restarted(node) => (node, "has a new data directory"),
+                };
+                match discovered.get(&node) {
+                    Some(member) => {
+                        tracing::info!(%node, "member {} {event}", member.metadata.name)
+                    }
+                    None => tracing::info!(%node, "member {event}"),
+                }
             }
-            known.sightings = sightings;
+            inner.discovered = discovered;
         });
-        self.announce();
+        self.sync_transport_and_gossip();
     }
 
-    /// Changes what is known; then remakes ring, peers and own facts if need be.
-    fn update(&self, is_decided: bool, change: impl FnOnce(&mut Known)) {
-        let mut known = self.known.lock();
-        let view = |known: &Known| (up(known), drained(known), known.state.epoch());
-        let set_before = known.view.members.clone();
-        let view_before = view(&known);
-        change(&mut known);
-        let set_changed = known.view.members != set_before;
-        let changed = set_changed || view(&known) != view_before;
-        // Whoever waits for a decision follows the topology, even if it does not show there.
-        if changed || is_decided {
-            self.swap_topology(&known);
+    /// Applies `change`, then updates the topology, the peer list and the gossiped metadata as
+    /// needed.
+    fn apply_membership_change(
+        &self,
+        is_new_system_state: bool,
+        change: impl FnOnce(&mut MembershipState),
+    ) {
+        let mut inner = self.inner.lock();
+        let view = |inner: &MembershipState| {
+            (live_members(inner), drained_nodes(inner), inner.state.epoch())
+        };
+        let set_before = inner.view.members.clone();
+        let view_before = view(&inner);
+        change(&mut inner);
+        let set_changed = inner.view.members != set_before;
+        let changed = set_changed || view(&inner) != view_before;
+        // Replace the topology for every new system state, even if placement and liveness are
+        // unchanged. Some tasks learn about system state changes only by waiting for a new
+        // topology.
+        if changed || is_new_system_state {
+            self.rebuild_topology(&inner);
         }
-        drop(known);
+        drop(inner);
         if changed {
-            self.announce();
+            self.sync_transport_and_gossip();
         }
         if set_changed {
             self.changed.notify_one();
         }
     }
 
-    fn swap_topology(&self, known: &Known) {
-        if known.view.members.is_forgotten(known.facts.node_id) {
-            self.seams.health.bar(known.let_go_text());
+    fn rebuild_topology(&self, inner: &MembershipState) {
+        if inner.view.members.is_removed(inner.metadata.node_id) {
+            self.deps.health.disable(inner.removal_message());
         }
-        match make_topology(known) {
+        match build_topology(inner) {
             Ok(topology) => {
+                // Store the topology before advancing the ring epoch. A request that pins the new
+                // epoch is then guaranteed to load the new ring.
                 self.topology.store(topology);
-                self.epochs.advance(known.state.epoch());
+                self.epochs.advance_to_epoch(inner.state.epoch());
             }
             Err(error) => {
-                tracing::error!(%error, "the member set makes no ring; the old one stays")
+                tracing::error!(%error,
+                    "cannot build a ring from the member list; keeping the previous ring")
             }
         }
     }
 
-    /// Tells the transport whom to connect to and whom to refuse, and gossip what the member set
-    /// is.
-    pub(crate) fn announce(&self) {
-        let denied = self.seams.identity.denied();
-        let denied = denied.iter().filter_map(|it| match it {
-            Denied::Node(node) => Some((*node, DENIED)),
+    /// Passes the current membership to the transport and to gossip.
+    ///
+    /// The transport receives the peers to connect to and the nodes to reject (removed or denied).
+    /// Gossip receives this node's member set digest, its ring epoch, and the oldest ring epoch
+    /// that its requests still use.
+    pub(crate) fn sync_transport_and_gossip(&self) {
+        let denied = self.deps.identity.deny_list();
+        let denied = denied.iter().filter_map(|entry| match entry {
+            DenyEntry::Node(node) => Some((*node, DENIED_REASON)),
             _ => None,
         });
-        let (peers, refused, digest, epoch) = {
-            let known = self.known.lock();
-            let forgotten = known.view.members.forgotten.iter().map(|node| (*node, FORGOTTEN));
-            let refused: BTreeMap<NodeId, &str> = denied.chain(forgotten).collect();
-            let peers = known.others().into_iter().chain(known.strangers());
-            let peers = peers.filter(|(node, _)| !refused.contains_key(node));
-            (peers.collect::<Vec<_>>(), refused, known.view.members.digest(), known.state.epoch())
+        let (peers, rejected, digest, epoch) = {
+            let inner = self.inner.lock();
+            let forgotten =
+                inner.view.members.removed.iter().map(|node| (*node, REMOVED_NODE_REASON));
+            let rejected: BTreeMap<NodeId, &str> = denied.chain(forgotten).collect();
+            let peers = inner.other_members().into_iter().chain(inner.joining_nodes());
+            let peers = peers.filter(|(node, _)| !rejected.contains_key(node));
+            (peers.collect::<Vec<_>>(), rejected, inner.view.members.digest(), inner.state.epoch())
         };
-        self.seams.transport.set_refused(&refused);
-        self.seams.transport.set_peers(&peers);
-        self.describe(|facts| {
-            (facts.members_digest, facts.epoch) = (digest, epoch);
-            facts.requests_since = self.epochs.earliest();
+        self.deps.transport.set_reject_list(&rejected);
+        self.deps.transport.set_peers(&peers);
+        self.update_metadata(|metadata| {
+            metadata.members_digest = digest;
+            metadata.epoch = epoch;
+            metadata.oldest_request_epoch = self.epochs.oldest_pinned_epoch();
         });
     }
 
-    async fn persist(&self) {
-        let set = self.known.lock().view.members.clone();
-        let identity = Arc::clone(&self.seams.identity);
-        let kept =
-            run_blocking(&*self.seams.env, move || identity.change(|it| it.members = set)).await;
-        if let Err(error) = kept {
-            tracing::error!(%error, "the member set could not be kept; it is tried again");
+    async fn persist_member_set(&self) {
+        let set = self.inner.lock().view.members.clone();
+        let identity = Arc::clone(&self.deps.identity);
+        let persisted = run_blocking(&*self.deps.env, move || {
+            identity.update(|identity| identity.members = set)
+        })
+        .await;
+        if let Err(error) = persisted {
+            tracing::error!(%error, "failed to persist the member set; will retry");
         }
     }
 }
 
-fn up(known: &Known) -> Vec<NodeId> {
-    known.view.members.iter().map(|(node, _)| node).filter(|node| known.view.is_up(*node)).collect()
+fn live_members(inner: &MembershipState) -> Vec<NodeId> {
+    inner.view.members.iter().map(|(node, _)| node).filter(|node| inner.view.is_up(*node)).collect()
 }
 
-/// Nodes that want neither clients nor leaders, by their own word.
-fn drained(known: &Known) -> BTreeSet<NodeId> {
-    let own = &known.facts;
-    let heard = known.sightings.values().map(|sighting| &sighting.facts);
-    let others = heard.filter(|facts| facts.node_id != own.node_id);
-    others.chain([own]).filter(|facts| facts.drained).map(|facts| facts.node_id).collect()
+/// Returns the nodes that report themselves as drained.
+fn drained_nodes(inner: &MembershipState) -> BTreeSet<NodeId> {
+    let local = &inner.metadata;
+    let gossiped = inner.discovered.values().map(|entry| &entry.metadata);
+    let others = gossiped.filter(|metadata| metadata.node_id != local.node_id);
+    others
+        .chain([local])
+        .filter(|metadata| metadata.drained)
+        .map(|metadata| metadata.node_id)
+        .collect()
 }
 
-/// Gossip's sightings by node, corrected by what was seen before. A connected node is alive, as
-/// pings end the stream to a dead one within seconds, and keeps its last sighting if gossip has
-/// lost sight of it. Gossip may be wrong: it believes a good-bye in another node's name, and after
-/// it was started anew it has not heard of any node yet.
-fn corrected(
-    heard: &[Sighting],
-    before: &BTreeMap<NodeId, Sighting>,
+/// Corrects the node liveness that gossip reports, using the peer streams that are open.
+///
+/// A node with an open stream counts as alive, because keepalive pings close the stream to a dead
+/// node within seconds. If gossip no longer lists such a node, its entry from `previous` is kept.
+/// The correction is needed because gossip can be wrong: it accepts a leave message forged by
+/// another node, and it knows no nodes right after a restart.
+fn correct_liveness_with_connections(
+    gossiped: &[DiscoveredNode],
+    previous: &BTreeMap<NodeId, DiscoveredNode>,
     is_connected: impl Fn(NodeId) -> bool,
-) -> BTreeMap<NodeId, Sighting> {
-    let connected = |sighting: &&Sighting| is_connected(sighting.facts.node_id);
-    let before = before.values().filter(connected).cloned();
-    let heard = heard.iter().map(|sighting| {
-        let alive = sighting.alive || connected(&sighting);
-        Sighting { alive, facts: sighting.facts.clone() }
+) -> BTreeMap<NodeId, DiscoveredNode> {
+    let connected = |entry: &&DiscoveredNode| is_connected(entry.metadata.node_id);
+    let previous = previous.values().filter(connected).cloned();
+    let gossiped = gossiped.iter().map(|entry| {
+        let alive = entry.alive || connected(&entry);
+        DiscoveredNode { alive, metadata: entry.metadata.clone() }
     });
-    before.chain(heard).map(|sighting| (sighting.facts.node_id, sighting)).collect()
+    previous.chain(gossiped).map(|entry| (entry.metadata.node_id, entry)).collect()
 }
 
-fn heard(sighting: &Sighting) -> Heard {
-    let NodeFacts { node_id, incarnation, .. } = sighting.facts;
-    Heard { node: node_id, incarnation, alive: sighting.alive }
+fn to_gossip_entry(entry: &DiscoveredNode) -> GossipEntry {
+    let NodeMetadata { node_id, incarnation, .. } = entry.metadata;
+    GossipEntry { node: node_id, incarnation, alive: entry.alive }
 }
 
-/// The description of a node for the system group.
-pub(crate) fn member(facts: &NodeFacts) -> Member {
+/// Builds the member entry that a node registers with the system group.
+pub(crate) fn to_member(metadata: &NodeMetadata) -> Member {
     Member {
-        incarnation: facts.incarnation,
-        revision: facts.revision,
-        name: facts.name.clone(),
-        zone: facts.zone.clone(),
-        vnodes: facts.vnodes,
-        peer_address: facts.peer_address,
-        client_address: facts.client_address,
+        incarnation: metadata.incarnation,
+        revision: metadata.revision,
+        name: metadata.name.clone(),
+        zone: metadata.zone.clone(),
+        vnodes: metadata.vnodes,
+        peer_address: metadata.peer_address,
+        client_address: metadata.client_address,
     }
 }
 
-fn member_set(state: &SystemState) -> MemberSet {
-    let members = state.members().iter().map(|(node, known)| (*node, known.member.clone()));
-    MemberSet { members: members.collect(), forgotten: state.removed().clone() }
+fn member_set_from_state(state: &SystemState) -> MemberSet {
+    let members = state.members().iter().map(|(node, entry)| (*node, entry.member.clone()));
+    MemberSet { members: members.collect(), removed: state.removed_nodes().clone() }
 }
 
-fn make_topology(known: &Known) -> Result<Topology, RingError> {
-    let up = up(known).into_iter().collect();
-    let members = known.view.members.iter().map(|(node, _)| node).collect();
-    let own = known.state.members().get(&known.facts.node_id);
-    let is_admitted = own.is_some_and(|own| own.member.incarnation == known.facts.incarnation);
-    let mut topology = Topology::new(&known.state, (members, up), is_admitted)?;
-    topology.drained = drained(known);
+fn build_topology(inner: &MembershipState) -> Result<Topology, RingError> {
+    let up = live_members(inner).into_iter().collect();
+    let members = inner.view.members.iter().map(|(node, _)| node).collect();
+    let local = inner.state.members().get(&inner.metadata.node_id);
+    let is_registered =
+        local.is_some_and(|local| local.member.incarnation == inner.metadata.incarnation);
+    let mut topology = Topology::new(&inner.state, members, up, is_registered)?;
+    topology.drained = drained_nodes(inner);
     Ok(topology)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::net::gossip::tests::facts;
+    use crate::net::gossip::tests::test_node_metadata;
 
     #[test]
-    fn a_stream_that_stands_outweighs_gossip() {
-        let seen = |node, alive| Sighting { facts: facts(node), alive };
-        let before = [1, 2, 3, 4].map(|node| (NodeId(node), seen(node, true))).into();
-        // Of 2 somebody said good-bye, of 3 gossip has heard nothing since it was started anew.
-        let heard = [seen(1, true), seen(2, false), seen(5, false)];
+    fn node_with_open_stream_is_alive_despite_gossip() {
+        let seen = |node, alive| DiscoveredNode { metadata: test_node_metadata(node), alive };
+        let previous = [1, 2, 3, 4].map(|node| (NodeId(node), seen(node, true))).into();
+        // Gossip is wrong about two live nodes. It reports node 2 as down, as it would after a
+        // forged leave message, and it omits node 3, as it would right after a gossip restart.
+        let gossiped = [seen(1, true), seen(2, false), seen(5, false)];
         let after = |connected: &[u64]| {
-            let seen = corrected(&heard, &before, |node| connected.contains(&node.0));
-            seen.values().map(|it| (it.facts.node_id.0, it.alive)).collect::<Vec<_>>()
+            let seen = correct_liveness_with_connections(&gossiped, &previous, |node| {
+                connected.contains(&node.0)
+            });
+            seen.values().map(|entry| (entry.metadata.node_id.0, entry.alive)).collect::<Vec<_>>()
         };
         assert_eq!(after(&[2, 3]), [(1, true), (2, true), (3, true), (5, false)]);
         assert_eq!(after(&[]), [(1, true), (2, false), (5, false)]);

@@ -1,44 +1,47 @@
-//! Changes of users, roles and tokens, as the system group applies them.
+//! Commands that change users, roles and tokens, and how the system group applies them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
 use crate::protocol::access::{
-    ADMIN_ROLE, Access, Authorities, FIRST_USER, GossipKey, Grant, JoinTicket, NODE_PREFIX, Right,
-    Token, User, built_in,
+    ADMIN_ROLE, AccessControl, CaState, GossipKey, Grant, INITIAL_USER, JoinTokenRecord,
+    NODE_PREFIX, Permission, Token, User, built_in_role_permissions,
 };
-use crate::protocol::system::refusal::{SystemRefusal, check_name, rule};
+use crate::protocol::system::rejection::{SystemRejection, check_name, ensure};
 use crate::types::{KeyspaceId, NodeId, Sha256};
 
-/// Users, roles and tokens at once: every node holds them all, and writes them whenever one
-/// changes.
-const USERS_MAX: usize = 1024;
-const ROLES_MAX: usize = 256;
-const TOKENS_MAX: usize = 4096;
-const GRANTS_MAX: usize = 256;
-const JOIN_TICKETS_MAX: usize = 64;
+/// Limits on the number of users, roles, tokens and grants. They keep the access control state
+/// small, because every node stores all of it and rewrites it on every change.
+const MAX_USERS: usize = 1024;
+const MAX_ROLES: usize = 256;
+const MAX_TOKENS: usize = 4096;
+const MAX_GRANTS: usize = 256;
+const MAX_JOIN_TOKENS: usize = 64;
 
-/// A join ticket is forgotten once one is made that ends so much later: a day.
-const TICKETS_KEPT_MS: u64 = 24 * 3600 * 1000;
+/// How long the record of a join token is kept after it expires: one day.
+///
+/// Old records are pruned when a new join token is added. The new token's expiry time is used in
+/// place of the current time.
+const JOIN_TOKEN_RETENTION_MS: u64 = 24 * 3600 * 1000;
 
-/// So many requests are remembered: those whose senders may still repeat them.
-const REQUESTS_KEPT: usize = 64;
+/// The number of recent request IDs that are kept to deduplicate retries.
+const MAX_RECENT_REQUESTS: usize = 64;
 
-/// Keys that are recorded for one node. An answer with a new certificate may be lost, so that the
-/// node goes on with an earlier one.
-const NODE_KEYS_KEPT: usize = 4;
+/// Maximum number of certificate public keys that are recorded per node. Several are kept because
+/// the response to a renewal may be lost. The node then keeps using an earlier key.
+const MAX_KEYS_PER_NODE: usize = 4;
 
-/// Bytes of the prefix of a grant.
-const PREFIX_BYTES_MAX: usize = 1024;
+/// The maximum length of a grant's key prefix, in bytes.
+const MAX_PREFIX_BYTES: usize = 1024;
 
-/// A change of who may do what. Secrets, and the public keys in certificates, are named by their
-/// hashes.
+/// A change to the access control state. Secrets and certificate public keys are identified by
+/// their hashes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
-#[allow(missing_docs, reason = "most fields say themselves what they are")]
+#[allow(missing_docs, reason = "the variants are documented, and most field names are clear")]
 pub enum AccessCommand {
-    /// A user, who may be a new one, gets roles and loses others.
+    /// Grants roles to a user and revokes roles from it, optionally creating the user first.
     ChangeUser {
         name: String,
         #[serde(default)]
@@ -48,9 +51,9 @@ pub enum AccessCommand {
         #[serde(default)]
         revoke: BTreeSet<String>,
     },
-    /// A user goes, and its tokens with it.
+    /// Deletes a user and its tokens.
     DropUser { name: String },
-    /// A role, which may be a new one, gets grants and loses others.
+    /// Adds grants to a role and removes grants from it, optionally creating the role first.
     ChangeRole {
         name: String,
         #[serde(default)]
@@ -60,302 +63,385 @@ pub enum AccessCommand {
         #[serde(default)]
         revoke: BTreeSet<Grant>,
     },
-    /// A role goes; its users lose it.
+    /// Deletes a role and revokes it from all users.
     DropRole { name: String },
-    /// A user gets a token.
+    /// Adds a token for a user.
     AddToken {
         hash: Sha256,
         token: Token,
-        /// A login code that it is given for, which ends by it.
+        /// The login code that is exchanged for this token, if any. The exchange consumes the code.
         #[serde(default, skip_serializing_if = "Option::is_none")]
-        for_login: Option<Sha256>,
+        #[serde(rename = "for_login")]
+        login_code: Option<Sha256>,
     },
-    /// A token ends, or a join token.
+    /// Revokes a user token or a join token.
     DropToken { hash: Sha256 },
-    /// New nodes may get certificates by a secret.
-    AddJoinTicket { hash: Sha256, ticket: JoinTicket },
-    /// A new node gets its certificate by a secret.
-    UseJoinTicket {
+    /// Adds a join token, with which new nodes can obtain certificates.
+    #[serde(rename = "add_join_ticket")]
+    AddJoinToken {
+        hash: Sha256,
+        #[serde(rename = "ticket")]
+        record: JoinTokenRecord,
+    },
+    /// Redeems a join token for a new node, and records the public key of its certificate.
+    #[serde(rename = "use_join_ticket")]
+    RedeemJoinToken {
         hash: Sha256,
         node: NodeId,
-        /// The present time, in Unix milliseconds, as the node that asks has it.
+        /// The current time on the proposing node, in Unix milliseconds.
         now_ms: u64,
         key: Sha256,
     },
-    /// A node that has shown the certificate with one key gets another, with another key.
-    ChangeNodeKey { node: NodeId, shown: Sha256, key: Sha256 },
-    /// Rights are checked from now on.
-    Enforce {},
-    /// Members get another key to gossip with. The first has number 1.
-    AddGossipKey { number: u64, key: GossipKey, made_ms: u64 },
-    /// These are the cluster's own authorities from now on, unless others became so meanwhile.
-    SetAuthorities(Authorities),
+    /// Records the public key of a node's renewed certificate. The node must have authenticated
+    /// with a key that is already recorded (`presented`).
+    ChangeNodeKey {
+        node: NodeId,
+        #[serde(rename = "shown")]
+        presented: Sha256,
+        key: Sha256,
+    },
+    /// Enables authentication and permission checks.
+    #[serde(rename = "enforce")]
+    EnableAuth {},
+    /// Adds the next gossip key. Keys are numbered from 1.
+    AddGossipKey {
+        number: u64,
+        key: GossipKey,
+        #[serde(rename = "made_ms")]
+        created_ms: u64,
+    },
+    /// Replaces the CA state. The command is rejected unless the new state's revision is exactly
+    /// one above the current revision, which detects concurrent changes.
+    #[serde(rename = "set_authorities")]
+    SetCaState(CaState),
 }
 
-impl Access {
-    /// The users and rights of a cluster that is founded secure: an administrator, to whom the
-    /// owner of a node's files gives a first login.
-    pub(crate) fn founded(authorities: Authorities) -> Access {
+impl AccessControl {
+    /// Returns the initial access control state of a cluster that is bootstrapped with security
+    /// enabled.
+    ///
+    /// The state has a single user, who is an administrator and has no token yet. Anyone with
+    /// access to a node's files can create the first login for that user.
+    pub(crate) fn bootstrap(ca_state: CaState) -> AccessControl {
         let admin = User { roles: [ADMIN_ROLE.to_owned()].into() };
-        let users = [(FIRST_USER.to_owned(), admin)].into();
-        Access { enforced: true, users, authorities, ..Access::default() }
+        let users = [(INITIAL_USER.to_owned(), admin)].into();
+        AccessControl { enforced: true, users, ca_state, ..AccessControl::default() }
     }
 
-    /// With the key in the certificate of the founder.
-    pub(crate) fn with_node_key(mut self, node: NodeId, key: Option<Sha256>) -> Access {
-        key.into_iter().for_each(|key| self.keep_node_key(node, key));
+    /// Records the public key of the bootstrap node's certificate, if there is one.
+    pub(crate) fn with_node_key(mut self, node: NodeId, key: Option<Sha256>) -> AccessControl {
+        key.into_iter().for_each(|key| self.record_node_key(node, key));
         self
     }
 
-    /// Applies a change; how many there were with it. One that comes a second time, by the same
-    /// request, does no more.
+    /// Applies a command and returns the resulting revision. A duplicate of a recently applied
+    /// request has no effect.
     ///
     /// # Errors
-    /// [`SystemRefusal`]; nothing has changed then.
+    /// Returns a [`SystemRejection`] if the command is rejected. The state is then unchanged.
     pub(crate) fn apply(
         &mut self,
         request_id: u64,
         command: &AccessCommand,
-    ) -> Result<u64, SystemRefusal> {
-        if !self.done.contains(&request_id) {
+    ) -> Result<u64, SystemRejection> {
+        if !self.recent_requests.contains(&request_id) {
+            // Work on a copy, so that a rejected command leaves no partial changes.
             let mut changed = self.clone();
-            changed.change(command)?;
-            let is_admin_left =
+            changed.apply_in_place(command)?;
+            let has_admin =
                 !changed.enforced || changed.users.keys().any(|user| changed.is_admin(user));
-            let right =
-                "somebody must be left who may change users; give another one the role admin";
-            rule(is_admin_left, "user", "the last administrator", right)?;
-            changed.changes += 1;
-            changed.done.push(request_id);
-            changed.done.drain(..changed.done.len().saturating_sub(REQUESTS_KEPT));
+            let reason = "at least one administrator must remain; grant the admin role to another user \
+                 first";
+            ensure(has_admin, "change", "it would leave no administrator", reason)?;
+            changed.revision += 1;
+            changed.recent_requests.push(request_id);
+            changed
+                .recent_requests
+                .drain(..changed.recent_requests.len().saturating_sub(MAX_RECENT_REQUESTS));
             *self = changed;
         }
-        Ok(self.changes)
+        Ok(self.revision)
     }
 
-    /// Makes a change. When it is refused it may be half done: this is then of no use.
-    fn change(&mut self, command: &AccessCommand) -> Result<(), SystemRefusal> {
+    /// Applies a command in place. After an error the state may be partially modified and must be
+    /// discarded.
+    fn apply_in_place(&mut self, command: &AccessCommand) -> Result<(), SystemRejection> {
         match command {
             AccessCommand::ChangeUser { name, create, grant, revoke } => {
-                self.change_user(*create, name, grant, revoke)?;
+                self.create_or_update_user(*create, name, grant, revoke)?;
             }
             AccessCommand::DropUser { name } => {
-                self.users.remove(name).ok_or_else(|| missing("user", name))?;
+                self.users.remove(name).ok_or_else(|| not_found_rejection("user", name))?;
                 self.tokens.retain(|_, token| token.user != *name);
             }
             AccessCommand::ChangeRole { name, create, grant, revoke } => {
-                self.change_role(*create, name, grant, revoke)?;
+                self.create_or_update_role(*create, name, grant, revoke)?;
             }
             AccessCommand::DropRole { name } => {
-                rule(built_in(name).is_none(), "role", name, "it is built in and stays")?;
-                self.roles.remove(name).ok_or_else(|| missing("role", name))?;
+                ensure(
+                    built_in_role_permissions(name).is_none(),
+                    "role",
+                    name,
+                    "built-in roles cannot be dropped",
+                )?;
+                self.roles.remove(name).ok_or_else(|| not_found_rejection("role", name))?;
                 for user in self.users.values_mut() {
                     user.roles.remove(name);
                 }
             }
-            AccessCommand::AddToken { hash, token, for_login } => {
-                self.add_token(*hash, token, *for_login)?;
+            AccessCommand::AddToken { hash, token, login_code } => {
+                self.add_token(*hash, token, *login_code)?;
             }
             AccessCommand::DropToken { hash } => {
-                let is_users = self.tokens.remove(hash).is_some();
-                if !is_users && self.join_tickets.remove(hash).is_none() {
-                    return Err(missing("token", &hash.name()));
+                let is_user_token = self.tokens.remove(hash).is_some();
+                if !is_user_token && self.join_tokens.remove(hash).is_none() {
+                    return Err(not_found_rejection("token", &hash.short_id()));
                 }
             }
-            AccessCommand::AddJoinTicket { hash, ticket } => {
-                let made_ms = ticket.expires_ms;
-                self.join_tickets.retain(|_, known| made_ms < known.expires_ms + TICKETS_KEPT_MS);
-                room(self.join_tickets.len(), JOIN_TICKETS_MAX, "join tickets")?;
-                self.join_tickets.insert(*hash, ticket.clone());
+            AccessCommand::AddJoinToken { hash, record } => {
+                let new_expires_ms = record.expires_ms;
+                self.join_tokens.retain(|_, existing| {
+                    new_expires_ms < existing.expires_ms + JOIN_TOKEN_RETENTION_MS
+                });
+                check_count_limit(self.join_tokens.len(), MAX_JOIN_TOKENS, "join tokens")?;
+                self.join_tokens.insert(*hash, record.clone());
             }
-            AccessCommand::UseJoinTicket { hash, node, now_ms, key } => {
-                self.use_join_ticket(hash, *node, *now_ms)?;
-                self.keep_node_key(*node, *key);
+            AccessCommand::RedeemJoinToken { hash, node, now_ms, key } => {
+                self.redeem_join_token(hash, *node, *now_ms)?;
+                self.record_node_key(*node, *key);
             }
-            AccessCommand::ChangeNodeKey { node, shown, key } => {
-                let right = "it is not the one that the cluster knows for this node";
-                rule(self.is_node_key(*node, shown), "public key", shown.name(), right)?;
-                // The key in use stays, however often new ones are lost.
-                self.keep_node_key(*node, *shown);
-                self.keep_node_key(*node, *key);
+            AccessCommand::ChangeNodeKey { node, presented, key } => {
+                let reason = "cannot renew the certificate, because the key that the node \
+                              authenticated with is not registered for this node";
+                ensure(
+                    self.is_node_key(*node, presented),
+                    "node key",
+                    presented.short_id(),
+                    reason,
+                )?;
+                // The node authenticated with the key `presented`. Record that key again, so that
+                // it becomes one of the newest and is not evicted. If the response to this renewal
+                // is lost, the node keeps using that key.
+                self.record_node_key(*node, *presented);
+                self.record_node_key(*node, *key);
             }
-            AccessCommand::Enforce {} => self.enforced = true,
-            AccessCommand::AddGossipKey { number, key, made_ms } => {
-                self.gossip_keys.add(*number, *key, *made_ms);
+            AccessCommand::EnableAuth {} => self.enforced = true,
+            AccessCommand::AddGossipKey { number, key, created_ms } => {
+                self.gossip_keys.add_next_key(*number, *key, *created_ms);
             }
-            AccessCommand::SetAuthorities(next) => {
-                let is_next = next.number == self.authorities.number + 1;
-                let right = "the authorities have changed meanwhile; ask again";
-                rule(is_next, "number", next.number, right)?;
-                self.authorities = next.clone();
+            AccessCommand::SetCaState(next) => {
+                let is_next = next.revision == self.ca_state.revision + 1;
+                let reason = "another request changed the CA at the same time; retry the request";
+                ensure(is_next, "CA revision", next.revision, reason)?;
+                self.ca_state = next.clone();
             }
         }
         Ok(())
     }
 
-    fn change_user(
+    fn create_or_update_user(
         &mut self,
         create: bool,
         name: &str,
         grant: &BTreeSet<String>,
         revoke: &BTreeSet<String>,
-    ) -> Result<(), SystemRefusal> {
-        let user = known_or_new(&mut self.users, ("user", USERS_MAX), name, create)?;
+    ) -> Result<(), SystemRejection> {
+        let user = get_or_create(&mut self.users, "user", MAX_USERS, name, create)?;
         for role in revoke {
-            let right = format!("user {name} does not have it");
-            rule(user.roles.remove(role), "role", role, right)?;
+            let reason = format!("user {name:?} does not have this role");
+            ensure(user.roles.remove(role), "role", role, reason)?;
         }
         user.roles.extend(grant.difference(revoke).cloned());
-        match grant.iter().find(|role| !self.is_role(role)) {
-            Some(unknown) => Err(missing("role", unknown)),
+        match grant.iter().find(|role| !self.role_exists(role)) {
+            Some(unknown) => Err(not_found_rejection("role", unknown)),
             None => Ok(()),
         }
     }
 
-    fn change_role(
+    fn create_or_update_role(
         &mut self,
         create: bool,
         name: &str,
         grant: &BTreeSet<Grant>,
         revoke: &BTreeSet<Grant>,
-    ) -> Result<(), SystemRefusal> {
-        rule(built_in(name).is_none(), "role", name, "it is built in: make another one")?;
-        let role = known_or_new(&mut self.roles, ("role", ROLES_MAX), name, create)?;
-        grant.iter().try_for_each(check_grant)?;
+    ) -> Result<(), SystemRejection> {
+        ensure(
+            built_in_role_permissions(name).is_none(),
+            "role",
+            name,
+            "built-in roles cannot be created or changed; use another name",
+        )?;
+        let role = get_or_create(&mut self.roles, "role", MAX_ROLES, name, create)?;
+        grant.iter().try_for_each(validate_grant)?;
         for grant in revoke {
-            let right = format!("role {name} has no such grant");
-            rule(role.grants.remove(grant), "grant", grant.right.name(), right)?;
+            let reason = format!("role {name:?} does not have this grant");
+            ensure(role.grants.remove(grant), "grant", grant.permission.name(), reason)?;
         }
         role.grants.extend(grant.difference(revoke).cloned());
-        room(role.grants.len().saturating_sub(1), GRANTS_MAX, "grants of a role")
+        check_count_limit(role.grants.len().saturating_sub(1), MAX_GRANTS, "grants per role")
     }
 
     fn add_token(
         &mut self,
         hash: Sha256,
         token: &Token,
-        for_login: Option<Sha256>,
-    ) -> Result<(), SystemRefusal> {
+        login_code: Option<Sha256>,
+    ) -> Result<(), SystemRejection> {
         if !self.users.contains_key(&token.user) {
-            return Err(missing("user", &token.user));
+            return Err(not_found_rejection("user", &token.user));
         }
-        if let Some(login) = for_login {
+        if let Some(login) = login_code {
             let code = self.tokens.get(&login);
-            let good = |code: &&Token| {
-                code.is_login && code.user == token.user && code.is_good(token.created_ms)
+            let is_valid = |code: &&Token| {
+                code.is_login && code.user == token.user && code.is_valid_at(token.created_ms)
             };
-            let right = "it was used or has ended; ask for another one";
-            rule(code.filter(good).is_some(), "login code", login.name(), right)?;
+            let reason = "the code has expired or was already used; request a new one";
+            ensure(code.filter(is_valid).is_some(), "login code", login.short_id(), reason)?;
         }
-        // Those that have ended are of no more use to anybody.
-        self.tokens.retain(|_, known| known.is_good(token.created_ms));
-        room(self.tokens.len(), TOKENS_MAX, "tokens")?;
-        for_login.map(|login| self.tokens.remove(&login));
+        // Prune expired tokens before checking the limit.
+        self.tokens.retain(|_, existing| existing.is_valid_at(token.created_ms));
+        check_count_limit(self.tokens.len(), MAX_TOKENS, "tokens")?;
+        login_code.map(|login| self.tokens.remove(&login));
         self.tokens.insert(hash, token.clone());
         Ok(())
     }
 
-    fn use_join_ticket(
+    fn redeem_join_token(
         &mut self,
         hash: &Sha256,
         node: NodeId,
         now_ms: u64,
-    ) -> Result<(), SystemRefusal> {
-        let ticket = self.join_tickets.get_mut(hash).filter(|ticket| now_ms < ticket.expires_ms);
-        let right = "it has ended, or never was one; ask for another with `coterie cluster token`";
-        let unknown = rule(false, "join token", hash.name(), right);
-        let Some(ticket) = ticket else { return unknown };
-        ticket.used_by.insert(node);
-        let right = format!("it was for {} nodes, which have joined", ticket.nodes);
-        rule(ticket.used_by.len() <= ticket.nodes as usize, "join token", hash.name(), right)
+    ) -> Result<(), SystemRejection> {
+        let record = self.join_tokens.get_mut(hash).filter(|record| now_ms < record.expires_ms);
+        let reason = "the token is unknown, expired or revoked; create a new one with \
+                     `coterie cluster token`";
+        let unknown = ensure(false, "join token", hash.short_id(), reason);
+        let Some(record) = record else { return unknown };
+        record.used_by.insert(node);
+        let reason = format!(
+            "the token is limited to {} nodes and has been used up; create a new one with \
+             `coterie cluster token`",
+            record.max_nodes
+        );
+        ensure(
+            record.used_by.len() <= record.max_nodes as usize,
+            "join token",
+            hash.short_id(),
+            reason,
+        )
     }
 
-    fn keep_node_key(&mut self, node: NodeId, key: Sha256) {
+    /// Records `key` as the node's newest key, and evicts the oldest keys beyond the limit.
+    fn record_node_key(&mut self, node: NodeId, key: Sha256) {
         let keys = self.node_keys.entry(node).or_default();
-        keys.retain(|known| *known != key);
+        keys.retain(|existing| *existing != key);
         keys.push(key);
-        keys.drain(..keys.len().saturating_sub(NODE_KEYS_KEPT));
+        keys.drain(..keys.len().saturating_sub(MAX_KEYS_PER_NODE));
     }
 
-    /// A removed node: no certificate is its own any more, and it hears of no new key of gossip.
-    pub(crate) fn forget_node(&mut self, node: NodeId) {
+    /// Invalidates the certificates of a removed node, and schedules a rotation of the gossip keys
+    /// that it knows.
+    pub(crate) fn remove_node(&mut self, node: NodeId) {
         self.node_keys.remove(&node);
-        self.gossip_keys.on_removal();
+        self.gossip_keys.on_node_removed();
     }
 
-    /// Ends join tickets whose makers could make none now, or all; and the certificates of nodes
-    /// that are no members and have no ticket left. Those stay known without a key: a member that
-    /// has not heard of it yet may still let them ask to join.
-    pub(crate) fn end_tickets(&mut self, all: bool, is_member: impl Fn(&NodeId) -> bool) {
-        let mut tickets = std::mem::take(&mut self.join_tickets);
-        tickets.retain(|_, JoinTicket { maker, .. }| {
-            let may_make = match maker.strip_prefix(NODE_PREFIX) {
+    /// Revokes each join token whose creator is no longer an administrator (for a user) or no
+    /// longer a member (for a node). If `all` is set, revokes every join token.
+    ///
+    /// A node may have obtained a certificate with one of these tokens but not joined yet. Such
+    /// certificates are invalidated too. An empty entry for the node stays in `node_keys`. This
+    /// entry ensures that the node's join request is rejected, even if the member that forwards the
+    /// request has not applied this change yet.
+    pub(crate) fn revoke_join_tokens(&mut self, all: bool, is_member: impl Fn(&NodeId) -> bool) {
+        let mut join_tokens = std::mem::take(&mut self.join_tokens);
+        join_tokens.retain(|_, JoinTokenRecord { creator, .. }| {
+            let may_create = match creator.strip_prefix(NODE_PREFIX) {
                 Some(node) => node.parse::<NodeId>().is_ok_and(|node| is_member(&node)),
-                None => maker.is_empty() || self.is_admin(maker),
+                None => creator.is_empty() || self.is_admin(creator),
             };
-            may_make && !all
+            may_create && !all
         });
-        let is_let_in =
-            |node: &NodeId| is_member(node) || tickets.values().any(|it| it.used_by.contains(node));
+        let is_admitted = |node: &NodeId| {
+            is_member(node) || join_tokens.values().any(|record| record.used_by.contains(node))
+        };
         for (node, keys) in &mut self.node_keys {
-            if !keys.is_empty() && !is_let_in(node) {
+            if !keys.is_empty() && !is_admitted(node) {
                 keys.clear();
-                self.gossip_keys.on_removal();
+                self.gossip_keys.on_node_removed();
             }
         }
-        self.join_tickets = tickets;
+        self.join_tokens = join_tokens;
     }
 
-    /// A dropped keyspace: nobody has rights on it any more.
-    pub(crate) fn forget_keyspace(&mut self, keyspace: KeyspaceId) {
+    /// Removes all grants on a dropped keyspace.
+    pub(crate) fn remove_keyspace_grants(&mut self, keyspace: KeyspaceId) {
         for role in self.roles.values_mut() {
             role.grants.retain(|grant| grant.keyspace != Some(keyspace));
         }
     }
 
-    fn is_role(&self, name: &str) -> bool {
-        self.roles.contains_key(name) || built_in(name).is_some()
+    fn role_exists(&self, name: &str) -> bool {
+        self.roles.contains_key(name) || built_in_role_permissions(name).is_some()
     }
 }
 
-/// A user or a role that is known, or is created.
-fn known_or_new<'a, T: Default>(
-    all: &'a mut BTreeMap<String, T>,
-    (what, count_max): (&str, usize),
+/// Returns an existing user or role, or creates it if `create` is set.
+fn get_or_create<'a, T: Default>(
+    entries: &'a mut BTreeMap<String, T>,
+    kind: &str,
+    max_count: usize,
     name: &str,
     create: bool,
-) -> Result<&'a mut T, SystemRefusal> {
-    match (all.contains_key(name), create) {
+) -> Result<&'a mut T, SystemRejection> {
+    match (entries.contains_key(name), create) {
         (true, true) => {
-            return Err(SystemRefusal::Taken { what: what.to_owned(), name: name.to_owned() });
+            return Err(SystemRejection::AlreadyExists {
+                kind: kind.to_owned(),
+                name: name.to_owned(),
+            });
         }
-        (false, false) => return Err(missing(what, name)),
+        (false, false) => return Err(not_found_rejection(kind, name)),
         (true, false) => {}
         (false, true) => {
             check_name(name, "._-@")?;
-            room(all.len(), count_max, &format!("{what}s"))?;
+            check_count_limit(entries.len(), max_count, &format!("{kind}s"))?;
         }
     }
-    Ok(all.entry(name.to_owned()).or_default())
+    Ok(entries.entry(name.to_owned()).or_default())
 }
 
-fn check_grant(grant: &Grant) -> Result<(), SystemRefusal> {
-    let Grant { right, keyspace, prefix } = grant;
-    let of_keys = matches!(right, Right::Read | Right::Write);
-    let everywhere = keyspace.is_none() && prefix.is_empty();
-    let of_keyspace = *right == Right::Admin && prefix.is_empty();
-    let rule_of = "only read and write can be given for some keys, and admin for a keyspace";
-    rule(of_keys || of_keyspace || everywhere, "right", right.name(), rule_of)?;
-    let right = "a prefix belongs to a keyspace: name it";
-    rule(prefix.is_empty() || keyspace.is_some(), "prefix", prefix, right)?;
-    let right = format!("it must have at most {PREFIX_BYTES_MAX} bytes");
-    rule(prefix.len() <= PREFIX_BYTES_MAX, "prefix", prefix, right)
+fn validate_grant(grant: &Grant) -> Result<(), SystemRejection> {
+    let Grant { permission, keyspace, prefix } = grant;
+    let is_key_permission = matches!(permission, Permission::Read | Permission::Write);
+    let is_cluster_wide = keyspace.is_none() && prefix.is_empty();
+    let is_keyspace_admin = *permission == Permission::Admin && prefix.is_empty();
+    let scope_reason = "this permission cannot have the requested scope; only read and write can \
+                        be limited to a key prefix, and only read, write and admin can be \
+                        limited to a keyspace";
+    ensure(
+        is_key_permission || is_keyspace_admin || is_cluster_wide,
+        "permission",
+        permission.name(),
+        scope_reason,
+    )?;
+    let reason = "a grant with a prefix must name a keyspace";
+    ensure(prefix.is_empty() || keyspace.is_some(), "prefix", prefix, reason)?;
+    let reason = format!("must be at most {MAX_PREFIX_BYTES} bytes");
+    ensure(prefix.len() <= MAX_PREFIX_BYTES, "prefix", prefix, reason)
 }
 
-fn room(count: usize, max: usize, what: &str) -> Result<(), SystemRefusal> {
-    rule(count < max, what, count, format!("{max} are the most; drop one first"))
+/// Checks that one more item can be added to `count` existing items without exceeding `max`.
+fn check_count_limit(count: usize, max: usize, kind: &str) -> Result<(), SystemRejection> {
+    let field = format!("number of {kind}");
+    ensure(
+        count < max,
+        &field,
+        count + 1,
+        format!("the limit is {max}; drop one of the existing {kind} first"),
+    )
 }
 
-fn missing(what: &str, name: &str) -> SystemRefusal {
-    SystemRefusal::Missing { what: what.to_owned(), name: name.to_owned() }
+fn not_found_rejection(kind: &str, name: &str) -> SystemRejection {
+    SystemRejection::NotFound { kind: kind.to_owned(), name: name.to_owned() }
 }

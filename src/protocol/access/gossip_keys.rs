@@ -1,23 +1,28 @@
-//! Keys by which members know each other's gossip.
+//! The keys that encrypt and authenticate gossip, and their rotation.
 //!
-//! Three are good at a time: the former, the present and the next one. Nodes seal with the present
-//! key and open with all three. So a node that has not heard of the last change yet understands
-//! those that have, and they understand it. Gossip in clear counts as the key before the first:
-//! a cluster comes to sealed gossip by the very steps by which it changes keys.
+//! Three keys are valid at a time: the previous, the current and the next. Nodes encrypt messages
+//! with the current key and decrypt them with any of the three, so nodes that are one rotation
+//! apart can still communicate. Initially all three keys are absent, which means plaintext.
+//! Ordinary rotations then replace them one at a time, so encryption is enabled without
+//! interrupting gossip.
 //!
-//! A node that is removed knows all three, so three new ones follow then as soon as they may.
+//! A removed node knows all three keys, so a removal is followed by three rotations in quick
+//! succession.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// How long a key is the present one. A node that was away for less finds back by itself.
-const PERIOD_MS: u64 = 24 * 60 * 60 * 1000;
+/// How often the gossip key is normally rotated. A node that was offline for less than this still
+/// has a valid key, and rejoins gossip automatically.
+const ROTATION_INTERVAL_MS: u64 = 24 * 60 * 60 * 1000;
 
-/// How long members have to hear of each of the first three keys, and of those after a removal.
-const FIRST_PERIOD_MS: u64 = 60 * 1000;
+/// The shortened interval between gossip key rotations. It applies to a cluster's first three keys,
+/// and to the three keys that follow the removal of a node. Members must learn about each new key
+/// within this time.
+const FAST_ROTATION_INTERVAL_MS: u64 = 60 * 1000;
 
-/// A secret of 256 random bits. It is never shown.
+/// A random 256-bit secret. Its `Debug` output omits the key.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GossipKey(pub(crate) [u64; 4]);
 
@@ -27,58 +32,77 @@ impl fmt::Debug for GossipKey {
     }
 }
 
-/// The keys that are good, and how many there were.
+/// The valid gossip keys and their rotation state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GossipKeys {
-    made: u64,
-    /// When the last was made, in Unix milliseconds.
-    made_ms: u64,
-    /// How many there were when a node was last removed, which knows these.
+    /// The number of keys created so far.
+    #[serde(rename = "made")]
+    generation: u64,
+    /// When the newest key was created, in Unix milliseconds.
+    #[serde(rename = "made_ms")]
+    created_ms: u64,
+    /// The value of `generation` when a node was last removed. The removed node may know every key
+    /// up to and including that generation.
     #[serde(default)]
-    taken_along: u64,
-    /// The former, the present and the next; `None` stands for gossip in clear.
-    good: [Option<GossipKey>; 3],
+    #[serde(rename = "taken_along")]
+    generation_at_removal: u64,
+    /// The previous, current and next gossip key, in that order. `None` in place of a key means
+    /// unencrypted gossip.
+    #[serde(rename = "good")]
+    valid: [Option<GossipKey>; 3],
 }
 
 impl GossipKeys {
-    /// How many keys there were, the next one included: those who know of more have newer ones.
-    pub fn made(&self) -> u64 {
-        self.made
+    /// Returns the number of keys created so far, including the next key. A higher number means
+    /// newer keys.
+    pub fn generation(&self) -> u64 {
+        self.generation
     }
 
-    /// The key to seal with; `None` while gossip is sent in clear.
-    pub fn present(&self) -> Option<GossipKey> {
-        self.good[1]
+    /// Returns the key to encrypt messages with, or `None` while gossip is sent in plaintext.
+    pub fn encryption_key(&self) -> Option<GossipKey> {
+        self.valid[1]
     }
 
-    /// The keys to open with; `None` is among them while gossip in clear is taken.
-    pub fn good(&self) -> &[Option<GossipKey>] {
-        &self.good
+    /// Returns the keys that are accepted for decrypting messages. A `None` entry means that
+    /// plaintext gossip is also accepted.
+    pub fn accepted_keys(&self) -> &[Option<GossipKey>] {
+        &self.valid
     }
 
-    /// Whether there is to be another key. Nobody has to hear of the first ones while the cluster
-    /// has one member only.
-    pub(crate) fn is_due(&self, now_ms: u64, is_alone: bool) -> bool {
-        let period_ms = match self.good[0] {
-            Some(_) if self.made >= self.taken_along + 3 => PERIOD_MS,
-            None if is_alone || self.made == 0 => 0,
-            _ => FIRST_PERIOD_MS,
+    /// Returns whether it is time to add a key. A single-member cluster adds its first keys without
+    /// delay, because no other node has to learn about them.
+    pub(crate) fn needs_rotation(&self, now_ms: u64, is_single_member: bool) -> bool {
+        let interval_ms = match self.valid[0] {
+            Some(_) if self.generation >= self.generation_at_removal + 3 => ROTATION_INTERVAL_MS,
+            None if is_single_member || self.generation == 0 => 0,
+            _ => FAST_ROTATION_INTERVAL_MS,
         };
-        // A clock that was set back must not keep a key for years.
-        now_ms.abs_diff(self.made_ms) >= period_ms
+        // Use the absolute difference. Otherwise, if the clock were set back by years, the key
+        // would not be rotated for those years.
+        now_ms.abs_diff(self.created_ms) >= interval_ms
     }
 
-    /// Adds the next key, by its number from 1 on. One that comes a second time changes nothing.
-    pub(crate) fn add(&mut self, number: u64, key: GossipKey, made_ms: u64) {
-        if number == self.made + 1 {
-            let [_, present, next] = self.good;
-            *self = GossipKeys { made: number, made_ms, good: [present, next, Some(key)], ..*self };
+    /// Adds `key` as the next gossip key and drops the oldest one.
+    ///
+    /// `number` is the key's sequence number, starting at 1. The call is ignored unless it is
+    /// exactly one above the number of keys created so far, so a duplicate has no effect.
+    pub(crate) fn add_next_key(&mut self, number: u64, key: GossipKey, created_ms: u64) {
+        if number == self.generation + 1 {
+            let [_, current, next] = self.valid;
+            *self = GossipKeys {
+                generation: number,
+                created_ms,
+                valid: [current, next, Some(key)],
+                ..*self
+            };
         }
     }
 
-    /// A node goes that knows all keys so far.
-    pub(crate) fn on_removal(&mut self) {
-        self.taken_along = self.made;
+    /// Records that a node was removed from the cluster. The node knows all valid gossip keys, so
+    /// the next three rotations use the short interval.
+    pub(crate) fn on_node_removed(&mut self) {
+        self.generation_at_removal = self.generation;
     }
 }
 
@@ -87,53 +111,69 @@ mod tests {
     use super::*;
 
     #[test]
-    fn neighbouring_steps_understand_each_other_from_gossip_in_clear_on() {
+    fn nodes_one_key_rotation_apart_accept_each_others_keys() {
         let mut keys = GossipKeys::default();
         for number in 1..8 {
             let before = keys.clone();
-            keys.add(number, GossipKey([number; 4]), 5);
-            keys.add(number, GossipKey([99; 4]), 6);
-            assert_eq!((keys.made(), keys.made_ms), (number, 5), "each number counts once");
-            assert!(before.good().contains(&keys.present()), "{number}");
-            assert!(keys.good().contains(&before.present()), "{number}");
-            assert_eq!(keys.good().contains(&None), number < 3, "{number}");
+            keys.add_next_key(number, GossipKey([number; 4]), 5);
+            keys.add_next_key(number, GossipKey([99; 4]), 6);
+            assert_eq!(
+                (keys.generation(), keys.created_ms),
+                (number, 5),
+                "a duplicate key number is ignored"
+            );
+            assert!(before.accepted_keys().contains(&keys.encryption_key()), "{number}");
+            assert!(keys.accepted_keys().contains(&before.encryption_key()), "{number}");
+            assert_eq!(keys.accepted_keys().contains(&None), number < 3, "{number}");
         }
-        assert_eq!(keys.present(), Some(GossipKey([6; 4])));
+        assert_eq!(keys.encryption_key(), Some(GossipKey([6; 4])));
         let text = serde_json::to_string(&keys).unwrap();
         assert_eq!(serde_json::from_str::<GossipKeys>(&text).unwrap(), keys);
         assert!(!format!("{keys:?}").contains('6'), "{keys:?}");
     }
 
     #[test]
-    fn the_first_keys_follow_soon_and_others_once_a_day() {
-        let with = |made| {
+    fn first_keys_rotate_quickly_and_later_keys_daily() {
+        let with_keys = |generation| {
             let mut keys = GossipKeys::default();
-            (1..=made).for_each(|number| keys.add(number, GossipKey([number; 4]), 1_000_000));
+            (1..=generation)
+                .for_each(|number| keys.add_next_key(number, GossipKey([number; 4]), 1_000_000));
             keys
         };
-        // How many there were, for how long, whether the cluster has one member, and what is due.
+        // Each case lists the number of keys created, the time since the last key was created,
+        // whether the cluster has only one member, and whether a rotation is expected.
         let cases = [
             (0, 0, false, true),
-            (1, FIRST_PERIOD_MS - 1, false, false),
-            (1, FIRST_PERIOD_MS, false, true),
+            (1, FAST_ROTATION_INTERVAL_MS - 1, false, false),
+            (1, FAST_ROTATION_INTERVAL_MS, false, true),
             (2, 0, true, true),
-            (3, FIRST_PERIOD_MS, true, false),
-            (3, PERIOD_MS - 1, false, false),
-            (3, PERIOD_MS, false, true),
+            (3, FAST_ROTATION_INTERVAL_MS, true, false),
+            (3, ROTATION_INTERVAL_MS - 1, false, false),
+            (3, ROTATION_INTERVAL_MS, false, true),
         ];
-        for (made, waited_ms, is_alone, expected) in cases {
-            let is_due = with(made).is_due(1_000_000 + waited_ms, is_alone);
-            assert_eq!(is_due, expected, "{made} {waited_ms} {is_alone}");
+        for (generation, waited_ms, is_single_member, expected) in cases {
+            let needs_rotation =
+                with_keys(generation).needs_rotation(1_000_000 + waited_ms, is_single_member);
+            assert_eq!(needs_rotation, expected, "{generation} {waited_ms} {is_single_member}");
         }
-        assert!(!with(3).is_due(1_000_000 - FIRST_PERIOD_MS, false), "the clock went back a bit");
-        let mut keys = with(4);
-        keys.on_removal();
+        assert!(
+            !with_keys(3).needs_rotation(1_000_000 - FAST_ROTATION_INTERVAL_MS, false),
+            "a small backward clock step does not trigger a rotation"
+        );
+        let mut keys = with_keys(4);
+        keys.on_node_removed();
         for number in 5..8 {
-            let known = keys.good().contains(&Some(GossipKey([4; 4])));
-            assert!(known && keys.is_due(1_000_000 + FIRST_PERIOD_MS, false), "{number}");
-            keys.add(number, GossipKey([number; 4]), 1_000_000);
+            let has_leaked_key = keys.accepted_keys().contains(&Some(GossipKey([4; 4])));
+            assert!(
+                has_leaked_key && keys.needs_rotation(1_000_000 + FAST_ROTATION_INTERVAL_MS, false),
+                "{number}"
+            );
+            keys.add_next_key(number, GossipKey([number; 4]), 1_000_000);
         }
-        assert!(!keys.good().contains(&Some(GossipKey([4; 4]))));
-        assert!(!keys.is_due(1_000_000 + FIRST_PERIOD_MS, false), "who has gone knows none");
+        assert!(!keys.accepted_keys().contains(&Some(GossipKey([4; 4]))));
+        assert!(
+            !keys.needs_rotation(1_000_000 + FAST_ROTATION_INTERVAL_MS, false),
+            "the removed node knows none of the valid keys"
+        );
     }
 }

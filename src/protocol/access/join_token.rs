@@ -1,4 +1,8 @@
-//! The text by which a new node finds its cluster, knows it, and is let in.
+//! Join tokens, with which a new node finds the cluster, verifies its identity, and authenticates
+//! to it.
+//!
+//! A token is a fixed prefix followed by the URL-safe base64 encoding of the CA fingerprint, the
+//! secret, the member addresses and a CRC-32C checksum.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -9,30 +13,31 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 
 use crate::types::Sha256;
 
-/// The beginning of every join token, by which people and scanners of files know one.
+/// The prefix of every join token, which makes it recognizable to people and to secret scanners.
 const PREFIX: &str = "coterie_join_";
 
-/// A join token.
+/// A decoded join token.
 #[derive(Clone, PartialEq, Eq)]
 pub struct JoinToken {
-    /// The SHA-256 of the certificate of the cluster's authority.
-    pub authority: Sha256,
-    /// The secret that lets nodes in.
+    /// The SHA-256 fingerprint of the cluster's CA certificate.
+    pub ca_fingerprint: Sha256,
+    /// The secret that authorizes a node to join.
     pub secret: [u8; 32],
-    /// Where clients reach members.
+    /// The client addresses of cluster members.
     pub members: Vec<SocketAddr>,
 }
 
 impl fmt::Display for JoinToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let members: Vec<String> = self.members.iter().map(SocketAddr::to_string).collect();
-        let body = [&self.authority.0[..], &self.secret, members.join(",").as_bytes()].concat();
-        let sealed = [&body[..], &crc32c::crc32c(&body).to_be_bytes()].concat();
-        write!(f, "{PREFIX}{}", URL_SAFE_NO_PAD.encode(sealed))
+        let body =
+            [&self.ca_fingerprint.0[..], &self.secret, members.join(",").as_bytes()].concat();
+        let with_crc = [&body[..], &crc32c::crc32c(&body).to_be_bytes()].concat();
+        write!(f, "{PREFIX}{}", URL_SAFE_NO_PAD.encode(with_crc))
     }
 }
 
-/// Leaves out the secret.
+/// Formats the token without its secret, so that the secret does not end up in logs.
 impl fmt::Debug for JoinToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("JoinToken").field("members", &self.members).finish_non_exhaustive()
@@ -40,24 +45,25 @@ impl fmt::Debug for JoinToken {
 }
 
 impl FromStr for JoinToken {
-    /// A description that does not repeat the text: it may hold a secret.
+    /// Parse errors are static messages. They never quote the input, which may contain a secret.
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        const CUT: &str = "a part of it is missing or was changed: copy it again";
-        let coded = text.trim().strip_prefix(PREFIX);
-        let coded = coded.ok_or("it is none; `coterie cluster token` on a member makes one")?;
-        let sealed = URL_SAFE_NO_PAD.decode(coded).map_err(|_| CUT)?;
-        let (body, crc) = sealed.split_last_chunk::<4>().ok_or(CUT)?;
+        const CORRUPT: &str = "the token is truncated or corrupt; copy it again";
+        let encoded = text.trim().strip_prefix(PREFIX);
+        let encoded = encoded
+            .ok_or("not a join token; create one with `coterie cluster token` on a member")?;
+        let with_crc = URL_SAFE_NO_PAD.decode(encoded).map_err(|_| CORRUPT)?;
+        let (body, crc) = with_crc.split_last_chunk::<4>().ok_or(CORRUPT)?;
         if crc32c::crc32c(body).to_be_bytes() != *crc {
-            return Err(CUT);
+            return Err(CORRUPT);
         }
-        let (authority, rest) = body.split_first_chunk::<32>().ok_or(CUT)?;
-        let (secret, members) = rest.split_first_chunk::<32>().ok_or(CUT)?;
-        let members = std::str::from_utf8(members).map_err(|_| CUT)?.split(',');
+        let (ca_fingerprint, rest) = body.split_first_chunk::<32>().ok_or(CORRUPT)?;
+        let (secret, members) = rest.split_first_chunk::<32>().ok_or(CORRUPT)?;
+        let members = std::str::from_utf8(members).map_err(|_| CORRUPT)?.split(',');
         let members: Result<Vec<SocketAddr>, _> = members.map(str::parse).collect();
-        let members = members.map_err(|_| CUT)?;
-        Ok(JoinToken { authority: Sha256(*authority), secret: *secret, members })
+        let members = members.map_err(|_| CORRUPT)?;
+        Ok(JoinToken { ca_fingerprint: Sha256(*ca_fingerprint), secret: *secret, members })
     }
 }
 
@@ -70,32 +76,32 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_token_is_read_as_it_was_written_and_a_changed_one_is_not(
-            authority: [u8; 32],
+        fn token_round_trips_and_corruption_is_detected(
+            ca_fingerprint: [u8; 32],
             secret: [u8; 32],
             members in vec(any::<SocketAddr>(), 1..5),
-            at: prop::sample::Index,
+            index: prop::sample::Index,
         ) {
-            // A scope or a flow of IPv6 is no part of an address that others could use.
-            let members = members.into_iter().map(|it| SocketAddr::new(it.ip(), it.port()));
-            let authority = Sha256(authority);
+            // Drop the IPv6 scope ID and flow label, which are meaningless to other hosts.
+            let members = members.into_iter().map(|address| SocketAddr::new(address.ip(), address.port()));
+            let ca_fingerprint = Sha256(ca_fingerprint);
             let members = members.collect();
-            let token = JoinToken { authority, secret, members };
+            let token = JoinToken { ca_fingerprint, secret, members };
             let text = token.to_string();
             prop_assert_eq!(format!(" {text}\n").parse(), Ok(token));
-            let at = PREFIX.len() + at.index(text.len() - PREFIX.len());
-            prop_assert!(text[..at].parse::<JoinToken>().is_err());
-            let other = if text.as_bytes()[at] == b'A' { "B" } else { "A" };
-            let changed = format!("{}{other}{}", &text[..at], &text[at + 1..]);
+            let index = PREFIX.len() + index.index(text.len() - PREFIX.len());
+            prop_assert!(text[..index].parse::<JoinToken>().is_err());
+            let other = if text.as_bytes()[index] == b'A' { "B" } else { "A" };
+            let changed = format!("{}{other}{}", &text[..index], &text[index + 1..]);
             prop_assert!(changed.parse::<JoinToken>().is_err(), "{}", changed);
         }
     }
 
     #[test]
-    fn texts_that_are_no_tokens_are_refused_and_not_repeated() {
+    fn invalid_token_is_rejected_without_echoing_it() {
         for text in ["", "coterie_0123", "coterie_join_", "coterie_join_AAAA", "coterie_join_ä"] {
-            let refused = text.parse::<JoinToken>().expect_err("no token");
-            assert!(text.len() < 6 || !refused.contains(text), "{refused}");
+            let error = text.parse::<JoinToken>().expect_err("not a valid token");
+            assert!(text.len() < 6 || !error.contains(text), "{error}");
         }
     }
 }

@@ -1,17 +1,17 @@
-//! Users, roles and tokens: who asks, and what they may do.
+//! Authentication and role-based access control: users, roles, tokens and permission checks.
 //!
-//! A user has roles, and a role is a set of grants. The system group decides all of it, and every
-//! node checks requests against what it has heard. So a token that is dropped ends on each node as
-//! soon as that node hears of it.
+//! A user has roles, and a role is a set of grants. The system group replicates this state, and
+//! every node checks requests against its local copy. A revoked token therefore stops working on
+//! each node as soon as that node applies the change.
 //!
-//! * The cluster keeps hashes of secrets, never a secret.
-//! * Grants name keyspaces by id: a keyspace that is made anew under an old name is open to nobody
-//!   by old grants.
-//! * Until [`Access::is_enforced`], everybody may do everything.
+//! * The cluster stores only the hashes of token secrets.
+//! * Grants refer to keyspaces by ID, so old grants do not apply to a new keyspace that reuses a
+//!   name.
+//! * Until [`AccessControl::is_enforced`] returns true, every request is allowed.
 
-mod authorities;
+mod ca;
 mod change;
-mod denied;
+mod deny_list;
 mod gossip_keys;
 pub mod join_token;
 #[cfg(test)]
@@ -24,121 +24,132 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-pub use self::authorities::Authorities;
+pub use self::ca::CaState;
 pub use self::change::AccessCommand;
-pub(crate) use self::denied::Denied;
+pub(crate) use self::deny_list::DenyEntry;
 pub use self::gossip_keys::{GossipKey, GossipKeys};
 use crate::protocol::compatibility::ProtocolVersion;
 use crate::protocol::trace::TraceParent;
 use crate::types::{KeyspaceId, NodeId, Sha256, is_default};
 
-/// Roles that every cluster has, with their grants.
-pub const BUILT_IN_ROLES: [(&str, &[Right]); 5] = [
-    ("admin", &[Right::Admin]),
-    ("operator", &[Right::Operate]),
-    ("observer", &[Right::Observe]),
-    ("reader", &[Right::Read]),
-    ("writer", &[Right::Read, Right::Write]),
+/// The roles that every cluster has, with their cluster-wide permissions.
+pub const BUILT_IN_ROLES: [(&str, &[Permission]); 5] = [
+    ("admin", &[Permission::Admin]),
+    ("operator", &[Permission::Operate]),
+    ("observer", &[Permission::Observe]),
+    ("reader", &[Permission::Read]),
+    ("writer", &[Permission::Read, Permission::Write]),
 ];
 
-/// The role that may do everything.
+/// The role that has all permissions.
 pub const ADMIN_ROLE: &str = BUILT_IN_ROLES[0].0;
 
-/// The first user of a cluster that is founded secure.
-pub const FIRST_USER: &str = "admin";
+/// The name of the initial user of a cluster that is bootstrapped with security enabled.
+pub const INITIAL_USER: &str = "admin";
 
-/// How long join tokens and login codes are good if nobody says, in milliseconds.
-pub const INVITATION_MS: u64 = 30 * 60 * 1000;
+/// The default TTL of join tokens and login codes, in milliseconds.
+pub const DEFAULT_JOIN_AND_LOGIN_TTL_MS: u64 = 30 * 60 * 1000;
 
-/// The protocol version from which on join tokens end with their makers, and by removals. Nodes
-/// with an earlier program keep them, and all replicas must do alike.
-pub(crate) const TICKETS_END_SINCE: ProtocolVersion = ProtocolVersion(10);
+/// The protocol version from which join tokens are revoked automatically, when their creator loses
+/// its permissions or a node is removed.
+///
+/// Older binaries do not revoke them. All replicas must apply commands identically, so revocation
+/// starts only once this version is active.
+pub(crate) const JOIN_TOKEN_REVOCATION_SINCE: ProtocolVersion = ProtocolVersion(10);
 
-/// The beginning of a node's name where a user's may stand, too. No user's name has a space.
+/// Some fields hold either a node or a user name. This prefix marks the value as a node (`node
+/// <id>`). It is unambiguous because user names cannot contain spaces.
 pub(crate) const NODE_PREFIX: &str = "node ";
 
-/// A kind of thing that a grant allows.
+/// A class of operations that a grant allows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Right {
-    /// Reads, lists and watches keys.
+pub enum Permission {
+    /// Read, list and watch keys.
     Read,
-    /// Writes and deletes keys.
+    /// Write and delete keys.
     Write,
-    /// On one keyspace: everything in it, and to alter or drop it. Without a keyspace: everything.
+    /// When granted on a keyspace, allows accessing all of its keys and altering or dropping it.
+    /// When granted cluster-wide, allows every operation.
     Admin,
-    /// Changes members and the ring, repairs, moves leaders; includes [`Right::Observe`].
+    /// Change membership and the ring, run repairs, and transfer leadership. Implies
+    /// [`Permission::Observe`].
     Operate,
-    /// Sees status, ring and metrics.
+    /// View the cluster status, the ring and metrics.
     Observe,
 }
 
-names!(Right:
+names!(Permission:
     Read = "read", Write = "write", Admin = "admin", Operate = "operate", Observe = "observe");
 
-/// A right, and the keys that it is for.
+/// A permission and the keys that it applies to.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Grant {
-    /// The right.
-    pub right: Right,
-    /// The keyspace; all of them when absent.
+    /// The permission that is granted.
+    #[serde(rename = "right")]
+    pub permission: Permission,
+    /// The keyspace that the grant applies to. If absent, it applies to all keyspaces.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keyspace: Option<KeyspaceId>,
-    /// Only keys that begin with this; all when empty.
+    /// The key prefix that the grant applies to. If empty, it applies to all keys.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub prefix: String,
 }
 
-/// A user.
+/// A user account.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct User {
-    /// The names of its roles.
+    /// The names of the user's roles.
     pub roles: BTreeSet<String>,
 }
 
-/// A role that was made by an administrator.
+/// A custom role, created by an administrator.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Role {
-    /// Its grants.
+    /// The grants of the role.
     pub grants: BTreeSet<Grant>,
 }
 
-/// A secret by which a user is known.
+/// The metadata of a token that authenticates a user. The secret itself is not stored.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Token {
-    /// The user.
+    /// The user that the token authenticates.
     pub user: String,
-    /// When it was made, in Unix milliseconds.
+    /// When the token was created, in Unix milliseconds.
     pub created_ms: u64,
-    /// When it ends, in Unix milliseconds; never when absent.
+    /// When the token expires, in Unix milliseconds. If absent, it never expires.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expires_ms: Option<u64>,
-    /// Whether it is good for one thing only: to be exchanged for another, once.
+    /// Whether this is a login code. A login code does not authenticate requests; it can only be
+    /// exchanged for a regular token, and only once.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_login: bool,
 }
 
-/// A secret by which new nodes get a certificate.
+/// The cluster's record of a join token, with which new nodes obtain a certificate.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct JoinTicket {
-    /// When it ends, in Unix milliseconds.
+pub struct JoinTokenRecord {
+    /// When the token expires, in Unix milliseconds.
     pub expires_ms: u64,
-    /// How many nodes it is for.
-    pub nodes: u32,
-    /// The nodes that have used it.
+    /// The maximum number of nodes that may use the token.
+    #[serde(rename = "nodes")]
+    pub max_nodes: u32,
+    /// The nodes that have used the token.
     #[serde(default)]
     pub used_by: BTreeSet<NodeId>,
-    /// The user who has made it, or `node` and the id of a node. Empty if an earlier program did.
+    /// The user that created the token, or `node <id>` if a node did. Empty if an older binary
+    /// created it.
     #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub maker: String,
+    #[serde(rename = "maker")]
+    pub creator: String,
 }
 
-/// All that the cluster knows of users and their rights.
+/// The replicated access control state: users, roles, tokens, gossip keys and CA certificates.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Access {
+pub struct AccessControl {
     #[serde(default)]
     enforced: bool,
     #[serde(default)]
@@ -148,292 +159,375 @@ pub struct Access {
     #[serde(default)]
     tokens: BTreeMap<Sha256, Token>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    join_tickets: BTreeMap<Sha256, JoinTicket>,
+    #[serde(rename = "join_tickets")]
+    join_tokens: BTreeMap<Sha256, JoinTokenRecord>,
     #[serde(default)]
     gossip_keys: GossipKeys,
     #[serde(default)]
-    authorities: Authorities,
-    /// The hashes of the public keys in nodes' certificates by the own authority, the latest last.
-    /// A node that came by a join ticket which has ended, and had not joined, has none.
+    #[serde(rename = "authorities")]
+    ca_state: CaState,
+    /// For each node, the hashes of the public keys in its certificates from the built-in CA,
+    /// newest last. An empty list marks a node whose join token was revoked before it joined.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     node_keys: BTreeMap<NodeId, Vec<Sha256>>,
-    /// How often anything of it was changed.
+    /// The number of changes applied so far.
     #[serde(default)]
-    changes: u64,
-    /// The numbers of the last requests that did so: one that comes again does no more.
+    #[serde(rename = "changes")]
+    revision: u64,
+    /// The IDs of the most recently applied requests, used to deduplicate retries.
     #[serde(default)]
-    done: Vec<u64>,
+    #[serde(rename = "done")]
+    recent_requests: Vec<u64>,
 }
 
-/// A certificate that may be a node's.
+/// A client certificate that may belong to a cluster node.
 pub trait NodeCertificate: fmt::Debug + Send + Sync {
-    /// The node in words, if it is one's as far as is known by now.
-    fn node(&self) -> Option<String>;
+    /// Returns a description of the cluster node that this certificate belongs to, or `None` if it
+    /// is not currently a valid node certificate.
+    fn node_description(&self) -> Option<String>;
 }
 
-/// The sender of a request, as far as the request shows.
+/// The credentials and origin of a request.
 #[derive(Clone, Debug, Default)]
 pub struct Caller {
-    /// Whether it is the process that runs the node: it may do everything.
-    pub is_process: bool,
-    /// Its certificate. It is judged each time that rights are: a watch may outlast the node's
-    /// membership.
+    /// Whether the request comes from the process that runs the node. Such a request has all
+    /// permissions.
+    pub is_in_process: bool,
+    /// The client certificate. Every permission check tests again whether the certificate
+    /// identifies a cluster node, because that node may be removed during a long-running request
+    /// such as a watch.
     pub certificate: Option<Arc<dyn NodeCertificate>>,
-    /// The hash of its token.
+    /// The hash of the bearer token.
     pub token: Option<Sha256>,
-    /// The DNS names in its certificate; one of them may be a user.
+    /// The DNS names in the client certificate. One of them may be a user name.
     pub names: Arc<[String]>,
-    /// Where it calls from.
+    /// The remote address.
     pub address: Option<SocketAddr>,
-    /// The span of its own trace under which it sends the request.
+    /// The caller's trace context, which becomes the parent of the request's spans.
     pub trace: Option<TraceParent>,
 }
 
 impl Caller {
-    /// The process that runs the node, for programs that use the library and for tests.
-    pub fn node() -> Caller {
-        Caller { is_process: true, ..Caller::default() }
+    /// Returns the caller for in-process requests, as used by applications that embed the library
+    /// and by tests.
+    pub fn in_process() -> Caller {
+        Caller { is_in_process: true, ..Caller::default() }
     }
 
-    /// The node as which it acts by now, in words, if it is one. A node may do everything.
-    pub(crate) fn as_node(&self) -> Option<String> {
-        if self.is_process {
+    /// Returns a description of the caller if it is a cluster node or the local process, both of
+    /// which have all permissions. Returns `None` for any other caller.
+    pub(crate) fn node_description(&self) -> Option<String> {
+        if self.is_in_process {
             return Some("this process".to_owned());
         }
-        self.certificate.as_ref()?.node()
+        self.certificate.as_ref()?.node_description()
     }
 }
 
 impl PartialEq for Caller {
     fn eq(&self, other: &Caller) -> bool {
-        let shown = |it: &Caller| (it.is_process, it.token, it.address);
-        shown(self) == shown(other) && self.names == other.names
+        let identity = |caller: &Caller| (caller.is_in_process, caller.token, caller.address);
+        identity(self) == identity(other) && self.names == other.names
     }
 }
 
 impl Eq for Caller {}
 
-/// The needs of a request.
+/// The access that a request requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Demand<'a> {
-    /// To be a user, whichever.
-    Known,
-    /// A right that is not about keys of one keyspace.
-    Cluster(Right),
-    /// To alter or drop this keyspace.
+pub enum RequiredAccess<'a> {
+    /// The request requires authentication but no particular permission.
+    Authenticated,
+    /// The request requires this permission for the whole cluster.
+    Cluster(Permission),
+    /// Permission to alter or drop this keyspace.
     Keyspace(KeyspaceId),
-    /// To read or write a key, or all keys that begin so.
+    /// Permission to read or write a key, or all keys with a prefix.
     Keys {
-        /// The keyspace.
+        /// The keyspace of the keys.
         keyspace: KeyspaceId,
-        /// The key, or the beginning of several.
+        /// The key, or the common prefix of the keys.
         prefix: &'a [u8],
-        /// Whether their values, or whether they have any, can be learnt by it.
+        /// Whether the request reveals the values of the keys, or their existence.
         reads: bool,
-        /// Whether they are changed by it.
+        /// Whether the request modifies the keys.
         writes: bool,
     },
 }
 
-/// Why a request is not allowed.
+/// The reason a request failed authentication or authorization.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Denial {
-    /// It does not show who sends it.
+pub enum AccessError {
+    /// The request has no credentials.
     #[error(
-        "this cluster serves only users: log in with `coterie login`, or send a token as \
+        "authentication required: log in with `coterie login`, or send a token as \
          \"authorization: Bearer TOKEN\""
     )]
-    NoToken,
-    /// Its token is none, any more or at all.
-    #[error("the token is not valid: it has ended, was dropped, or never was one")]
-    BadToken,
-    /// The user's roles do not allow it.
-    #[error("user {user} may not do this: it needs the right to {needed}")]
+    MissingCredentials,
+    /// The token is unknown, expired or revoked.
+    #[error("invalid token: it is unknown, expired or revoked")]
+    InvalidToken,
+    /// The user's roles do not allow the request.
+    #[error("permission denied: user {user:?} may {restriction}")]
     Forbidden {
-        /// The user.
+        /// The name of the user.
         user: String,
-        /// The missing right, with what it is for.
-        needed: String,
+        /// The text that follows "user NAME may" in the error message, such as "not administer the
+        /// cluster".
+        restriction: String,
     },
-    /// This node alone does not serve the user, or not by this token.
+    /// The user or the token is on this node's deny list.
     #[error(
-        "user {user} is denied here: an administrator has told this node not to serve it, or not \
-         by this token"
+        "access denied: user {user:?} or its token is on this node's deny list; contact an \
+         administrator"
     )]
     Blocked {
-        /// The user.
+        /// The name of the user.
         user: String,
     },
 }
 
-impl Access {
-    /// Whether rights are checked.
+impl AccessControl {
+    /// Returns whether authentication and permission checks are enabled.
     pub fn is_enforced(&self) -> bool {
         self.enforced
     }
 
-    /// How often anything was changed: whoever has seen a change has seen all before it.
-    pub fn changes(&self) -> u64 {
-        self.changes
+    /// Returns the number of access control changes applied so far. All nodes apply changes in the
+    /// same order, so a state with a higher revision includes all changes of a state with a lower
+    /// one.
+    pub fn revision(&self) -> u64 {
+        self.revision
     }
 
-    /// The keys that members gossip with. There are none before rights are checked.
+    /// Returns the gossip keys. There are none until authentication is enabled.
     pub fn gossip_keys(&self) -> &GossipKeys {
         &self.gossip_keys
     }
 
-    /// The cluster's own authorities; none where an operator has made the certificates.
-    pub(crate) fn authorities(&self) -> &Authorities {
-        &self.authorities
+    /// Returns the state of the built-in CA. It is empty if the operator provides the certificates.
+    pub(crate) fn ca_state(&self) -> &CaState {
+        &self.ca_state
     }
 
-    /// The keys that certificates of nodes may bear.
+    /// Returns the public key hashes that are valid for each node's certificate.
     pub(crate) fn node_keys(&self) -> &BTreeMap<NodeId, Vec<Sha256>> {
         &self.node_keys
     }
 
-    /// Whether a certificate of this node may bear this key.
+    /// Returns whether `key` is a valid public key for the node's certificate.
     pub(crate) fn is_node_key(&self, node: NodeId, key: &Sha256) -> bool {
         self.node_keys.get(&node).is_some_and(|keys| keys.contains(key))
     }
 
-    /// Whether a node that had not joined has lost its certificate, and has no other one yet.
-    pub(crate) fn is_shut_out(&self, node: NodeId) -> bool {
+    /// Returns whether the node's certificate was revoked before it joined, and it has not obtained
+    /// a new one.
+    pub(crate) fn is_node_revoked(&self, node: NodeId) -> bool {
         self.node_keys.get(&node).is_some_and(Vec::is_empty)
     }
 
-    /// The users, by name.
+    /// Returns the users by name.
     pub fn users(&self) -> &BTreeMap<String, User> {
         &self.users
     }
 
-    /// The tokens, by the hash of their secrets.
+    /// Returns the tokens by the hash of their secret.
     pub fn tokens(&self) -> &BTreeMap<Sha256, Token> {
         &self.tokens
     }
 
-    /// The join ticket whose secret has this hash. It may have ended, or be used up.
-    pub fn join_ticket(&self, hash: &Sha256) -> Option<&JoinTicket> {
-        self.join_tickets.get(hash)
+    /// Returns the join token whose secret has this hash. It may be expired or used up.
+    pub fn join_token(&self, hash: &Sha256) -> Option<&JoinTokenRecord> {
+        self.join_tokens.get(hash)
     }
 
-    /// The join tickets that can be dropped, by the hash of their secrets. Earlier programs would
-    /// not drop theirs.
-    pub fn join_tickets(&self) -> impl Iterator<Item = (&Sha256, &JoinTicket)> {
-        self.join_tickets.iter().filter(|(_, ticket)| !ticket.maker.is_empty())
+    /// Returns the join tokens that can be revoked, each with the hash of its secret. Tokens with
+    /// no recorded creator are omitted, because they were created by an older binary that does not
+    /// support revocation.
+    pub fn join_tokens(&self) -> impl Iterator<Item = (&Sha256, &JoinTokenRecord)> {
+        self.join_tokens.iter().filter(|(_, record)| !record.creator.is_empty())
     }
 
-    /// All roles with their grants, the built-in ones first.
+    /// Returns all roles with their grants, built-in roles first.
     pub fn roles(&self) -> impl Iterator<Item = (&str, BTreeSet<Grant>)> {
-        let built_in = BUILT_IN_ROLES.iter().map(|(name, rights)| (*name, everywhere(rights)));
+        let built_in = BUILT_IN_ROLES
+            .iter()
+            .map(|(name, permissions)| (*name, cluster_wide_grants(permissions)));
         built_in.chain(self.roles.iter().map(|(name, role)| (&**name, role.grants.clone())))
     }
 
-    /// The user who sends a request.
+    /// Authenticates a caller and returns its user name. A token takes precedence over the names in
+    /// a client certificate.
     ///
     /// # Errors
-    /// [`Denial::NoToken`] and [`Denial::BadToken`].
-    pub fn identify(&self, caller: Option<&Caller>, now_ms: u64) -> Result<&str, Denial> {
-        let caller = caller.ok_or(Denial::NoToken)?;
+    /// Returns [`AccessError::MissingCredentials`] or [`AccessError::InvalidToken`].
+    pub fn authenticate(&self, caller: Option<&Caller>, now_ms: u64) -> Result<&str, AccessError> {
+        let caller = caller.ok_or(AccessError::MissingCredentials)?;
         if let Some(hash) = &caller.token {
             let token = self.tokens.get(hash).filter(|token| !token.is_login);
-            let token = token.filter(|token| token.is_good(now_ms)).ok_or(Denial::BadToken)?;
+            let token =
+                token.filter(|token| token.is_valid_at(now_ms)).ok_or(AccessError::InvalidToken)?;
             return Ok(&token.user);
         }
-        let named = caller.names.iter().find_map(|name| self.users.get_key_value(name));
-        named.map(|(name, _)| &**name).ok_or(Denial::NoToken)
+        let user = caller.names.iter().find_map(|name| self.users.get_key_value(name));
+        user.map(|(name, _)| &**name).ok_or(AccessError::MissingCredentials)
     }
 
-    /// Checks that a request is allowed; the user who sends it, if it is one.
+    /// Authenticates and authorizes a request. Returns the caller's user name, if it has one.
     ///
     /// # Errors
-    /// [`Denial`] says what is missing.
-    pub fn check(
+    /// Returns an [`AccessError`] if the credentials are invalid or a permission is missing.
+    pub fn authorize(
         &self,
         caller: Option<&Caller>,
-        demand: Demand<'_>,
+        required: RequiredAccess<'_>,
         now_ms: u64,
-    ) -> Result<Option<&str>, Denial> {
-        if !self.enforced || caller.is_some_and(|caller| caller.as_node().is_some()) {
-            return Ok(self.identify(caller, now_ms).ok());
+    ) -> Result<Option<&str>, AccessError> {
+        if !self.enforced || caller.is_some_and(|caller| caller.node_description().is_some()) {
+            return Ok(self.authenticate(caller, now_ms).ok());
         }
-        let user = self.identify(caller, now_ms)?;
-        if self.allows(user, demand) {
+        let user = self.authenticate(caller, now_ms)?;
+        if self.user_has_access(user, required) {
             return Ok(Some(user));
         }
-        Err(Denial::Forbidden { user: user.to_owned(), needed: demand.to_string() })
+        let restriction = self
+            .describe_allowed_prefixes(user, required)
+            .unwrap_or_else(|| format!("not {required}"));
+        Err(AccessError::Forbidden { user: user.to_owned(), restriction })
     }
 
-    fn allows(&self, user: &str, demand: Demand<'_>) -> bool {
-        let may = |right, keyspace, prefix: &[u8]| {
-            self.has(user, |grant| grant.covers(right, keyspace, prefix))
+    /// Describes the key prefixes that `user` may access, for a "permission denied" message.
+    ///
+    /// Returns `None` if the request does not access keys, or if the user lacks the required
+    /// permission for every prefix in the keyspace.
+    fn describe_allowed_prefixes(
+        &self,
+        user: &str,
+        required: RequiredAccess<'_>,
+    ) -> Option<String> {
+        let RequiredAccess::Keys { keyspace, prefix, reads, writes } = required else {
+            return None;
         };
-        match demand {
-            Demand::Known => true,
-            Demand::Cluster(right) => {
-                let wider = right == Right::Observe && may(Right::Operate, None, b"");
-                may(right, None, b"") || wider
+        let keyspace = Some(keyspace);
+        // Only custom roles are searched for prefixes, because the grants of built-in roles are
+        // never limited to a prefix.
+        let roles = self.users.get(user)?.roles.iter().filter_map(|name| self.roles.get(name));
+        let grants: Vec<&Grant> = roles.flat_map(|role| &role.grants).collect();
+        let mut limits = Vec::new();
+        for (is_required, permission) in [(reads, Permission::Read), (writes, Permission::Write)] {
+            if !is_required
+                || self.has_grant(user, |grant| grant.covers(permission, keyspace, prefix))
+            {
+                continue;
             }
-            Demand::Keyspace(keyspace) => may(Right::Admin, Some(keyspace), b""),
-            Demand::Keys { keyspace, prefix, reads, writes } => {
-                (!reads || may(Right::Read, Some(keyspace), prefix))
-                    && (!writes || may(Right::Write, Some(keyspace), prefix))
+            let prefixes: BTreeSet<String> = grants
+                .iter()
+                .filter(|grant| grant.covers(permission, keyspace, grant.prefix.as_bytes()))
+                .map(|grant| format!("{:?}", grant.prefix))
+                .collect();
+            if prefixes.is_empty() {
+                return None;
+            }
+            let prefixes = Vec::from_iter(prefixes).join(" or ");
+            limits.push(format!("{} keys with prefix {prefixes}", permission.name()));
+        }
+        let limits = limits.join(" and ");
+        Some(match prefix {
+            [] => format!("only {limits}"),
+            _ => format!("only {limits}, not {:?}", String::from_utf8_lossy(prefix)),
+        })
+    }
+
+    /// Returns whether the roles of `user` grant the `required` access.
+    fn user_has_access(&self, user: &str, required: RequiredAccess<'_>) -> bool {
+        let may = |permission, keyspace, prefix: &[u8]| {
+            self.has_grant(user, |grant| grant.covers(permission, keyspace, prefix))
+        };
+        match required {
+            RequiredAccess::Authenticated => true,
+            RequiredAccess::Cluster(permission) => {
+                let implied =
+                    permission == Permission::Observe && may(Permission::Operate, None, b"");
+                may(permission, None, b"") || implied
+            }
+            RequiredAccess::Keyspace(keyspace) => may(Permission::Admin, Some(keyspace), b""),
+            RequiredAccess::Keys { keyspace, prefix, reads, writes } => {
+                (!reads || may(Permission::Read, Some(keyspace), prefix))
+                    && (!writes || may(Permission::Write, Some(keyspace), prefix))
             }
         }
     }
 
-    /// Whether a user may do everything.
+    /// Returns whether the user has all permissions.
     fn is_admin(&self, user: &str) -> bool {
-        self.has(user, |grant| grant.covers(Right::Admin, None, b""))
+        self.has_grant(user, |grant| grant.covers(Permission::Admin, None, b""))
     }
 
-    /// Whether a role of the user has a grant of which this holds.
-    fn has(&self, user: &str, holds: impl Fn(&Grant) -> bool) -> bool {
+    /// Returns whether any role of the user has a grant that matches `predicate`.
+    fn has_grant(&self, user: &str, predicate: impl Fn(&Grant) -> bool) -> bool {
         let Some(user) = self.users.get(user) else { return false };
         user.roles.iter().any(|name| {
-            let made = self.roles.get(name).is_some_and(|role| role.grants.iter().any(&holds));
-            made || built_in(name).is_some_and(|rights| everywhere(rights).iter().any(&holds))
+            let by_custom_role =
+                self.roles.get(name).is_some_and(|role| role.grants.iter().any(&predicate));
+            by_custom_role
+                || built_in_role_permissions(name).is_some_and(|permissions| {
+                    cluster_wide_grants(permissions).iter().any(&predicate)
+                })
         })
     }
 }
 
-fn built_in(name: &str) -> Option<&'static [Right]> {
-    BUILT_IN_ROLES.iter().find(|(built_in, _)| *built_in == name).map(|(_, rights)| *rights)
+fn built_in_role_permissions(name: &str) -> Option<&'static [Permission]> {
+    BUILT_IN_ROLES
+        .iter()
+        .find(|(built_in, _)| *built_in == name)
+        .map(|(_, permissions)| *permissions)
 }
 
-fn everywhere(rights: &[Right]) -> BTreeSet<Grant> {
-    let everywhere = |right: &Right| Grant { right: *right, keyspace: None, prefix: String::new() };
-    rights.iter().map(everywhere).collect()
+/// Returns one grant per permission, each applying to all keyspaces and keys.
+fn cluster_wide_grants(permissions: &[Permission]) -> BTreeSet<Grant> {
+    let to_grant = |permission: &Permission| Grant {
+        permission: *permission,
+        keyspace: None,
+        prefix: String::new(),
+    };
+    permissions.iter().map(to_grant).collect()
 }
 
 impl Token {
-    fn is_good(&self, now_ms: u64) -> bool {
-        self.expires_ms.is_none_or(|end| now_ms < end)
+    fn is_valid_at(&self, now_ms: u64) -> bool {
+        self.expires_ms.is_none_or(|expires_ms| now_ms < expires_ms)
     }
 }
 
 impl Grant {
-    /// Whether it allows this for all keys of a keyspace that begin so.
-    fn covers(&self, right: Right, keyspace: Option<KeyspaceId>, prefix: &[u8]) -> bool {
-        let place = self.keyspace.is_none() || self.keyspace == keyspace;
-        (self.right == right || self.right == Right::Admin)
-            && place
+    /// Returns whether this grant allows `permission` on all keys of `keyspace` that start with
+    /// `prefix`.
+    fn covers(&self, permission: Permission, keyspace: Option<KeyspaceId>, prefix: &[u8]) -> bool {
+        let keyspace_matches = self.keyspace.is_none() || self.keyspace == keyspace;
+        (self.permission == permission || self.permission == Permission::Admin)
+            && keyspace_matches
             && prefix.starts_with(self.prefix.as_bytes())
     }
 }
 
-impl fmt::Display for Demand<'_> {
+impl fmt::Display for RequiredAccess<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Demand::Known => f.write_str("be a user"),
-            Demand::Cluster(Right::Admin) => f.write_str("admin the cluster"),
-            Demand::Cluster(right) => write!(f, "{} the cluster", right.name()),
-            Demand::Keyspace(_) => f.write_str("admin the keyspace"),
-            Demand::Keys { prefix, reads, writes, .. } => {
-                let rights = [(reads, "read"), (writes, "write")];
-                let rights = rights.iter().filter(|(needed, _)| **needed).map(|(_, name)| *name);
-                let rights: Vec<&str> = rights.collect();
-                write!(f, "{} {:?}", rights.join(" and "), String::from_utf8_lossy(prefix))
+            RequiredAccess::Authenticated => f.write_str("send requests"),
+            RequiredAccess::Cluster(Permission::Admin) => f.write_str("administer the cluster"),
+            RequiredAccess::Cluster(permission) => write!(f, "{} the cluster", permission.name()),
+            RequiredAccess::Keyspace(_) => f.write_str("administer this keyspace"),
+            RequiredAccess::Keys { prefix, reads, writes, .. } => {
+                let permissions = [(reads, "read"), (writes, "write")];
+                let permissions =
+                    permissions.iter().filter(|(needed, _)| **needed).map(|(_, name)| *name);
+                let permissions: Vec<&str> = permissions.collect();
+                let verbs = permissions.join(" and ");
+                if prefix.is_empty() {
+                    return write!(f, "{verbs} all keys of this keyspace");
+                }
+                write!(f, "{verbs} key or prefix {:?}", String::from_utf8_lossy(prefix))
             }
         }
     }

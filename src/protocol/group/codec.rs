@@ -1,170 +1,186 @@
-//! Bytes of a group's own: read with every length checked, written little-endian.
+//! The binary encoding of a Raft group's commands, replies and internal rows.
 //!
-//! Each form begins with its version. What is new comes with a new version or kind, so that a
-//! program that is too old for it says so; what was there before is written as it was.
+//! Integers are little-endian, and every length is checked when decoding. Each format starts with a
+//! version byte. To extend a format, add a new version or a new kind tag. Existing data then keeps
+//! its encoding, and an older binary reports an error for the new data instead of misreading it.
 
 use bytes::{Buf, BufMut, Bytes, TryGetError};
 
 use crate::types::{Expiry, Key, KeyspaceId, Revision, Version};
 
-/// Why bytes are not what they were taken for.
+/// An error from decoding a command, reply or internal row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
-    #[error("{what} has version {version}, which this program does not know")]
+    #[error("{what} has format version {version}, which this binary does not support")]
     UnknownVersion { what: &'static str, version: u8 },
-    #[error("{what} has the unknown kind {kind}")]
+    #[error("{what} has unknown kind {kind}")]
     UnknownKind { what: &'static str, kind: u8 },
-    #[error("it ends early")]
-    EndsEarly,
-    #[error("{bytes} bytes follow its end")]
-    TooLong { bytes: usize },
-    /// Its parts contradict each other.
+    #[error("unexpected end of data")]
+    UnexpectedEnd,
+    #[error("{bytes} trailing bytes after the end of the data")]
+    TrailingBytes { bytes: usize },
+    /// All expected bytes are present, but their contents are invalid.
     #[error("{reason}")]
     Malformed { reason: &'static str },
 }
 
-/// Why a record is none of a strong keyspace.
+/// The reason why a stored record (a key's versioned value) is not valid for a strong keyspace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum StoredError {
-    /// A leaderless write made it.
-    #[error("the record's version {version} is no revision: its incarnation is not 0")]
+pub enum StoredValueError {
+    /// The record's version has a nonzero incarnation. Versions in strong keyspaces (revisions)
+    /// always have incarnation 0, so the record is in the format of a quorum keyspace.
+    #[error(
+        "its version ({version}) is in the format of a quorum keyspace, not of a strong keyspace"
+    )]
     NotARevision { version: Version },
-    #[error("the record's value has {bytes} bytes; the revision that created it takes 8")]
+    #[error("its value has {bytes} bytes, too few for the 8-byte creation revision")]
     TooShort { bytes: usize },
-    #[error("the record was created at {created}, which is after its change at {modified}")]
+    #[error("its creation revision ({created}) is after its modification revision ({modified})")]
     CreatedAfterModified { created: Revision, modified: Revision },
 }
 
-/// Why a row does not tell what a machine keeps of itself.
+/// An error from reading one of the state machine's internal rows.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RowError {
-    #[error("key {key:?} of keyspace {} is no row of {what}", keyspace.0)]
-    Misplaced { what: &'static str, keyspace: KeyspaceId, key: Key },
-    #[error("the row of {what} is damaged: {source}")]
-    Record { what: &'static str, source: StoredError },
-    #[error("the row of {what} cannot be read: {source}")]
+    #[error(
+        "cannot load {what}: the stored record has the unexpected key {key:?} in keyspace {}",
+        keyspace.0
+    )]
+    UnexpectedKey { what: &'static str, keyspace: KeyspaceId, key: Key },
+    #[error("cannot load {what}: the stored record is corrupt: {source}")]
+    Record { what: &'static str, source: StoredValueError },
+    #[error("cannot load {what}: the stored record cannot be decoded: {source}")]
     Value { what: &'static str, source: DecodeError },
 }
 
 impl From<TryGetError> for DecodeError {
     fn from(_: TryGetError) -> Self {
-        DecodeError::EndsEarly
+        DecodeError::UnexpectedEnd
     }
 }
 
-/// Takes values off the front of bytes.
+/// A cursor that decodes values from a byte slice.
 pub(super) struct Reader<'a> {
-    left: &'a [u8],
+    remaining: &'a [u8],
 }
 
 impl<'a> Reader<'a> {
-    /// Reads a form that begins with a version, the only known one of which is `version`.
-    pub(super) fn versioned(
+    /// Creates a reader after checking that `bytes` starts with `version`. `what` names the data in
+    /// errors.
+    pub(super) fn with_version_check(
         what: &'static str,
         version: u8,
         bytes: &'a [u8],
     ) -> Result<Self, DecodeError> {
-        let mut reader = Reader { left: bytes };
-        match reader.u8()? {
+        let mut reader = Reader { remaining: bytes };
+        match reader.read_u8()? {
             found if found == version => Ok(reader),
             found => Err(DecodeError::UnknownVersion { what, version: found }),
         }
     }
 
-    pub(super) fn u8(&mut self) -> Result<u8, DecodeError> {
-        Ok(self.left.try_get_u8()?)
+    pub(super) fn read_u8(&mut self) -> Result<u8, DecodeError> {
+        Ok(self.remaining.try_get_u8()?)
     }
 
-    pub(super) fn u32(&mut self) -> Result<u32, DecodeError> {
-        Ok(self.left.try_get_u32_le()?)
+    pub(super) fn read_u32(&mut self) -> Result<u32, DecodeError> {
+        Ok(self.remaining.try_get_u32_le()?)
     }
 
-    pub(super) fn u64(&mut self) -> Result<u64, DecodeError> {
-        Ok(self.left.try_get_u64_le()?)
+    pub(super) fn read_u64(&mut self) -> Result<u64, DecodeError> {
+        Ok(self.remaining.try_get_u64_le()?)
     }
 
-    pub(super) fn i64(&mut self) -> Result<i64, DecodeError> {
-        Ok(self.left.try_get_i64_le()?)
+    pub(super) fn read_i64(&mut self) -> Result<i64, DecodeError> {
+        Ok(self.remaining.try_get_i64_le()?)
     }
 
-    /// The end of a value.
-    pub(super) fn end(&mut self) -> Result<Expiry, DecodeError> {
-        self.u64().map(Expiry)
+    /// Reads an expiry time.
+    pub(super) fn read_expiry(&mut self) -> Result<Expiry, DecodeError> {
+        self.read_u64().map(Expiry)
     }
 
-    /// Whether a value is a set, and when it ends.
-    pub(super) fn nature(&mut self) -> Result<(bool, Option<Expiry>), DecodeError> {
-        Ok((self.flag("whether it is a set")?, self.option("a value's end", Reader::end)?))
+    /// Reads the attributes of a stored value: whether the value is a set, and its expiry time if
+    /// it has one.
+    pub(super) fn read_value_attributes(&mut self) -> Result<(bool, Option<Expiry>), DecodeError> {
+        Ok((
+            self.read_flag("the set flag")?,
+            self.read_option("a value's expiry", Reader::read_expiry)?,
+        ))
     }
 
-    /// A byte of 0 or 1.
-    pub(super) fn flag(&mut self, what: &'static str) -> Result<bool, DecodeError> {
-        match self.u8()? {
+    /// Reads a boolean, which must be 0 or 1.
+    pub(super) fn read_flag(&mut self, what: &'static str) -> Result<bool, DecodeError> {
+        match self.read_u8()? {
             0 => Ok(false),
             1 => Ok(true),
             kind => Err(DecodeError::UnknownKind { what, kind }),
         }
     }
 
-    /// A length and as many bytes; a copy, as a slice would keep all that surrounds it in memory.
-    pub(super) fn bytes(&mut self) -> Result<Bytes, DecodeError> {
-        let length = self.u32()? as usize;
-        let (taken, left) = self.left.split_at_checked(length).ok_or(DecodeError::EndsEarly)?;
-        self.left = left;
-        Ok(Bytes::copy_from_slice(taken))
+    /// Reads length-prefixed bytes. They are copied, because a slice would keep the entire buffer
+    /// alive.
+    pub(super) fn read_bytes(&mut self) -> Result<Bytes, DecodeError> {
+        let length = self.read_u32()? as usize;
+        let (data, remaining) =
+            self.remaining.split_at_checked(length).ok_or(DecodeError::UnexpectedEnd)?;
+        self.remaining = remaining;
+        Ok(Bytes::copy_from_slice(data))
     }
 
-    /// An element of a set, which is text.
-    pub(super) fn element(&mut self) -> Result<Bytes, DecodeError> {
-        let element = self.bytes()?;
-        let is_text = std::str::from_utf8(&element).is_ok();
-        let reason = "an element of a set is not UTF-8";
-        is_text.then_some(element).ok_or(DecodeError::Malformed { reason })
+    /// Reads a set element, which must be UTF-8.
+    pub(super) fn read_set_element(&mut self) -> Result<Bytes, DecodeError> {
+        let element = self.read_bytes()?;
+        let is_utf8 = std::str::from_utf8(&element).is_ok();
+        let reason = "a set element is not valid UTF-8";
+        is_utf8.then_some(element).ok_or(DecodeError::Malformed { reason })
     }
 
-    /// Reads a flag and, if the flag is set, the item after it.
-    pub(super) fn option<T>(
+    /// Reads a presence flag, followed by the item if the flag is set.
+    pub(super) fn read_option<T>(
         &mut self,
         what: &'static str,
         read: impl FnOnce(&mut Self) -> Result<T, DecodeError>,
     ) -> Result<Option<T>, DecodeError> {
-        if self.flag(what)? { read(self).map(Some) } else { Ok(None) }
+        if self.read_flag(what)? { read(self).map(Some) } else { Ok(None) }
     }
 
-    /// A count and as many items. What is set aside for them never exceeds what was received.
-    pub(super) fn list<T, L: FromIterator<T>>(
+    /// Reads a count-prefixed list.
+    pub(super) fn read_list<T, L: FromIterator<T>>(
         &mut self,
         mut read: impl FnMut(&mut Self) -> Result<T, DecodeError>,
     ) -> Result<L, DecodeError> {
-        let count = self.u32()? as usize;
-        if count > self.left.len() {
-            return Err(DecodeError::EndsEarly);
+        let count = self.read_u32()? as usize;
+        // Every item takes at least one byte. This check keeps a corrupt count from causing a huge
+        // allocation.
+        if count > self.remaining.len() {
+            return Err(DecodeError::UnexpectedEnd);
         }
         (0..count).map(|_| read(self)).collect()
     }
 
-    /// Nothing may be left.
-    pub(super) fn finish<T>(self, read: T) -> Result<T, DecodeError> {
-        match self.left.len() {
-            0 => Ok(read),
-            bytes => Err(DecodeError::TooLong { bytes }),
+    /// Ends decoding and returns the decoded `value`. Fails if any input bytes are left over.
+    pub(super) fn finish<T>(self, value: T) -> Result<T, DecodeError> {
+        match self.remaining.len() {
+            0 => Ok(value),
+            bytes => Err(DecodeError::TrailingBytes { bytes }),
         }
     }
 }
 
-/// Appends a length and the bytes.
+/// Writes length-prefixed bytes.
 pub(super) fn put_bytes(bytes: &[u8], out: &mut Vec<u8>) {
     put_count(bytes.len(), out);
     out.put_slice(bytes);
 }
 
-/// Appends a kind, and the bytes that it comes with.
-pub(super) fn put_kind(kind: u8, bytes: &[u8], out: &mut Vec<u8>) {
+/// Writes a kind tag followed by length-prefixed bytes.
+pub(super) fn put_tagged_bytes(kind: u8, bytes: &[u8], out: &mut Vec<u8>) {
     out.put_u8(kind);
     put_bytes(bytes, out);
 }
 
-/// Appends a flag and, if there is one, the item.
+/// Writes a presence flag, followed by the item if there is one.
 pub(super) fn put_option<T>(
     item: Option<&T>,
     out: &mut Vec<u8>,
@@ -176,13 +192,14 @@ pub(super) fn put_option<T>(
     }
 }
 
-/// Appends whether a value is a set, and when it ends.
-pub(super) fn put_nature(is_set: bool, expires_at: Option<Expiry>, out: &mut Vec<u8>) {
+/// Writes the attributes of a stored value: whether the value is a set, and its expiry time if it
+/// has one.
+pub(super) fn put_value_attributes(is_set: bool, expires_at: Option<Expiry>, out: &mut Vec<u8>) {
     out.put_u8(u8::from(is_set));
-    put_option(expires_at.as_ref(), out, |end, out| out.put_u64_le(end.0));
+    put_option(expires_at.as_ref(), out, |expiry, out| out.put_u64_le(expiry.0));
 }
 
-/// Appends a count and the items.
+/// Writes a count-prefixed list.
 pub(super) fn put_list<T>(
     items: impl ExactSizeIterator<Item = T>,
     out: &mut Vec<u8>,
@@ -194,6 +211,7 @@ pub(super) fn put_list<T>(
     }
 }
 
+/// Writes a length or item count as a 32-bit integer.
 fn put_count(count: usize, out: &mut Vec<u8>) {
     let count = u32::try_from(count).expect("invariant: limits keep entries far below 4 GiB");
     out.put_u32_le(count);

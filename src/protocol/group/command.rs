@@ -1,7 +1,7 @@
-//! The commands in a strong partition's log, and their bytes.
+//! The commands in the Raft log of a strong partition, and their encoding.
 //!
-//! Besides the rows, a command's outcome depends on the leader's clock and on the leader's limit on
-//! values. The command holds both, since replicas may differ in them.
+//! A command's outcome also depends on the current time and the maximum value size. Both can differ
+//! between replicas, so the leader includes its own values in the command.
 
 #[cfg(test)]
 mod tests;
@@ -12,240 +12,261 @@ use bytes::{BufMut, Bytes};
 
 use crate::protocol::compatibility::ProtocolVersion;
 use crate::protocol::group::codec::{
-    DecodeError, Reader, put_bytes, put_kind, put_list, put_option,
+    DecodeError, Reader, put_bytes, put_list, put_option, put_tagged_bytes,
 };
 use crate::types::{ClientId, Expiry, Key, KeyspaceId, Revision, Sha256, Timestamp};
 
-/// One entry's command.
+/// A state machine command, stored in one Raft log entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Command {
-    /// The leader's hybrid clock when it proposed this: makes revisions comparable with the stamps
-    /// of other rows.
-    pub stamp: Timestamp,
-    /// The leader's limit on a value, in bytes. It travels with the command because a setting of
-    /// the replica that applies it would let replicas differ.
-    pub value_bytes_max: u32,
-    /// Which use of which session it is; `None` for a command that may be executed twice.
-    pub session: Option<SessionStamp>,
-    /// The operation to carry out.
+    /// The leader's hybrid logical clock when it proposed the command. The command's revision is
+    /// derived from it, so that revisions can be compared with the timestamps of other rows.
+    pub timestamp: Timestamp,
+    /// The leader's maximum value size. Using each replica's own setting could make the replicas
+    /// diverge.
+    pub max_value_bytes: u32,
+    /// The session and sequence number used for deduplication. Without them, a retry is executed
+    /// again.
+    pub session: Option<SessionTag>,
+    /// The operation to execute.
     pub operation: Operation,
 }
 
-/// Tells a command from its own repetition (Ongaro 2014, section 6.3).
+/// Identifies a command within a client session, so that retries can be detected (Ongaro 2014,
+/// section 6.3).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct SessionStamp {
-    /// The session.
+pub struct SessionTag {
+    /// The client's session ID.
     pub client: ClientId,
-    /// Which command of the session, from 1.
+    /// The command's sequence number in the session, starting at 1.
     pub sequence: u64,
-    /// The client needs no reply up to this sequence any more.
+    /// The highest sequence number whose reply the client no longer needs. The group may discard
+    /// its cached replies up to and including this number.
     pub acknowledged: u64,
-    /// Whether the session may begin with this command where the group has not met it. Programs
-    /// that wrote commands of version 1 began sessions with sequence 1 alone, and what they refused
-    /// must not be executed by a replica that applies it later.
-    pub opens: bool,
-    /// The request, as [`Command::bind`] knows it again; absent in entries of earlier programs.
-    pub request: Option<BoundRequest>,
+    /// Whether this command may create its session even if the command's sequence number is not 1.
+    /// This applies when the Raft group has not seen the session before.
+    ///
+    /// This is `false` for commands in format version 1. The binaries that wrote that format
+    /// created a session only at sequence number 1. A newer binary that replays such a command must
+    /// apply the same rule, or the replicas would diverge.
+    pub can_open: bool,
+    /// Hashes of the user and the operation, set by [`Command::set_fingerprint`]. They distinguish
+    /// a retry from a different request that reuses the sequence number. Absent in entries written
+    /// by older binaries.
+    pub request: Option<RequestFingerprint>,
 }
 
-/// A request of a user, by hashes of both.
+/// Hashes that identify a request and its sender.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct BoundRequest {
-    /// The user.
+pub struct RequestFingerprint {
+    /// The hash of the user name, or 0 without a user.
     pub user: u64,
-    /// The operation.
+    /// The hash of the operation.
     pub operation: u64,
 }
 
-/// A session as groups know it. Two users have two sessions, though they name one client.
+/// Identifies a client session within a Raft group. Two users that send the same client ID have
+/// separate sessions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SessionId {
-    /// The number that the client has drawn.
+    /// The random ID chosen by the client.
     pub client: ClientId,
-    /// The hash of the user; 0 where rights are not checked.
+    /// The hash of the user name, or 0 if authentication is disabled.
     pub user: u64,
 }
 
-impl SessionStamp {
-    /// The session that it is a use of.
+impl SessionTag {
+    /// Returns the ID of the session.
     pub fn id(&self) -> SessionId {
         SessionId { client: self.client, user: self.request.map_or(0, |request| request.user) }
     }
 }
 
-/// The operation of a command.
+/// The operation that a command performs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Operation {
-    /// These steps in order, all or none. An empty batch is a way to open or to keep a session.
-    Write(Vec<Step>),
-    /// Ends sessions that were last used before this, the longest unused first and a bounded
-    /// number at a time.
+    /// Executes the operations in order and atomically. An empty list only opens or refreshes the
+    /// session.
+    Write(Vec<TxnOp>),
+    /// Expires a bounded number of idle sessions, least recently used first.
     ExpireSessions {
-        /// On the clock of commands' stamps.
+        /// Sessions whose last command has a timestamp before this time are expired.
         idle_since: Timestamp,
     },
-    /// The keyspace is gone: whatever this partition holds of it is to be removed.
+    /// Marks a keyspace as dropped, so that its rows in this partition can be removed.
     DropKeyspace {
-        /// Which one.
+        /// The dropped keyspace.
         keyspace: KeyspaceId,
     },
 }
 
-/// One key's part in a batch.
+/// One operation of a transaction: an action on a single key.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Step {
+pub struct TxnOp {
     /// The keyspace of the key.
     pub keyspace: KeyspaceId,
     /// The key.
     pub key: Key,
-    /// The action on the key.
+    /// The action to perform.
     pub action: Action,
 }
 
 /// An action on a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Give it this value.
+    /// Sets the value and clears any expiry.
     Put(Bytes),
-    /// Take its value away.
+    /// Deletes the value.
     Delete,
-    /// Add to the end of its value; an absent one counts as empty.
+    /// Appends to the value. A missing value is treated as empty.
     Append(Bytes),
-    /// Change it if it is as expected; else refuse the batch.
+    /// Sets or deletes the value if a condition holds, and rejects the transaction otherwise.
     CompareAndSet {
         /// The condition that the key must meet.
-        expect: Expect,
-        /// Its new value; `None` deletes it.
-        then: Option<Bytes>,
+        expect: Precondition,
+        /// The new value, or `None` to delete the key.
+        new_value: Option<Bytes>,
     },
-    /// Refuse the batch unless it is as expected.
-    Check(Expect),
-    /// Give it this value, and tell the one that it had.
+    /// Rejects the transaction unless the condition holds.
+    Check(Precondition),
+    /// Sets the value and returns the previous one.
     GetAndSet(Bytes),
-    /// Tell the value that it has, and leave it.
+    /// Returns the value.
     Read,
-    /// Take its value away, and tell it.
+    /// Deletes the value and returns it.
     GetAndDelete,
-    /// Give it this value, and leave its end as it is.
+    /// Sets the value and keeps its expiry.
     Replace(Bytes),
-    /// Add to the number that it holds in decimal digits; an absent one counts as 0.
+    /// Adds to a decimal integer. A missing value is treated as 0.
     Add(i64),
-    /// Change the set that it holds; an absent one is empty. A set without elements is no value.
+    /// Adds and removes set elements. A missing value is treated as an empty set, and a set that
+    /// becomes empty is deleted.
     UpdateSet(SetUpdate),
-    /// Give its value an end, or none. A key without a value stays without one.
-    SetEnd(Option<Expiry>),
+    /// Sets or clears the expiry. Has no effect on a missing key.
+    SetExpiry(Option<Expiry>),
 }
 
-/// A change of a set's elements.
+/// Elements to add to and remove from a set.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SetUpdate {
-    /// Elements that are in the set afterwards.
+    /// The elements to add.
     pub add: BTreeSet<Bytes>,
-    /// Elements that are taken out; of a set that merges, as far as they were seen: without a
-    /// context, by a read quorum just before. One that is among both is in the set afterwards.
+    /// The elements to remove. An element that is also in `add` stays in the set.
+    ///
+    /// In a quorum keyspace, where a set is a CRDT, a removal cancels only the additions that the
+    /// writer has observed. If the request has no causal context, the observed additions come from
+    /// a quorum read just before the update.
     pub remove: BTreeSet<Bytes>,
-    /// Whether a set that stays as it is gets a new revision, as it did before protocol 11.
-    pub rewrites: bool,
+    /// Whether the key gets a new revision even if the update leaves the set unchanged. All set
+    /// updates behaved this way before protocol version 11.
+    pub always_rewrites: bool,
 }
 
 impl SetUpdate {
-    /// Bytes of the elements that it names.
+    /// Returns the total size of the added and removed elements.
     pub fn value_bytes(&self) -> usize {
         self.add.iter().chain(&self.remove).map(Bytes::len).sum()
     }
 }
 
-/// Digits of the longest number, its sign included.
-const NUMBER_BYTES_MAX: usize = 20;
+/// The maximum length of an `i64` in decimal, including the sign.
+const MAX_NUMBER_BYTES: usize = 20;
 
 impl Action {
-    /// The first protocol version that knows it. No node may propose it before that is active.
-    pub fn since(&self) -> ProtocolVersion {
+    /// Returns the first protocol version that supports this action. It must not be proposed until
+    /// that version is active.
+    pub fn min_protocol_version(&self) -> ProtocolVersion {
         match self {
-            Action::CompareAndSet { expect: Expect::AbsentSince(_), .. }
-            | Action::Check(Expect::AbsentSince(_))
-            | Action::UpdateSet(SetUpdate { rewrites: false, .. }) => ProtocolVersion(11),
+            Action::CompareAndSet { expect: Precondition::AbsentSince(_), .. }
+            | Action::Check(Precondition::AbsentSince(_))
+            | Action::UpdateSet(SetUpdate { always_rewrites: false, .. }) => ProtocolVersion(11),
             _ => ProtocolVersion::OLDEST,
         }
     }
 
-    /// Bytes of the value that it brings along.
+    /// Returns the size of the value or elements carried by the action.
     pub fn value_bytes(&self) -> usize {
         match self {
             Action::Put(value)
             | Action::Append(value)
             | Action::GetAndSet(value)
             | Action::Replace(value) => value.len(),
-            Action::CompareAndSet { then, .. } => then.as_ref().map_or(0, Bytes::len),
+            Action::CompareAndSet { new_value, .. } => new_value.as_ref().map_or(0, Bytes::len),
             Action::UpdateSet(update) => update.value_bytes(),
             _ => 0,
         }
     }
 
-    /// The call that consists of this step alone, if only strong keyspaces have it.
-    pub fn call(&self) -> Option<&'static str> {
+    /// Returns the name of the API call for this action, such as "append", if only strong keyspaces
+    /// support that call. The name is used in error messages.
+    pub fn strong_only_call_name(&self) -> Option<&'static str> {
         match self {
-            Action::Append(_) => Some("an append"),
+            Action::Append(_) => Some("append"),
             Action::CompareAndSet { .. } => Some("compare-and-set"),
             Action::GetAndSet(_) => Some("get-and-set"),
             _ => None,
         }
     }
 
-    /// The most bytes that the key's value can have after it, where values may have so many.
-    pub fn value_bytes_after(&self, value_bytes_max: usize) -> usize {
+    /// Returns an upper bound on the size of the value that the action writes, given the maximum
+    /// value size.
+    pub fn max_result_bytes(&self, max_value_bytes: usize) -> usize {
         match self {
-            Action::Append(_) | Action::UpdateSet(_) | Action::SetEnd(_) => value_bytes_max,
-            Action::Add(_) => NUMBER_BYTES_MAX,
+            Action::Append(_) | Action::UpdateSet(_) | Action::SetExpiry(_) => max_value_bytes,
+            Action::Add(_) => MAX_NUMBER_BYTES,
             _ => self.value_bytes(),
         }
     }
 
-    /// Whether it leaves the key as it is.
-    pub fn only_looks(&self) -> bool {
+    /// Returns whether the action never modifies the key.
+    pub fn is_read_only(&self) -> bool {
         matches!(self, Action::Check(_) | Action::Read)
     }
 
-    /// Whether its result has the value that the key had.
-    pub fn tells_value(&self) -> bool {
+    /// Returns whether the result includes the key's previous value.
+    pub fn returns_value(&self) -> bool {
         matches!(self, Action::Read | Action::GetAndDelete | Action::GetAndSet(_))
     }
 
-    /// Whether it is done on a full disk, too: it takes a value away, or only looks at it.
-    pub fn needs_no_room(&self) -> bool {
+    /// Returns whether the action is accepted on a full disk, which is the case for deletes and
+    /// read-only actions.
+    pub fn is_allowed_on_full_disk(&self) -> bool {
         let deletes = matches!(
             self,
-            Action::Delete | Action::GetAndDelete | Action::CompareAndSet { then: None, .. }
+            Action::Delete | Action::GetAndDelete | Action::CompareAndSet { new_value: None, .. }
         );
-        deletes || self.only_looks()
+        deletes || self.is_read_only()
     }
 }
 
-/// A condition on a key.
+/// A condition on the current state of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Expect {
-    /// Without a value.
+pub enum Precondition {
+    /// The key has no value.
     Absent,
-    /// With some value.
+    /// The key has a value.
     Present,
-    /// With a value that was last changed at this revision.
+    /// The key has a value that was last modified at this revision.
     Revision(Revision),
-    /// With this value.
+    /// The key has exactly this value.
     Value(Bytes),
-    /// Without a value, and last changed at this revision; at 0 if it never was. So no value has
-    /// come and gone since. Tombstones of strong keyspaces stay for this, too: without its own, a
-    /// key that had a value would pass for one that never had any.
+    /// The key has no value and was last modified at this revision, or was never written if the
+    /// revision is 0. Unlike `Absent`, this fails if a value was written and deleted again in the
+    /// meantime.
+    ///
+    /// This is one reason why strong keyspaces keep their tombstones: without one, a deleted key
+    /// would look like a key that never existed.
     AbsentSince(Revision),
 }
 
-const WHAT: &str = "a command";
-/// Commands whose session cannot begin with them, or that have none, are written as version 1.
+const DESCRIPTION: &str = "a command";
+/// The format version of commands that have no session, or whose `SessionTag::can_open` is `false`.
 const VERSION: u8 = 1;
-/// Commands whose session may begin with them are written as version 2, in the form of version 1.
-const VERSION_OPENS: u8 = 2;
-/// Those that name their request as well are written as version 3. Programs read it that speak
-/// protocol 9.
-const VERSION_BOUND: u8 = 3;
+/// The format version of commands whose `SessionTag::can_open` is `true`. The encoding is otherwise
+/// the same as in version 1.
+const VERSION_CAN_OPEN: u8 = 2;
+/// The format of commands that also carry a request fingerprint. Requires protocol version 9.
+const VERSION_FINGERPRINT: u8 = 3;
 
 const OPERATION_WRITE: u8 = 1;
 const OPERATION_EXPIRE_SESSIONS: u8 = 2;
@@ -262,7 +283,7 @@ const ACTION_GET_AND_DELETE: u8 = 8;
 const ACTION_REPLACE: u8 = 9;
 const ACTION_ADD: u8 = 10;
 const ACTION_REWRITE_SET: u8 = 11;
-const ACTION_SET_END: u8 = 12;
+const ACTION_SET_EXPIRY: u8 = 12;
 const ACTION_UPDATE_SET: u8 = 13;
 
 const EXPECT_ABSENT: u8 = 1;
@@ -272,105 +293,113 @@ const EXPECT_VALUE: u8 = 4;
 const EXPECT_ABSENT_SINCE: u8 = 5;
 
 impl Command {
-    /// The keys whose rows it may act on; that of its session among them.
-    pub fn reads(&self) -> impl Iterator<Item = (KeyspaceId, Key)> + '_ {
-        let steps = match &self.operation {
-            Operation::Write(steps) => steps.as_slice(),
+    /// Returns the keys that applying the command may read, including the key of its session row.
+    pub fn keys_to_read(&self) -> impl Iterator<Item = (KeyspaceId, Key)> + '_ {
+        let ops = match &self.operation {
+            Operation::Write(ops) => ops.as_slice(),
             Operation::ExpireSessions { .. } | Operation::DropKeyspace { .. } => &[],
         };
-        let steps = steps.iter().map(|step| (step.keyspace, step.key.clone()));
-        let session = self.session.map(|it| (KeyspaceId::SESSIONS, session_key(it.id())));
-        steps.chain(session)
+        let ops = ops.iter().map(|op| (op.keyspace, op.key.clone()));
+        let session = self.session.map(|tag| (KeyspaceId::SESSIONS, session_key(tag.id())));
+        ops.chain(session)
     }
 
-    /// Binds its use of a session to a user (if any), whose session it is, and to its operation:
-    /// whoever sends another one under the same number is not told the reply. When values end does
-    /// not count: a life that is asked for again is counted from another moment.
-    pub fn bind(&mut self, user: &str) {
+    /// Stores hashes of `user` (empty if there is none) and of the operation in the command's
+    /// session tag. Does nothing if the command has no session.
+    ///
+    /// If a different request later reuses the sequence number, its hashes do not match, and it is
+    /// rejected instead of receiving this command's cached reply.
+    pub fn set_fingerprint(&mut self, user: &str) {
         let Some(session) = &mut self.session else { return };
-        let mut bound = self.operation.clone();
-        if let Operation::Write(steps) = &mut bound {
-            for step in steps {
-                match &mut step.action {
-                    Action::SetEnd(Some(end)) => *end = Expiry(0),
-                    // A repetition may come after the cluster has gone over to protocol 11.
-                    Action::UpdateSet(update) => update.rewrites = true,
+        // Normalize the fields that can differ between retries of the same request.
+        let mut normalized = self.operation.clone();
+        if let Operation::Write(ops) = &mut normalized {
+            for op in ops {
+                match &mut op.action {
+                    // Ignore the expiry time, because a retry computes a later one from the same
+                    // TTL.
+                    Action::SetExpiry(Some(expiry)) => *expiry = Expiry(0),
+                    // Ignore `always_rewrites`, because it differs if the cluster upgrades to
+                    // protocol version 11 between the first attempt and a retry.
+                    Action::UpdateSet(update) => update.always_rewrites = true,
                     _ => {}
                 }
             }
         }
         let mut operation = Vec::new();
-        put_operation(&bound, &mut operation);
+        put_operation(&normalized, &mut operation);
         let user = if user.is_empty() { 0 } else { short_hash(user.as_bytes()) };
         let operation = short_hash(&operation);
-        session.request = Some(BoundRequest { user, operation });
+        session.request = Some(RequestFingerprint { user, operation });
     }
 
-    /// The bytes of an entry.
+    /// Encodes the command as the payload of a log entry.
     pub fn encode(&self) -> Bytes {
         let mut out = Vec::with_capacity(64);
         out.put_u8(match self.session {
-            Some(SessionStamp { request: Some(_), .. }) => VERSION_BOUND,
-            Some(SessionStamp { opens: true, .. }) => VERSION_OPENS,
+            Some(SessionTag { request: Some(_), .. }) => VERSION_FINGERPRINT,
+            Some(SessionTag { can_open: true, .. }) => VERSION_CAN_OPEN,
             _ => VERSION,
         });
-        out.put_u64_le(self.stamp.0);
-        out.put_u32_le(self.value_bytes_max);
+        out.put_u64_le(self.timestamp.0);
+        out.put_u32_le(self.max_value_bytes);
         put_option(self.session.as_ref(), &mut out, |session, out| {
             out.put_u64_le(session.client.0);
             out.put_u64_le(session.sequence);
             out.put_u64_le(session.acknowledged);
-            if let Some(BoundRequest { user, operation }) = session.request {
+            if let Some(RequestFingerprint { user, operation }) = session.request {
                 out.put_u64_le(user);
                 out.put_u64_le(operation);
             }
         });
         put_operation(&self.operation, &mut out);
-        // The log keeps it, and growing may have left it with twice the room that it needs.
+        // The Raft log retains this buffer, so release its spare capacity.
         out.into_boxed_slice().into()
     }
 
-    /// Reads the bytes of an entry.
+    /// Decodes the payload of a log entry.
     ///
     /// # Errors
-    /// When they are no command that this program knows.
+    /// Fails if the bytes are malformed or use a format that this binary does not support.
     pub fn decode(bytes: &[u8]) -> Result<Command, DecodeError> {
-        let later = bytes.first().filter(|it| [VERSION_OPENS, VERSION_BOUND].contains(it));
-        let version = later.copied().unwrap_or(VERSION);
-        let mut reader = Reader::versioned(WHAT, version, bytes)?;
+        let newer_version =
+            bytes.first().filter(|byte| [VERSION_CAN_OPEN, VERSION_FINGERPRINT].contains(byte));
+        let version = newer_version.copied().unwrap_or(VERSION);
+        let mut reader = Reader::with_version_check(DESCRIPTION, version, bytes)?;
         let command = Command {
-            stamp: Timestamp(reader.u64()?),
-            value_bytes_max: reader.u32()?,
-            session: reader.option("a command's session", |reader| {
-                let client = ClientId(reader.u64()?);
-                let sequence = reader.u64()?;
-                let acknowledged = reader.u64()?;
+            timestamp: Timestamp(reader.read_u64()?),
+            max_value_bytes: reader.read_u32()?,
+            session: reader.read_option("a command's session", |reader| {
+                let client = ClientId(reader.read_u64()?);
+                let sequence = reader.read_u64()?;
+                let acknowledged = reader.read_u64()?;
                 let request = match version {
-                    VERSION_BOUND => {
-                        Some(BoundRequest { user: reader.u64()?, operation: reader.u64()? })
-                    }
+                    VERSION_FINGERPRINT => Some(RequestFingerprint {
+                        user: reader.read_u64()?,
+                        operation: reader.read_u64()?,
+                    }),
                     _ => None,
                 };
-                let opens = version != VERSION;
-                Ok(SessionStamp { client, sequence, acknowledged, opens, request })
+                let can_open = version != VERSION;
+                Ok(SessionTag { client, sequence, acknowledged, can_open, request })
             })?,
-            operation: take_operation(&mut reader)?,
+            operation: read_operation(&mut reader)?,
         };
         reader.finish(command)
     }
 }
 
-/// The first eight bytes of a SHA-256.
+/// Returns the first eight bytes of the SHA-256 digest.
 fn short_hash(bytes: &[u8]) -> u64 {
-    let hash = Sha256::of(bytes).0.into_iter().take(8);
+    let hash = Sha256::digest(bytes).0.into_iter().take(8);
     hash.fold(0, |sum, byte| (sum << 8) | u64::from(byte))
 }
 
 fn put_operation(operation: &Operation, out: &mut Vec<u8>) {
     match operation {
-        Operation::Write(steps) => {
+        Operation::Write(ops) => {
             out.put_u8(OPERATION_WRITE);
-            put_list(steps.iter(), out, put_step);
+            put_list(ops.iter(), out, put_txn_op);
         }
         Operation::ExpireSessions { idle_since } => {
             out.put_u8(OPERATION_EXPIRE_SESSIONS);
@@ -383,117 +412,123 @@ fn put_operation(operation: &Operation, out: &mut Vec<u8>) {
     }
 }
 
-fn take_operation(reader: &mut Reader<'_>) -> Result<Operation, DecodeError> {
-    match reader.u8()? {
-        OPERATION_WRITE => reader.list(take_step).map(Operation::Write),
+fn read_operation(reader: &mut Reader<'_>) -> Result<Operation, DecodeError> {
+    match reader.read_u8()? {
+        OPERATION_WRITE => reader.read_list(read_txn_op).map(Operation::Write),
         OPERATION_EXPIRE_SESSIONS => {
-            Ok(Operation::ExpireSessions { idle_since: Timestamp(reader.u64()?) })
+            Ok(Operation::ExpireSessions { idle_since: Timestamp(reader.read_u64()?) })
         }
         OPERATION_DROP_KEYSPACE => {
-            Ok(Operation::DropKeyspace { keyspace: KeyspaceId(reader.u32()?) })
+            Ok(Operation::DropKeyspace { keyspace: KeyspaceId(reader.read_u32()?) })
         }
         kind => Err(DecodeError::UnknownKind { what: "a command's operation", kind }),
     }
 }
 
-fn put_step(step: &Step, out: &mut Vec<u8>) {
-    out.put_u32_le(step.keyspace.0);
-    put_bytes(step.key.as_bytes(), out);
-    match &step.action {
-        Action::Put(value) => put_kind(ACTION_PUT, value, out),
+fn put_txn_op(op: &TxnOp, out: &mut Vec<u8>) {
+    out.put_u32_le(op.keyspace.0);
+    put_bytes(op.key.as_bytes(), out);
+    match &op.action {
+        Action::Put(value) => put_tagged_bytes(ACTION_PUT, value, out),
         Action::Delete => out.put_u8(ACTION_DELETE),
-        Action::Append(suffix) => put_kind(ACTION_APPEND, suffix, out),
-        Action::CompareAndSet { expect, then } => {
+        Action::Append(suffix) => put_tagged_bytes(ACTION_APPEND, suffix, out),
+        Action::CompareAndSet { expect, new_value } => {
             out.put_u8(ACTION_COMPARE_AND_SET);
-            put_expect(expect, out);
-            put_option(then.as_ref(), out, |value, out| put_bytes(value, out));
+            put_precondition(expect, out);
+            put_option(new_value.as_ref(), out, |value, out| put_bytes(value, out));
         }
         Action::Check(expect) => {
             out.put_u8(ACTION_CHECK);
-            put_expect(expect, out);
+            put_precondition(expect, out);
         }
-        Action::GetAndSet(value) => put_kind(ACTION_GET_AND_SET, value, out),
+        Action::GetAndSet(value) => put_tagged_bytes(ACTION_GET_AND_SET, value, out),
         Action::Read => out.put_u8(ACTION_READ),
         Action::GetAndDelete => out.put_u8(ACTION_GET_AND_DELETE),
-        Action::Replace(value) => put_kind(ACTION_REPLACE, value, out),
-        Action::Add(by) => {
+        Action::Replace(value) => put_tagged_bytes(ACTION_REPLACE, value, out),
+        Action::Add(delta) => {
             out.put_u8(ACTION_ADD);
-            out.put_i64_le(*by);
+            out.put_i64_le(*delta);
         }
-        Action::UpdateSet(SetUpdate { add, remove, rewrites }) => {
-            out.put_u8(if *rewrites { ACTION_REWRITE_SET } else { ACTION_UPDATE_SET });
+        Action::UpdateSet(SetUpdate { add, remove, always_rewrites }) => {
+            out.put_u8(if *always_rewrites { ACTION_REWRITE_SET } else { ACTION_UPDATE_SET });
             put_list(add.iter(), out, |element, out| put_bytes(element, out));
             put_list(remove.iter(), out, |element, out| put_bytes(element, out));
         }
-        Action::SetEnd(end) => {
-            out.put_u8(ACTION_SET_END);
-            put_option(end.as_ref(), out, |end, out| out.put_u64_le(end.0));
+        Action::SetExpiry(expiry) => {
+            out.put_u8(ACTION_SET_EXPIRY);
+            put_option(expiry.as_ref(), out, |expiry, out| out.put_u64_le(expiry.0));
         }
     }
 }
 
-fn take_step(reader: &mut Reader<'_>) -> Result<Step, DecodeError> {
-    let keyspace = KeyspaceId(reader.u32()?);
-    let key = Key(reader.bytes()?);
-    let action = match reader.u8()? {
-        ACTION_PUT => Action::Put(reader.bytes()?),
+fn read_txn_op(reader: &mut Reader<'_>) -> Result<TxnOp, DecodeError> {
+    let keyspace = KeyspaceId(reader.read_u32()?);
+    let key = Key(reader.read_bytes()?);
+    let action = match reader.read_u8()? {
+        ACTION_PUT => Action::Put(reader.read_bytes()?),
         ACTION_DELETE => Action::Delete,
-        ACTION_APPEND => Action::Append(reader.bytes()?),
+        ACTION_APPEND => Action::Append(reader.read_bytes()?),
         ACTION_COMPARE_AND_SET => Action::CompareAndSet {
-            expect: take_expect(reader)?,
-            then: reader.option("a step's new value", Reader::bytes)?,
+            expect: read_precondition(reader)?,
+            new_value: reader.read_option("an operation's new value", Reader::read_bytes)?,
         },
-        ACTION_CHECK => Action::Check(take_expect(reader)?),
-        ACTION_GET_AND_SET => Action::GetAndSet(reader.bytes()?),
+        ACTION_CHECK => Action::Check(read_precondition(reader)?),
+        ACTION_GET_AND_SET => Action::GetAndSet(reader.read_bytes()?),
         ACTION_READ => Action::Read,
         ACTION_GET_AND_DELETE => Action::GetAndDelete,
-        ACTION_REPLACE => Action::Replace(reader.bytes()?),
-        ACTION_ADD => Action::Add(reader.i64()?),
+        ACTION_REPLACE => Action::Replace(reader.read_bytes()?),
+        ACTION_ADD => Action::Add(reader.read_i64()?),
         kind @ (ACTION_REWRITE_SET | ACTION_UPDATE_SET) => {
-            let add = reader.list(Reader::element)?;
-            let remove = reader.list(Reader::element)?;
-            Action::UpdateSet(SetUpdate { add, remove, rewrites: kind == ACTION_REWRITE_SET })
+            let add = reader.read_list(Reader::read_set_element)?;
+            let remove = reader.read_list(Reader::read_set_element)?;
+            Action::UpdateSet(SetUpdate {
+                add,
+                remove,
+                always_rewrites: kind == ACTION_REWRITE_SET,
+            })
         }
-        ACTION_SET_END => Action::SetEnd(reader.option("a value's end", Reader::end)?),
-        kind => return Err(DecodeError::UnknownKind { what: "a step", kind }),
+        ACTION_SET_EXPIRY => {
+            Action::SetExpiry(reader.read_option("a value's expiry", Reader::read_expiry)?)
+        }
+        kind => return Err(DecodeError::UnknownKind { what: "a transaction operation", kind }),
     };
-    Ok(Step { keyspace, key, action })
+    Ok(TxnOp { keyspace, key, action })
 }
 
-fn put_expect(expect: &Expect, out: &mut Vec<u8>) {
+fn put_precondition(expect: &Precondition, out: &mut Vec<u8>) {
     match expect {
-        Expect::Absent => out.put_u8(EXPECT_ABSENT),
-        Expect::Present => out.put_u8(EXPECT_PRESENT),
-        Expect::Revision(revision) => {
+        Precondition::Absent => out.put_u8(EXPECT_ABSENT),
+        Precondition::Present => out.put_u8(EXPECT_PRESENT),
+        Precondition::Revision(revision) => {
             out.put_u8(EXPECT_REVISION);
             out.put_u64_le(revision.0);
         }
-        Expect::Value(value) => put_kind(EXPECT_VALUE, value, out),
-        Expect::AbsentSince(revision) => {
+        Precondition::Value(value) => put_tagged_bytes(EXPECT_VALUE, value, out),
+        Precondition::AbsentSince(revision) => {
             out.put_u8(EXPECT_ABSENT_SINCE);
             out.put_u64_le(revision.0);
         }
     }
 }
 
-fn take_expect(reader: &mut Reader<'_>) -> Result<Expect, DecodeError> {
-    match reader.u8()? {
-        EXPECT_ABSENT => Ok(Expect::Absent),
-        EXPECT_PRESENT => Ok(Expect::Present),
-        EXPECT_REVISION => Ok(Expect::Revision(Revision(reader.u64()?))),
-        EXPECT_VALUE => reader.bytes().map(Expect::Value),
-        EXPECT_ABSENT_SINCE => Ok(Expect::AbsentSince(Revision(reader.u64()?))),
+fn read_precondition(reader: &mut Reader<'_>) -> Result<Precondition, DecodeError> {
+    match reader.read_u8()? {
+        EXPECT_ABSENT => Ok(Precondition::Absent),
+        EXPECT_PRESENT => Ok(Precondition::Present),
+        EXPECT_REVISION => Ok(Precondition::Revision(Revision(reader.read_u64()?))),
+        EXPECT_VALUE => reader.read_bytes().map(Precondition::Value),
+        EXPECT_ABSENT_SINCE => Ok(Precondition::AbsentSince(Revision(reader.read_u64()?))),
         kind => Err(DecodeError::UnknownKind { what: "a condition", kind }),
     }
 }
 
-/// How many sequence numbers above the acknowledged one a session may use.
-pub const WINDOW: u64 = 64;
+/// How far a command's sequence number may be ahead of the last one that the client has
+/// acknowledged. This limits the number of outstanding writes per session.
+pub const SESSION_WINDOW: u64 = 64;
 
-/// Where the row of a session lies: under its client's number, and behind that its user's hash, if
-/// it has one.
+/// Returns the key of a session's row: the client ID, followed by the user hash unless it is 0.
 pub fn session_key(SessionId { client, user }: SessionId) -> Key {
-    let whole = ((u128::from(client.0) << 64) | u128::from(user)).to_be_bytes();
+    let bytes = ((u128::from(client.0) << 64) | u128::from(user)).to_be_bytes();
     let length = if user == 0 { 8 } else { 16 };
-    Key(Bytes::copy_from_slice(&whole[..length]))
+    Key(Bytes::copy_from_slice(&bytes[..length]))
 }

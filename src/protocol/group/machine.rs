@@ -1,37 +1,39 @@
-//! Applies the entries of a group's log, one after another, to rows that someone else keeps.
+//! The state machine that applies a Raft group's log entries to rows in external storage.
 //!
-//! Every replica begins with the same state and applies the same entries, so every replica has the
-//! same state after the same entry (state-machine safety, Ongaro 2014, section 3.2). What an entry
-//! does depends on nothing but the entry and the state before it: no setting of a node, no clock.
+//! All replicas start from the same state and apply the same entries, so they have the same state
+//! after each entry (State Machine Safety, Ongaro 2014, section 3.2). The effect of an entry
+//! depends only on the entry and the preceding state, never on a node's settings or clock.
 //!
-//! # Outcome rows
+//! # Output rows
 //!
-//! Applying an entry yields rows: those of the keys that it changed and that of its session, all
-//! under the entry's revision. A revision is above that of every entry before, so for each key the
-//! rows of the log are ordered as the entries are, and merging by version (the later row stands)
-//! gives the state after the last of them, in whatever order and however often rows are merged.
-//! So writing outcomes again after a crash changes nothing, and no condition is asked again for an
-//! entry whose outcome is known.
+//! Applying an entry produces output rows: one for each key that it changed, and one for its client
+//! session. All of them are versioned with the entry's revision. Revisions strictly increase, so
+//! merging rows by version (last write wins) yields the state after the latest entry, regardless of
+//! order or duplicates. Writing the output rows again after a crash is therefore idempotent, and
+//! the entry's conditions need not be evaluated a second time.
 //!
-//! The opposite does not hold: an entry must never be applied to a state that has outcomes of
-//! itself or of later entries, as its conditions would be asked of the future. The driver sees to
-//! this: [`Machine::new`] gets an applied row that is no older than any other row, and
-//! [`Machine::apply`] refuses every entry but the next one.
+//! Applying an entry is not idempotent. It must never run against a state that includes its own
+//! output or that of later entries, because its conditions would see future values. The driver (the
+//! code that performs I/O for the state machine) must pass [`StateMachine::new`] an applied state
+//! that is at least as new as every other row. [`StateMachine::apply`] then accepts only the next
+//! entry.
 //!
 //! # Snapshots
 //!
-//! For the same reason a snapshot of a partition may be gathered while entries are applied: rows
-//! read one by one after entry A, and then, once entry B was applied, every row that bears a
-//! revision above that of A, with the applied row of B. Merged by version they are the state after
-//! B. None of them may come from behind B.
+//! Merging by version also allows a snapshot to be taken while entries are being applied. The
+//! sender starts to read the rows one by one after entry A has been applied. When it is done, some
+//! later entry B has been applied. It then adds every row with a revision above that of A, and the
+//! applied state of B. Merged by version, these rows are the state after B, provided that none of
+//! them is newer than B.
 //!
-//! # Duties of the driver
-//! 1. Apply committed entries in order, with rows that show the outcome of every entry before.
-//!    Outcomes that are not stored yet lie over those that are.
-//! 2. Write the rows of a pass and [`AppliedState::to_row`] as one record of the node's log, before
-//!    any later pass; [`Pass`](crate::protocol::group::stored::Pass) gathers them. Rows of
-//!    [`AppliedState::dropped`] may then be removed at leisure.
-//! 3. After an error, apply the same entry again: the machine has not changed.
+//! # Driver responsibilities
+//!
+//! 1. Apply committed entries in order, against rows that reflect all earlier entries. Output that
+//!    is not stored yet must be overlaid on the stored rows.
+//! 2. Write the rows of a batch and [`AppliedState::to_row`] as one WAL record, before any later
+//!    batch. [`ApplyBatch`](crate::protocol::group::apply_batch::ApplyBatch) collects them. Rows of
+//!    the keyspaces in [`AppliedState::dropped`] may be removed at any time after that.
+//! 3. After an error, retry the same entry. The state machine is unchanged.
 
 #[cfg(test)]
 mod model;
@@ -42,87 +44,101 @@ mod tests;
 
 use std::collections::BTreeMap;
 
-use crate::protocol::group::command::{Action, Command, Expect, Operation, Step, session_key};
-use crate::protocol::group::refusal::{SessionError, WriteRefusal};
-use crate::protocol::group::reply::{Reply, StepResult};
-use crate::protocol::group::sessions::{Admission, Session, SessionLimits, Sessions};
-use crate::protocol::group::stored::{AppliedState, Rows, Stored};
-use crate::protocol::group::value::Made;
-use crate::protocol::planted::{Planted, planted};
+use crate::protocol::group::applied_state::AppliedState;
+use crate::protocol::group::command::{
+    Action, Command, Operation, Precondition, TxnOp, session_key,
+};
+use crate::protocol::group::rejection::{SessionError, WriteRejection};
+use crate::protocol::group::reply::{CommandReply, TxnOpResult};
+use crate::protocol::group::row_source::RowSource;
+use crate::protocol::group::sessions::{Session, SessionDecision, SessionLimits, SessionTable};
+use crate::protocol::group::stored::StoredValue;
+use crate::protocol::group::value::ActionOutcome;
+use crate::protocol::planted::{PlantedBug, planted};
 use crate::protocol::raft::entry::{Entry, Payload};
 use crate::types::{Key, KeyspaceId, LogIndex, NodeId, ReplicaId, Revision, Row, Timestamp};
 
-/// The outcome of one entry.
+/// The result of applying one Raft log entry: the reply to the client and the rows to store.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Applied {
-    /// The reply to the client; `None` for entries that no client waits for.
-    pub(crate) reply: Option<Reply>,
-    /// Rows that changed, each key once, all under the entry's revision.
+pub(crate) struct ApplyOutcome {
+    /// The reply to the client, or `None` if the entry is not a command.
+    pub(crate) reply: Option<CommandReply>,
+    /// The changed rows, one per key, versioned with the entry's revision.
     pub(crate) rows: Vec<Row>,
 }
 
-/// Why an entry was not applied. The machine has not changed.
+/// An error from applying an entry. The state machine is unchanged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum ApplyError<E> {
-    /// The entry can be applied again.
-    #[error("entry {index} needs rows that could not be read: {source}")]
-    Rows { index: LogIndex, source: E },
-    #[error("entry {index} is not the next to apply, which is {expected}")]
-    NotNext { index: LogIndex, expected: LogIndex },
+    /// Reading rows from storage failed. The same log entry can be applied again.
+    #[error("cannot apply Raft log entry {index}: reading from storage failed: {source}")]
+    ReadFailed { index: LogIndex, source: E },
+    #[error("cannot apply Raft log entry {index}: entry {expected} must be applied next")]
+    OutOfOrder { index: LogIndex, expected: LogIndex },
 }
 
-/// One replica's state machine.
+/// The key-value state machine of one replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Machine {
+pub(crate) struct StateMachine {
     applied: AppliedState,
-    sessions: Sessions,
+    sessions: SessionTable,
 }
 
-impl Machine {
-    /// A machine as it was when the applied row and the sessions' rows were written.
+impl StateMachine {
+    /// Restores a state machine from its persisted applied state and sessions.
     pub(crate) fn new(
         applied: AppliedState,
         sessions: impl Iterator<Item = Session>,
         limits: SessionLimits,
-    ) -> Machine {
-        Machine { applied, sessions: Sessions::new(sessions, limits) }
+    ) -> StateMachine {
+        StateMachine { applied, sessions: SessionTable::new(sessions, limits) }
     }
 
-    /// How far it has come.
-    pub(crate) fn applied(&self) -> &AppliedState {
+    /// Returns the group's metadata as of the last applied entry, such as its log position,
+    /// revision and membership.
+    pub(crate) fn applied_state(&self) -> &AppliedState {
         &self.applied
     }
 
-    /// Goes on in the group's next life, with these voters.
-    pub(crate) fn begin_next_life(&mut self, voters: BTreeMap<ReplicaId, NodeId>, now: Timestamp) {
-        self.applied = self.applied.next_life(voters, now);
+    /// Starts a new generation of the Raft group, with `voters` as its only members. A group gets a
+    /// new generation when an operator forcibly recovers it after it has lost its majority.
+    pub(crate) fn start_next_generation(
+        &mut self,
+        voters: BTreeMap<ReplicaId, NodeId>,
+        now: Timestamp,
+    ) {
+        self.applied = self.applied.after_forced_recovery(voters, now);
     }
 
-    /// When the session was last used that was not used for longest: whether it is time for
+    /// Returns the revision at which the least recently used client session was last used, or
+    /// `None` if there are no sessions. The leader uses this to schedule
     /// [`Operation::ExpireSessions`].
-    pub(crate) fn oldest_session_use(&self) -> Option<Revision> {
-        self.sessions.oldest_use()
+    pub(crate) fn oldest_session_last_used_revision(&self) -> Option<Revision> {
+        self.sessions.lru_session_revision()
     }
 
     /// Applies the next entry.
     ///
     /// # Errors
-    /// [`ApplyError`]; the machine is as it was.
-    pub(crate) fn apply<R: Rows>(
+    /// Fails if the entry is out of order or its rows cannot be read. The state machine is then
+    /// unchanged.
+    pub(crate) fn apply<R: RowSource>(
         &mut self,
         entry: &Entry,
         rows: &R,
-    ) -> Result<Applied, ApplyError<R::Error>> {
+    ) -> Result<ApplyOutcome, ApplyError<R::Error>> {
         let index = entry.index;
         let expected = self.applied.position.index.next();
         if index != expected {
-            return Err(ApplyError::NotNext { index, expected });
+            return Err(ApplyError::OutOfOrder { index, expected });
         }
-        // Entries without a stamp have a revision of their own as well: the applied row needs one.
+        // Advance the revision (the sequence number that orders this group's changes) even for
+        // entries that carry no timestamp. The row that stores the applied state is versioned with
+        // the revision, so its version must increase with every entry.
         let mut revision = self.applied.revision.next(Timestamp(0));
-        let mut applied = Applied::default();
+        let mut outcome = ApplyOutcome::default();
         match &entry.payload {
-            Payload::Empty if planted(Planted::TimeLeapsWithLeaders) => {
+            Payload::Empty if planted(PlantedBug::TimeJumpsOnElection) => {
                 const LEAP_MS: u64 = 10_000;
                 revision = revision.next(Timestamp::from_wall_ms(revision.wall_ms() + LEAP_MS));
             }
@@ -133,149 +149,173 @@ impl Machine {
             }
             Payload::Command(bytes) => match Command::decode(bytes) {
                 Ok(command) => {
-                    revision = self.applied.revision.next(command.stamp);
-                    let executed = self.execute(&command, revision, rows);
-                    applied = executed.map_err(|source| ApplyError::Rows { index, source })?;
+                    // Use the leader's timestamp as the revision. If the leader's clock is behind,
+                    // use the previous revision plus one, so that revisions strictly increase.
+                    revision = self.applied.revision.next(command.timestamp);
+                    let executed = self.execute_command(&command, revision, rows);
+                    outcome =
+                        executed.map_err(|source| ApplyError::ReadFailed { index, source })?;
                 }
-                // It changes nothing, on every replica alike. So no leader may propose a command of
-                // a later version before all replicas run programs that know it.
-                Err(error) => applied.reply = Some(malformed(error.to_string())),
+                // An undecodable command is a no-op. To keep replicas identical, a leader must not
+                // propose a new command format until every replica supports it.
+                Err(error) => outcome.reply = Some(malformed_command_reply(error.to_string())),
             },
         }
         self.applied.position = entry.position();
         self.applied.revision = revision;
-        Ok(applied)
+        Ok(outcome)
     }
 
-    /// Carries a command out, or refuses it. Nothing changes before all rows are read.
-    fn execute<R: Rows>(
+    /// Executes or rejects a command.
+    fn execute_command<R: RowSource>(
         &mut self,
         command: &Command,
         revision: Revision,
         rows: &R,
-    ) -> Result<Applied, R::Error> {
-        if let Some(reply) = self.answer_unexecuted(command, rows)? {
-            return Ok(Applied { reply: Some(reply), rows: Vec::new() });
+    ) -> Result<ApplyOutcome, R::Error> {
+        if let Some(reply) = self.reply_without_executing(command, rows)? {
+            return Ok(ApplyOutcome { reply: Some(reply), rows: Vec::new() });
         }
+        // Do all fallible reads before mutating any state, so that the entry can be retried after
+        // an error.
         let (reply, mut changed) = match &command.operation {
-            Operation::Write(steps) => {
+            Operation::Write(ops) => {
                 let applied = &self.applied;
                 let changed = BTreeMap::new();
-                let value_bytes_max = u64::from(command.value_bytes_max);
-                Batch { rows, applied, revision, value_bytes_max, changed }.run(steps)?
+                let max_value_bytes = u64::from(command.max_value_bytes);
+                TxnExecution { rows, applied, revision, max_value_bytes, changed }.run(ops)?
             }
             Operation::ExpireSessions { .. } | Operation::DropKeyspace { .. } => {
-                (Reply::Written { revision, results: Vec::new() }, Vec::new())
+                (CommandReply::Written { revision, results: Vec::new() }, Vec::new())
             }
         };
-        if let Some(stamp) = command.session {
-            changed.extend(self.sessions.remember(stamp, &reply, revision));
+        // Cache the reply in the client's session, even if it is a rejection, so that a retry of
+        // the command gets the same result.
+        if let Some(tag) = command.session {
+            changed.extend(self.sessions.cache_reply(tag, &reply, revision));
         }
+        // Expire idle sessions only after caching the reply above. Caching marks the command's own
+        // session as used, so a command never expires its own session.
         match command.operation {
             Operation::Write(_) => {}
             Operation::ExpireSessions { idle_since } => {
-                changed.extend(self.sessions.expire(idle_since, revision));
+                changed.extend(self.sessions.expire_idle_sessions(idle_since, revision));
             }
-            Operation::DropKeyspace { keyspace } => self.applied.drop_keyspace(keyspace),
+            Operation::DropKeyspace { keyspace } => self.applied.record_dropped_keyspace(keyspace),
         }
-        Ok(Applied { reply: Some(reply), rows: changed })
+        Ok(ApplyOutcome { reply: Some(reply), rows: changed })
     }
 
-    /// The answer to a command that reaches for the machine's own keyspaces, or that its session
-    /// keeps from being executed.
-    fn answer_unexecuted<R: Rows>(
+    /// Returns the reply if the command must not be executed, or `None` if it should be executed. A
+    /// command is not executed if it accesses an internal keyspace, is a retry of an executed
+    /// command, or is rejected by its session.
+    fn reply_without_executing<R: RowSource>(
         &self,
         command: &Command,
         rows: &R,
-    ) -> Result<Option<Reply>, R::Error> {
-        if let Some(keyspace) = internal_keyspace(&command.operation) {
-            let detail = format!("keyspace {} is not one of a user", keyspace.0);
-            return Ok(Some(malformed(detail)));
+    ) -> Result<Option<CommandReply>, R::Error> {
+        if let Some(keyspace) = find_internal_keyspace(&command.operation) {
+            let detail = format!("keyspace {} is reserved for internal use", keyspace.0);
+            return Ok(Some(malformed_command_reply(detail)));
         }
-        let unchecked = planted(Planted::DedupeOnlyBeforePropose);
-        let Some(stamp) = command.session.filter(|_| !unchecked) else { return Ok(None) };
-        match self.sessions.admit(stamp) {
-            Ok(Admission::Execute) => Ok(None),
-            Ok(Admission::Repeat(reply)) => Ok(Some(reply)),
-            Ok(Admission::Open) => {
-                // Only a session that ended has left a row: this may be a repetition of a command
-                // that was executed and is forgotten.
-                let ended = rows.stored(KeyspaceId::SESSIONS, &session_key(stamp.id()))?;
-                let sequence = stamp.sequence;
-                Ok(ended.map(|_| Reply::Refused(SessionError::Unknown { sequence }.into())))
+        let skip_deduplication = planted(PlantedBug::DedupeOnlyBeforePropose);
+        let Some(tag) = command.session.filter(|_| !skip_deduplication) else { return Ok(None) };
+        match self.sessions.check_command(tag) {
+            Ok(SessionDecision::Execute) => Ok(None),
+            Ok(SessionDecision::Duplicate(reply)) => Ok(Some(reply)),
+            Ok(SessionDecision::Open) => {
+                // The session is not in the session table. If a row is stored for it, that row is
+                // the tombstone left when the session expired. The command may then be a retry
+                // whose cached reply was discarded, so executing it is not safe.
+                let tombstone = rows.stored_value(KeyspaceId::SESSIONS, &session_key(tag.id()))?;
+                let sequence = tag.sequence;
+                Ok(tombstone
+                    .map(|_| CommandReply::Rejected(SessionError::Unknown { sequence }.into())))
             }
-            Err(error) => Ok(Some(Reply::Refused(error.into()))),
+            Err(error) => Ok(Some(CommandReply::Rejected(error.into()))),
         }
     }
 }
 
-fn malformed(detail: String) -> Reply {
-    Reply::Refused(WriteRefusal::Malformed { detail })
+fn malformed_command_reply(detail: String) -> CommandReply {
+    CommandReply::Rejected(WriteRejection::Malformed { detail })
 }
 
-/// A keyspace of the machine's own that a command reaches for.
-fn internal_keyspace(operation: &Operation) -> Option<KeyspaceId> {
-    let internal = |keyspace: KeyspaceId| keyspace >= KeyspaceId::SESSIONS;
+/// Returns the first internal keyspace that the operation accesses, if any.
+fn find_internal_keyspace(operation: &Operation) -> Option<KeyspaceId> {
+    let is_internal = |keyspace: KeyspaceId| keyspace >= KeyspaceId::SESSIONS;
     match operation {
-        Operation::Write(steps) => {
-            steps.iter().map(|step| step.keyspace).find(|keyspace| internal(*keyspace))
+        Operation::Write(ops) => {
+            ops.iter().map(|op| op.keyspace).find(|keyspace| is_internal(*keyspace))
         }
-        Operation::DropKeyspace { keyspace } => Some(*keyspace).filter(|id| internal(*id)),
+        Operation::DropKeyspace { keyspace } => Some(*keyspace).filter(|id| is_internal(*id)),
         Operation::ExpireSessions { .. } => None,
     }
 }
 
-/// Bytes of the values that one batch may tell, as its reply is one message between nodes, and of
-/// the sets that it may go through, as all groups of a node wait meanwhile. What is executed
-/// depends on it, so it changes only with the version of commands.
-pub(crate) const TOLD_BYTES_MAX: u64 = 28 << 20;
+/// The size limit for one transaction. It applies to the combined size of the returned values and
+/// the updated sets.
+///
+/// Returned values are limited because the reply must fit in one message between nodes. Sets are
+/// limited because updating a large set is slow and delays all Raft groups on the node. The limit
+/// affects which commands succeed, so it must be the same on all replicas and may only change with
+/// the command format version.
+pub(crate) const MAX_TXN_RESULT_BYTES: u64 = 28 << 20;
 
-/// Takes steps on rows of one's own, as every replica of a group would.
-pub(crate) fn rehearse<R: Rows>(
-    steps: &[Step],
+/// Executes a transaction against `rows` exactly as a replica would, but without a Raft group.
+/// Returns the reply and the rows that the transaction would write, and stores nothing.
+pub(crate) fn dry_run_transaction<R: RowSource>(
+    ops: &[TxnOp],
     rows: &R,
     revision: Revision,
-    value_bytes_max: u64,
-) -> Result<(Reply, Vec<Row>), R::Error> {
+    max_value_bytes: u64,
+) -> Result<(CommandReply, Vec<Row>), R::Error> {
     let applied = &AppliedState::default();
     let changed = BTreeMap::new();
-    Batch { rows, applied, revision, value_bytes_max, changed }.run(steps)
+    TxnExecution { rows, applied, revision, max_value_bytes, changed }.run(ops)
 }
 
-/// The steps of one batch: each sees what those before it did, and all happen or none.
-struct Batch<'a, R> {
+/// A transaction being executed. Each operation sees the effects of earlier ones, and either all or
+/// none take effect.
+struct TxnExecution<'a, R> {
     rows: &'a R,
     applied: &'a AppliedState,
     revision: Revision,
-    value_bytes_max: u64,
-    /// The keys that the steps have changed so far, and the sets that they have left as they were.
-    changed: BTreeMap<(KeyspaceId, &'a Key), Stored>,
+    max_value_bytes: u64,
+    /// The writes that the transaction has buffered so far, by key. A set that an update left
+    /// unchanged is also listed here, but with its old revision.
+    changed: BTreeMap<(KeyspaceId, &'a Key), StoredValue>,
 }
 
-impl<'a, R: Rows> Batch<'a, R> {
-    /// Takes the steps in order, and returns the reply and the rows that follow from all of them. A
-    /// refusal is an outcome too: it has no rows, and its session remembers it.
-    fn run(mut self, steps: &'a [Step]) -> Result<(Reply, Vec<Row>), R::Error> {
-        let mut results = Vec::with_capacity(steps.len());
-        let mut told_bytes = 0;
-        for (number, step) in steps.iter().enumerate() {
-            let result = self.take(number, step)?.and_then(|result| {
-                told_bytes += match step.action {
+impl<'a, R: RowSource> TxnExecution<'a, R> {
+    /// Executes the operations in order, and returns the reply and the changed rows.
+    ///
+    /// If any operation is rejected, the reply is that rejection and there are no rows.
+    fn run(mut self, ops: &'a [TxnOp]) -> Result<(CommandReply, Vec<Row>), R::Error> {
+        let mut results = Vec::with_capacity(ops.len());
+        let mut result_bytes = 0;
+        for (op_index, op) in ops.iter().enumerate() {
+            let result = self.execute_op(op_index, op)?.and_then(|result| {
+                result_bytes += match op.action {
                     Action::UpdateSet(_) => result.value_bytes,
-                    _ => result.former.as_ref().map_or(0, |value| value.len() as u64),
+                    _ => result.previous.as_ref().map_or(0, |value| value.len() as u64),
                 };
-                let bytes = told_bytes;
-                let bytes_max = TOLD_BYTES_MAX;
-                let too_large = WriteRefusal::ValueTooLarge { step: number, bytes, bytes_max };
-                if bytes > bytes_max { Err(too_large) } else { Ok(result) }
+                let bytes = result_bytes;
+                let max_bytes = MAX_TXN_RESULT_BYTES;
+                let too_large = WriteRejection::ValueTooLarge { op_index, bytes, max_bytes };
+                if bytes > max_bytes { Err(too_large) } else { Ok(result) }
             });
             match result {
                 Ok(result) => results.push(result),
-                Err(refusal) => return Ok((Reply::Refused(refusal), Vec::new())),
+                Err(rejection) => return Ok((CommandReply::Rejected(rejection), Vec::new())),
             }
         }
-        // A set that stayed as it was has an earlier revision, and no new row.
-        let revision = self.changed.values().map(|it| it.modified).max().unwrap_or(self.revision);
+        // Determine the revision to report in the reply. It is normally this entry's revision.
+        // However, a set update that adds and removes nothing leaves the set at its old revision
+        // and writes no row. If the transaction made only such updates, report the latest revision
+        // among those sets.
+        let revision =
+            self.changed.values().map(|stored| stored.modified).max().unwrap_or(self.revision);
         self.changed.retain(|_, stored| stored.modified == self.revision);
         let changed = self.changed.into_iter();
         let rows = changed.map(|((keyspace, key), stored)| Row {
@@ -283,95 +323,119 @@ impl<'a, R: Rows> Batch<'a, R> {
             key: key.clone(),
             record: stored.to_record(),
         });
-        Ok((Reply::Written { revision, results }, rows.collect()))
+        Ok((CommandReply::Written { revision, results }, rows.collect()))
     }
 
-    fn take(
+    /// Reads the current state of the operation's key and executes the operation. The outer `Err`
+    /// means that storage could not be read. The inner `Err` means that the operation was rejected.
+    fn execute_op(
         &mut self,
-        number: usize,
-        step: &'a Step,
-    ) -> Result<Result<StepResult, WriteRefusal>, R::Error> {
-        let keyspace = step.keyspace;
-        let key = &step.key;
+        op_index: usize,
+        op: &'a TxnOp,
+    ) -> Result<Result<TxnOpResult, WriteRejection>, R::Error> {
+        let keyspace = op.keyspace;
+        let key = &op.key;
         if self.applied.dropped.contains(&keyspace) {
-            return Ok(Err(WriteRefusal::KeyspaceDropped { step: number, keyspace }));
+            return Ok(Err(WriteRejection::KeyspaceDropped { op_index, keyspace }));
         }
+        // Earlier writes in this transaction take precedence over stored rows.
         let before = match self.changed.get(&(keyspace, key)) {
-            Some(stored) if !planted(Planted::EarlierStepsUnseen) => Some(stored.clone()),
-            _ => self.rows.stored(keyspace, key)?,
+            Some(stored) if !planted(PlantedBug::EarlierOperationsInvisible) => {
+                Some(stored.clone())
+            }
+            _ => self.rows.stored_value(keyspace, key)?,
         };
-        Ok(self.change(number, step, before))
+        Ok(self.apply_op(op_index, op, before))
     }
 
-    fn change(
+    /// Executes one operation against the key's stored state, and buffers the write.
+    fn apply_op(
         &mut self,
-        step: usize,
-        Step { keyspace, key, action }: &'a Step,
-        held: Option<Stored>,
-    ) -> Result<StepResult, WriteRefusal> {
-        let had_value = held.as_ref().is_some_and(|held| held.value.is_some());
-        let changed = held.as_ref().map(|held| held.modified).unwrap_or_default();
-        let before = held.filter(|held| held.is_alive(self.revision));
+        op_index: usize,
+        TxnOp { keyspace, key, action }: &'a TxnOp,
+        stored: Option<StoredValue>,
+    ) -> Result<TxnOpResult, WriteRejection> {
+        let had_value = stored.as_ref().is_some_and(|stored| stored.value.is_some());
+        let last_modified = stored.as_ref().map(|stored| stored.modified).unwrap_or_default();
+        // Decide whether the value has expired using the time in the entry's revision, not the
+        // local clock, so that all replicas agree.
+        let before = stored.filter(|stored| stored.is_live_at(self.revision));
         if let Action::CompareAndSet { expect, .. } | Action::Check(expect) = action
-            && !holds(expect, before.as_ref(), changed)
+            && !condition_holds(expect, before.as_ref(), last_modified)
         {
-            return Err(WriteRefusal::ConditionFailed { step, current: before });
+            return Err(WriteRejection::ConditionFailed { op_index, current: before });
         }
-        let made = Made::by(action, before.as_ref());
-        let Made { value, is_set, expires_at, count, elements } =
-            made.map_err(|problem| WriteRefusal::WrongValue { step, problem })?;
+        let outcome = ActionOutcome::for_action(action, before.as_ref());
+        let ActionOutcome { value, is_set, expires_at, count, elements } =
+            outcome.map_err(|error| WriteRejection::WrongValue { op_index, problem: error })?;
         let created = before.as_ref().map_or(self.revision, |before| before.created);
-        let stays = matches!(action, Action::UpdateSet(it) if !it.rewrites && count == 0);
-        let modified = if stays { changed } else { self.revision };
-        let after = Stored { created, modified, value, is_set, expires_at };
-        let after = Some(after).filter(|after| after.is_alive(self.revision));
-        let result = StepResult { count, elements, ..result(action, before, after.as_ref()) };
+        // A set update that adds and removes nothing keeps the set's revision.
+        let is_unchanged =
+            matches!(action, Action::UpdateSet(update) if !update.always_rewrites && count == 0);
+        let modified = if is_unchanged { last_modified } else { self.revision };
+        let after = StoredValue { created, modified, value, is_set, expires_at };
+        // Setting an expiry in the past deletes the value.
+        let after = Some(after).filter(|after| after.is_live_at(self.revision));
+        let result =
+            TxnOpResult { count, elements, ..build_op_result(action, before, after.as_ref()) };
         let bytes = result.value_bytes;
-        let bytes_max = self.value_bytes_max;
-        let is_kept = action.only_looks() || matches!(action, Action::SetEnd(_));
-        if bytes > bytes_max && !is_kept {
-            return Err(WriteRefusal::ValueTooLarge { step, bytes, bytes_max });
+        let max_bytes = self.max_value_bytes;
+        // Skip the size limit for actions that do not change the value's bytes (reads, checks and
+        // expiry changes). The value may have been written when the limit was higher.
+        let keeps_value = action.is_read_only() || matches!(action, Action::SetExpiry(_));
+        if bytes > max_bytes && !keeps_value {
+            return Err(WriteRejection::ValueTooLarge { op_index, bytes, max_bytes });
         }
-        // A delete of nothing leaves all as it is. Whoever meets a value that has ended leaves a
-        // tombstone: all replicas let go of it at the same entry.
-        let has_ended = had_value && !result.existed;
-        let changes = !action.only_looks() && (result.existed || after.is_some());
-        if changes || has_ended {
+        // Decide whether to write a row. Deleting a key that has no value writes nothing. If the
+        // stored value has expired, even a read writes a tombstone, so that all replicas drop the
+        // value at the same log entry.
+        let has_expired = had_value && !result.existed;
+        let changes = !action.is_read_only() && (result.existed || after.is_some());
+        if changes || has_expired {
             let revision = self.revision;
-            let tombstone = Stored { created: revision, modified: revision, ..Stored::default() };
+            let tombstone =
+                StoredValue { created: revision, modified: revision, ..StoredValue::default() };
             self.changed.insert((*keyspace, key), after.unwrap_or(tombstone));
         }
         Ok(result)
     }
 }
 
-/// The result of an action on a key, by what it held before and after.
-pub(crate) fn result(
+/// Builds the result of an action from the key's value before and after it.
+pub(crate) fn build_op_result(
     action: &Action,
-    before: Option<Stored>,
-    after: Option<&Stored>,
-) -> StepResult {
-    let told = if action.tells_value() { before.as_ref() } else { after };
+    before: Option<StoredValue>,
+    after: Option<&StoredValue>,
+) -> TxnOpResult {
+    let reported = if action.returns_value() { before.as_ref() } else { after };
     let value = after.and_then(|after| after.value.as_ref());
-    StepResult {
+    TxnOpResult {
         existed: before.is_some(),
         created: after.map(|after| after.created),
         value_bytes: value.map_or(0, |value| value.len() as u64),
-        is_set: told.is_some_and(|told| told.is_set),
+        is_set: reported.is_some_and(|reported| reported.is_set),
         expires_at: after.and_then(|after| after.expires_at),
-        former: before.and_then(|it| it.value).filter(|_| action.tells_value()),
-        ..StepResult::default()
+        previous: before.and_then(|stored| stored.value).filter(|_| action.returns_value()),
+        ..TxnOpResult::default()
     }
 }
 
-/// Whether a key is as expected, which was last changed at a revision, and may have a value.
-fn holds(expect: &Expect, before: Option<&Stored>, changed: Revision) -> bool {
+/// Returns whether the condition `expect` holds for a key. `before` is the key's unexpired value,
+/// if any. `last_modified` is the revision of the key's last change, which may have been a
+/// deletion.
+fn condition_holds(
+    expect: &Precondition,
+    before: Option<&StoredValue>,
+    last_modified: Revision,
+) -> bool {
     match (expect, before) {
-        (Expect::Absent, before) => before.is_none(),
-        (Expect::AbsentSince(revision), before) => before.is_none() && changed == *revision,
+        (Precondition::Absent, before) => before.is_none(),
+        (Precondition::AbsentSince(revision), before) => {
+            before.is_none() && last_modified == *revision
+        }
         (_, None) => false,
-        (Expect::Present, Some(_)) => true,
-        (Expect::Revision(revision), Some(before)) => before.modified == *revision,
-        (Expect::Value(value), Some(before)) => before.value.as_ref() == Some(value),
+        (Precondition::Present, Some(_)) => true,
+        (Precondition::Revision(revision), Some(before)) => before.modified == *revision,
+        (Precondition::Value(value), Some(before)) => before.value.as_ref() == Some(value),
     }
 }

@@ -1,24 +1,31 @@
-//! The key-value machine of a strong partition. Every replica of the group runs it over the same
-//! log entries, with the same outcome.
+//! The replicated key-value state machine that each partition's Raft group runs for strong
+//! keyspaces.
 //!
-//! * [`command`]: the commands in the entries. [`reply`]: the replies to clients.
-//! * `machine`: applies entries, one after another, and answers with the rows that follow.
-//! * `sessions`: the commands that were executed already (Ongaro 2014, section 6.3).
-//! * [`stored`]: the content of the rows, and the rows of several entries at once.
-//! * `value`: what an action makes of a value. `ends`: which values end next.
+//! * [`command`]: the commands stored in the Raft log.
+//! * [`reply`] and `rejection`: the results of commands.
+//! * `machine`: applies log entries and returns the changed rows.
+//! * `sessions`: deduplication of retried commands (Ongaro 2014, section 6.3).
+//! * [`stored`]: the row format of values, which are read through [`row_source`].
+//! * [`applied_state`]: the row that records the last applied entry.
+//! * [`apply_batch`]: batching of rows across entries.
+//! * `value`: the effect of each action on a value.
+//! * `expiry`: the index of values that expire next.
 //!
-//! The machine decides; rows live in the storage of the node. `docs/decisions/0005` tells how its
-//! outcome becomes durable.
+//! The state machine does no I/O: its rows are kept in the node's storage. Decision 0005 in
+//! `docs/decisions` describes how they are made durable.
 
+pub mod applied_state;
+pub mod apply_batch;
 mod codec;
 pub mod command;
-pub(crate) mod ends;
+pub(crate) mod expiry;
 pub(crate) mod machine;
-mod refusal;
+mod rejection;
 pub mod reply;
+pub mod row_source;
 pub(crate) mod sessions;
 pub mod stored;
 pub(crate) mod value;
 
-pub(crate) use codec::StoredError;
-pub(crate) use refusal::{SessionError, ValueProblem, WriteRefusal};
+pub(crate) use codec::StoredValueError;
+pub(crate) use rejection::{SessionError, ValueError, WriteRejection};

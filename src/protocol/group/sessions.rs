@@ -1,28 +1,27 @@
-//! Which commands were executed already, so that a repeated one is answered and not executed again
-//! (Ongaro 2014, section 6.3).
+//! Client sessions, which deduplicate retried commands (Ongaro 2014, section 6.3).
 //!
-//! A session numbers its commands from 1, to whichever groups they go; each group remembers those
-//! that came to it. The replies of those that the client has not acknowledged are remembered; at
-//! most [`WINDOW`] numbers above the acknowledged ones may be in use. So for each number of a
-//! session it is known whether this group has executed it:
+//! A session numbers its commands from 1, across all groups. Each group caches the replies to the
+//! commands that it executed until the client acknowledges them. A client may use at most
+//! [`SESSION_WINDOW`] sequence numbers above the acknowledged one. A group can therefore classify
+//! every sequence number:
 //!
-//! * up to the acknowledged one: it was, or the client gave it up; it never will be again;
-//! * above, with a remembered reply: it was, and the reply is repeated;
-//! * above, without one: it was not.
+//! * Acknowledged: the command was executed or abandoned, and is never executed from now on.
+//! * Unacknowledged, with a cached reply: the command was executed, and the reply is returned
+//!   again.
+//! * Unacknowledged, without a cached reply: the command was not executed yet.
 //!
-//! Invariant: a remembered reply above the acknowledged number is let go of only with its whole
-//! session. What is bounded is each reply's size: a large one is remembered without the parts
-//! whose size a client determines, and says so when it is repeated.
+//! This requires that an unacknowledged reply is only ever discarded together with its session. To
+//! bound memory, a large reply is cached without its values or per-operation results, which the
+//! client can detect.
 //!
-//! The table is part of the group's state: it changes only by entries of the log, alike on every
-//! replica. A session begins with whichever of its commands comes to the group first. When it ends
-//! it leaves a tombstone, by which its later commands are told from the first one of a session that
-//! is new here. The client draws a new id for each session, and gives a session up that was
-//! answered with [`SessionError::Unknown`].
+//! The session table is replicated state and changes only through log entries. A session is opened
+//! by whichever of its commands reaches the group first. An expired session leaves a tombstone,
+//! which distinguishes its later commands from those of a new session. Clients choose a new ID for
+//! each session, and abandon a session after [`SessionError::Unknown`].
 //!
-//! Where rights are checked, a session belongs to its user: others who name the same client have
-//! sessions of their own, and cannot use its numbers up. Everywhere a reply is remembered with the
-//! request that it answers, and is not told for another one.
+//! With authentication enabled, sessions are scoped to a user, so another user that sends the same
+//! client ID cannot consume its sequence numbers. A reply is always cached with the fingerprint of
+//! its request, and is never returned for a different request.
 
 #[cfg(test)]
 mod tests;
@@ -33,56 +32,62 @@ use std::num::NonZeroU64;
 use bytes::{BufMut, Bytes};
 
 use crate::protocol::group::codec::{DecodeError, Reader, RowError, put_bytes, put_list};
-use crate::protocol::group::command::{SessionId, SessionStamp, WINDOW, session_key};
-use crate::protocol::group::refusal::SessionError;
-use crate::protocol::group::reply::Reply;
-use crate::protocol::group::stored::Stored;
+use crate::protocol::group::command::{SESSION_WINDOW, SessionId, SessionTag, session_key};
+use crate::protocol::group::rejection::SessionError;
+use crate::protocol::group::reply::CommandReply;
+use crate::protocol::group::stored::StoredValue;
 use crate::types::{ClientId, KeyspaceId, Revision, Row, Timestamp};
 
-/// How many sessions one entry ends at most, so that no entry's outcome is without bounds.
-pub(crate) const EXPIRED_PER_ENTRY_MAX: usize = 1000;
+/// The maximum number of sessions that one `ExpireSessions` command removes. Each removed session
+/// writes a tombstone, so this bounds the number of rows that one log entry writes.
+pub(crate) const MAX_EXPIRED_PER_ENTRY: usize = 1000;
 
-/// Bounds of the table. They decide what is executed, so every replica must have the same: nodes
-/// use the default, which changes only with the version of commands.
+/// Limits on the size of a Raft group's table of client sessions.
+///
+/// The limits affect which commands are executed, so they must be the same on all replicas. Nodes
+/// use the defaults, which may only change with the command format version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SessionLimits {
-    /// Sessions of a group; beyond, those that were longest unused end.
-    pub(crate) sessions_max: usize,
-    /// Bytes of all remembered replies of a group; beyond, those sessions end as well.
-    pub(crate) replies_bytes_max: usize,
-    /// Bytes of a reply up to which it is remembered whole.
-    pub(crate) reply_bytes_max: usize,
+    /// The maximum number of sessions per group. The least recently used ones are evicted.
+    pub(crate) max_sessions: usize,
+    /// The maximum total size of a group's cached replies. When it is exceeded, the least recently
+    /// used sessions are evicted.
+    pub(crate) max_replies_bytes: usize,
+    /// The size above which a reply is truncated before it is cached.
+    pub(crate) max_reply_bytes: usize,
 }
 
 impl Default for SessionLimits {
     fn default() -> Self {
         SessionLimits {
-            sessions_max: 100_000,
-            replies_bytes_max: 64 << 20,
-            reply_bytes_max: 4 << 10,
+            max_sessions: 100_000,
+            max_replies_bytes: 64 << 20,
+            max_reply_bytes: 4 << 10,
         }
     }
 }
 
-/// The state of one session.
+/// The state of one client session: which commands the client has acknowledged, and the cached
+/// replies to the others.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Session {
     pub(super) id: SessionId,
     opened: Revision,
-    used: Revision,
+    last_used: Revision,
     acknowledged: u64,
-    /// Replies by sequence, as [`remembered`] writes them.
+    /// The cached replies by sequence number, in the format of [`encode_cached_reply`].
     replies: BTreeMap<u64, Bytes>,
 }
 
-const WHAT: &str = "a session";
+const SESSION_ROW_DESCRIPTION: &str = "a client session";
 const VERSION: u8 = 1;
 
-/// Stands before the request that a remembered reply answers. No reply begins with it.
-const REQUEST: u8 = 0xff;
+/// The first byte of a cached reply that is stored together with the hash of its request. A reply
+/// stored without a hash never starts with this byte, so the two forms can be distinguished.
+const REQUEST_HASH_MARKER: u8 = 0xff;
 
 impl Session {
-    /// The row that keeps the session.
+    /// Encodes the session as a row.
     pub(crate) fn to_row(&self) -> Row {
         let mut value = vec![VERSION];
         value.put_u64_le(self.acknowledged);
@@ -90,189 +95,224 @@ impl Session {
             out.put_u64_le(*sequence);
             put_bytes(reply, out);
         });
-        row(self.id, self.opened, self.used, Some(value.into()))
+        build_session_row(self.id, self.opened, self.last_used, Some(value.into()))
     }
 
-    /// Reads a row of [`KeyspaceId::SESSIONS`]; `None` for a session that ended.
+    /// Decodes a row of [`KeyspaceId::SESSIONS`]. Returns `None` for the tombstone of an expired
+    /// session.
     ///
     /// # Errors
-    /// [`RowError`] for a row that no machine made.
+    /// Fails if the row is not a valid session row.
     pub(crate) fn from_row(row: &Row) -> Result<Option<Session>, RowError> {
-        let id = id_of(row).ok_or_else(|| RowError::Misplaced {
-            what: WHAT,
+        let id = parse_session_id(row).ok_or_else(|| RowError::UnexpectedKey {
+            what: SESSION_ROW_DESCRIPTION,
             keyspace: row.keyspace,
             key: row.key.clone(),
         })?;
-        let stored = Stored::from_record(&row.record)
-            .map_err(|source| RowError::Record { what: WHAT, source })?;
+        let stored = StoredValue::from_record(&row.record)
+            .map_err(|source| RowError::Record { what: SESSION_ROW_DESCRIPTION, source })?;
         let Some(value) = &stored.value else { return Ok(None) };
-        let (acknowledged, replies) =
-            take_replies(value).map_err(|source| RowError::Value { what: WHAT, source })?;
+        let (acknowledged, replies) = decode_replies(value)
+            .map_err(|source| RowError::Value { what: SESSION_ROW_DESCRIPTION, source })?;
         let opened = stored.created;
-        let used = stored.modified;
-        Ok(Some(Session { id, opened, used, acknowledged, replies }))
+        let last_used = stored.modified;
+        Ok(Some(Session { id, opened, last_used, acknowledged, replies }))
     }
 
-    fn replies_bytes(&self) -> usize {
+    fn cached_reply_bytes(&self) -> usize {
         self.replies.values().map(Bytes::len).sum()
     }
 
-    fn admit(&self, stamp: SessionStamp) -> Result<Admission, SessionError> {
-        let sequence = stamp.sequence;
-        let acknowledged = self.acknowledged.max(stamp.acknowledged);
+    /// Determines whether the command with this tag is new, a retry with a cached reply, or
+    /// invalid.
+    fn check_command(&self, tag: SessionTag) -> Result<SessionDecision, SessionError> {
+        let sequence = tag.sequence;
+        let acknowledged = self.acknowledged.max(tag.acknowledged);
         if let Some(reply) = self.replies.get(&sequence) {
-            let read = take_remembered(reply);
-            let (request, reply) = read.expect("invariant: replies were read or made here");
-            // Earlier programs named no request where rights were not checked.
-            let known = request.zip(stamp.request);
-            let is_other = known.is_some_and(|(request, sent)| request != sent.operation);
+            let decoded = decode_cached_reply(reply);
+            let (request, reply) = decoded.expect("invariant: cached replies are valid encodings");
+            // Compare the hashes of the cached and the new request only if both are known. Older
+            // binaries did not record a request hash when authentication was disabled.
+            let hashes = request.zip(tag.request);
+            let is_different_request =
+                hashes.is_some_and(|(request, sent)| request != sent.operation);
             let reused = SessionError::Reused { sequence };
-            return if is_other { Err(reused) } else { Ok(Admission::Repeat(reply)) };
+            return if is_different_request {
+                Err(reused)
+            } else {
+                Ok(SessionDecision::Duplicate(reply))
+            };
         }
-        check_window(sequence, acknowledged)?;
-        Ok(Admission::Execute)
+        check_sequence_in_window(sequence, acknowledged)?;
+        Ok(SessionDecision::Execute)
     }
 }
 
-/// The decision how to handle a command.
+/// How the state machine must handle a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Admission {
-    /// Execute it.
+pub(super) enum SessionDecision {
+    /// Execute the command.
     Execute,
-    /// Execute it as the first of a new session, unless a session of this id ended before.
+    /// The command's session is not in the table. Execute the command and open the session, unless
+    /// a stored tombstone shows that the session has expired.
     Open,
-    /// It was executed: this is the reply.
-    Repeat(Reply),
+    /// The command is a duplicate. Return this cached reply.
+    Duplicate(CommandReply),
 }
 
-/// The sessions of a group.
+/// The session table of a group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Sessions {
+pub(super) struct SessionTable {
     limits: SessionLimits,
     sessions: BTreeMap<SessionId, Session>,
-    /// The longest unused first.
-    by_use: BTreeSet<(Revision, SessionId)>,
-    /// Bytes of all remembered replies.
+    /// Session IDs in least recently used order.
+    by_last_use: BTreeSet<(Revision, SessionId)>,
+    /// The total size of all cached replies.
     replies_bytes: usize,
 }
 
-impl Sessions {
+impl SessionTable {
     pub(super) fn new(sessions: impl Iterator<Item = Session>, limits: SessionLimits) -> Self {
-        let mut table = Sessions { limits, ..Sessions::default() };
+        let mut table = SessionTable { limits, ..SessionTable::default() };
         sessions.for_each(|session| table.insert(session));
         table
     }
 
-    /// When the session was used that was not used for longest.
-    pub(super) fn oldest_use(&self) -> Option<Revision> {
-        self.by_use.first().map(|(used, _)| *used)
+    /// Returns the revision of the latest command of the least recently used session, or `None` if
+    /// there are no sessions.
+    pub(super) fn lru_session_revision(&self) -> Option<Revision> {
+        self.by_last_use.first().map(|(last_used, _)| *last_used)
     }
 
-    /// Whether a command is to be executed. Changes nothing.
-    pub(super) fn admit(&self, stamp: SessionStamp) -> Result<Admission, SessionError> {
-        let mut admitted = self.known_by(stamp).map(|session| session.admit(stamp)).peekable();
-        if admitted.peek().is_some() {
-            let executes = Ok(Admission::Execute);
-            return admitted.find(|it| *it != executes).unwrap_or(executes);
+    /// Decides whether a command should be executed. Does not modify the table.
+    pub(super) fn check_command(&self, tag: SessionTag) -> Result<SessionDecision, SessionError> {
+        let mut decisions =
+            self.sessions_matching_tag(tag).map(|session| session.check_command(tag)).peekable();
+        // A client can have both an authenticated and an anonymous session, if its attempts arrived
+        // while authentication was being enabled. Execute the command only if every matching
+        // session allows that.
+        if decisions.peek().is_some() {
+            let execute = Ok(SessionDecision::Execute);
+            return decisions.find(|decision| *decision != execute).unwrap_or(execute);
         }
-        if stamp.sequence > 1 && !stamp.opens {
-            return Err(SessionError::Unknown { sequence: stamp.sequence });
+        // In version 1 of the command format (`can_open` is false), only the command with sequence
+        // number 1 can open a session.
+        if tag.sequence > 1 && !tag.can_open {
+            return Err(SessionError::Unknown { sequence: tag.sequence });
         }
-        check_window(stamp.sequence, stamp.acknowledged).map(|()| Admission::Open)
+        check_sequence_in_window(tag.sequence, tag.acknowledged).map(|()| SessionDecision::Open)
     }
 
-    /// The sessions that may have executed a command before. They are several only while nodes hear
-    /// that rights are checked: one attempt may then come with its user, and another without.
-    fn known_by(&self, stamp: SessionStamp) -> impl Iterator<Item = &Session> {
-        let SessionId { client, user } = stamp.id();
+    /// Returns the sessions in which the command with this tag may have been executed before.
+    ///
+    /// There can be several while authentication is being enabled on the cluster, because one
+    /// attempt of a command may arrive with a user and another without.
+    fn sessions_matching_tag(&self, tag: SessionTag) -> impl Iterator<Item = &Session> {
+        let SessionId { client, user } = tag.id();
         let all = SessionId { client, user: 0 }..=SessionId { client, user: u64::MAX };
         let sessions = self.sessions.range(all).map(|(_, session)| session);
         sessions.filter(move |session| user == 0 || [0, user].contains(&session.id.user))
     }
 
-    /// Remembers the reply to a command that was admitted and executed. Returns the session's row
-    /// and those of sessions that had to end for it.
-    pub(super) fn remember(
+    /// Caches the reply to an executed command. Returns the session's row, and tombstones for any
+    /// evicted sessions.
+    pub(super) fn cache_reply(
         &mut self,
-        stamp: SessionStamp,
-        reply: &Reply,
+        tag: SessionTag,
+        reply: &CommandReply,
         revision: Revision,
     ) -> Vec<Row> {
-        let id = stamp.id();
+        let id = tag.id();
         let mut session = self.remove(id).unwrap_or_else(|| Session {
             id,
             opened: revision,
-            used: revision,
+            last_used: revision,
             acknowledged: 0,
             replies: BTreeMap::new(),
         });
-        session.used = revision;
-        session.acknowledged = session.acknowledged.max(stamp.acknowledged);
+        session.last_used = revision;
+        // Commands can arrive out of order, so this one may acknowledge less than an earlier one
+        // did. Never lower the acknowledged sequence number.
+        session.acknowledged = session.acknowledged.max(tag.acknowledged);
         session.replies.retain(|sequence, _| *sequence > session.acknowledged);
-        let reply = reply.clone().shortened(self.limits.reply_bytes_max);
-        let request = stamp.request.map(|request| request.operation);
-        session.replies.insert(stamp.sequence, remembered(request, &reply));
+        let reply = reply.clone().truncated_to_fit(self.limits.max_reply_bytes);
+        let request = tag.request.map(|request| request.operation);
+        session.replies.insert(tag.sequence, encode_cached_reply(request, &reply));
         let mut rows = vec![session.to_row()];
         self.insert(session);
         while self.is_over_limits() {
-            rows.extend(self.end_oldest(revision));
+            rows.extend(self.evict_lru_session(revision));
         }
         rows
     }
 
-    /// Ends sessions that were last used before `idle_since`, at most [`EXPIRED_PER_ENTRY_MAX`],
-    /// and never one that this very entry used. Returns their tombstones.
-    pub(super) fn expire(&mut self, idle_since: Timestamp, revision: Revision) -> Vec<Row> {
+    /// Expires the sessions that were last used before `idle_since`, and returns their tombstones.
+    ///
+    /// Expires at most [`MAX_EXPIRED_PER_ENTRY`] sessions. `revision` belongs to the log entry that
+    /// is being applied. If that entry used a session, the session is not expired.
+    pub(super) fn expire_idle_sessions(
+        &mut self,
+        idle_since: Timestamp,
+        revision: Revision,
+    ) -> Vec<Row> {
         let bound = Revision(idle_since.0).min(revision);
-        let oldest = self.by_use.iter().take(EXPIRED_PER_ENTRY_MAX);
-        let idle = oldest.take_while(|(used, _)| *used < bound).count();
-        (0..idle).filter_map(|_| self.end_oldest(revision)).collect()
+        let oldest = self.by_last_use.iter().take(MAX_EXPIRED_PER_ENTRY);
+        let idle = oldest.take_while(|(last_used, _)| *last_used < bound).count();
+        (0..idle).filter_map(|_| self.evict_lru_session(revision)).collect()
     }
 
-    /// A session alone stays, whatever it takes: it is the one in use.
+    /// Returns whether the table exceeds its limits, so that a session must be evicted. Returns
+    /// `false` if only one session remains, because the command being applied is using it.
     fn is_over_limits(&self) -> bool {
-        let over = self.sessions.len() > self.limits.sessions_max
-            || self.replies_bytes > self.limits.replies_bytes_max;
+        let over = self.sessions.len() > self.limits.max_sessions
+            || self.replies_bytes > self.limits.max_replies_bytes;
         over && self.sessions.len() > 1
     }
 
-    fn end_oldest(&mut self, revision: Revision) -> Option<Row> {
-        let (_, id) = *self.by_use.first()?;
+    fn evict_lru_session(&mut self, revision: Revision) -> Option<Row> {
+        let (_, id) = *self.by_last_use.first()?;
         self.remove(id)?;
-        Some(row(id, revision, revision, None))
+        Some(build_session_row(id, revision, revision, None))
     }
 
     fn insert(&mut self, session: Session) {
-        self.by_use.insert((session.used, session.id));
-        self.replies_bytes += session.replies_bytes();
+        self.by_last_use.insert((session.last_used, session.id));
+        self.replies_bytes += session.cached_reply_bytes();
         self.sessions.insert(session.id, session);
     }
 
     fn remove(&mut self, id: SessionId) -> Option<Session> {
         let session = self.sessions.remove(&id)?;
-        self.by_use.remove(&(session.used, id));
-        self.replies_bytes -= session.replies_bytes();
+        self.by_last_use.remove(&(session.last_used, id));
+        self.replies_bytes -= session.cached_reply_bytes();
         Some(session)
     }
 }
 
-fn check_window(sequence: u64, acknowledged: u64) -> Result<(), SessionError> {
+/// Checks that `sequence` is above `acknowledged`, by at most [`SESSION_WINDOW`].
+fn check_sequence_in_window(sequence: u64, acknowledged: u64) -> Result<(), SessionError> {
     match sequence.checked_sub(acknowledged) {
         None | Some(0) => Err(SessionError::Acknowledged { sequence, acknowledged }),
-        Some(ahead) if ahead > WINDOW => {
+        Some(ahead) if ahead > SESSION_WINDOW => {
             Err(SessionError::WindowExceeded { sequence, acknowledged })
         }
         Some(_) => Ok(()),
     }
 }
 
-fn row(id: SessionId, opened: Revision, used: Revision, value: Option<Bytes>) -> Row {
-    let stored = Stored { created: opened, modified: used, value, ..Stored::default() };
+fn build_session_row(
+    id: SessionId,
+    opened: Revision,
+    last_used: Revision,
+    value: Option<Bytes>,
+) -> Row {
+    let stored =
+        StoredValue { created: opened, modified: last_used, value, ..StoredValue::default() };
     Row { keyspace: KeyspaceId::SESSIONS, key: session_key(id), record: stored.to_record() }
 }
 
-/// The session whose row lies where [`session_key`] says.
-fn id_of(row: &Row) -> Option<SessionId> {
+/// Parses the session ID from a row's key. The inverse of [`session_key`].
+fn parse_session_id(row: &Row) -> Option<SessionId> {
     let (client, user) = row.key.as_bytes().split_first_chunk::<8>()?;
     let client = ClientId(u64::from_be_bytes(*client));
     let user = match user {
@@ -282,37 +322,38 @@ fn id_of(row: &Row) -> Option<SessionId> {
     (row.keyspace == KeyspaceId::SESSIONS).then_some(SessionId { client, user })
 }
 
-/// A reply with the request that it answers, if that is known.
-fn remembered(request: Option<u64>, reply: &Reply) -> Bytes {
+/// Encodes a reply for the cache, prefixed with the hash of its request if that is known.
+fn encode_cached_reply(request: Option<u64>, reply: &CommandReply) -> Bytes {
     let mut out = Vec::new();
     if let Some(request) = request {
-        out.put_u8(REQUEST);
+        out.put_u8(REQUEST_HASH_MARKER);
         out.put_u64_le(request);
     }
     out.extend_from_slice(&reply.encode());
     out.into()
 }
 
-fn take_remembered(bytes: &[u8]) -> Result<(Option<u64>, Reply), DecodeError> {
-    let Some((&REQUEST, rest)) = bytes.split_first() else {
-        return Ok((None, Reply::decode(bytes)?));
+fn decode_cached_reply(bytes: &[u8]) -> Result<(Option<u64>, CommandReply), DecodeError> {
+    let Some((&REQUEST_HASH_MARKER, rest)) = bytes.split_first() else {
+        return Ok((None, CommandReply::decode(bytes)?));
     };
-    let (request, reply) = rest.split_first_chunk::<8>().ok_or(DecodeError::EndsEarly)?;
-    Ok((Some(u64::from_le_bytes(*request)), Reply::decode(reply)?))
+    let (request, reply) = rest.split_first_chunk::<8>().ok_or(DecodeError::UnexpectedEnd)?;
+    Ok((Some(u64::from_le_bytes(*request)), CommandReply::decode(reply)?))
 }
 
-fn take_replies(value: &[u8]) -> Result<(u64, BTreeMap<u64, Bytes>), DecodeError> {
-    let mut reader = Reader::versioned(WHAT, VERSION, value)?;
-    let acknowledged = reader.u64()?;
-    let list: Vec<_> = reader.list(|reader| Ok((reader.u64()?, reader.bytes()?)))?;
+fn decode_replies(value: &[u8]) -> Result<(u64, BTreeMap<u64, Bytes>), DecodeError> {
+    let mut reader = Reader::with_version_check(SESSION_ROW_DESCRIPTION, VERSION, value)?;
+    let acknowledged = reader.read_u64()?;
+    let list: Vec<_> = reader.read_list(|reader| Ok((reader.read_u64()?, reader.read_bytes()?)))?;
     let list = reader.finish(list)?;
     for (sequence, reply) in &list {
-        let reason = "a reply lies outside of the session's window";
-        check_window(*sequence, acknowledged).map_err(|_| DecodeError::Malformed { reason })?;
-        take_remembered(reply)?;
+        let reason = "a cached reply is outside the session's window";
+        check_sequence_in_window(*sequence, acknowledged)
+            .map_err(|_| DecodeError::Malformed { reason })?;
+        decode_cached_reply(reply)?;
     }
     if !list.is_sorted_by(|(a, _), (b, _)| a < b) {
-        return Err(DecodeError::Malformed { reason: "its replies are not in order" });
+        return Err(DecodeError::Malformed { reason: "the cached replies are not in order" });
     }
     Ok((acknowledged, list.into_iter().collect()))
 }

@@ -1,7 +1,7 @@
-//! The value that an action makes of what a key holds.
+//! The effect of each action on a value.
 //!
-//! A value is bytes or a set. A number is its decimal digits. A set is kept as an array in JSON,
-//! with its elements in the order of their bytes, which is how quorum keyspaces show theirs.
+//! A value is either a byte string or a set. Integers are stored as decimal strings. A set is
+//! stored as a JSON array sorted by bytes, which is also how quorum keyspaces return sets.
 
 use std::borrow::Cow;
 
@@ -9,14 +9,14 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::protocol::group::command::{Action, SetUpdate};
-use crate::protocol::group::refusal::ValueProblem;
-use crate::protocol::group::stored::Stored;
-use crate::protocol::planted::{Planted, planted};
+use crate::protocol::group::rejection::ValueError;
+use crate::protocol::group::stored::StoredValue;
+use crate::protocol::planted::{PlantedBug, planted};
 use crate::types::Expiry;
 
-/// A key's content after an action, and the numbers that the action tells.
+/// A key's content after an action, and the counts to report in the action's result.
 #[derive(Debug, Default)]
-pub(crate) struct Made {
+pub(crate) struct ActionOutcome {
     pub(crate) value: Option<Bytes>,
     pub(crate) is_set: bool,
     pub(crate) expires_at: Option<Expiry>,
@@ -24,117 +24,143 @@ pub(crate) struct Made {
     pub(crate) elements: u32,
 }
 
-impl Made {
-    /// Carries an action out, whose condition holds; `held` is what the key has, if that is a
-    /// value.
-    pub(crate) fn by(action: &Action, held: Option<&Stored>) -> Result<Made, ValueProblem> {
-        let end = held.and_then(|held| held.expires_at);
-        let new = |value: &Bytes| Made { value: Some(value.clone()), ..Made::default() };
-        let kept = |expires_at| {
-            let held = held.cloned().unwrap_or_default();
-            Made { value: held.value, is_set: held.is_set, expires_at, ..Made::default() }
+impl ActionOutcome {
+    /// Computes the effect of an action on the key's live value, if any. The caller must have
+    /// checked the action's condition.
+    pub(crate) fn for_action(
+        action: &Action,
+        current: Option<&StoredValue>,
+    ) -> Result<ActionOutcome, ValueError> {
+        let expiry = current.and_then(|current| current.expires_at);
+        let new = |value: &Bytes| ActionOutcome {
+            value: Some(value.clone()),
+            ..ActionOutcome::default()
+        };
+        let unchanged = |expires_at| {
+            let current = current.cloned().unwrap_or_default();
+            ActionOutcome {
+                value: current.value,
+                is_set: current.is_set,
+                expires_at,
+                ..ActionOutcome::default()
+            }
         };
         Ok(match action {
             Action::Put(value) => new(value),
             Action::GetAndSet(value) => {
-                text(held)?;
+                string_value(current)?;
                 new(value)
             }
-            Action::Replace(value) => Made { expires_at: end, ..new(value) },
+            Action::Replace(value) => ActionOutcome { expires_at: expiry, ..new(value) },
             Action::Append(suffix) => {
-                let longer = Bytes::from([text(held)?, suffix].concat());
-                Made { expires_at: end, ..new(&longer) }
+                let appended = Bytes::from([string_value(current)?, suffix].concat());
+                ActionOutcome { expires_at: expiry, ..new(&appended) }
             }
-            Action::CompareAndSet { then, .. } => Made { value: then.clone(), ..Made::default() },
-            Action::Delete | Action::GetAndDelete => Made::default(),
-            Action::Add(by) => {
-                let count = number(held)?.checked_add(*by).ok_or(ValueProblem::Overflow)?;
-                Made { count, expires_at: end, ..new(&count.to_string().into()) }
+            Action::CompareAndSet { new_value, .. } => {
+                ActionOutcome { value: new_value.clone(), ..ActionOutcome::default() }
             }
-            Action::UpdateSet(update) => Made { expires_at: end, ..updated(update, held)? },
-            Action::Check(_) | Action::Read => kept(end),
-            Action::SetEnd(_) if end.is_some() && planted(Planted::RenewalIgnored) => kept(end),
-            Action::SetEnd(end) => kept(*end),
+            Action::Delete | Action::GetAndDelete => ActionOutcome::default(),
+            Action::Add(delta) => {
+                let count = parse_integer_value(current)?
+                    .checked_add(*delta)
+                    .ok_or(ValueError::Overflow)?;
+                ActionOutcome { count, expires_at: expiry, ..new(&count.to_string().into()) }
+            }
+            Action::UpdateSet(update) => {
+                ActionOutcome { expires_at: expiry, ..update_set(update, current)? }
+            }
+            Action::Check(_) | Action::Read => unchanged(expiry),
+            Action::SetExpiry(_) if expiry.is_some() && planted(PlantedBug::RenewalIgnored) => {
+                unchanged(expiry)
+            }
+            Action::SetExpiry(expiry) => unchanged(*expiry),
         })
     }
 }
 
-impl Stored {
-    /// The actions that give a key this content, whatever it holds.
-    pub(crate) fn into_actions(self) -> Vec<Action> {
-        let end = self.expires_at.map(|end| Action::SetEnd(Some(end)));
+impl StoredValue {
+    /// Returns the actions that recreate this value, regardless of the key's current state.
+    pub(crate) fn into_recreating_actions(self) -> Vec<Action> {
+        let expiry = self.expires_at.map(|expiry| Action::SetExpiry(Some(expiry)));
         let mut actions = match self.value {
             Some(array) if self.is_set => {
-                let add = elements(&array).map(|it| Bytes::from(it.into_owned())).collect();
+                let add = decode_set_elements(&array)
+                    .map(|element| Bytes::from(element.into_owned()))
+                    .collect();
                 vec![Action::Delete, Action::UpdateSet(SetUpdate { add, ..SetUpdate::default() })]
             }
             value => vec![value.map_or(Action::Delete, Action::Put)],
         };
-        actions.extend(end);
+        actions.extend(expiry);
         actions
     }
 }
 
-/// The bytes of a value that is no set; an absent one counts as empty.
-fn text(held: Option<&Stored>) -> Result<&[u8], ValueProblem> {
-    match held {
-        Some(held) if held.is_set => Err(ValueProblem::IsSet),
-        held => Ok(held.and_then(|held| held.value.as_deref()).unwrap_or_default()),
+/// Returns the value's bytes, or an error if it is a set. A missing value is empty.
+fn string_value(current: Option<&StoredValue>) -> Result<&[u8], ValueError> {
+    match current {
+        Some(current) if current.is_set => Err(ValueError::IsSet),
+        current => Ok(current.and_then(|current| current.value.as_deref()).unwrap_or_default()),
     }
 }
 
-/// The number that a key holds, in the form in which an addition leaves it: "+1" and "01" are text.
-fn number(held: Option<&Stored>) -> Result<i64, ValueProblem> {
-    if held.is_none() {
+/// Parses the value as an integer. Only the canonical form is accepted, so "+1" and "01" are not
+/// integers.
+fn parse_integer_value(current: Option<&StoredValue>) -> Result<i64, ValueError> {
+    if current.is_none() {
         return Ok(0);
     }
-    let digits = text(held)?;
+    let digits = string_value(current)?;
     let number = std::str::from_utf8(digits).ok().and_then(|digits| digits.parse::<i64>().ok());
     let number = number.filter(|number| number.to_string().as_bytes() == digits);
-    number.ok_or(ValueProblem::IsNoNumber)
+    number.ok_or(ValueError::NotAnInteger)
 }
 
-/// An element of a set, which is mostly as the array has it. All groups of a node wait while a set
-/// is changed, so nothing is copied that need not be.
+/// One element of a set. It borrows from the stored JSON array where possible. Avoiding copies
+/// matters because a slow set update delays all Raft groups on the node.
 #[derive(PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
-struct Element<'a>(#[serde(borrow)] Cow<'a, str>);
+struct SetElement<'a>(#[serde(borrow)] Cow<'a, str>);
 
-/// The elements in the array that a set is kept as, in the order of their bytes.
-pub(crate) fn elements(array: &[u8]) -> impl ExactSizeIterator<Item = Cow<'_, str>> {
-    // Only nodes write such arrays.
-    let elements: Vec<Element<'_>> = serde_json::from_slice(array).unwrap_or_default();
-    elements.into_iter().map(|Element(it)| it)
+/// Returns the elements of a stored set, sorted by bytes.
+pub(crate) fn decode_set_elements(array: &[u8]) -> impl ExactSizeIterator<Item = Cow<'_, str>> {
+    // Ignore parse errors: only nodes write the JSON arrays of stored sets, so the arrays are
+    // always valid.
+    let elements: Vec<SetElement<'_>> = serde_json::from_slice(array).unwrap_or_default();
+    elements.into_iter().map(|SetElement(element)| element)
 }
 
-fn updated(
+/// Applies a set update. The result has no value if the set becomes empty.
+fn update_set(
     SetUpdate { add, remove, .. }: &SetUpdate,
-    held: Option<&Stored>,
-) -> Result<Made, ValueProblem> {
-    let mut elements: Vec<Element<'_>> = match held {
+    current: Option<&StoredValue>,
+) -> Result<ActionOutcome, ValueError> {
+    let mut elements: Vec<SetElement<'_>> = match current {
         None => Vec::new(),
-        Some(held) => {
-            let array = held.value.as_deref().filter(|_| held.is_set);
+        Some(current) => {
+            let array = current.value.as_deref().filter(|_| current.is_set);
             let elements = array.and_then(|array| serde_json::from_slice(array).ok());
-            elements.ok_or(ValueProblem::IsNoSet)?
+            elements.ok_or(ValueError::NotASet)?
         }
     };
     let before = elements.len();
-    let goes = |it: &[u8]| remove.contains(it) && !add.contains(it);
-    elements.retain(|Element(it)| !goes(it.as_bytes()));
-    let gone = before - elements.len();
-    // No command has elements that are no text.
-    let new = add.iter().map(|it| Element(String::from_utf8_lossy(it)));
-    let new: Vec<_> = new.filter(|it| elements.binary_search(it).is_err()).collect();
-    let count = (gone + new.len()) as i64;
+    let is_removed = |element: &[u8]| remove.contains(element) && !add.contains(element);
+    elements.retain(|SetElement(element)| !is_removed(element.as_bytes()));
+    let removed_count = before - elements.len();
+    // Decoding a command validates its elements as UTF-8, so this conversion is lossless.
+    let new = add.iter().map(|element| SetElement(String::from_utf8_lossy(element)));
+    let new: Vec<_> = new.filter(|element| elements.binary_search(element).is_err()).collect();
+    let count = (removed_count + new.len()) as i64;
     elements.extend(new);
-    // Both parts are in order.
+    // The remaining elements and the new ones are each already sorted, so the stable sort merges
+    // the two runs in linear time.
     elements.sort();
-    let array = serde_json::to_string(&elements).expect("invariant: texts can be written as JSON");
-    Ok(Made {
+    let array =
+        serde_json::to_string(&elements).expect("invariant: strings always serialize to JSON");
+    Ok(ActionOutcome {
         value: (!elements.is_empty()).then(|| array.into()),
         is_set: true,
         count,
         elements: elements.len() as u32,
-        ..Made::default()
+        ..ActionOutcome::default()
     })
 }

@@ -1,19 +1,19 @@
-//! Delivery of one target's hints: what to read, what to send and how fast, when to try again.
+//! State machine for delivering the hints of one target: fetching, rate limiting and retries.
 //!
-//! Hints have ids that grow along the target's hint log. A **window** of them is in memory:
-//! fetched in log order, sent within a byte rate, acknowledged in any order. What is finished at
-//! the front of the window is reported as a prefix, so that the log can drop it. A restart sends
-//! what was finished behind that again, which is harmless, since writes are idempotent.
+//! Hint IDs increase along the target's hint log. A **window** of hints is kept in memory. They are
+//! fetched in log order, sent at a limited byte rate, and acknowledged in any order. The finished
+//! prefix of the window is reported so that the log can be truncated. After a restart, finished
+//! hints beyond that prefix are sent again, which is harmless because writes are idempotent.
 //!
-//! Duties of the driver:
-//! 1. Call `on_queued` when the log has hints that were not fetched (at the start too).
-//! 2. On `Fetch`, read *every* hint after the given id, in order, up to the bounds, and report
-//!    them with `on_fetched`. Keep each row until its acknowledgement.
-//! 3. On `Send`, send the hint's row and report how that ended, each time.
-//! 4. On `Acknowledge`, drop the log up to that id, and rows still kept up to it.
-//! 5. Call `on_tick` at `next_deadline`, and `poll` until `None` after every event.
+//! The driver must:
+//! 1. Call `on_hint_queued` when the log has unfetched hints, including at startup.
+//! 2. On `Fetch`, read *every* hint after the given ID, in order and up to the limits, and pass
+//!    them to `on_hints_fetched`. Keep each row until it is acknowledged.
+//! 3. On `Send`, send the hint's row and report the result of every attempt.
+//! 4. On `Acknowledge`, drop the log and any buffered rows up to that ID.
+//! 5. Call `on_tick` at `next_deadline`, and call `poll` until it returns `None` after every event.
 //!
-//! A target that refuses is left alone for a while, since delivery must not add to its load.
+//! Delivery backs off when the target rejects a hint, so that it does not add to the target's load.
 
 #[cfg(test)]
 mod properties;
@@ -23,105 +23,117 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::protocol::pace::{Backoff, Pace, Throttle};
+use crate::protocol::backoff::Backoff;
+use crate::protocol::pacing::ThrottleFactor;
+use crate::protocol::throttle::Throttle;
 use crate::types::Moment;
 
-/// After a pause, as much is sent at once as the rate allows in this time. Long enough that a
-/// driver woken by millisecond timers keeps the rate; short enough not to fill a peer's queue.
+/// The burst size of the hint delivery rate limiter, expressed as how long sending the burst would
+/// take at the full rate. It is long enough to sustain the rate with millisecond timers, and short
+/// enough that a burst does not fill a peer's queue.
 const BURST: Duration = Duration::from_millis(50);
 
+/// The rate, concurrency and retry settings for delivering hints to one target node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct DeliverySetup {
-    /// The rate kept in the long run.
+pub(crate) struct DeliveryConfig {
+    /// The limit on the average rate at which hints are sent to the target node.
     pub(crate) bytes_per_second: u64,
-    pub(crate) in_flight_max: usize,
-    /// Bytes of hints in memory from which on no more are fetched.
-    pub(crate) window_bytes_max: u64,
-    /// How long a hint may stay unanswered before it is sent again: a backstop for a message
-    /// that got lost while its stream stood.
+    pub(crate) max_in_flight: usize,
+    /// The total size of buffered hints at which fetching stops.
+    pub(crate) max_window_bytes: u64,
+    /// How long to wait for a reply before resending a hint. This covers messages that are lost
+    /// while the connection stays up.
     pub(crate) resend_after: Duration,
-    /// The pause after a first refusal or loss.
-    pub(crate) backoff_min: Duration,
-    /// The longest pause.
-    pub(crate) backoff_max: Duration,
+    /// The backoff after the first failure, such as a rejected hint or a failed read of the hint
+    /// log.
+    pub(crate) min_backoff: Duration,
+    /// The upper bound of the backoff.
+    pub(crate) max_backoff: Duration,
 }
 
-impl DeliverySetup {
-    /// The usual bounds at a given rate. 256 in flight keep 16 MiB/s busy at 100-byte values and
-    /// a round trip of 2 ms, and fit well within a peer's queue.
-    pub(crate) fn at_rate(bytes_per_second: u64) -> Self {
-        DeliverySetup {
+impl DeliveryConfig {
+    /// Returns the default delivery limits with the given rate.
+    ///
+    /// The default of 256 hints in flight is enough to sustain 16 MiB/s with 100-byte values and a
+    /// 2 ms round trip, and is small enough to fit well within a peer's queue.
+    pub(crate) fn with_rate(bytes_per_second: u64) -> Self {
+        DeliveryConfig {
             bytes_per_second,
-            in_flight_max: 256,
-            window_bytes_max: 4 << 20,
+            max_in_flight: 256,
+            max_window_bytes: 4 << 20,
             resend_after: Duration::from_secs(5),
-            backoff_min: Duration::from_millis(100),
-            backoff_max: Duration::from_secs(10),
+            min_backoff: Duration::from_millis(100),
+            max_backoff: Duration::from_secs(10),
         }
     }
 }
 
-/// An action that the driver must take next.
+/// The next action for the driver to take. The driver performs the I/O for [`HintDelivery`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum DeliveryEffect {
-    /// Read hints from the log and report them with [`Delivery::on_fetched`].
+    /// Read hints from the log and report them with [`HintDelivery::on_hints_fetched`].
     Fetch {
         after: u64,
-        hints_max: usize,
-        /// Stop once they reach this many bytes, but read at least one.
-        bytes_max: u64,
+        max_hints: usize,
+        /// Stop reading at this total size, but read at least one hint.
+        max_bytes: u64,
     },
     Send {
         id: u64,
     },
-    /// Every hint up to this id is finished: drop them from the log.
+    /// All hints up to `up_to` have been delivered or have expired, and can be dropped from the
+    /// hint log.
     Acknowledge {
-        /// The greatest finished id.
+        /// The ID of the last hint to drop. It and all earlier hints have been delivered or have
+        /// expired.
         up_to: u64,
     },
 }
 
+/// The metadata of a hint that the driver has read from the hint log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct FetchedHint {
-    /// Its position in the target's log.
+    /// The hint's position in the target's log.
     pub(crate) id: u64,
-    /// The bytes that it costs against the rate.
+    /// The size of the hint, which counts against the delivery rate limit.
     pub(crate) bytes: u64,
-    /// For how long it is worth delivering; `None` if it has expired
-    /// ([`crate::protocol::hints::HintPolicy::time_left`]).
+    /// The time until the hint expires, or `None` if it has expired
+    /// ([`crate::protocol::hints::HintPolicy::time_until_expiry`]).
     pub(crate) time_left: Option<Duration>,
 }
 
-/// The decisions about one target's hints.
+/// The state machine that delivers the stored hints for one target node.
 #[derive(Clone, Debug)]
-pub(crate) struct Delivery {
-    setup: DeliverySetup,
-    window: Window,
+pub(crate) struct HintDelivery {
+    config: DeliveryConfig,
+    window: DeliveryWindow,
     throttle: Throttle,
-    pace: Pace,
+    throttle_factor: ThrottleFactor,
     backoff: Backoff,
-    up: bool,
-    /// Nothing is fetched or sent before this moment.
+    target_is_up: bool,
+    /// The end of the current backoff. No hints are fetched or sent before this moment.
     paused_until: Moment,
     fetching: bool,
     more_in_log: bool,
     fetched_up_to: u64,
-    /// Finished at the front and not yet reported.
+    /// The highest ID such that this hint and all earlier ones have been delivered or have expired.
+    /// `None` if the driver has already been asked to drop those hints from the log.
     finished_up_to: Option<u64>,
     finished_count: usize,
     now: Moment,
 }
 
-impl Delivery {
-    /// Begins with a target that is down and a log that is empty: see `on_target_up`,
-    /// `on_queued`. The first fetch asks for ids above 0.
-    pub(crate) fn new(setup: DeliverySetup, seed: u64, now: Moment) -> Self {
-        Delivery {
-            window: Window::new(setup.in_flight_max, setup.window_bytes_max),
-            throttle: Throttle::new(setup.bytes_per_second, BURST),
-            pace: Pace::WHOLE,
-            backoff: Backoff::new(setup.backoff_min, setup.backoff_max, seed),
-            up: false,
+impl HintDelivery {
+    /// Creates the state machine, which initially assumes that the target node is down and its hint
+    /// log is empty. Call `on_target_up` and `on_hint_queued` to change those assumptions. The
+    /// first fetch reads the hints with IDs above 0.
+    pub(crate) fn new(config: DeliveryConfig, seed: u64, now: Moment) -> Self {
+        HintDelivery {
+            window: DeliveryWindow::new(config.max_in_flight, config.max_window_bytes),
+            throttle: Throttle::new(config.bytes_per_second, BURST),
+            throttle_factor: ThrottleFactor::UNTHROTTLED,
+            backoff: Backoff::new(config.min_backoff, config.max_backoff, seed),
+            target_is_up: false,
             paused_until: now,
             fetching: false,
             more_in_log: false,
@@ -129,45 +141,47 @@ impl Delivery {
             finished_up_to: None,
             finished_count: 0,
             now,
-            setup,
+            config,
         }
     }
 
     pub(crate) fn on_target_up(&mut self, now: Moment) {
         self.now = now;
-        self.up = true;
+        self.target_is_up = true;
         self.backoff.on_success();
         self.paused_until = now;
     }
 
-    /// Whether the target can be reached, as far as was told.
+    /// Returns true if the target was last reported as up.
     pub(crate) fn is_target_up(&self) -> bool {
-        self.up
+        self.target_is_up
     }
 
-    /// The target cannot be reached; what was in flight must be sent again.
+    /// Marks the target as unreachable, and requeues the hints in flight.
     pub(crate) fn on_target_down(&mut self, now: Moment) {
         self.now = now;
-        self.up = false;
-        self.window.requeue_in_flight();
+        self.target_is_up = false;
+        self.window.requeue_all_in_flight();
     }
 
-    /// The log has hints that were not fetched yet.
-    pub(crate) fn on_queued(&mut self, now: Moment) {
+    /// Notifies the state machine that the target's hint log contains hints that have not been
+    /// fetched yet.
+    pub(crate) fn on_hint_queued(&mut self, now: Moment) {
         self.now = now;
         self.more_in_log = true;
     }
 
-    /// The log could not be read; it is tried again after a while.
+    /// Handles a failure to read the log. The fetch is retried after a backoff.
     pub(crate) fn on_fetch_failed(&mut self, now: Moment) {
         self.now = now;
         self.fetching = false;
         self.more_in_log = true;
-        self.pause();
+        self.start_backoff();
     }
 
-    /// The answer to `Fetch`: hints in log order, and whether the log ends with them.
-    pub(crate) fn on_fetched(&mut self, hints: &[FetchedHint], exhausted: bool, now: Moment) {
+    /// Handles the hints that the driver read for a `Fetch` effect. `hints` must be in log order.
+    /// `exhausted` is true if the read reached the end of the hint log.
+    pub(crate) fn on_hints_fetched(&mut self, hints: &[FetchedHint], exhausted: bool, now: Moment) {
         self.now = now;
         self.fetching = false;
         self.more_in_log |= !exhausted && !hints.is_empty();
@@ -175,42 +189,44 @@ impl Delivery {
             self.window.push(hint, now);
         }
         self.fetched_up_to = hints.last().map_or(0, |hint| hint.id).max(self.fetched_up_to);
-        self.retire();
+        self.retire_finished_hints();
     }
 
-    /// The target has the hint's write durably.
+    /// Handles an acknowledgment: the target has stored the hint's write durably.
     pub(crate) fn on_ack(&mut self, id: u64, now: Moment) {
         self.now = now;
-        if self.window.finish(id) {
+        if self.window.mark_finished(id) {
             self.backoff.on_success();
-            self.retire();
+            self.retire_finished_hints();
         }
     }
 
-    /// The target refused the hint's write for now, or the transport certainly did not send it.
-    pub(crate) fn on_failure(&mut self, id: u64, now: Moment) {
+    /// Handles a failed send: either the target temporarily rejected the hint, or the hint was
+    /// definitely not sent.
+    pub(crate) fn on_send_failed(&mut self, id: u64, now: Moment) {
         self.now = now;
         if self.window.requeue(id) {
-            self.pause();
+            self.start_backoff();
         }
     }
 
+    /// Advances the time, and requeues the in-flight hints that have timed out.
     pub(crate) fn on_tick(&mut self, now: Moment) {
         self.now = now;
-        self.window.requeue_due(now, self.setup.resend_after);
+        self.window.requeue_timed_out(now, self.config.resend_after);
     }
 
-    /// From here on only this part of the rate is used.
-    pub(crate) fn on_pace(&mut self, pace: Pace) {
-        self.pace = pace;
+    /// Sets the fraction of the configured delivery rate that may be used from now on.
+    pub(crate) fn set_throttle_factor(&mut self, throttle_factor: ThrottleFactor) {
+        self.throttle_factor = throttle_factor;
     }
 
-    /// Goes on at this rate in place of that of the setup.
-    pub(crate) fn on_rate(&mut self, bytes_per_second: u64, now: Moment) {
+    /// Changes the delivery rate.
+    pub(crate) fn set_rate(&mut self, bytes_per_second: u64, now: Moment) {
         self.throttle.set_rate(bytes_per_second, now);
     }
 
-    /// The next action for the driver, which calls this until `None` after each event.
+    /// Returns the next effect. Call it until it returns `None` after each event.
     pub(crate) fn poll(&mut self) -> Option<DeliveryEffect> {
         if let Some(effect) = self.poll_send() {
             return Some(effect);
@@ -218,19 +234,22 @@ impl Delivery {
         self.poll_acknowledge().or_else(|| self.poll_fetch())
     }
 
-    /// When `on_tick` is next needed; `None` while only an event can help.
+    /// Returns the time at which `on_tick` must next be called, or `None` if progress depends on
+    /// another event.
     pub(crate) fn next_deadline(&self) -> Option<Moment> {
-        if !self.up || self.is_idle() {
+        if !self.target_is_up || self.is_idle() {
             return None;
         }
-        let sendable = self.window.has_room_in_flight() && self.window.first_queued().is_some();
+        // Wake up for the earliest of: the next send, the next fetch (both after any backoff), and
+        // the next resend timeout.
+        let sendable = self.window.can_send_more() && self.window.first_queued().is_some();
         let send_at = sendable.then(|| self.throttle.ready_at());
         let fetch_at = self.may_fetch().then_some(self.paused_until);
         let act_at = send_at.into_iter().chain(fetch_at).min().map(|at| at.max(self.paused_until));
-        act_at.into_iter().chain(self.window.due_at(self.setup.resend_after)).min()
+        act_at.into_iter().chain(self.window.resend_deadline(self.config.resend_after)).min()
     }
 
-    /// True when nothing is left to read, to send or to drop from the log.
+    /// Returns true if nothing is left to fetch, send or drop from the log.
     pub(crate) fn is_idle(&self) -> bool {
         self.window.is_empty()
             && self.finished_up_to.is_none()
@@ -239,41 +258,51 @@ impl Delivery {
     }
 }
 
-impl Delivery {
-    fn is_active(&self) -> bool {
-        self.up && self.now >= self.paused_until
+impl HintDelivery {
+    /// Returns true if hints may be fetched and sent now: the target is up and no backoff is
+    /// running.
+    fn can_deliver(&self) -> bool {
+        self.target_is_up && self.now >= self.paused_until
     }
 
-    /// Leaves the target alone for a while. What fails during a pause was sent before it.
-    fn pause(&mut self) {
+    /// Pauses fetching and sending for the next backoff interval. Does nothing if a backoff is
+    /// already running, because failures reported during it come from sends made before it started.
+    fn start_backoff(&mut self) {
         if self.now >= self.paused_until {
             self.paused_until = self.now + self.backoff.on_failure();
         }
     }
 
+    /// Returns a `Send` effect for the next queued hint, if the limits allow sending one.
     fn poll_send(&mut self) -> Option<DeliveryEffect> {
-        while self.is_active() && self.window.has_room_in_flight() {
+        while self.can_deliver() && self.window.can_send_more() {
             let (id, next) = self.window.first_queued()?;
+            // An expired hint is finished without being sent, so that the log can be truncated past
+            // it.
             if next.is_expired(self.now) {
-                self.window.finish(id);
-                self.retire();
+                self.window.mark_finished(id);
+                self.retire_finished_hints();
                 continue;
             }
             if !self.throttle.is_ready(self.now) {
                 return None;
             }
-            self.throttle.take(self.pace.cost(next.bytes), self.now);
-            self.window.send(id, self.now);
+            self.throttle.charge(self.throttle_factor.rate_limit_cost(next.bytes), self.now);
+            self.window.mark_in_flight(id, self.now);
             return Some(DeliveryEffect::Send { id });
         }
         None
     }
 
-    /// Reports prefixes in batches of half a window, since dropping from the log costs a write;
-    /// and whatever there is once the window is empty or the target gone.
+    /// Returns an `Acknowledge` effect that lets the driver drop the delivered and expired hints at
+    /// the start of the log.
+    ///
+    /// Truncating the log costs a disk write, so the effect is delayed until half of
+    /// `max_in_flight` hints can be dropped at once. It is not delayed if no hints are left in
+    /// memory or the target is down.
     fn poll_acknowledge(&mut self) -> Option<DeliveryEffect> {
-        let enough = self.finished_count >= self.setup.in_flight_max.div_ceil(2);
-        if !(enough || self.window.is_empty() || !self.up) {
+        let enough = self.finished_count >= self.config.max_in_flight.div_ceil(2);
+        if !(enough || self.window.is_empty() || !self.target_is_up) {
             return None;
         }
         let up_to = self.finished_up_to.take()?;
@@ -281,28 +310,32 @@ impl Delivery {
         Some(DeliveryEffect::Acknowledge { up_to })
     }
 
+    /// Returns a `Fetch` effect if more hints should be read from the log now.
     fn poll_fetch(&mut self) -> Option<DeliveryEffect> {
-        if !self.is_active() || !self.may_fetch() {
+        if !self.can_deliver() || !self.may_fetch() {
             return None;
         }
         self.fetching = true;
         self.more_in_log = false;
         Some(DeliveryEffect::Fetch {
             after: self.fetched_up_to,
-            hints_max: self.window.room(),
-            bytes_max: self.window.room_bytes(),
+            max_hints: self.window.free_slots(),
+            max_bytes: self.window.free_bytes(),
         })
     }
 
-    /// Fetches when half of the window is free, so that reads are large.
+    /// Returns true if more hints can be fetched from the log now. At least half of the in-memory
+    /// window of hints must be free, so that each read fetches many hints.
     fn may_fetch(&self) -> bool {
         self.more_in_log
             && !self.fetching
-            && self.window.room() >= self.setup.in_flight_max.div_ceil(2)
-            && self.window.room_bytes() > self.setup.window_bytes_max / 2
+            && self.window.free_slots() >= self.config.max_in_flight.div_ceil(2)
+            && self.window.free_bytes() > self.config.max_window_bytes / 2
     }
 
-    fn retire(&mut self) {
+    /// Removes the delivered and expired hints at the start of the in-memory window, and records
+    /// the last of their IDs for the next `Acknowledge` effect.
+    fn retire_finished_hints(&mut self) {
         while let Some(id) = self.window.pop_finished() {
             self.finished_up_to = Some(id);
             self.finished_count += 1;
@@ -310,120 +343,127 @@ impl Delivery {
     }
 }
 
-/// A hint in memory.
+/// The size and timing of one hint that has been fetched from the log and awaits delivery.
 #[derive(Clone, Copy, Debug)]
-struct Entry {
+struct BufferedHint {
     bytes: u64,
-    /// When it was sent last, if it was.
+    /// When the hint was last sent, if ever.
     sent_at: Option<Moment>,
-    /// `None`: expired before it was fetched.
+    /// When the hint expires. `None` if it had expired before it was fetched.
     expires_at: Option<Moment>,
 }
 
-impl Entry {
+impl BufferedHint {
     fn is_expired(&self, now: Moment) -> bool {
         self.expires_at.is_none_or(|at| at < now)
     }
 }
 
-/// Entries per hint in flight at most: finished ones behind one that is unanswered take no row's
-/// memory, and a log of many small hints should not wait long for it.
+/// The maximum number of hints that are tracked in memory, as a multiple of `max_in_flight`.
+///
+/// A delivered hint stays tracked until all earlier hints are delivered too, but only its ID is
+/// kept. The multiple is large so that one slow hint does not stall the delivery of later ones.
 const ENTRIES_PER_IN_FLIGHT: usize = 16;
 
-/// Hints by id. Finished ones stay until all before them are finished.
+/// The hints that have been fetched from the log into memory, by ID. A hint is finished once it has
+/// been delivered or has expired. A finished hint stays in the window until all earlier hints are
+/// finished too.
 #[derive(Clone, Debug)]
-struct Window {
-    queued: BTreeMap<u64, Entry>,
-    in_flight: BTreeMap<u64, Entry>,
+struct DeliveryWindow {
+    queued: BTreeMap<u64, BufferedHint>,
+    in_flight: BTreeMap<u64, BufferedHint>,
     finished: BTreeSet<u64>,
-    /// Bytes of those that are queued or in flight.
+    /// The total size of the hints that are waiting to be sent or are in flight.
     bytes: u64,
-    in_flight_max: usize,
-    bytes_max: u64,
+    max_in_flight: usize,
+    max_bytes: u64,
 }
 
-impl Window {
-    fn new(in_flight_max: usize, bytes_max: u64) -> Self {
+impl DeliveryWindow {
+    fn new(max_in_flight: usize, max_bytes: u64) -> Self {
         let (queued, in_flight, finished) = Default::default();
-        Window { queued, in_flight, finished, bytes: 0, in_flight_max, bytes_max }
+        DeliveryWindow { queued, in_flight, finished, bytes: 0, max_in_flight, max_bytes }
     }
 
     fn is_empty(&self) -> bool {
         self.queued.is_empty() && self.in_flight.is_empty() && self.finished.is_empty()
     }
 
-    fn has_room_in_flight(&self) -> bool {
-        self.in_flight.len() < self.in_flight_max
+    fn can_send_more(&self) -> bool {
+        self.in_flight.len() < self.max_in_flight
     }
 
-    /// How many more hints may be fetched.
-    fn room(&self) -> usize {
-        let entries_max = self.in_flight_max.saturating_mul(ENTRIES_PER_IN_FLIGHT);
+    /// Returns how many more hints may be fetched.
+    fn free_slots(&self) -> usize {
+        let max_entries = self.max_in_flight.saturating_mul(ENTRIES_PER_IN_FLIGHT);
         let active = self.queued.len() + self.in_flight.len();
-        let room_active = self.in_flight_max.saturating_sub(active);
-        room_active.min(entries_max.saturating_sub(active + self.finished.len()))
+        let free_active = self.max_in_flight.saturating_sub(active);
+        free_active.min(max_entries.saturating_sub(active + self.finished.len()))
     }
 
-    fn room_bytes(&self) -> u64 {
-        self.bytes_max.saturating_sub(self.bytes)
+    fn free_bytes(&self) -> u64 {
+        self.max_bytes.saturating_sub(self.bytes)
     }
 
     fn push(&mut self, hint: &FetchedHint, now: Moment) {
         self.bytes += hint.bytes;
         let expires_at = hint.time_left.map(|left| now + left);
-        self.queued.insert(hint.id, Entry { bytes: hint.bytes, sent_at: None, expires_at });
+        self.queued.insert(hint.id, BufferedHint { bytes: hint.bytes, sent_at: None, expires_at });
     }
 
-    fn first_queued(&self) -> Option<(u64, Entry)> {
+    fn first_queued(&self) -> Option<(u64, BufferedHint)> {
         self.queued.first_key_value().map(|(id, entry)| (*id, *entry))
     }
 
-    fn send(&mut self, id: u64, now: Moment) {
+    fn mark_in_flight(&mut self, id: u64, now: Moment) {
         if let Some(entry) = self.queued.remove(&id) {
-            self.in_flight.insert(id, Entry { sent_at: Some(now), ..entry });
+            self.in_flight.insert(id, BufferedHint { sent_at: Some(now), ..entry });
         }
     }
 
-    /// Finishes a hint; false if it is unknown or was finished before.
-    fn finish(&mut self, id: u64) -> bool {
+    /// Marks a hint as finished, meaning delivered or expired. Returns false if the hint is unknown
+    /// or already finished.
+    fn mark_finished(&mut self, id: u64) -> bool {
         let entry = self.queued.remove(&id).or_else(|| self.in_flight.remove(&id));
         self.bytes -= entry.map_or(0, |entry| entry.bytes);
         entry.is_some() && self.finished.insert(id)
     }
 
-    /// The first finished hint, if none before it is left.
+    /// Removes and returns the first finished hint, unless an earlier hint is unfinished.
     fn pop_finished(&mut self) -> Option<u64> {
-        let left = [self.queued.first_key_value(), self.in_flight.first_key_value()];
-        let first_left = left.into_iter().flatten().map(|(id, _)| *id).min();
+        let unfinished = [self.queued.first_key_value(), self.in_flight.first_key_value()];
+        let first_unfinished = unfinished.into_iter().flatten().map(|(id, _)| *id).min();
         let first = self.finished.first().copied();
-        first.filter(|id| first_left.is_none_or(|left| *id < left))?;
+        first.filter(|id| first_unfinished.is_none_or(|unfinished_id| *id < unfinished_id))?;
         self.finished.pop_first()
     }
 
-    /// Puts a hint back that is in flight; false if it is not.
+    /// Moves an in-flight hint back to the queue, so that it is sent again. Returns false if it was
+    /// not in flight.
     fn requeue(&mut self, id: u64) -> bool {
         let entry = self.in_flight.remove(&id);
         self.queued.extend(entry.map(|entry| (id, entry)));
         entry.is_some()
     }
 
-    /// Puts everything in flight back.
-    fn requeue_in_flight(&mut self) {
+    /// Requeues all hints in flight.
+    fn requeue_all_in_flight(&mut self) {
         self.queued.append(&mut self.in_flight);
     }
 
-    /// Puts back what has been in flight for too long.
-    fn requeue_due(&mut self, now: Moment, resend_after: Duration) {
-        let is_due = |entry: &Entry| entry.sent_at.is_some_and(|at| at + resend_after <= now);
-        let due = self.in_flight.iter().filter(|(_, entry)| is_due(entry));
-        let due: Vec<u64> = due.map(|(id, _)| *id).collect();
-        for id in due {
+    /// Requeues the hints that have been in flight for at least `resend_after`.
+    fn requeue_timed_out(&mut self, now: Moment, resend_after: Duration) {
+        let is_timed_out =
+            |entry: &BufferedHint| entry.sent_at.is_some_and(|at| at + resend_after <= now);
+        let timed_out = self.in_flight.iter().filter(|(_, entry)| is_timed_out(entry));
+        let timed_out: Vec<u64> = timed_out.map(|(id, _)| *id).collect();
+        for id in timed_out {
             self.requeue(id);
         }
     }
 
-    /// When the first hint has been in flight for too long.
-    fn due_at(&self, resend_after: Duration) -> Option<Moment> {
+    /// Returns the time at which the oldest hint in flight times out.
+    fn resend_deadline(&self, resend_after: Duration) -> Option<Moment> {
         let sent_at = self.in_flight.values().filter_map(|entry| entry.sent_at);
         sent_at.min().map(|at| at + resend_after)
     }

@@ -1,64 +1,81 @@
-//! Hinted handoff: which writes are kept for an absent primary, and how they are delivered.
+//! Hinted handoff: stores writes for an unreachable primary and delivers them when it returns.
 //!
-//! DeCandia et al., "Dynamo", 2007, section 4.6. [`HintPolicy`] bounds what is kept, so that one
-//! absent node costs the others a known amount (scylladb#7976); [`Delivery`] decides for one
-//! returned target what to read from the hint log, what to send, and what to drop from the log.
+//! See DeCandia et al., "Dynamo", 2007, section 4.6. [`HintPolicy`] limits the stored hints, so
+//! that an absent node has a bounded cost for the others (scylladb#7976). [`HintDelivery`] decides
+//! what to read from one target's hint log, what to send and what to drop.
 
 pub(crate) mod delivery;
 
-pub(crate) use delivery::{Delivery, DeliveryEffect, DeliverySetup};
+pub(crate) use delivery::{DeliveryConfig, DeliveryEffect, HintDelivery};
 
 use std::time::Duration;
 
-/// Bounds on the hints kept for one absent node.
+/// Limits on the hints stored for one absent node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct HintPolicy {
-    /// For nodes down for at most so long hints are kept, each for at most as long.
+    /// The hint window. Hints expire after this time, and a node that has been down for longer gets
+    /// no new hints.
     pub(crate) window: Duration,
-    pub(crate) bytes_per_target_max: u64,
+    pub(crate) max_bytes_per_target: u64,
 }
 
+/// The reason that a hint was not stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum NotAdmitted {
-    /// The target has been away for too long; it must be mended otherwise when it returns.
-    #[error("the target has been down for {down_for:?}; hints are kept for {window:?}")]
-    Window { down_for: Duration, window: Duration },
+pub(crate) enum HintRejection {
+    /// The node that the hint is for has been down for longer than the hint window. It must get the
+    /// write through anti-entropy or read repair instead.
     #[error(
-        "{queued_bytes} bytes are kept for the target; {hint_bytes} more exceed the \
-         {bytes_per_target_max} of hint_bytes_per_target_max"
+        "cannot store a hint: the target has been down for {down_for:?}, longer than the hint \
+         window of {window:?}"
     )]
-    Cap { queued_bytes: u64, hint_bytes: u64, bytes_per_target_max: u64 },
-    /// The target is no member of the cluster. For the driver to say: policy knows no members.
-    #[error("the target is not a member of the cluster")]
+    WindowExceeded { down_for: Duration, window: Duration },
+    #[error(
+        "cannot store a hint: its {hint_bytes} bytes and the {queued_bytes} bytes already stored \
+         for the target would exceed max_hint_size_per_node ({max_bytes_per_target} bytes)"
+    )]
+    SizeLimitExceeded { queued_bytes: u64, hint_bytes: u64, max_bytes_per_target: u64 },
+    /// The node that the hint is for is not a cluster member. The caller checks this;
+    /// [`HintPolicy::check_hint_allowed`] never returns it.
+    #[error("cannot store a hint: the target is not a member of the cluster")]
     UnknownTarget,
-    /// This node's disk is full, or its storage failed. For the driver to say, too.
-    #[error("this node takes no writes")]
+    /// The local disk is full, storage has failed, or too many hints are waiting to be written. The
+    /// caller checks this; [`HintPolicy::check_hint_allowed`] never returns it.
+    #[error(
+        "cannot store a hint: the local node is not accepting writes, because its disk is full, \
+         failed or too slow"
+    )]
     NotWritable,
 }
 
 impl HintPolicy {
-    /// Whether to keep a hint of `hint_bytes` for a target for which `queued_bytes` are kept and
-    /// which has been down for `down_for`: `None` if it is up or was just lost.
-    pub(crate) fn admit(
+    /// Checks whether a hint of `hint_bytes` may be stored.
+    ///
+    /// `queued_bytes` is the size of the target's existing hints. `down_for` is `None` if the
+    /// target is up or has only just disconnected.
+    pub(crate) fn check_hint_allowed(
         &self,
         down_for: Option<Duration>,
         queued_bytes: u64,
         hint_bytes: u64,
-    ) -> Result<(), NotAdmitted> {
+    ) -> Result<(), HintRejection> {
         let window = self.window;
-        let bytes_per_target_max = self.bytes_per_target_max;
+        let max_bytes_per_target = self.max_bytes_per_target;
         if let Some(down_for) = down_for.filter(|down_for| *down_for > window) {
-            return Err(NotAdmitted::Window { down_for, window });
+            return Err(HintRejection::WindowExceeded { down_for, window });
         }
-        if queued_bytes.saturating_add(hint_bytes) > bytes_per_target_max {
-            return Err(NotAdmitted::Cap { queued_bytes, hint_bytes, bytes_per_target_max });
+        if queued_bytes.saturating_add(hint_bytes) > max_bytes_per_target {
+            return Err(HintRejection::SizeLimitExceeded {
+                queued_bytes,
+                hint_bytes,
+                max_bytes_per_target,
+            });
         }
         Ok(())
     }
 
-    /// For how long a hint is still worth delivering; `None` once it has expired. A wall clock
-    /// that has gone back behind the hint's creation makes it new again, never old.
-    pub(crate) fn time_left(&self, created_wall_ms: u64, wall_ms: u64) -> Option<Duration> {
+    /// Returns the time until a hint expires, or `None` if it has expired. If the wall clock is set
+    /// back to before the hint's creation, the hint counts as new.
+    pub(crate) fn time_until_expiry(&self, created_wall_ms: u64, wall_ms: u64) -> Option<Duration> {
         let age = Duration::from_millis(wall_ms.saturating_sub(created_wall_ms));
         self.window.checked_sub(age)
     }
@@ -69,43 +86,44 @@ mod tests {
     use super::*;
 
     const WINDOW: Duration = Duration::from_secs(10);
-    const POLICY: HintPolicy = HintPolicy { window: WINDOW, bytes_per_target_max: 1_000 };
+    const POLICY: HintPolicy = HintPolicy { window: WINDOW, max_bytes_per_target: 1_000 };
 
     #[test]
-    fn a_hint_is_admitted_within_window_and_cap() {
+    fn hint_is_accepted_within_hint_window_and_size_limit() {
         for (down_for, queued_bytes, hint_bytes) in
             [(None, 0, 1_000), (Some(Duration::ZERO), 900, 100), (Some(WINDOW), 0, 1)]
         {
-            assert_eq!(POLICY.admit(down_for, queued_bytes, hint_bytes), Ok(()));
+            assert_eq!(POLICY.check_hint_allowed(down_for, queued_bytes, hint_bytes), Ok(()));
         }
     }
 
     #[test]
-    fn a_node_away_for_longer_than_the_window_gets_none() {
+    fn node_down_longer_than_window_gets_no_hints() {
         let down_for = WINDOW + Duration::from_millis(1);
-        let refused = POLICY.admit(Some(down_for), 0, 1);
-        assert_eq!(refused, Err(NotAdmitted::Window { down_for, window: WINDOW }));
+        let result = POLICY.check_hint_allowed(Some(down_for), 0, 1);
+        assert_eq!(result, Err(HintRejection::WindowExceeded { down_for, window: WINDOW }));
     }
 
     #[test]
-    fn the_cap_counts_the_hint_itself_and_cannot_overflow() {
+    fn size_limit_includes_new_hint_and_does_not_overflow() {
         for (queued_bytes, hint_bytes) in [(1_000, 1), (0, 1_001), (u64::MAX, 2)] {
-            let bytes_per_target_max = 1_000;
-            let cap = NotAdmitted::Cap { queued_bytes, hint_bytes, bytes_per_target_max };
-            assert_eq!(POLICY.admit(None, queued_bytes, hint_bytes), Err(cap));
+            let max_bytes_per_target = 1_000;
+            let cap =
+                HintRejection::SizeLimitExceeded { queued_bytes, hint_bytes, max_bytes_per_target };
+            assert_eq!(POLICY.check_hint_allowed(None, queued_bytes, hint_bytes), Err(cap));
         }
     }
 
     #[test]
-    fn a_hint_expires_after_the_window() {
-        assert!(POLICY.time_left(5_000, 15_000).is_some());
-        assert!(POLICY.time_left(5_000, 15_001).is_none());
-        assert_eq!(POLICY.time_left(5_000, 9_000), Some(Duration::from_secs(6)));
+    fn hint_expires_after_window() {
+        assert!(POLICY.time_until_expiry(5_000, 15_000).is_some());
+        assert!(POLICY.time_until_expiry(5_000, 15_001).is_none());
+        assert_eq!(POLICY.time_until_expiry(5_000, 9_000), Some(Duration::from_secs(6)));
     }
 
     #[test]
-    fn a_clock_that_goes_back_expires_nothing() {
-        assert!(POLICY.time_left(u64::MAX, 0).is_some());
-        assert_eq!(POLICY.time_left(5_000, 0), Some(WINDOW));
+    fn clock_going_back_does_not_expire_hints() {
+        assert!(POLICY.time_until_expiry(u64::MAX, 0).is_some());
+        assert_eq!(POLICY.time_until_expiry(5_000, 0), Some(WINDOW));
     }
 }

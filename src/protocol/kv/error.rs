@@ -1,277 +1,429 @@
-//! Why a request was not served, and what programs are told of it.
+//! Errors of key-value requests, and their mapping to error codes, gRPC and HTTP statuses, and CLI
+//! exit codes.
 
+use std::collections::BTreeMap;
+use std::fmt;
 use std::time::Duration;
 
-use crate::protocol::access::Denial;
-use crate::protocol::group::stored::Stored;
-use crate::protocol::group::{SessionError, ValueProblem};
-use crate::protocol::message::Refusal;
+use crate::protocol::access::AccessError;
+use crate::protocol::group::stored::StoredValue;
+use crate::protocol::group::{SessionError, ValueError};
+use crate::protocol::message::ReplicaRejection;
 use crate::protocol::quorum::Outcome;
-use crate::protocol::system::keyspace::Mode;
-use crate::protocol::version::dvv::{SIBLINGS_BYTES_MAX, SIBLINGS_MAX};
-use crate::protocol::version::set::{SET_BYTES_MAX, SET_ELEMENTS_MAX};
-use crate::types::{GroupId, Merge, NodeId, Version};
+use crate::protocol::version::dvv::{MAX_SIBLINGS, MAX_SIBLINGS_BYTES};
+use crate::protocol::version::set::{MAX_SET_BYTES, MAX_SET_ELEMENTS};
+use crate::types::{GroupId, MergeStrategy, NodeId, Version};
 
-/// Why a request was not served.
+/// The reason a key-value request failed.
+///
+/// [`RequestError::outcome`] reports whether a failed write may still have been applied, and
+/// [`RequestError::code`] returns a stable code for clients to match on.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RequestError {
-    /// The request itself cannot be served, now or later.
+    /// The request is invalid. Retrying it cannot succeed.
     #[error("{field}: {problem}")]
     Invalid {
-        /// The field at fault.
+        /// The name of the invalid field.
         field: &'static str,
-        /// The problem with it, naming what was sent and what would be right.
+        /// A description of what was sent and what is expected.
         problem: String,
     },
-    /// A limit is exceeded.
-    #[error("{limit} is {max} bytes; got {got}")]
+    /// A key, value or request exceeds a size limit.
+    #[error("request too large: {got} bytes exceeds {limit} ({max} bytes)")]
     TooLarge {
-        /// The limit's name, such as `value_bytes_max`.
+        /// The flag that sets the limit, such as `--max-value-size`, or a description of a fixed
+        /// limit.
         limit: &'static str,
-        /// Its value.
+        /// The limit, in bytes.
         max: usize,
-        /// The size that was sent.
+        /// The size that was sent, in bytes.
         got: usize,
     },
-    /// Too few replicas can be reached; nothing was sent.
-    #[error("quorum unavailable: {required} replicas are required, {reachable} can be reached")]
+    /// Too few replicas are reachable to form a quorum. Nothing was sent to any replica.
+    #[error(
+        "quorum unavailable: {required} {} required, {reachable} reachable; {}safe to retry",
+        if *required == 1 { "replica" } else { "replicas" },
+        outage.as_ref().map(|outage| format!("{outage}; ")).unwrap_or_default()
+    )]
     QuorumUnavailable {
-        /// R or W.
+        /// The quorum size (R or W).
         required: u32,
-        /// Replicas that are connected and up, counted as the request allows.
+        /// The number of replicas that are up and connected, including fallbacks if the request
+        /// allows them.
         reachable: u32,
+        /// The replicas that are down. It is `None` until the coordinator adds this information.
+        outage: Option<ReplicaOutage>,
     },
-    /// The node has more requests in flight than it admits; nothing was sent.
-    #[error("overloaded: {limit} is {max}")]
+    /// The node has reached an admission limit. Nothing was sent to any replica.
+    #[error("node is overloaded: {limit} ({max}) reached; retry later")]
     Overloaded {
-        /// The limit's name.
+        /// The name of the limit.
         limit: &'static str,
-        /// Its value.
+        /// The value of the limit.
         max: usize,
     },
-    /// A user has as much of a limit as one alone may have; nothing was begun.
+    /// The user already holds its fair share of a resource that is limited per node. The request
+    /// was not started.
     #[error(
-        "overloaded: {limit} is {max}, and {user} has {held} of them; one user may have no more \
-         than are left free"
+        "per-user limit reached: user {user:?} is using {held} of the {max} slots that {limit} \
+         allows, and one user may not use more slots than remain free; retry later"
     )]
     ShareExceeded {
-        /// The limit's name.
+        /// The name of the limit.
         limit: &'static str,
-        /// Its value.
+        /// The value of the limit.
         max: usize,
-        /// The user.
+        /// The name of the user.
         user: String,
-        /// How many it has.
+        /// The amount of the limited resource that the user currently holds.
         held: usize,
     },
-    /// The keyspace has used up what this node may do for it in a second; nothing was sent.
+    /// The keyspace has exceeded its rate limit on this node. Nothing was sent to any replica.
     #[error(
-        "keyspace {keyspace:?} is limited: {limit} is {max} on each node; got {sent} more; try \
-         again in {} ms",
+        "rate limit exceeded for keyspace {keyspace:?}: {limit} is {max} per node, and the \
+         request needs {requested} more; retry in {} ms",
         retry_after.as_millis()
     )]
     RateLimited {
-        /// The keyspace.
+        /// The name of the keyspace.
         keyspace: String,
-        /// The limit's name.
+        /// The name of the limit.
         limit: &'static str,
-        /// Its value.
+        /// The value of the limit.
         max: u64,
-        /// The amount that was sent, in the limit's unit.
-        sent: u64,
-        /// When there is something left again.
+        /// The cost of the request, in the unit of the limit.
+        requested: u64,
+        /// How long until the rate limiter has capacity again.
         retry_after: Duration,
     },
-    /// A partition's leader, or its node, has as much under way as it admits; nothing was begun.
+    /// The partition's leader, or the node that hosts it, has too much work in flight. The request
+    /// was not started.
     #[error(
-        "overloaded: partition {group} has {uncommitted_bytes_max} bytes that are not committed \
-         yet, or its leader's node has {questions_max} requests waiting, or pending_bytes_max of \
-         values, or more rows to write than its disk takes"
+        "partition {group} is overloaded: its leader is waiting for its disk or has reached a \
+         limit ({max_uncommitted_bytes} uncommitted bytes, {max_queued_requests} queued \
+         requests, or --max-pending-bytes); retry later"
     )]
     GroupOverloaded {
-        /// The partition's group.
+        /// The partition's Raft group.
         group: GroupId,
-        /// The limit of one group, in bytes.
-        uncommitted_bytes_max: usize,
-        /// The limit of one node, in requests.
-        questions_max: usize,
+        /// The limit on uncommitted bytes per group.
+        max_uncommitted_bytes: usize,
+        /// The limit on queued requests per node.
+        max_queued_requests: usize,
     },
-    /// The node has not joined its cluster yet, or is stopping; nothing was sent.
-    #[error("not serving: {reason}")]
+    /// The node has not joined its cluster yet, or is shutting down. Nothing was sent to any
+    /// replica.
+    #[error("node is not serving requests: {reason}")]
     NotServing {
-        /// The event that it waits for.
+        /// Why the node is not serving, or what it is waiting for.
         reason: String,
     },
-    /// The time ran out.
-    #[error("timed out after {waited_ms} ms with {received} of {required} replicas")]
+    /// The request timed out before a quorum responded.
+    #[error("timed out after {waited_ms} ms: {received} of {required} required replicas responded")]
     Timeout {
-        /// R or W.
+        /// The quorum size (R or W).
         required: u32,
-        /// Replicas that had answered.
+        /// The number of replicas that responded in time.
         received: u32,
-        /// How long was waited, in milliseconds.
+        /// How long the coordinator waited, in milliseconds.
         waited_ms: u64,
-        /// [`Outcome::Unknown`] for a write; for a read nothing was changed either way.
+        /// Whether the request took effect. This is [`Outcome::Unknown`] for a write. For a read it
+        /// can be ignored, because a read never changes data.
         outcome: Outcome,
     },
-    /// The sender is not known, or has no right to it; nothing was done.
+    /// Authentication or authorization failed. The request was not started.
     #[error("{0}")]
-    Denied(#[from] Denial),
-    /// No such keyspace, as far as this node has heard.
-    #[error("there is no keyspace {name:?}")]
+    Denied(#[from] AccessError),
+    /// The keyspace does not exist in this node's view of the cluster.
+    #[error("keyspace {name:?} does not exist")]
     UnknownKeyspace {
-        /// The name that was asked for.
+        /// The requested name.
         name: String,
     },
-    /// The keyspace's mode does not offer it.
-    #[error("{what} is not available in keyspace {keyspace:?}, whose mode is {mode}")]
+    /// The operation or option is not supported in the keyspace's mode.
+    #[error("{}", feature.unsupported_message(keyspace, *merge))]
     NotAvailable {
-        /// The operation or option that was asked for.
-        what: &'static str,
-        /// The keyspace.
+        /// The unsupported operation or option.
+        feature: KeyspaceFeature,
+        /// The name of the keyspace.
         keyspace: String,
-        /// Its mode.
-        mode: &'static str,
+        /// The merge type of the keyspace.
+        merge: MergeStrategy,
     },
-    /// A key is not as the request expects; nothing was changed.
-    #[error("the condition{} does not hold: {}", on_step(*step), current_text(current.as_ref()))]
+    /// The write operation is not supported by the merge type of a quorum keyspace.
+    #[error("{}", feature.unsupported_message(keyspace, *merge))]
+    WrongMergeType {
+        /// The unsupported operation.
+        feature: KeyspaceFeature,
+        /// The name of the keyspace.
+        keyspace: String,
+        /// The merge type of the keyspace.
+        merge: MergeStrategy,
+    },
+    /// A condition of the write was not met. Nothing was changed.
+    #[error("condition failed{}: {}", format_condition_position(*operation_index), format_current_state(current.as_ref()))]
     ConditionFailed {
-        /// The step of the transaction, from 0.
-        step: usize,
-        /// The state of the key.
-        current: Option<Stored>,
+        /// The zero-based index of the operation in the transaction.
+        operation_index: usize,
+        /// The current state of the key, or `None` if it has no value.
+        current: Option<StoredValue>,
     },
-    /// A key holds a value of another kind than the request is for, or the result would be none;
-    /// nothing was changed.
-    #[error("{} does not fit the key's value: {problem}", step_text(*step))]
+    /// The key's value has the wrong type for the operation, or the result would not be a valid
+    /// value. Nothing was changed.
+    #[error("cannot apply {} to the key's value: {problem}", format_operation_label(*operation_index))]
     WrongValue {
-        /// The step of the transaction, from 0; `None` for an operation by itself.
-        step: Option<usize>,
-        /// The reason.
-        problem: ValueProblem,
+        /// The zero-based index of the operation in the transaction, or `None` outside a
+        /// transaction.
+        operation_index: Option<usize>,
+        /// What is wrong with the value.
+        problem: ValueError,
     },
-    /// A decision of the cluster stands against it; nothing was changed.
+    /// The request conflicts with the current cluster state. Nothing was changed.
     #[error("{reason}")]
     Rejected {
-        /// The decision, and what would be right.
+        /// The conflict, and how to resolve it.
         reason: String,
     },
-    /// Something that takes long was begun and has failed: some of it may be done.
+    /// A long-running operation failed after it started, and may be partially applied.
     #[error("{reason}")]
     Unfinished {
-        /// The part that is missing, and why.
+        /// Which part did not complete, and why.
         reason: String,
     },
-    /// The session does not allow it; nothing was done by this attempt.
+    /// The write was rejected by its client session, which deduplicates retries in a strong
+    /// keyspace. This attempt had no effect.
     #[error("session: {0}")]
     Session(SessionError),
-    /// No node that leads the partition's group could be asked in time; nothing was begun.
-    #[error("partition {group} has no leader that could be asked in time: {reason}")]
+    /// No leader of the partition's Raft group could be reached before the deadline. The request
+    /// was not started.
+    #[error("{} has no leader: {reason}; safe to retry", format_group(*group))]
     NoLeader {
-        /// The group.
+        /// The partition's Raft group.
         group: GroupId,
-        /// The last news of it.
+        /// A description of the replicas that are down. If none are down, the error of the last
+        /// attempt to reach a leader.
         reason: String,
     },
-    /// The time ran out, or the leader was lost, after the request had been handed on.
+    /// The request was forwarded to the leader, and then it timed out or the leader was lost. A
+    /// write may or may not have been applied.
     #[error(
-        "no answer came from partition {group}: after {waited_ms} ms its leader was lost, or the \
-         time was up"
+        "no response from {} after {waited_ms} ms: the request timed out or the leader was lost; \
+         a write may or may not have been applied",
+        format_group(*group)
     )]
     OutcomeUnknown {
-        /// The group.
+        /// The partition's Raft group.
         group: GroupId,
-        /// How long was waited, in milliseconds.
+        /// How long the coordinator waited, in milliseconds.
         waited_ms: u64,
     },
-    /// The key would have more siblings than a row may hold; nothing was written.
+    /// The write would exceed the sibling limits of the key. Nothing was written.
     #[error(
-        "the key has too many siblings: siblings_max is {SIBLINGS_MAX}, siblings_bytes_max is \
-         {SIBLINGS_BYTES_MAX}; read it, merge its values, and write the result with the context of \
-         that read"
+        "key has too many siblings (the limits are {MAX_SIBLINGS} siblings and \
+         {MAX_SIBLINGS_BYTES} bytes); read the key, merge its values, and write the result with \
+         the context from that read"
     )]
     TooManySiblings,
-    /// The set would have more elements than a row may hold; nothing was changed.
+    /// The update would exceed the size limits of a set. Nothing was changed.
     #[error(
-        "the set would be too large: set_elements_max is {SET_ELEMENTS_MAX}, set_bytes_max is \
-         {SET_BYTES_MAX} for all that is stored of it (an element that several nodes added at the \
-         same time is stored several times, until it is added again); use several keys"
+        "set would be too large (the limits are {MAX_SET_ELEMENTS} elements and {MAX_SET_BYTES} \
+         bytes, and concurrent additions of the same element on different nodes are stored \
+         separately); split it across several keys"
     )]
     SetTooLarge,
-    /// The counter would leave its range; nothing was added.
-    #[error("the counter would leave its range, which is that of 64-bit numbers with a sign")]
+    /// The increment would overflow the counter. Nothing was changed.
+    #[error("increment would overflow a signed 64-bit integer")]
     OutOfRange,
-    /// The key has several siblings, and the request takes one value.
-    #[error("the key has {siblings} siblings, and one value was asked for; ask for all of them")]
+    /// The key has several siblings, but the read requires a single value.
+    #[error(
+        "key has {siblings} siblings, but a single value was requested; request all siblings \
+         instead"
+    )]
     SeveralSiblings {
-        /// How many.
+        /// The number of siblings.
         siblings: usize,
     },
-    /// No replica that answered a read holds the version that its context names, or a newer one.
+    /// The client's causal context requires a minimum version, but none of the replicas that
+    /// responded to the read has that version or a newer one.
     #[error(
-        "no replica has what the context names: version {wanted}; of {answered} that answered, the \
-         newest holds {}; the context belongs to this key, and others may have it a little later",
-        newest.map_or_else(|| "nothing".to_owned(), |version| version.to_string())
+        "no replica has reached version {required_version}, which the context requires (replicas \
+         that responded: {responded}, newest version found: {}); check that the context belongs \
+         to this key, or retry shortly",
+        newest.map_or_else(|| "none".to_owned(), |version| version.to_string())
     )]
     ContextNotReached {
-        /// The version that the context names.
-        wanted: Version,
-        /// The newest that was found.
+        /// The version in the request's context.
+        required_version: Version,
+        /// The newest version found on any replica that responded.
         newest: Option<Version>,
-        /// Replicas that answered.
-        answered: u32,
+        /// The number of replicas that responded.
+        responded: u32,
     },
-    /// So many replicas refused that the quorum cannot be met.
+    /// Too many replicas rejected the request or became unreachable for the quorum to be met.
     #[error(
-        "quorum failed: {required} replicas are required, {received} agreed, refused: {}",
-        list(refusals)
+        "quorum failed: {received} of {required} required replicas succeeded; {}",
+        format_rejections(rejections, names)
     )]
     QuorumFailed {
-        /// R or W.
+        /// The quorum size (R or W).
         required: u32,
-        /// Replicas that had agreed.
+        /// The number of replicas that succeeded.
         received: u32,
-        /// The nodes that refused, and why.
-        refusals: Vec<(NodeId, Refusal)>,
-        /// [`Outcome::Failed`] when every asked replica refused, else [`Outcome::Unknown`].
+        /// The nodes that rejected the request, with their reasons.
+        rejections: Vec<(NodeId, ReplicaRejection)>,
+        /// The names of the nodes in `rejections`. It is empty until the coordinator adds them.
+        names: BTreeMap<NodeId, String>,
+        /// [`Outcome::Failed`] if every contacted replica rejected the request, otherwise
+        /// [`Outcome::Unknown`].
         outcome: Outcome,
     },
 }
 
-fn list(refusals: &[(NodeId, Refusal)]) -> String {
-    if refusals.is_empty() {
-        return "none; the others could not be reached or were lost".to_owned();
+/// An operation or option that only some kinds of keyspace support.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum KeyspaceFeature {
+    /// The named operation, which requires a strong keyspace.
+    StrongOnly(&'static str),
+    /// The named option, which applies only to quorum keyspaces.
+    QuorumOption(&'static str),
+    /// The named option is valid only on writes to a strong keyspace, but was used on a read.
+    WriteOption(&'static str),
+    /// The consistency of a read, which applies only to strong keyspaces.
+    Consistency,
+    /// Writing a plain value.
+    Put,
+    /// Adding to a counter.
+    Increment,
+    /// Adding or removing set elements.
+    UpdateSet,
+}
+
+/// The phrase that error messages use for a write that has a condition.
+pub(crate) const CONDITIONAL_WRITE: &str = "a conditional write";
+
+impl KeyspaceFeature {
+    /// Explains why the keyspace does not support this feature, and what to do instead.
+    fn unsupported_message(self, keyspace: &str, merge: MergeStrategy) -> String {
+        let actual = match merge {
+            MergeStrategy::Lww => "last-write-wins".to_owned(),
+            _ => format!("a {} keyspace", merge.name()),
+        };
+        let requires = |operation: &str, kind: &str, flag: &str| {
+            format!(
+                "{operation} requires a {kind} keyspace; {keyspace:?} is {actual}. Create one with \
+                 `coterie keyspace create NAME {flag}`"
+            )
+        };
+        match self {
+            KeyspaceFeature::StrongOnly(operation) => {
+                requires(operation, "strong", "--mode strong")
+            }
+            KeyspaceFeature::Increment => {
+                requires("increment", "counter or strong", "--merge counter")
+            }
+            KeyspaceFeature::UpdateSet => requires("a set update", "set or strong", "--merge set"),
+            KeyspaceFeature::Put => {
+                let update = if merge == MergeStrategy::Set { "update-set" } else { "increment" };
+                format!(
+                    "put requires a last-write-wins, siblings or strong keyspace; {keyspace:?} is \
+                     {actual}, which supports {update} and delete"
+                )
+            }
+            KeyspaceFeature::QuorumOption(option) => format!(
+                "{option} does not apply to strong keyspace {keyspace:?}; use consistency \
+                 (linearizable, lease or stale) on a read, and omit it on a write"
+            ),
+            KeyspaceFeature::Consistency => format!(
+                "consistency does not apply to quorum keyspace {keyspace:?}; use level (one, \
+                 quorum or all) or r"
+            ),
+            KeyspaceFeature::WriteOption(option) => {
+                format!("{option} does not apply to a read from keyspace {keyspace:?}; omit it")
+            }
+        }
     }
-    let each: Vec<String> =
-        refusals.iter().map(|(node, refusal)| format!("{node} ({refusal})")).collect();
-    each.join(", ")
 }
 
-/// Where a condition stands. That of an operation by itself is at 0, and its user knows no steps.
-fn on_step(step: usize) -> String {
-    if step == 0 { String::new() } else { format!(" on step {step}") }
+/// The replicas of a partition that the coordinator cannot reach.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ReplicaOutage {
+    /// The number of replicas of the partition.
+    replicas: usize,
+    /// The sorted names of the nodes that are down.
+    down: Vec<String>,
 }
 
-fn step_text(step: Option<usize>) -> String {
-    step.map_or_else(|| "the operation".to_owned(), |step| format!("step {step}"))
+impl ReplicaOutage {
+    /// Describes an outage of the named nodes. Returns `None` if no node is down.
+    pub(crate) fn new(replicas: usize, down: impl Iterator<Item = String>) -> Option<Self> {
+        let mut down: Vec<String> = down.collect();
+        down.sort();
+        (!down.is_empty()).then_some(ReplicaOutage { replicas, down })
+    }
 }
 
-fn current_text(current: Option<&Stored>) -> String {
+impl fmt::Display for ReplicaOutage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let ReplicaOutage { replicas, down } = self;
+        let names = down.join(", ");
+        match down.len() {
+            1 if *replicas == 1 => write!(f, "the only replica is down ({names})"),
+            1 => write!(f, "1 of {replicas} replicas is down ({names})"),
+            count => write!(f, "{count} of {replicas} replicas are down ({names})"),
+        }
+    }
+}
+
+fn format_rejections(
+    rejections: &[(NodeId, ReplicaRejection)],
+    names: &BTreeMap<NodeId, String>,
+) -> String {
+    if rejections.is_empty() {
+        return "the others were unreachable or disconnected".to_owned();
+    }
+    let entry = |(node, rejection): &(NodeId, ReplicaRejection)| match names.get(node) {
+        Some(name) => format!("{name} ({rejection})"),
+        None => format!("{node} ({rejection})"),
+    };
+    let entries: Vec<String> = rejections.iter().map(entry).collect();
+    format!("rejected by {}", entries.join(", "))
+}
+
+/// Formats the position of the failed operation in a transaction, for an error message. Index 0
+/// gives an empty string, because a single conditional write also has index 0, and its caller did
+/// not send a transaction.
+fn format_condition_position(index: usize) -> String {
+    if index == 0 { String::new() } else { format!(" at operation {index}") }
+}
+
+fn format_operation_label(index: Option<usize>) -> String {
+    index.map_or_else(|| "the operation".to_owned(), |index| format!("operation {index}"))
+}
+
+fn format_group(group: GroupId) -> String {
+    match group {
+        GroupId::SYSTEM => "the system group".to_owned(),
+        partition => format!("partition {partition}"),
+    }
+}
+
+fn format_current_state(current: Option<&StoredValue>) -> String {
     match current {
         None => "the key has no value".to_owned(),
-        Some(current) => format!("the key was last changed at {}", current.modified),
+        Some(current) => format!("the key was last modified at version {}", current.modified),
     }
 }
 
-/// When a node or a group that has too much under way should be asked again: a few times what a
-/// request takes, so that some of it is done by then.
-const OVERLOAD_PASSES_AFTER: Duration = Duration::from_millis(50);
+/// Suggested retry delay after an overload error. It is a few typical request latencies, so that
+/// some of the in-flight work has completed by then.
+const OVERLOAD_RETRY_AFTER: Duration = Duration::from_millis(50);
 
-/// When a full disk should be asked again: room comes with a checkpoint, or by hand.
-const FULL_DISK_PASSES_AFTER: Duration = Duration::from_secs(5);
+/// Suggested retry delay after a disk-full error. Space is only freed by a checkpoint or by an
+/// operator.
+const DISK_FULL_RETRY_AFTER: Duration = Duration::from_secs(5);
 
 impl RequestError {
-    pub(crate) fn invalid(field: &'static str, problem: impl ToString) -> RequestError {
+    pub(crate) fn invalid_field(field: &'static str, problem: impl ToString) -> RequestError {
         RequestError::Invalid { field, problem: problem.to_string() }
     }
 
@@ -279,34 +431,69 @@ impl RequestError {
         RequestError::NotServing { reason: reason.to_string() }
     }
 
-    /// Refuses a context of another kind than the keyspace has.
-    pub(crate) fn not_that_context(problem: &str) -> RequestError {
-        RequestError::invalid("context", problem)
+    /// Returns the error for a causal context that is malformed or does not match the keyspace's
+    /// merge type.
+    pub(crate) fn invalid_context(problem: &str) -> RequestError {
+        RequestError::invalid_field("context", problem)
     }
 
-    /// Refuses to change a key in a way that its keyspace does not know.
-    pub(crate) fn not_that_change(merge: Merge) -> RequestError {
-        let right = match merge {
-            Merge::Lww | Merge::Siblings => "put and delete",
-            Merge::Counter => "increment and delete",
-            Merge::Set => "adding and removing elements, and delete",
-        };
-        let problem = format!("merges its keys as {}; they are changed by {right}", merge.name());
-        RequestError::Invalid { field: "keyspace", problem }
+    pub(crate) fn wrong_merge_type(
+        feature: KeyspaceFeature,
+        keyspace: &str,
+        merge: MergeStrategy,
+    ) -> Self {
+        RequestError::WrongMergeType { feature, keyspace: keyspace.to_owned(), merge }
     }
 
-    pub(crate) fn not_available(what: &'static str, keyspace: &str, mode: Mode) -> RequestError {
-        RequestError::NotAvailable { what, keyspace: keyspace.to_owned(), mode: mode.name() }
+    pub(crate) fn feature_not_available(
+        feature: KeyspaceFeature,
+        keyspace: &str,
+        merge: MergeStrategy,
+    ) -> Self {
+        RequestError::NotAvailable { feature, keyspace: keyspace.to_owned(), merge }
     }
 
-    /// Refuses a life for what cannot end by itself.
-    pub(crate) fn no_ttl(what: &str) -> RequestError {
-        RequestError::invalid("ttl", format!("belongs to a put; {what} does not expire"))
+    /// Returns the error for a TTL in a siblings, counter or set keyspace.
+    pub(crate) fn ttl_unsupported(keyspace: &str, merge: MergeStrategy) -> RequestError {
+        let problem = format!(
+            "{} keyspace {keyspace:?} does not support TTLs; omit the TTL, or use a \
+             last-write-wins or strong keyspace",
+            merge.name()
+        );
+        RequestError::invalid_field("ttl", problem)
     }
 
-    /// This error, of a write that had not begun to change anything.
+    /// Creates a [`RequestError::QuorumUnavailable`]. The coordinator later adds the names of the
+    /// replicas that are down.
+    pub fn quorum_unavailable(required: u32, reachable: u32) -> RequestError {
+        RequestError::QuorumUnavailable { required, reachable, outage: None }
+    }
+
+    /// Creates a [`RequestError::QuorumFailed`]. The coordinator later adds the names of the
+    /// replicas that rejected the request.
+    pub fn quorum_failed(
+        required: u32,
+        received: u32,
+        rejections: Vec<(NodeId, ReplicaRejection)>,
+        outcome: Outcome,
+    ) -> RequestError {
+        let names = BTreeMap::new();
+        RequestError::QuorumFailed { required, received, rejections, names, outcome }
+    }
+
+    /// Adds the names of the rejecting nodes to a quorum failure.
     #[must_use]
-    pub(crate) fn without_effect(mut self) -> RequestError {
+    pub(crate) fn with_node_names(mut self, name_of: impl Fn(NodeId) -> String) -> RequestError {
+        if let RequestError::QuorumFailed { rejections, names, .. } = &mut self {
+            *names = rejections.iter().map(|(node, _)| (*node, name_of(*node))).collect();
+        }
+        self
+    }
+
+    /// Marks a timeout or quorum failure as having had no effect. Used when a write fails before it
+    /// has modified anything.
+    #[must_use]
+    pub(crate) fn marked_as_having_no_effect(mut self) -> RequestError {
         if let RequestError::Timeout { outcome, .. } | RequestError::QuorumFailed { outcome, .. } =
             &mut self
         {
@@ -315,60 +502,64 @@ impl RequestError {
         self
     }
 
-    /// The effect of the request as far as it is known.
+    /// Returns what is known about the effect of the failed request.
     pub fn outcome(&self) -> Outcome {
         match self {
             RequestError::Timeout { outcome, .. } | RequestError::QuorumFailed { outcome, .. } => {
                 *outcome
             }
-            // Only those two carry an outcome of their own.
+            // All other variants have a fixed outcome, which is defined in the `kinds!` table at
+            // the end of this file.
             _ => self.kind().outcome.unwrap_or(Outcome::Unknown),
         }
     }
 
-    /// How long a client should wait before it asks again; `None` where waiting does not help.
+    /// Returns how long a client should wait before it retries, or `None` if waiting does not help.
     pub fn retry_after(&self) -> Option<Duration> {
         if let RequestError::RateLimited { retry_after, .. } = self {
             return Some(*retry_after);
         }
         match self.code() {
-            OVERLOADED => Some(OVERLOAD_PASSES_AFTER),
-            DISK_FULL => Some(FULL_DISK_PASSES_AFTER),
+            OVERLOADED => Some(OVERLOAD_RETRY_AFTER),
+            DISK_FULL => Some(DISK_FULL_RETRY_AFTER),
             _ => None,
         }
     }
 
-    /// A stable word for programs; the same in gRPC, HTTP and metrics.
+    /// Returns the stable, machine-readable error code. gRPC, HTTP and metrics all use the same
+    /// code.
     pub fn code(&self) -> &'static str {
         self.kind().code
     }
 }
 
-/// The reason for which all refused, if it is one.
-fn shared(refusals: &[(NodeId, Refusal)]) -> Option<Refusal> {
-    let (_, first) = refusals.first()?;
-    refusals.iter().all(|(_, refusal)| refusal == first).then_some(*first)
+/// Returns the rejection reason if all replicas gave the same one.
+fn unanimous_rejection(rejections: &[(NodeId, ReplicaRejection)]) -> Option<ReplicaRejection> {
+    let (_, first) = rejections.first()?;
+    rejections.iter().all(|(_, rejection)| rejection == first).then_some(*first)
 }
 
-/// How programs see an error, whichever way they ask.
+/// How an error is reported to clients: its error code, outcome, gRPC status, HTTP status and CLI
+/// exit code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ErrorKind {
-    /// A stable word.
+    /// The stable, machine-readable error code.
     pub code: &'static str,
-    /// The effect of the request as far as it is known; `None` where each error says it.
+    /// What is known about the effect of the request, or `None` if the error carries its own
+    /// outcome.
     pub outcome: Option<Outcome>,
-    /// The code of gRPC.
-    pub grpc: Grpc,
-    /// The status of HTTP.
+    /// The gRPC status code.
+    pub grpc: GrpcCode,
+    /// The HTTP status code.
     pub http: u16,
-    /// How a command ends; `None` where the outcome decides it.
-    pub exit: Option<Exit>,
+    /// The CLI exit code, or `None` if it depends on the outcome.
+    pub exit: Option<CliExitCode>,
 }
 
-/// The codes of gRPC that errors have, by their numbers there.
+/// The gRPC status codes that errors map to. The discriminants are the wire values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[allow(missing_docs, reason = "gRPC's own documentation says what they mean")]
-pub enum Grpc {
+#[allow(missing_docs, reason = "the gRPC documentation defines these codes")]
+pub enum GrpcCode {
     Unknown = 2,
     InvalidArgument = 3,
     DeadlineExceeded = 4,
@@ -382,46 +573,47 @@ pub enum Grpc {
     Unauthenticated = 16,
 }
 
-/// Exit codes of commands other than 0.
+/// The non-zero exit codes of the CLI.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Exit {
-    /// No effect, or not a matter of a single request.
+pub enum CliExitCode {
+    /// The request failed without effect, or the failure does not concern a single request.
     Failed = 1,
-    /// An argument, a setting, a key or a value cannot be used.
+    /// An argument, setting, key or value is invalid.
     Usage = 2,
     /// The key has no value.
     NotFound = 3,
-    /// Nothing was changed, so it is safe to try again.
+    /// The cluster is unavailable. Nothing was changed, so it is safe to retry.
     Unavailable = 4,
     /// The write may or may not have been applied.
     Unknown = 5,
-    /// The key is not as the condition expects.
+    /// A condition was not met.
     Condition = 6,
-    /// The user is not known, or has no right to it.
+    /// Authentication or authorization failed.
     Denied = 7,
-    /// A lock was lost while its command ran.
+    /// A lock was lost while the command that it protects was running.
     LockLost = 8,
 }
 
-/// Makes the table of errors a match, which the compiler holds complete, and a list.
+/// Expands the error table into an exhaustive `match`, so that the compiler catches a missing
+/// variant, and into the list `ErrorKind::ALL`.
 macro_rules! kinds {
     ($($error:pat $(if $guard:expr)? =>
         $code:expr, $outcome:expr, $grpc:ident, $http:literal, $exit:expr;)*) => {
         impl ErrorKind {
-            /// All kinds.
+            /// Every kind of error, one for each row of the `kinds!` table.
             pub const ALL: &[ErrorKind] = &[$(
                 ErrorKind {
-                    code: $code, outcome: $outcome, grpc: Grpc::$grpc, http: $http, exit: $exit,
+                    code: $code, outcome: $outcome, grpc: GrpcCode::$grpc, http: $http, exit: $exit,
                 },
             )*];
         }
 
         impl RequestError {
-            /// How programs see it.
+            /// Returns the classification of this error.
             pub fn kind(&self) -> ErrorKind {
                 match self {$(
                     $error $(if $guard)? => ErrorKind {
-                        code: $code, outcome: $outcome, grpc: Grpc::$grpc, http: $http, exit: $exit,
+                        code: $code, outcome: $outcome, grpc: GrpcCode::$grpc, http: $http, exit: $exit,
                     },
                 )*}
             }
@@ -429,7 +621,7 @@ macro_rules! kinds {
     };
 }
 
-// Words on which clients act.
+// Error codes that clients match on.
 pub(crate) const CONDITION_FAILED: &str = "condition_failed";
 pub(crate) const NOT_AVAILABLE: &str = "not_available";
 pub(crate) const NOT_SERVING: &str = "not_serving";
@@ -441,60 +633,62 @@ pub(crate) const SESSION_WINDOW_EXCEEDED: &str = "session_window_exceeded";
 pub(crate) const UNKNOWN_KEYSPACE: &str = "unknown_keyspace";
 const DISK_FULL: &str = "disk_full";
 
-// Columns of the table.
-const NOT_BEGUN: Option<Outcome> = Some(Outcome::NotAttempted);
+// Short names for the values in the outcome and exit code columns of the `kinds!` table below.
+const NOT_ATTEMPTED: Option<Outcome> = Some(Outcome::NotAttempted);
 const FAILED: Option<Outcome> = Some(Outcome::Failed);
 const UNKNOWN: Option<Outcome> = Some(Outcome::Unknown);
-const USAGE: Option<Exit> = Some(Exit::Usage);
-const FAILS: Option<Exit> = Some(Exit::Failed);
+const EXIT_USAGE: Option<CliExitCode> = Some(CliExitCode::Usage);
+const EXIT_FAILED: Option<CliExitCode> = Some(CliExitCode::Failed);
 
 use RequestError as E;
 
 kinds! {
-    // Error => code, outcome, gRPC, HTTP, exit.
-    E::Invalid { .. } => "invalid_argument", NOT_BEGUN, InvalidArgument, 400, USAGE;
-    E::TooLarge { .. } => "too_large", NOT_BEGUN, OutOfRange, 413, USAGE;
-    E::Denied(Denial::Forbidden { .. } | Denial::Blocked { .. }) =>
-        "permission_denied", NOT_BEGUN, PermissionDenied, 403, Some(Exit::Denied);
-    E::Denied(_) => "unauthenticated", NOT_BEGUN, Unauthenticated, 401, Some(Exit::Denied);
-    E::UnknownKeyspace { .. } => UNKNOWN_KEYSPACE, NOT_BEGUN, NotFound, 404, USAGE;
-    E::NotAvailable { .. } => NOT_AVAILABLE, NOT_BEGUN, FailedPrecondition, 400, USAGE;
-    E::Rejected { .. } => "rejected", NOT_BEGUN, FailedPrecondition, 409, FAILS;
-    E::QuorumUnavailable { .. } => "quorum_unavailable", NOT_BEGUN, Unavailable, 503, None;
-    E::NotServing { .. } => NOT_SERVING, NOT_BEGUN, Unavailable, 503, None;
-    E::NoLeader { .. } => "no_leader", NOT_BEGUN, Unavailable, 503, None;
+    // Each row maps an error pattern to its error code, outcome, gRPC status, HTTP status and CLI
+    // exit code.
+    E::Invalid { .. } | E::WrongMergeType { .. } =>
+        "invalid_argument", NOT_ATTEMPTED, InvalidArgument, 400, EXIT_USAGE;
+    E::TooLarge { .. } => "too_large", NOT_ATTEMPTED, OutOfRange, 413, EXIT_USAGE;
+    E::Denied(AccessError::Forbidden { .. } | AccessError::Blocked { .. }) =>
+        "permission_denied", NOT_ATTEMPTED, PermissionDenied, 403, Some(CliExitCode::Denied);
+    E::Denied(_) => "unauthenticated", NOT_ATTEMPTED, Unauthenticated, 401, Some(CliExitCode::Denied);
+    E::UnknownKeyspace { .. } => UNKNOWN_KEYSPACE, NOT_ATTEMPTED, NotFound, 404, EXIT_USAGE;
+    E::NotAvailable { .. } => NOT_AVAILABLE, NOT_ATTEMPTED, FailedPrecondition, 400, EXIT_USAGE;
+    E::Rejected { .. } => "rejected", NOT_ATTEMPTED, FailedPrecondition, 409, EXIT_FAILED;
+    E::QuorumUnavailable { .. } => "quorum_unavailable", NOT_ATTEMPTED, Unavailable, 503, None;
+    E::NotServing { .. } => NOT_SERVING, NOT_ATTEMPTED, Unavailable, 503, None;
+    E::NoLeader { .. } => "no_leader", NOT_ATTEMPTED, Unavailable, 503, None;
     E::Overloaded { .. } | E::ShareExceeded { .. } | E::GroupOverloaded { .. } =>
-        OVERLOADED, NOT_BEGUN, ResourceExhausted, 429, None;
-    E::RateLimited { .. } => "rate_limited", NOT_BEGUN, ResourceExhausted, 429, None;
+        OVERLOADED, NOT_ATTEMPTED, ResourceExhausted, 429, None;
+    E::RateLimited { .. } => "rate_limited", NOT_ATTEMPTED, ResourceExhausted, 429, None;
     E::ConditionFailed { .. } =>
-        CONDITION_FAILED, FAILED, FailedPrecondition, 412, Some(Exit::Condition);
-    E::WrongValue { .. } => "wrong_value", FAILED, FailedPrecondition, 409, FAILS;
+        CONDITION_FAILED, FAILED, FailedPrecondition, 412, Some(CliExitCode::Condition);
+    E::WrongValue { .. } => "wrong_value", FAILED, FailedPrecondition, 409, EXIT_FAILED;
     E::Session(SessionError::Unknown { .. }) =>
-        SESSION_UNKNOWN, FAILED, FailedPrecondition, 409, FAILS;
+        SESSION_UNKNOWN, FAILED, FailedPrecondition, 409, EXIT_FAILED;
     E::Session(SessionError::Acknowledged { .. }) =>
-        SESSION_ACKNOWLEDGED, FAILED, FailedPrecondition, 409, FAILS;
+        SESSION_ACKNOWLEDGED, FAILED, FailedPrecondition, 409, EXIT_FAILED;
     E::Session(SessionError::WindowExceeded { .. }) =>
-        SESSION_WINDOW_EXCEEDED, FAILED, FailedPrecondition, 409, FAILS;
+        SESSION_WINDOW_EXCEEDED, FAILED, FailedPrecondition, 409, EXIT_FAILED;
     E::Session(SessionError::Reused { .. }) =>
-        SESSION_REUSED, FAILED, FailedPrecondition, 409, FAILS;
-    E::TooManySiblings => "too_many_siblings", FAILED, FailedPrecondition, 409, FAILS;
-    E::SetTooLarge => "set_too_large", FAILED, FailedPrecondition, 409, FAILS;
-    E::OutOfRange => "out_of_range", FAILED, FailedPrecondition, 409, FAILS;
-    E::SeveralSiblings { .. } => "several_siblings", FAILED, FailedPrecondition, 409, FAILS;
+        SESSION_REUSED, FAILED, FailedPrecondition, 409, EXIT_FAILED;
+    E::TooManySiblings => "too_many_siblings", FAILED, FailedPrecondition, 409, EXIT_FAILED;
+    E::SetTooLarge => "set_too_large", FAILED, FailedPrecondition, 409, EXIT_FAILED;
+    E::OutOfRange => "out_of_range", FAILED, FailedPrecondition, 409, EXIT_FAILED;
+    E::SeveralSiblings { .. } => "several_siblings", FAILED, FailedPrecondition, 409, EXIT_FAILED;
     E::ContextNotReached { .. } => "context_not_reached", FAILED, Aborted, 409, None;
     E::Timeout { .. } => "timeout", None, DeadlineExceeded, 504, None;
-    E::Unfinished { .. } => "unfinished", UNKNOWN, Aborted, 504, FAILS;
+    E::Unfinished { .. } => "unfinished", UNKNOWN, Aborted, 504, EXIT_FAILED;
     E::OutcomeUnknown { .. } => "timeout", UNKNOWN, DeadlineExceeded, 504, None;
-    E::QuorumFailed { refusals, outcome: Outcome::Unknown, .. }
-        if shared(refusals) == Some(Refusal::DiskFull) => DISK_FULL, UNKNOWN, Unknown, 504, None;
-    E::QuorumFailed { refusals, outcome: Outcome::Unknown, .. }
-        if shared(refusals) == Some(Refusal::Overloaded) =>
+    E::QuorumFailed { rejections, outcome: Outcome::Unknown, .. }
+        if unanimous_rejection(rejections) == Some(ReplicaRejection::DiskFull) => DISK_FULL, UNKNOWN, Unknown, 504, None;
+    E::QuorumFailed { rejections, outcome: Outcome::Unknown, .. }
+        if unanimous_rejection(rejections) == Some(ReplicaRejection::Overloaded) =>
         OVERLOADED, UNKNOWN, Unknown, 504, None;
     E::QuorumFailed { outcome: Outcome::Unknown, .. } =>
         "quorum_failed", UNKNOWN, Unknown, 504, None;
-    E::QuorumFailed { refusals, .. } if shared(refusals) == Some(Refusal::DiskFull) =>
+    E::QuorumFailed { rejections, .. } if unanimous_rejection(rejections) == Some(ReplicaRejection::DiskFull) =>
         DISK_FULL, None, ResourceExhausted, 507, None;
-    E::QuorumFailed { refusals, .. } if shared(refusals) == Some(Refusal::Overloaded) =>
+    E::QuorumFailed { rejections, .. } if unanimous_rejection(rejections) == Some(ReplicaRejection::Overloaded) =>
         OVERLOADED, None, ResourceExhausted, 429, None;
     E::QuorumFailed { .. } => "quorum_failed", None, Aborted, 500, None;
 }

@@ -1,13 +1,13 @@
-//! The vocabulary of requests for keys: what is asked, what is answered, and why it is not.
+//! Transport-independent request, reply and error types of the key-value API.
 //!
-//! Every interface makes a [`Request`] and shows a [`Reply`]. What lies between them knows neither
-//! gRPC nor HTTP. To add an operation, begin with [`Operation`].
+//! Each client interface (gRPC, HTTP, Redis) builds a [`Request`] and renders the [`Reply`]. The
+//! code in between is independent of the interface. To add an operation, start with [`Operation`].
 
 pub mod error;
 pub mod reply;
 pub mod request;
 
-pub use self::error::{ErrorKind, Exit, RequestError};
+pub use self::error::{CliExitCode, ErrorKind, RequestError};
 pub use self::reply::{Receipt, Reply};
-pub use self::request::{Guarantee, Operation, Replicas, Request, RequestOptions, Seen};
+pub use self::request::{CausalToken, Guarantee, Operation, QuorumSize, Request, RequestOptions};
 pub use crate::protocol::group::command::SetUpdate;

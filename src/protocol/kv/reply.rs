@@ -1,105 +1,126 @@
-//! The answer to a request, and the guarantee that held for it.
+//! The reply to a key-value request, and the receipt that describes how it was served.
 
 use bytes::Bytes;
 use serde::{Serialize, Serializer};
 
-use crate::protocol::group::reply::StepResult;
-use crate::protocol::group::value::elements;
+use crate::protocol::group::reply::TxnOpResult;
+use crate::protocol::group::value::decode_set_elements;
 use crate::types::{Expiry, NodeId, Version};
 
-/// The answer to a request. Each operation fills in what it has to say.
+/// The result of a successful request. Each operation sets only the fields that apply to it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Reply {
-    /// Of a read: the value; `None` when the key has none, was deleted or has expired. Of several
-    /// siblings the one that was written last; of a counter its number in decimal digits; of a set
-    /// its elements as an array in JSON.
+    /// The value that was read, or `None` if the key is missing, deleted or expired.
+    ///
+    /// For a key with several siblings, this is the most recently written one. A counter is
+    /// returned as decimal digits, and a set as a JSON array.
     pub value: Option<Bytes>,
-    /// Of a read: all values of the key, by the time of their writing, where there are several: in
-    /// a keyspace that keeps siblings.
+    /// All values of the key in write order, if a read found more than one. Only keyspaces that
+    /// keep siblings set this.
     pub siblings: Vec<Bytes>,
-    /// Of a read: whether the value is a set.
+    /// Whether the value that was read is a set.
     pub is_set: bool,
-    /// Of an increment: what the counter stood at then. Of a change of a set: how many elements it
-    /// had then. In a quorum keyspace both as far as the owner knew that took the change: changes
-    /// that others took at the same time may be missing.
+    /// The counter's value after an increment, or the number of elements after a set update.
+    ///
+    /// In a quorum keyspace this is the view of the replica that applied the update, so it may miss
+    /// concurrent updates on other replicas.
     pub count: i64,
-    /// Of a write of a strong keyspace: what each step did; empty in a repeated answer that was too
-    /// large to be remembered whole.
-    pub steps: Vec<StepResult>,
-    /// The guarantee that held.
+    /// The result of each operation of a write to a strong keyspace. The list is empty if this is a
+    /// retry of an already applied write and the original result was too large to be cached.
+    pub results: Vec<TxnOpResult>,
+    /// How the request was served, and with which guarantee.
     pub receipt: Receipt,
 }
 
 impl Reply {
-    /// Of a read: the elements of a set, in the order of their bytes. Any other value has none.
+    /// Returns the elements of the set that was read, in byte order. Returns an empty list for any
+    /// other type of value.
     pub fn elements(&self) -> Vec<String> {
         let array = self.value.iter().filter(|_| self.is_set);
-        array.flat_map(|array| elements(array)).map(String::from).collect()
+        array.flat_map(|array| decode_set_elements(array)).map(String::from).collect()
     }
 
-    /// Of a transaction: bytes of the value that the key of its last step has now.
-    pub fn value_bytes_after(&self) -> u64 {
-        self.steps.last().map_or(0, |step| step.value_bytes)
+    /// Returns the size in bytes of the value that the transaction's last operation left at its
+    /// key.
+    pub fn final_value_bytes(&self) -> u64 {
+        self.results.last().map_or(0, |result| result.value_bytes)
     }
 }
 
-/// The guarantee that held for one answer. In JSON, versions are the texts that clients give back,
-/// and what does not apply is left out.
+/// Describes how a request was served: the version, the replicas involved, and the guarantee that
+/// held.
+///
+/// In JSON, versions use the string form that clients send back, and fields that do not apply are
+/// omitted.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Receipt {
-    /// Version written or read; `None` when no replica that was asked has a record, or when a write
-    /// of a strong keyspace changed nothing.
-    #[serde(serialize_with = "as_text")]
+    /// The version that was written or read. `None` if no contacted replica has a record, or if a
+    /// write to a strong keyspace changed nothing.
+    #[serde(serialize_with = "serialize_version")]
     pub version: Option<Version>,
-    /// Replicas that the answer waited for: R or W.
+    /// The quorum size (R or W).
     pub required: u32,
-    /// Replicas in effect: N, or the number of members while there are fewer.
+    /// The number of replicas of the key: the replication factor (N), or the number of cluster
+    /// members if that is smaller.
     pub replicas: u32,
-    /// Nodes whose acknowledgement or answer counted.
+    /// The nodes whose responses counted toward the quorum.
     pub acknowledged: Vec<NodeId>,
-    /// Primaries for which a hint was kept by the time of the answer.
+    /// The primaries for which a hint had been stored when the reply was sent.
     pub hinted: Vec<NodeId>,
-    /// Fallbacks among `acknowledged`; not empty means that the quorum was sloppy.
+    /// The fallback nodes in `acknowledged`. A fallback stored the write in place of an unavailable
+    /// primary. If there are any, the quorum was sloppy.
     pub fallbacks: Vec<NodeId>,
-    /// Stale replicas repaired before the answer.
+    /// The stale replicas that were repaired before the reply was sent.
     pub repaired: Vec<NodeId>,
     /// True while the cluster has fewer members than the replication factor.
     pub under_replicated: bool,
-    /// Of a strong keyspace: what held, `linearizable`, `lease` or `stale`.
+    /// The consistency that was provided: `linearizable`, `lease` or `stale`. Strong keyspaces
+    /// only.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub consistency: Option<&'static str>,
-    /// Of a strong keyspace: the node that answered for the group; ask it first next time.
+    /// The node that served the request for the Raft group. Clients should try it first next time.
+    /// Strong keyspaces only.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub leader: Option<NodeId>,
-    /// When the value written or read ends by itself; in the past when it has.
+    /// The expiry time of the value that was written or read. It is in the past if the value has
+    /// expired.
     #[serde(rename = "expires_at_ms", skip_serializing_if = "Option::is_none")]
     pub expires_at: Option<Expiry>,
-    /// Of a write with a context: versions that replicas held and the writer had not seen. Those
-    /// below `version` were replaced by the write; one above it replaced the write.
-    #[serde(skip_serializing_if = "Vec::is_empty", serialize_with = "as_texts")]
+    /// The versions that are concurrent with this write: replicas held them, but the writer's
+    /// causal context shows that the writer had not seen them. The higher version wins, so this
+    /// write replaced the versions below `version` and was superseded by any above it.
+    #[serde(skip_serializing_if = "Vec::is_empty", serialize_with = "serialize_versions")]
     pub unseen: Vec<Version>,
-    /// Of a keyspace that keeps siblings: how many the key has, as far as was heard.
+    /// The number of siblings of the key on the replicas that responded. Only keyspaces that keep
+    /// siblings set this.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub siblings: Option<u32>,
-    /// Of a keyspace that joins copies: what to give back as context. A write of one of several
-    /// siblings has none, for the next writer must read those first.
+    /// The causal context to send with the next write, in a sibling, counter or set keyspace. It is
+    /// absent after a write that left several siblings, because the client must read those siblings
+    /// before it can replace them.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub context: Option<String>,
 }
 
 impl Receipt {
-    /// The text that a client gives back once it has seen this answer: of a key whose copies are
-    /// joined its context, else the version.
-    pub fn seen(&self) -> Option<String> {
+    /// Returns the causal context if there is one, otherwise the version. A client sends this token
+    /// with later requests to show that it has seen this reply.
+    pub fn causal_token(&self) -> Option<String> {
         let version = || self.version.filter(|_| self.siblings.is_none());
         self.context.clone().or_else(|| version().map(|version| version.to_string()))
     }
 }
 
-fn as_text<S: Serializer>(version: &Option<Version>, serializer: S) -> Result<S::Ok, S::Error> {
+fn serialize_version<S: Serializer>(
+    version: &Option<Version>,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
     version.map(|version| version.to_string()).serialize(serializer)
 }
 
-fn as_texts<S: Serializer>(versions: &[Version], serializer: S) -> Result<S::Ok, S::Error> {
+fn serialize_versions<S: Serializer>(
+    versions: &[Version],
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
     serializer.collect_seq(versions.iter().map(Version::to_string))
 }

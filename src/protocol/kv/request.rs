@@ -1,4 +1,4 @@
-//! A client's request: an operation on a key, and how it wants to be served.
+//! Key-value requests: an operation on a key, and the options that control how it is served.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,183 +7,201 @@ use bytes::Bytes;
 
 use crate::protocol::access::Caller;
 use crate::protocol::consistency::Consistency;
-use crate::protocol::group::command::{Action, Expect, SessionStamp, SetUpdate};
-use crate::protocol::kv::error::RequestError;
+use crate::protocol::group::command::{Action, Precondition, SessionTag, SetUpdate};
+use crate::protocol::kv::error::{CONDITIONAL_WRITE, KeyspaceFeature, RequestError};
 use crate::protocol::quorum::level::Level;
-use crate::protocol::system::keyspace::{DEFAULT_NAME, Mode};
+use crate::protocol::system::keyspace::{DEFAULT_KEYSPACE_NAME, Mode};
 use crate::protocol::version::dvv::Context;
-use crate::types::{Key, KeyspaceId, Version};
+use crate::types::{Key, KeyspaceId, MergeStrategy, Version};
 
-/// A request for a key, or for several keys of a strong keyspace that change together.
+/// A request for one key, or a transaction on several keys of a strong keyspace.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Request {
-    /// The key; of a transaction the key of its first step.
+    /// The key. For a transaction, the key of its first operation.
     pub key: Key,
-    /// The operation.
+    /// The operation to perform.
     pub operation: Operation,
-    /// How it is to be served.
+    /// The options that control how the request is served.
     pub options: RequestOptions,
 }
 
-/// An operation on a key. Whatever belongs to one operation alone stands in it.
+/// An operation on a key, with its operation-specific arguments.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Operation {
-    /// Reads its value.
+    /// Reads the value.
     Get {
-        /// Whether a key with several siblings is refused, where only one value is wanted.
+        /// If true, the read fails when the key has more than one sibling.
         one: bool,
     },
-    /// Says whether it has a value. The reply has the value, for replicas send it in any case;
-    /// interfaces leave it out.
+    /// Checks whether the key has a value. The internal reply still contains the value, because
+    /// replicas send it anyway, but the gRPC, HTTP and Redis interfaces do not return it.
     Exists,
     /// Writes a value.
     Put {
-        /// The value.
+        /// The value to write.
         value: Bytes,
-        /// How long it lives; it stays when absent.
+        /// The time to live. If absent, the value never expires.
         ttl: Option<Duration>,
     },
-    /// Deletes it. One that has no value counts as deleted.
+    /// Deletes the key. Deleting a missing key succeeds.
     Delete,
-    /// Adds to a counter, or to a number of a strong keyspace; below 0, takes away.
+    /// Adds to a counter, or to an integer value in a strong keyspace.
     Increment {
-        /// How much.
+        /// The amount to add. A negative amount decrements.
         by: i64,
     },
-    /// Changes a set.
+    /// Adds elements to a set or removes elements from it.
     UpdateSet(SetUpdate),
-    /// Does these steps in a strong keyspace, in order, together or not at all. All keys must lie
-    /// in one partition (`{tag}`).
+    /// Applies the operations atomically and in order. Strong keyspaces only. All keys must be in
+    /// the same partition, which a `{tag}` in the keys ensures.
     Transact(Vec<(Key, Action)>),
 }
 
-/// How a request wants to be served; everything absent follows the keyspace's defaults.
+/// Per-request options. Options that are absent use the keyspace's defaults.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RequestOptions {
-    /// The keyspace's name; the default keyspace when absent.
+    /// The name of the keyspace. If absent, the default keyspace is used.
     pub keyspace: Option<Arc<str>>,
-    /// The guarantee that must hold for the answer.
+    /// The consistency guarantee that the request requires.
     pub guarantee: Guarantee,
-    /// The version or context of this key that the client has seen: a write is stamped above it,
-    /// and a read of a quorum keyspace answers with that or something newer, or fails.
-    pub seen: Option<Seen>,
-    /// How long the client waits; the node's default when absent.
+    /// The version or causal context of this key that the client last saw. A write is assigned a
+    /// higher version than this one. A read from a quorum keyspace either returns this version or a
+    /// newer one, or fails.
+    pub causal_token: Option<CausalToken>,
+    /// The request timeout. If absent, the node's default is used.
     pub timeout: Option<Duration>,
-    /// The sender; nobody that is known when absent.
+    /// The credentials of the caller. If absent, the request is unauthenticated.
     pub caller: Option<Arc<Caller>>,
 }
 
-/// The guarantee for an answer. Quorums and Raft groups give different ones, so a request can ask
-/// for one kind only.
+/// The consistency options of a request. Quorum keyspaces and strong keyspaces offer different
+/// guarantees, so a request can use the options of only one kind.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Guarantee {
     /// The keyspace's default.
     #[default]
     Default,
-    /// Of a quorum keyspace.
+    /// Options for a quorum keyspace.
     Quorum {
-        /// How many replicas must answer.
-        replicas: Option<Replicas>,
-        /// Whether fallback replicas may count towards a write quorum.
+        /// How many replicas must respond.
+        replicas: Option<QuorumSize>,
+        /// Whether fallback replicas may count toward a write quorum.
         sloppy: Option<bool>,
     },
-    /// Of a read of a strong keyspace: how fresh it must be.
-    Fresh(Consistency),
-    /// Of a write of a strong keyspace.
-    Guarded {
-        /// The condition under which the write happens.
-        expect: Option<Expect>,
-        /// Which use of which session the write is, so that it is done once.
-        session: Option<SessionStamp>,
+    /// The consistency of a read from a strong keyspace.
+    StrongRead(Consistency),
+    /// Options for a write to a strong keyspace.
+    StrongWrite {
+        /// The condition that must hold for the write to be applied.
+        expect: Option<Precondition>,
+        /// The session and sequence number that deduplicate retries of the write.
+        session: Option<SessionTag>,
     },
 }
 
-/// How many replicas must answer.
+/// How many replicas must respond to a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Replicas {
-    /// By name.
+pub enum QuorumSize {
+    /// A named consistency level.
     Level(Level),
-    /// By number: R of a read, W of a write.
+    /// An explicit number: R for a read, W for a write.
     Count(u32),
 }
 
-/// The version or context of a key that a client has seen.
+/// The version or causal context of a key that a client received in an earlier reply.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Seen {
-    /// A version.
+pub enum CausalToken {
+    /// A version, in a last-write-wins or strong keyspace.
     Version(Version),
-    /// The context of an answer, in a keyspace that joins copies: a write replaces the values that
-    /// its writer had seen.
+    /// A causal context, in a sibling, counter or set keyspace. A write replaces the values that
+    /// the context covers.
     Context(Arc<str>),
 }
 
 impl Request {
-    /// Shows all keys, each with the bytes of the value that is sent for it.
+    /// Calls `visit` with each key of the request and the size, in bytes, of the value sent for it.
     ///
     /// # Errors
-    /// The first that `look` returns.
-    pub fn each_sent<E>(
+    /// Returns the first error that `visit` returns.
+    pub fn try_for_each_key<E>(
         &self,
-        mut look: impl FnMut(&Key, usize) -> Result<(), E>,
+        mut visit: impl FnMut(&Key, usize) -> Result<(), E>,
     ) -> Result<(), E> {
         match &self.operation {
-            Operation::Transact(steps) => {
-                steps.iter().try_for_each(|(key, action)| look(key, action.value_bytes()))
+            Operation::Transact(operations) => {
+                operations.iter().try_for_each(|(key, action)| visit(key, action.value_bytes()))
             }
-            operation => look(&self.key, operation.value_bytes()),
+            operation => visit(&self.key, operation.value_bytes()),
         }
     }
 
-    /// All keys.
+    /// Returns all keys that the request accesses.
     pub fn keys(&self) -> Vec<Key> {
         match &self.operation {
-            Operation::Transact(steps) => steps.iter().map(|(key, _)| key.clone()).collect(),
+            Operation::Transact(operations) => {
+                operations.iter().map(|(key, _)| key.clone()).collect()
+            }
             _ => vec![self.key.clone()],
         }
     }
 
-    /// Whether it tells of what is stored, and whether it changes that. A write that tells whether
-    /// it was done, or what was there, is a read as well; one with a context tells what its writer
-    /// had not seen.
-    pub fn reads_and_writes(&self) -> (bool, bool) {
-        let guarded = matches!(self.options.guarantee, Guarantee::Guarded { expect: Some(_), .. });
+    /// Returns `(reads, writes)`: whether the request needs read permission, and whether it needs
+    /// write permission.
+    ///
+    /// A write also needs read permission if its result reveals stored state. This applies to
+    /// conditional writes, increments, set updates and transactions. It also applies to a write
+    /// with a causal context, because its receipt lists the versions that the writer had not seen.
+    pub fn required_read_write_access(&self) -> (bool, bool) {
+        let is_conditional =
+            matches!(self.options.guarantee, Guarantee::StrongWrite { expect: Some(_), .. });
         match &self.operation {
             Operation::Get { .. } | Operation::Exists => (true, false),
             Operation::Put { .. } | Operation::Delete => {
-                (guarded || self.options.seen.is_some(), true)
+                (is_conditional || self.options.causal_token.is_some(), true)
             }
             Operation::Increment { .. } | Operation::UpdateSet(_) => (true, true),
-            Operation::Transact(steps) => {
-                (true, !steps.iter().all(|(_, action)| action.only_looks()))
+            Operation::Transact(operations) => {
+                (true, !operations.iter().all(|(_, action)| action.is_read_only()))
             }
         }
     }
 
-    /// Refuses what keyspaces of this mode do not offer.
+    /// Checks that keyspaces of the given mode support the request.
     ///
     /// # Errors
-    /// [`RequestError::NotAvailable`] naming it.
-    pub fn check_mode(&self, keyspace: &str, mode: Mode) -> Result<(), RequestError> {
+    /// Returns [`RequestError::NotAvailable`], which names the unsupported operation or option.
+    pub fn check_supported_by_keyspace(
+        &self,
+        mode: Mode,
+        merge: MergeStrategy,
+    ) -> Result<(), RequestError> {
         let guarantee = &self.options.guarantee;
-        let missing = match (mode, &self.operation) {
-            (Mode::Quorum, Operation::Transact(steps)) => match steps.as_slice() {
-                [(_, action)] => action.call().or(Some("a transaction")),
-                _ => Some("a transaction"),
-            },
+        let unsupported = match (mode, &self.operation) {
+            (Mode::Quorum, Operation::Transact(operations)) => {
+                let name = match operations.as_slice() {
+                    [(_, action)] => action.strong_only_call_name(),
+                    _ => None,
+                };
+                Some(KeyspaceFeature::StrongOnly(name.unwrap_or("a transaction")))
+            }
             (Mode::Strong, Operation::Get { .. } | Operation::Exists) => match guarantee {
-                Guarantee::Guarded { expect: Some(_), .. } => Some("a condition on a read"),
-                Guarantee::Guarded { .. } => Some("a session on a read"),
+                Guarantee::StrongWrite { expect: Some(_), .. } => {
+                    Some(KeyspaceFeature::WriteOption("a condition"))
+                }
+                Guarantee::StrongWrite { .. } => Some(KeyspaceFeature::WriteOption("a session")),
                 _ => None,
             },
             _ => None,
         };
-        let missing = missing.or_else(|| guarantee.missing_in(mode));
-        missing.map_or(Ok(()), |what| Err(RequestError::not_available(what, keyspace, mode)))
+        let unsupported = unsupported.or_else(|| guarantee.find_unsupported_option(mode));
+        let Some(feature) = unsupported else { return Ok(()) };
+        Err(RequestError::feature_not_available(feature, self.options.keyspace_name(), merge))
     }
 }
 
 impl Operation {
-    /// Bytes of the values that it brings along; those of a transaction stand in its steps.
+    /// Returns the size of the operation's values, in bytes. Returns 0 for a transaction, because
+    /// the caller counts each of its operations separately.
     fn value_bytes(&self) -> usize {
         match self {
             Operation::Put { value, .. } => value.len(),
@@ -198,65 +216,81 @@ impl Operation {
 }
 
 impl Guarantee {
-    /// The guarantee of a quorum, if a request says anything of it.
-    pub fn of_quorum(replicas: Option<Replicas>, sloppy: Option<bool>) -> Guarantee {
+    /// Builds the options for a quorum keyspace. Returns [`Guarantee::Default`] if neither is set.
+    pub fn for_quorum(replicas: Option<QuorumSize>, sloppy: Option<bool>) -> Guarantee {
         match (replicas, sloppy) {
             (None, None) => Guarantee::Default,
             _ => Guarantee::Quorum { replicas, sloppy },
         }
     }
 
-    /// The guarantee of a write by a Raft group, if a request says anything of it.
-    pub fn of_group(expect: Option<Expect>, session: Option<SessionStamp>) -> Guarantee {
+    /// Builds the options for a write to a strong keyspace. Returns [`Guarantee::Default`] if
+    /// neither is set.
+    pub fn for_strong_write(
+        expect: Option<Precondition>,
+        session: Option<SessionTag>,
+    ) -> Guarantee {
         match (&expect, &session) {
             (None, None) => Guarantee::Default,
-            _ => Guarantee::Guarded { expect, session },
+            _ => Guarantee::StrongWrite { expect, session },
         }
     }
 
-    /// Both of what a request says in two places.
+    /// Combines two sets of consistency options that were parsed from different parts of a request.
     ///
     /// # Errors
-    /// [`RequestError::Invalid`] when one is of a quorum and the other of a Raft group.
-    pub fn and(self, other: Guarantee) -> Result<Guarantee, RequestError> {
+    /// Returns [`RequestError::Invalid`] if both sets differ from the default. In that case the
+    /// request mixes options for quorum keyspaces and for strong keyspaces.
+    pub fn combine(self, other: Guarantee) -> Result<Guarantee, RequestError> {
         match (self, other) {
             (Guarantee::Default, one) | (one, Guarantee::Default) => Ok(one),
             _ => {
-                let problem = "a level, r, w or sloppy, which only quorum keyspaces know, \
-                               is joined with a consistency, condition or session, which only \
-                               strong ones know"
+                let problem = "level, r, w and sloppy do not apply to strong keyspaces; omit \
+                               them, or for a quorum keyspace omit consistency, condition and \
+                               session instead"
                     .to_owned();
-                Err(RequestError::Invalid { field: "guarantee", problem })
+                Err(RequestError::Invalid { field: "options", problem })
             }
         }
     }
 
-    /// How many replicas must answer, where the request says so.
-    pub fn replicas(&self) -> Option<Replicas> {
+    /// Returns the requested quorum size, if any.
+    pub fn quorum_size(&self) -> Option<QuorumSize> {
         if let Guarantee::Quorum { replicas, .. } = self { *replicas } else { None }
     }
 
-    /// Whether fallback replicas may count, where the request says so.
-    pub fn sloppy(&self) -> Option<bool> {
+    /// Returns whether fallback replicas may count toward the quorum, if the request specifies it.
+    pub fn sloppy_override(&self) -> Option<bool> {
         if let Guarantee::Quorum { sloppy, .. } = self { *sloppy } else { None }
     }
 
-    /// How fresh a read of a strong keyspace must be.
+    /// Returns the consistency for a read from a strong keyspace.
     pub fn consistency(&self) -> Consistency {
-        if let Guarantee::Fresh(consistency) = self { *consistency } else { Consistency::default() }
+        if let Guarantee::StrongRead(consistency) = self {
+            *consistency
+        } else {
+            Consistency::default()
+        }
     }
 
-    /// The part of it that keyspaces of this mode do not offer. A leaderless keyspace cannot hold a
-    /// condition, and does not pretend to; a strong one always uses its majority.
-    pub fn missing_in(&self, mode: Mode) -> Option<&'static str> {
+    /// Returns an option of this request that keyspaces of the given mode do not support, if there
+    /// is one.
+    ///
+    /// A quorum keyspace has no leader, so it cannot enforce a write condition. A strong keyspace
+    /// always uses a Raft majority, so it accepts no quorum size.
+    pub fn find_unsupported_option(&self, mode: Mode) -> Option<KeyspaceFeature> {
         match (mode, self) {
-            (Mode::Quorum, Guarantee::Fresh(_)) => Some("a read consistency"),
-            (Mode::Quorum, Guarantee::Guarded { expect: Some(_), .. }) => Some("a condition"),
-            (Mode::Quorum, Guarantee::Guarded { .. }) => Some("a session"),
+            (Mode::Quorum, Guarantee::StrongRead(_)) => Some(KeyspaceFeature::Consistency),
+            (Mode::Quorum, Guarantee::StrongWrite { expect: Some(_), .. }) => {
+                Some(KeyspaceFeature::StrongOnly(CONDITIONAL_WRITE))
+            }
+            (Mode::Quorum, Guarantee::StrongWrite { .. }) => {
+                Some(KeyspaceFeature::StrongOnly("a session"))
+            }
             (Mode::Strong, Guarantee::Quorum { replicas, sloppy }) => match (replicas, sloppy) {
-                (Some(Replicas::Level(_)), _) => Some("a consistency level"),
-                (Some(Replicas::Count(_)), _) => Some("an explicit r or w"),
-                (None, Some(true)) => Some("a sloppy quorum"),
+                (Some(QuorumSize::Level(_)), _) => Some(KeyspaceFeature::QuorumOption("level")),
+                (Some(QuorumSize::Count(_)), _) => Some(KeyspaceFeature::QuorumOption("r or w")),
+                (None, Some(true)) => Some(KeyspaceFeature::QuorumOption("sloppy")),
                 (None, None | Some(false)) => None,
             },
             _ => None,
@@ -265,38 +299,45 @@ impl Guarantee {
 }
 
 impl RequestOptions {
-    /// The keyspace's name.
+    /// Returns the name of the keyspace that the request targets.
     pub fn keyspace_name(&self) -> &str {
-        self.keyspace.as_deref().unwrap_or(DEFAULT_NAME)
+        self.keyspace.as_deref().unwrap_or(DEFAULT_KEYSPACE_NAME)
     }
 
-    /// The version that the client has seen, in a keyspace where versions are contexts.
+    /// Returns the version that the client last saw. For last-write-wins and strong keyspaces, in
+    /// which clients send a version as their context.
     ///
     /// # Errors
-    /// [`RequestError::Invalid`] for the context of a keyspace that joins copies.
-    pub fn version_seen(&self) -> Result<Option<Version>, RequestError> {
-        match &self.seen {
+    /// Returns [`RequestError::Invalid`] if the client sent a causal context instead.
+    pub fn last_seen_version(&self) -> Result<Option<Version>, RequestError> {
+        match &self.causal_token {
             None => Ok(None),
-            Some(Seen::Version(version)) => Ok(Some(*version)),
-            Some(Seen::Context(_)) => Err(RequestError::not_that_context(
-                "was made for a keyspace that joins copies; this one does not: give a version",
+            Some(CausalToken::Version(version)) => Ok(Some(*version)),
+            Some(CausalToken::Context(_)) => Err(RequestError::invalid_context(
+                "expected a version, but got a context from a siblings, counter or set keyspace; \
+                 send the version from an earlier response for this key",
             )),
         }
     }
 
-    /// The context that the client has seen of a key, in a keyspace that joins copies.
+    /// Parses the causal context that the client last saw, for a sibling, counter or set keyspace.
     ///
     /// # Errors
-    /// [`RequestError::Invalid`] for a version, and for the context of another key.
-    pub fn context_seen(&self, of: (KeyspaceId, &Key)) -> Result<Option<Context>, RequestError> {
-        match &self.seen {
+    /// Returns [`RequestError::Invalid`] if the client sent a version, or the context of another
+    /// key.
+    pub fn causal_context(
+        &self,
+        keyspace: KeyspaceId,
+        key: &Key,
+    ) -> Result<Option<Context>, RequestError> {
+        match &self.causal_token {
             None => Ok(None),
-            Some(Seen::Version(_)) => Err(RequestError::not_that_context(
-                "is a version; this keyspace joins copies: give the context of an answer",
+            Some(CausalToken::Version(_)) => Err(RequestError::invalid_context(
+                "expected a causal context, got a version; send the context from an earlier reply",
             )),
-            Some(Seen::Context(text)) => Context::from_text(text, of)
+            Some(CausalToken::Context(text)) => Context::from_text(text, keyspace, key)
                 .map(Some)
-                .map_err(|error| RequestError::not_that_context(&error.to_string())),
+                .map_err(|error| RequestError::invalid_context(&error.to_string())),
         }
     }
 }

@@ -1,9 +1,9 @@
-//! The member set: its text, and its digest.
+//! Tests of the JSON encoding and the digest of a member set.
 
 use super::*;
 
-/// A member of a revision, told from others by nothing else.
-pub(super) fn member(revision: u64) -> Member {
+/// Returns a sample member with the given revision.
+pub(super) fn sample_member(revision: u64) -> Member {
     Member {
         incarnation: Incarnation(7),
         revision,
@@ -15,39 +15,40 @@ pub(super) fn member(revision: u64) -> Member {
     }
 }
 
-/// A set with one of each kind of fact.
-fn sample() -> MemberSet {
-    let members = [(NodeId(1), member(1)), (NodeId(2), member(5))].into();
-    MemberSet { members, forgotten: [NodeId(3)].into() }
+/// Returns a set with two members and one removed node.
+fn sample_member_set() -> MemberSet {
+    let members = [(NodeId(1), sample_member(1)), (NodeId(2), sample_member(5))].into();
+    MemberSet { members, removed: [NodeId(3)].into() }
 }
 
 #[test]
-fn a_set_survives_its_json() {
-    let text = serde_json::to_string(&sample()).unwrap();
+fn member_set_round_trips_through_json() {
+    let text = serde_json::to_string(&sample_member_set()).unwrap();
     assert!(text.contains("\"0000000000000001\""), "{text}");
-    assert_eq!(serde_json::from_str::<MemberSet>(&text).unwrap(), sample());
-    let without_forgotten: MemberSet = serde_json::from_str(r#"{"members":{}}"#).unwrap();
-    assert_eq!(without_forgotten, MemberSet::default());
+    assert_eq!(serde_json::from_str::<MemberSet>(&text).unwrap(), sample_member_set());
+    let without_removed: MemberSet = serde_json::from_str(r#"{"members":{}}"#).unwrap();
+    assert_eq!(without_removed, MemberSet::default());
 }
 
-/// Two versions of the program in one cluster must agree, so the value is fixed for good.
+/// The expected digest must never change. All nodes in a cluster must compute the same digest of
+/// the member set, even if they run different Coterie versions.
 #[test]
-fn the_digest_is_the_same_in_every_build() {
-    assert_eq!(format!("{:016x}", sample().digest()), "68536ed292d208e0");
+fn digest_is_stable() {
+    assert_eq!(format!("{:016x}", sample_member_set().digest()), "68536ed292d208e0");
 }
 
 #[test]
-fn the_digest_depends_on_every_fact() {
+fn digest_depends_on_every_field() {
     let other_peer = SocketAddr::from(([127, 0, 0, 1], 1));
     let variants = [
-        member(1),
-        member(2),
-        Member { incarnation: Incarnation(8), ..member(1) },
-        Member { name: "n1a".to_owned(), zone: String::new(), ..member(1) },
-        Member { zone: "b".to_owned(), ..member(1) },
-        Member { vnodes: 64, ..member(1) },
-        Member { peer_address: other_peer, ..member(1) },
-        Member { client_address: other_peer, ..member(1) },
+        sample_member(1),
+        sample_member(2),
+        Member { incarnation: Incarnation(8), ..sample_member(1) },
+        Member { name: "n1a".to_owned(), zone: String::new(), ..sample_member(1) },
+        Member { zone: "b".to_owned(), ..sample_member(1) },
+        Member { vnodes: 64, ..sample_member(1) },
+        Member { peer_address: other_peer, ..sample_member(1) },
+        Member { client_address: other_peer, ..sample_member(1) },
     ];
     let mut digests: BTreeSet<u64> = variants
         .map(|variant| {
@@ -55,7 +56,8 @@ fn the_digest_depends_on_every_fact() {
             MemberSet { members, ..MemberSet::default() }.digest()
         })
         .into();
-    let forgetting = MemberSet { forgotten: [NodeId(1)].into(), ..MemberSet::default() };
-    digests.extend([MemberSet::default(), sample(), forgetting].map(|set| set.digest()));
+    let with_removed = MemberSet { removed: [NodeId(1)].into(), ..MemberSet::default() };
+    digests
+        .extend([MemberSet::default(), sample_member_set(), with_removed].map(|set| set.digest()));
     assert_eq!(digests.len(), 11);
 }

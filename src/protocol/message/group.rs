@@ -1,160 +1,175 @@
-//! Messages between nodes about Raft groups: those of the groups themselves, and requests of
-//! clients that reached a node which is not the leader.
+//! Messages between nodes for Raft groups: Raft messages, forwarded client requests and snapshots.
 //!
-//! A snapshot brings a group's state to a replica that is too far behind for the log.
-//!
-//! The sender cuts the rows into numbered chunks; the receiver asks for the one that it wants next,
-//! so that a transfer resumes where it broke off. Rows are checked on arrival, since a row that
-//! is wrong in one replica's state stays wrong.
+//! A snapshot transfers a group's state to a replica that is too far behind to catch up from the
+//! log. The sender splits the rows into numbered chunks, and each reply names the next chunk that
+//! the receiver needs, so an interrupted transfer can resume. Chunks are checksummed, because Raft
+//! would never repair a corrupt row in one replica's state.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 
 use crate::protocol::consistency::Consistency;
-use crate::protocol::message::replica::{Reply, RequestId};
+use crate::protocol::message::replica::{PeerReply, RequestId};
 use crate::protocol::message::{ListPage, ListRange};
 use crate::protocol::raft;
 use crate::protocol::raft::entry::LogStart;
-use crate::protocol::watch::{WatchAsk, WatchPage};
+use crate::protocol::watch::{WatchPage, WatchPoll};
 use crate::types::{GroupId, Key, KeyspaceId, LogIndex, NodeId, Record, ReplicaId, Row};
 
-/// A message between two replicas of one group.
+/// A Raft message and the group that it belongs to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupMessage {
     pub group: GroupId,
     pub message: raft::message::Message,
 }
 
-/// A client's request, handed to the node that is thought to lead its group. That node answers, or
-/// refuses with what it knows, unless it is asked to hand the request on.
+/// A client request forwarded to the presumed leader of its group.
+///
+/// If the receiver is not the leader, it rejects the request with a leader hint, unless `relay` is
+/// set.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Forward {
-    /// Echoed in the reply.
+    /// The ID of the request. The reply contains the same ID.
     pub request: RequestId,
-    /// The group that decides.
+    /// The target group.
     pub group: GroupId,
-    /// How long the client still waits. Counted from receipt.
+    /// The time left until the client's request times out, counted from when the receiver gets this
+    /// message.
     pub time_left: Duration,
-    /// The client's request.
-    pub ask: Ask,
-    /// Whether the receiver, if another node leads, asks that one and passes its answer back: the
-    /// sender cannot reach it. A request is handed on once.
-    pub hand_on: bool,
+    /// The operation to perform.
+    pub operation: GroupRequest,
+    /// Asks the receiver to relay the request to the leader, if the receiver is not the leader
+    /// itself. Used when the sender cannot reach the leader. A request is relayed at most once.
+    pub relay: bool,
 }
 
-/// A client's request to a group.
+/// A client request to a Raft group.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Ask {
-    /// Append this command of the state machine, encoded, and tell what it answers.
+pub enum GroupRequest {
+    /// Proposes an encoded state machine command and returns its reply.
     Propose(Bytes),
-    /// Read a key.
+    /// Reads a key.
     Read {
         /// The keyspace of the key.
         keyspace: KeyspaceId,
         /// The key.
         key: Key,
-        /// How fresh the answer must be.
+        /// The consistency level of the read.
         consistency: Consistency,
     },
-    /// List keys of the partition.
+    /// Lists keys in the partition.
     List {
         /// The keyspace of the keys.
         keyspace: KeyspaceId,
-        /// Which of them.
+        /// The keys to list.
         range: Box<ListRange>,
-        /// How fresh the answer must be.
+        /// The consistency level of the read.
         consistency: Consistency,
     },
-    /// Tell what changed behind an entry; wait for something if nothing has. Any replica may
-    /// answer.
-    Watch(Box<WatchAsk>),
+    /// Returns the changes to watched keys after a Raft log index, and waits if there are none yet.
+    /// Any replica can serve this request.
+    Watch(Box<WatchPoll>),
 }
 
-/// The outcome of a [`Forward`].
-pub(crate) type ForwardReply = Reply<Told, ForwardRefusal>;
+/// The reply to a [`Forward`].
+pub(crate) type ForwardReply = PeerReply<GroupResponse, ForwardRejection>;
 
-/// A group's answer to a client's request.
+/// A Raft group's response to a client request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Told {
-    /// The command was applied; the state machine's reply, encoded.
+pub enum GroupResponse {
+    /// The encoded reply of the state machine to an applied command.
     Proposed(Bytes),
-    /// The record of the key.
+    /// The result of a read.
     Read {
-        /// `None` when nothing was ever written there.
+        /// The key's record, or `None` if it was never written.
         record: Option<Record>,
-        /// How much of the log the answer reflects.
+        /// The applied index that the result reflects.
         applied: LogIndex,
     },
-    /// Keys that have a value; the version of each is the revision that last changed it.
+    /// A page of keys that have a value. The version of each key is the revision that the Raft
+    /// group assigned to its last change.
     Listed {
         page: ListPage,
-        /// Those among them whose value is a set.
+        /// The keys in the page whose value is a set.
         sets: Vec<Key>,
     },
     Watched(WatchPage),
 }
 
-/// Why a forwarded request was not answered. Unless it is `Unknown`, nothing came of it.
+/// The reason why a forwarded request failed. Except for `Unknown`, the request had no effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ForwardRefusal {
-    #[error("it does not lead the group")]
+pub enum ForwardRejection {
+    #[error("the node is not the group's leader")]
     NotLeader {
-        /// The group's leader, as far as the node knows it.
+        /// The current leader, if the node knows it.
         leader: Option<NodeId>,
     },
-    #[error("it has no replica of the group")]
+    #[error("the node has no replica of the group")]
     NotReplica,
-    #[error("its queue is full")]
+    #[error("the node is overloaded")]
     Overloaded,
-    /// The client's time ran out before anything was begun.
-    #[error("the deadline passed before it was served")]
+    /// The deadline passed before processing started.
+    #[error("the deadline expired before the request was processed")]
     Expired,
-    /// The command was appended and then lost sight of: it may be applied yet, or never.
-    #[error("it lost sight of the command, which may or may not apply")]
+    /// The command was appended to the log, but its outcome is unknown. It may still be applied.
+    #[error("the outcome is unknown; the command may still be applied")]
     Unknown,
-    /// The command was appended, and another one was committed in its place: it never applies.
-    #[error("another command took its place in the log")]
+    /// A different entry was committed at the command's index, so it will never be applied.
+    #[error("the command was replaced in the Raft log and was not applied")]
     Lost,
-    /// Storage answered with an error that its log describes.
-    #[error("its storage failed")]
+    /// A storage error. The node's server log has the details.
+    #[error("storage error on the node; see its server log for details")]
     Storage,
-    /// It is stopping, or has not joined yet.
-    #[error("it is not serving")]
+    /// The node is shutting down or has not joined the cluster yet.
+    #[error("the node is not serving requests")]
     NotServing,
 }
 
-/// Some rows of a group's state.
+/// The group, sender and receiver of a [`SnapshotChunk`].
+#[derive(Clone, Copy, Debug)]
+pub struct ChunkRoute {
+    pub group: GroupId,
+    pub from: ReplicaId,
+    pub to: ReplicaId,
+}
+
+/// One chunk of a snapshot of a group's rows.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotChunk {
     pub group: GroupId,
-    /// The replica that lacks them.
+    /// The receiving replica.
     pub to: ReplicaId,
-    /// The replica that sends them.
+    /// The sending replica.
     pub from: ReplicaId,
-    /// Names this attempt: chunks of two attempts do not mix.
+    /// Identifies the transfer attempt, so that chunks of different attempts are not mixed.
     pub transfer: u64,
-    /// Its place among the chunks, from 0.
+    /// The zero-based sequence number of the chunk.
     pub number: u32,
-    /// Where the sender's log began when the chunk was cut: whoever has committed as much needs no
-    /// snapshot, but the log.
+    /// The start index of the sender's Raft log when the chunk was created. A receiver that has
+    /// already committed this index can catch up from the sender's log, and does not need the
+    /// snapshot.
     pub log_start: LogIndex,
-    /// The start of the log that follows the rows of all chunks. The last chunk must have it.
+    /// The log position and membership from which the receiver's Raft log continues once the
+    /// snapshot is installed. It is set only in the last chunk.
     pub start: Option<Box<LogStart>>,
     pub rows: Vec<Row>,
-    /// The checksum of all that the chunk says, with the rows as the sender read them.
+    /// The CRC32C of all other fields, computed by the sender.
     pub checksum: u32,
     pub last: bool,
 }
 
 impl SnapshotChunk {
-    /// The chunk of that number of a transfer; the last one, if it says what all add up to.
+    /// Creates a chunk and computes its checksum. It is the last chunk if `start` is set.
     pub fn new(
-        (group, from, to): (GroupId, ReplicaId, ReplicaId),
-        (transfer, number, log_start): (u64, u32, LogIndex),
+        route: ChunkRoute,
+        transfer: u64,
+        number: u32,
+        log_start: LogIndex,
         rows: Vec<Row>,
         start: Option<LogStart>,
     ) -> SnapshotChunk {
+        let ChunkRoute { group, from, to } = route;
         let last = start.is_some();
         let start = start.map(Box::new);
         let mut chunk = SnapshotChunk {
@@ -169,11 +184,11 @@ impl SnapshotChunk {
             checksum: 0,
             last,
         };
-        chunk.checksum = chunk.sum();
+        chunk.checksum = chunk.compute_checksum();
         chunk
     }
 
-    /// The chunk's place and meaning alone.
+    /// Returns a copy of the chunk's metadata, without its rows.
     #[must_use]
     pub fn without_rows(&self) -> SnapshotChunk {
         let start = self.start.clone();
@@ -181,99 +196,118 @@ impl SnapshotChunk {
         SnapshotChunk { start, rows, ..*self }
     }
 
-    /// Whether the chunk is the one that was sent.
-    pub fn is_intact(&self) -> bool {
-        self.sum() == self.checksum
+    /// Returns whether the chunk matches its checksum.
+    pub fn has_valid_checksum(&self) -> bool {
+        self.compute_checksum() == self.checksum
     }
 
-    /// CRC32C over every field, in order, but for the sum itself.
-    fn sum(&self) -> u32 {
+    /// Computes the CRC32C of every field except the checksum itself.
+    fn compute_checksum(&self) -> u32 {
         let ids = [u64::from(self.group.0), self.to.0, self.from.0, self.transfer];
-        let place = [u64::from(self.number), self.log_start.0, u64::from(self.last)];
-        let head = ids.into_iter().chain(place).fold(0, add_number);
-        checksum_of_rows(
-            self.start.as_deref().map_or(head, |start| add_start(head, start)),
+        let position = [u64::from(self.number), self.log_start.0, u64::from(self.last)];
+        let header_crc = ids.into_iter().chain(position).fold(0, crc_append_u64);
+        crc_append_rows(
+            self.start
+                .as_deref()
+                .map_or(header_crc, |start| crc_append_log_start(header_crc, start)),
             &self.rows,
         )
     }
 }
 
-/// The outcome of a [`SnapshotChunk`].
+/// The reply to a [`SnapshotChunk`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SnapshotReply {
     pub group: GroupId,
-    /// The replica that sends the snapshot.
+    /// The replica that is sending the snapshot.
     pub to: ReplicaId,
-    /// The replica that takes it.
+    /// The replica that is receiving the snapshot.
     pub from: ReplicaId,
     pub transfer: u64,
-    /// The number of the chunk that is wanted next: all before it are held.
+    /// The number of the next chunk to send. All earlier chunks were received.
     pub next: u32,
-    pub outcome: Result<(), SnapshotRefusal>,
+    pub outcome: Result<(), SnapshotRejection>,
 }
 
-/// Why a chunk was not taken. The numbers are those of `proto/cluster.proto`.
+/// The reason why a snapshot chunk was rejected. The discriminants match `proto/cluster.proto`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum SnapshotRefusal {
-    #[error("the rows of the chunk fail their checksum")]
-    Checksum = 1,
-    /// No such transfer is wanted: another one runs, or the replica has caught up, or is gone.
-    #[error("it does not want this snapshot")]
-    Unwanted = 2,
-    #[error("its storage failed")]
+pub enum SnapshotRejection {
+    #[error("snapshot chunk rejected: its checksum does not match, so it was corrupted in transit")]
+    ChecksumMismatch = 1,
+    /// Another transfer is in progress, or the replica has caught up or was removed.
+    #[error(
+        "snapshot rejected: the receiving replica has caught up, was removed, or is receiving \
+         another snapshot"
+    )]
+    NotNeeded = 2,
+    #[error(
+        "snapshot chunk rejected: storage error on the receiving node; see its server log for \
+         details"
+    )]
     Storage = 3,
-    #[error("its queue is full")]
+    #[error("snapshot chunk rejected: the receiving node is overloaded; retry later")]
     Overloaded = 4,
-    /// No chunk at all: the replica asks for a snapshot, as it lost one half-way.
-    #[error("it waits for a snapshot")]
-    Wanted = 5,
+    /// The replica needs a new snapshot, because an earlier transfer was interrupted. Unlike the
+    /// other variants, this is sent unprompted and not in response to a chunk.
+    #[error(
+        "an earlier snapshot transfer was interrupted; the receiving replica needs a new \
+         snapshot from the leader"
+    )]
+    SnapshotNeeded = 5,
 }
 
-impl SnapshotRefusal {
-    pub const ALL: [SnapshotRefusal; 5] =
-        [Self::Checksum, Self::Unwanted, Self::Storage, Self::Overloaded, Self::Wanted];
+impl SnapshotRejection {
+    pub const ALL: [SnapshotRejection; 5] = [
+        Self::ChecksumMismatch,
+        Self::NotNeeded,
+        Self::Storage,
+        Self::Overloaded,
+        Self::SnapshotNeeded,
+    ];
 }
 
-fn add_start(crc: u32, start: &LogStart) -> u32 {
+fn crc_append_log_start(crc: u32, start: &LogStart) -> u32 {
     let LogStart { position, membership, membership_index } = start;
-    let crc =
-        [position.index.0, position.term.0, membership_index.0].into_iter().fold(crc, add_number);
+    let crc = [position.index.0, position.term.0, membership_index.0]
+        .into_iter()
+        .fold(crc, crc_append_u64);
     let sets = [&membership.voters, &membership.outgoing, &membership.learners];
     let crc = sets.into_iter().fold(crc, |crc, set| {
-        let crc = add_number(crc, set.len() as u64);
-        set.iter().map(|replica| replica.0).fold(crc, add_number)
+        let crc = crc_append_u64(crc, set.len() as u64);
+        set.iter().map(|replica| replica.0).fold(crc, crc_append_u64)
     });
     membership
         .nodes
         .iter()
-        .fold(crc, |crc, (replica, node)| add_number(add_number(crc, replica.0), node.0))
+        .fold(crc, |crc, (replica, node)| crc_append_u64(crc_append_u64(crc, replica.0), node.0))
 }
 
-fn add_number(crc: u32, number: u64) -> u32 {
+fn crc_append_u64(crc: u32, number: u64) -> u32 {
     crc32c::crc32c_append(crc, &number.to_be_bytes())
 }
 
-/// Continues a CRC32C over every field of the rows, in order. Lengths are among them, so that bytes
-/// cannot move from one field to the next unnoticed.
-fn checksum_of_rows(crc: u32, rows: &[Row]) -> u32 {
+/// Extends a CRC32C with every field of the rows, in order.
+///
+/// Lengths are included, so that bytes cannot shift between adjacent fields undetected.
+fn crc_append_rows(crc: u32, rows: &[Row]) -> u32 {
     rows.iter().fold(crc, |crc, row| {
         let version = row.record.version;
         let crc = crc32c::crc32c_append(crc, &row.keyspace.0.to_be_bytes());
         let crc = crc32c::crc32c_append(crc, &version.timestamp.0.to_be_bytes());
         let crc = crc32c::crc32c_append(crc, &version.incarnation.0.to_be_bytes());
-        let crc = add_bytes(crc, row.key.as_bytes());
+        let crc = crc_append_bytes(crc, row.key.as_bytes());
         let crc = match row.record.expires_at {
             None => crc,
-            Some(expires_at) => add_number(crc32c::crc32c_append(crc, &[2]), expires_at.0),
+            Some(expires_at) => crc_append_u64(crc32c::crc32c_append(crc, &[2]), expires_at.0),
         };
         match &row.record.value {
             None => crc32c::crc32c_append(crc, &[0]),
-            Some(value) => add_bytes(crc32c::crc32c_append(crc, &[1]), value),
+            Some(value) => crc_append_bytes(crc32c::crc32c_append(crc, &[1]), value),
         }
     })
 }
 
-fn add_bytes(crc: u32, bytes: &[u8]) -> u32 {
+fn crc_append_bytes(crc: u32, bytes: &[u8]) -> u32 {
     let crc = crc32c::crc32c_append(crc, &(bytes.len() as u64).to_be_bytes());
     crc32c::crc32c_append(crc, bytes)
 }
@@ -289,67 +323,68 @@ mod tests {
         Expiry, Incarnation, Key, KeyspaceId, NodeId, Record, Term, Timestamp, Version,
     };
 
-    fn row(key: &str, value: Option<&'static str>) -> Row {
+    fn sample_row(key: &str, value: Option<&'static str>) -> Row {
         let version = Version { timestamp: Timestamp(5), incarnation: Incarnation(6) };
         let value = value.map(|text| Bytes::from_static(text.as_bytes()));
         Row { keyspace: KeyspaceId(1), key: Key::from(key), record: Record::new(version, value) }
     }
 
     #[test]
-    fn every_field_and_the_order_of_the_rows_count() {
-        let mut elsewhere = row("a", Some("1"));
-        elsewhere.keyspace = KeyspaceId(2);
-        let mut later = row("a", Some("1"));
-        later.record.version.timestamp = Timestamp(6);
-        let mut reborn = row("a", Some("1"));
-        reborn.record.version.incarnation = Incarnation(7);
-        let mut ending = row("a", Some("1"));
-        ending.record.expires_at = Some(Expiry(8));
+    fn checksum_covers_all_row_fields_and_order() {
+        let mut other_keyspace = sample_row("a", Some("1"));
+        other_keyspace.keyspace = KeyspaceId(2);
+        let mut other_timestamp = sample_row("a", Some("1"));
+        other_timestamp.record.version.timestamp = Timestamp(6);
+        let mut other_incarnation = sample_row("a", Some("1"));
+        other_incarnation.record.version.incarnation = Incarnation(7);
+        let mut expiring = sample_row("a", Some("1"));
+        expiring.record.expires_at = Some(Expiry(8));
         let lists = [
             vec![],
-            vec![ending],
-            vec![row("a", Some("1"))],
-            vec![elsewhere],
-            vec![later],
-            vec![reborn],
-            vec![row("a", Some("2"))],
-            vec![row("a1", Some(""))],
-            vec![row("", Some("a1"))],
-            vec![row("a", Some(""))],
-            vec![row("a", None)],
-            vec![row("a", Some("1")), row("b", None)],
-            vec![row("b", None), row("a", Some("1"))],
+            vec![expiring],
+            vec![sample_row("a", Some("1"))],
+            vec![other_keyspace],
+            vec![other_timestamp],
+            vec![other_incarnation],
+            vec![sample_row("a", Some("2"))],
+            vec![sample_row("a1", Some(""))],
+            vec![sample_row("", Some("a1"))],
+            vec![sample_row("a", Some(""))],
+            vec![sample_row("a", None)],
+            vec![sample_row("a", Some("1")), sample_row("b", None)],
+            vec![sample_row("b", None), sample_row("a", Some("1"))],
         ];
-        let sums: std::collections::BTreeSet<u32> =
-            lists.iter().map(|rows| checksum_of_rows(0, rows)).collect();
-        assert_eq!(sums.len(), lists.len());
+        let checksums: std::collections::BTreeSet<u32> =
+            lists.iter().map(|rows| crc_append_rows(0, rows)).collect();
+        assert_eq!(checksums.len(), lists.len());
     }
 
     #[test]
-    fn a_changed_row_is_noticed() {
-        let rows = vec![row("a", Some("1")), row("b", Some("2"))];
-        let ids = (GroupId(1), ReplicaId(2), ReplicaId(1));
-        let mut chunk = SnapshotChunk::new(ids, (9, 0, LogIndex(4)), rows, None);
-        assert!(chunk.is_intact());
+    fn modified_row_fails_checksum() {
+        let rows = vec![sample_row("a", Some("1")), sample_row("b", Some("2"))];
+        let route = ChunkRoute { group: GroupId(1), from: ReplicaId(2), to: ReplicaId(1) };
+        let mut chunk = SnapshotChunk::new(route, 9, 0, LogIndex(4), rows, None);
+        assert!(chunk.has_valid_checksum());
         chunk.rows[1].record.value = Some(Bytes::from_static(b"3"));
-        assert!(!chunk.is_intact());
+        assert!(!chunk.has_valid_checksum());
     }
 
-    /// A wrong start would put the log in a wrong place: rows are not all that counts.
+    /// The checksum must cover the chunk's metadata as well as its rows. For example, a corrupt
+    /// start position would make the receiver continue its Raft log at the wrong index.
     #[test]
-    fn whatever_a_chunk_says_counts() {
+    fn checksum_covers_chunk_metadata() {
         let start = || LogStart {
             position: LogPosition { term: Term(3), index: LogIndex(7) },
-            membership: Membership::founding([(ReplicaId(1), NodeId(1))].into()),
+            membership: Membership::initial([(ReplicaId(1), NodeId(1))].into()),
             membership_index: LogIndex(2),
         };
-        let ids = (GroupId(1), ReplicaId(2), ReplicaId(1));
-        let chunk = SnapshotChunk::new(ids, (9, 4, LogIndex(5)), Vec::new(), Some(start()));
-        assert!(chunk.is_intact());
+        let route = ChunkRoute { group: GroupId(1), from: ReplicaId(2), to: ReplicaId(1) };
+        let chunk = SnapshotChunk::new(route, 9, 4, LogIndex(5), Vec::new(), Some(start()));
+        assert!(chunk.has_valid_checksum());
         let changed = |change: fn(&mut SnapshotChunk)| {
             let mut changed = chunk.clone();
             change(&mut changed);
-            assert!(!changed.is_intact(), "{changed:?}");
+            assert!(!changed.has_valid_checksum(), "{changed:?}");
         };
         changed(|chunk| chunk.number += 1);
         changed(|chunk| chunk.transfer += 1);

@@ -1,8 +1,11 @@
-//! Requests between the replicas of a partition: reads, writes, pages of rows, and hash trees.
+//! Messages to the replicas of a partition: reads, writes, scans and Merkle tree queries.
 //!
-//! A request says by which ring its receiver was chosen (`epoch`), and how long its sender still
-//! waits (`time_left`, counted from receipt): the receiver may drop it afterwards. Its `request` is
-//! echoed in the reply.
+//! Requests share these fields:
+//!
+//! * `request`: an ID that is echoed in the reply.
+//! * `epoch`: the version of the ring that the sender used to choose the receiver.
+//! * `time_left`: the sender's remaining timeout, measured from receipt. The receiver may drop the
+//!   request after that.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -11,314 +14,330 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::protocol::version::dvv::Context;
-use crate::protocol::version::merging::Change;
+use crate::protocol::version::merging::CrdtChange;
 use crate::types::{
     Epoch, Key, KeyspaceId, NodeId, PartitionId, Record, Row, Timestamp, Version, cost_bytes,
 };
 
-/// A sender's own name for one of its requests; unique within one run of the sender.
+/// Identifies a request. It is unique only within one run of the sending process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RequestId(pub u64);
 
-/// Which queue a message waits in; earlier variants are served first. Their order is that of
+/// The priority of a message. Earlier variants are served first. The order matches
 /// `proto/rows.proto`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Class {
-    /// A client waits for it, or a Raft group does.
+pub enum TrafficClass {
+    /// Client requests and Raft messages.
     Client,
-    /// Read repair behind an answer.
+    /// Read repair, which runs after the client has its response.
     Repair,
     /// Hinted handoff.
     Hint,
-    /// A partition's rows, or a group's, on their way to a node that lacks them.
+    /// Partition transfers and Raft snapshots.
     Transfer,
-    /// Background comparison of replicas.
+    /// Anti-entropy between replicas.
     AntiEntropy,
 }
 
-names!(Class:
+names!(TrafficClass:
     Client = "client", Repair = "repair", Hint = "hint", Transfer = "transfer",
     AntiEntropy = "anti_entropy");
 
-/// A replica's order to make one row durable.
+/// A request to store one row durably.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Write {
-    /// Echoed in the reply.
+    /// The ID of the request. The reply contains the same ID.
     pub request: RequestId,
     /// The row to store.
     pub row: Row,
-    /// The version of the ring by which the receiver was chosen.
+    /// The version of the ring that the sender used to choose the receiver.
     pub epoch: Epoch,
-    /// Set when the receiver is a fallback: it keeps the row as a hint for this primary.
+    /// If the receiver is a fallback node, the unavailable primary for which it must store the row
+    /// as a hint.
     pub hint_for: Option<NodeId>,
-    /// The version of the key that the writer had seen, if it told: the receiver says whether the
-    /// row met another one.
+    /// The version of the key that the client last read, if it sent one. The receiver reports a
+    /// conflict if it finds a different version.
     pub seen: Option<Version>,
-    /// The purpose of the write: a receiver with much to do refuses the less urgent ones first.
-    pub class: Class,
-    /// How long the sender still waits; the receiver may drop it afterwards. Counted from receipt.
+    /// The priority of the write. An overloaded receiver rejects lower priorities first.
+    pub class: TrafficClass,
+    /// The time left until the sender's request times out, counted from when the receiver gets this
+    /// message.
     pub time_left: Duration,
 }
 
-/// The answer to a request of a peer.
+/// The reply to a request from a peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Reply<T, R = Refusal> {
-    /// The id that the request had.
+pub struct PeerReply<T, R = ReplicaRejection> {
+    /// The ID of the request.
     pub request: RequestId,
-    /// The result, or the refusal.
+    /// The result, or the reason why the request was rejected.
     pub outcome: Result<T, R>,
 }
 
-/// The outcome of a [`Write`]: `Ok` once the row survives a power loss of the replica.
-pub type WriteReply = Reply<Stored>;
+/// The reply to a [`Write`]. `Ok` means that the row will survive a power loss on the replica.
+pub type WriteReply = PeerReply<WriteAck>;
 
-/// How a replica has taken in a row that is durable there.
+/// A replica's acknowledgment of a durable write.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Stored {
-    /// The version that the row met there and its writer had not seen
-    /// (`protocol::version::lww`).
-    pub met: Option<Version>,
-    /// How the row stands beside others of its key there.
-    pub rank: Rank,
+pub struct WriteAck {
+    /// An existing version of the key that the writer had not seen (see `protocol::version::lww`).
+    pub conflict: Option<Version>,
+    /// Whether the write is the newest version on the replica.
+    pub rank: VersionRank,
 }
 
-/// How a row stands beside others of its key at one replica.
+/// How a write compares with other versions of its key on one replica.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Rank {
-    /// The replica knew none that is newer when it took the row in.
+pub enum VersionRank {
+    /// The replica had no newer version when it stored the write.
     #[default]
     Newest,
-    /// This newer version stands.
-    Below(Version),
-    /// The replica refills after a loss, or its own copy is damaged: it cannot tell.
+    /// The write is superseded by this newer version.
+    SupersededBy(Version),
+    /// The replica does not know whether the write is the newest version. Either the replica is
+    /// still copying lost data from other replicas, or its copy of the row is corrupt.
     Unknown,
 }
 
-/// An owner's order to change a key whose copies are joined. Whoever sends it sees to it that the
-/// other owners hear of the row that comes of it.
+/// A request for an owner of a key to apply a CRDT update and assign it a dot (a unique write ID).
+///
+/// The sender is responsible for replicating the resulting row to the other owners.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Mint {
+pub struct CrdtUpdate {
     pub request: RequestId,
     pub keyspace: KeyspaceId,
     pub key: Key,
-    pub change: Change,
-    /// The context that the writer had seen, if it gave one.
+    pub change: CrdtChange,
+    /// The writer's causal context, if it sent one.
     pub context: Option<Context>,
     pub epoch: Epoch,
     pub time_left: Duration,
 }
 
-/// The outcome of a [`Mint`]: the row as it is now, durable at the receiver.
-pub(crate) type MintReply = Reply<Record>;
+/// The reply to a [`CrdtUpdate`]: the updated record, which is durable on the receiver.
+pub(crate) type CrdtUpdateReply = PeerReply<Record>;
 
-/// How much of a record a read wants.
+/// The parts of a record that a read returns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Want {
-    /// Version and value.
+pub enum ReadMode {
+    /// The version and the value.
     Value,
-    /// The version alone; the value is left out of the answer.
+    /// Only the version.
     Version,
 }
 
+/// A request to read one key from a replica.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Read {
     pub request: RequestId,
     pub keyspace: KeyspaceId,
     pub key: Key,
-    pub want: Want,
+    pub mode: ReadMode,
     pub epoch: Epoch,
     pub time_left: Duration,
 }
 
-/// The outcome of a `Read`.
-pub type ReadReply = Reply<Found>;
+/// The reply to a `Read`.
+pub type ReadReply = PeerReply<ReplicaReadResult>;
 
-/// The record that a replica holds for a key, if it has one.
+/// The result of reading a key from one replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Found {
-    /// `None` when the replica has no record of the key.
-    pub holding: Option<Holding>,
-    /// False while the replica refills after a loss: its answer must not count towards a quorum.
+pub struct ReplicaReadResult {
+    /// The record, or `None` if the replica has none for the key.
+    pub record: Option<RecordOrVersion>,
+    /// Whether the replica holds all of its data. It is false while the replica is still copying
+    /// lost data from other replicas, and the result must then not count toward a quorum.
     pub complete: bool,
 }
 
-/// A replica's record, with or without its value.
+/// A replica's record, or only its version.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Holding {
-    /// The whole record.
+pub enum RecordOrVersion {
+    /// The complete record.
     Record(Record),
-    /// Its version alone.
+    /// Only the version.
     Version(Version),
 }
 
-impl Holding {
-    /// The record's version.
+impl RecordOrVersion {
+    /// Returns the record's version.
     pub fn version(&self) -> Version {
         match self {
-            Holding::Record(record) => record.version,
-            Holding::Version(version) => *version,
+            RecordOrVersion::Record(record) => record.version,
+            RecordOrVersion::Version(version) => *version,
         }
     }
 }
 
-/// A page request over one partition of a keyspace.
+/// A request for a page of rows from one partition of a keyspace.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Scan {
     pub request: RequestId,
     pub keyspace: KeyspaceId,
     pub partition: PartitionId,
     pub after: Option<Key>,
-    /// The version of the ring that the receiver must have heard of, so that it takes no write
-    /// any more that was decided before.
+    /// The ring epoch (version of the ring) that the receiver must have reached before it serves
+    /// the scan. From then on, the receiver rejects writes that were routed with an older ring, so
+    /// the scan cannot miss such a write.
     pub epoch: Epoch,
-    /// A digest of the sender's own rows up to some key. If the receiver has the very same rows, it
-    /// says so and lists none.
-    pub compare: Option<Compare>,
-    /// Stop the page once its rows reach this many bytes.
-    pub page_bytes_max: u32,
+    /// A digest of the rows that the sender already has in this page's key range. If the receiver's
+    /// rows have the same digest, it reports a match instead of returning them.
+    pub compare: Option<RangeDigest>,
+    /// The page ends once its rows reach this size.
+    pub max_page_bytes: u32,
 }
 
-/// The outcome of a [`Scan`].
+/// The reply to a [`Scan`].
 #[derive(Clone, Debug, PartialEq)]
 pub struct ScanReply {
     pub request: RequestId,
-    pub outcome: Result<ScanPage, Refusal>,
-    /// False while the replica itself may lack rows.
+    pub outcome: Result<ScanPage, ReplicaRejection>,
+    /// Whether the replica holds all of its data. It is false while the replica is still copying
+    /// lost data from other replicas, in which case the page may be missing rows.
     pub complete: bool,
 }
 
-/// Rows of one partition in key order.
+/// A page of rows from one partition, in key order.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ScanPage {
-    /// The rows, tombstones included.
+    /// The rows, including tombstones.
     pub rows: Vec<(Key, Record)>,
-    /// False when more rows follow the last one.
+    /// Whether this is the last page.
     pub done: bool,
-    /// Whether the asker has the very same rows; none are listed then.
+    /// Whether the replica's rows match the digest in the scan request. If so, `rows` is empty.
     pub same: bool,
-    /// Keys of the page's range whose rows are damaged here, and so neither listed nor compared.
-    /// Only sources that are sound say what there is of them.
-    pub damaged: Vec<Key>,
+    /// Keys in the page's range whose rows are corrupt on this replica. Those rows are neither
+    /// returned nor compared, and must come from a healthy replica.
+    pub corrupt_keys: Vec<Key>,
 }
 
 impl ScanPage {
-    /// Bytes that the rows stand for against limits.
+    /// Returns the size of the rows, as counted toward byte limits.
     pub fn cost_bytes(&self) -> u64 {
         self.rows.iter().map(|(key, record)| cost_bytes(key, record) as u64).sum()
     }
 
-    /// The first damaged key of which nothing is listed. Where versions only rise, what is listed
-    /// of the others is newer than what is damaged.
-    pub fn missed(&self) -> Option<&Key> {
+    /// Returns the first key in `corrupt_keys` for which the page has no row.
+    ///
+    /// A key can be in both lists if it was written again after the corrupt row. Such a key is not
+    /// missing, because versions only increase, so the intact row supersedes the corrupt one.
+    pub fn first_corrupt_key_without_row(&self) -> Option<&Key> {
         let is_listed = |key: &&Key| self.rows.iter().any(|(listed, _)| listed == *key);
-        self.damaged.iter().find(|key| !is_listed(key))
+        self.corrupt_keys.iter().find(|key| !is_listed(key))
     }
 }
 
-/// A digest of the rows of a page that the sender of the request already holds.
+/// A digest of the rows that the sender of a [`Scan`] already has.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Compare {
-    /// The page ends with this key; `None` when it ends with the partition.
+pub struct RangeDigest {
+    /// The last key that the digest covers, or `None` if it extends to the end of the partition.
     pub up_to: Option<Key>,
-    /// The digest of its rows, as [`crate::protocol::digest`] makes it.
+    /// The digest, as computed by [`crate::protocol::digest`].
     pub digest: u64,
 }
 
-/// Why a replica did not do what it was asked; nothing was changed, unless it says otherwise
-/// ([`Refusal::leaves_doubt`]). The numbers are those of `proto/rows.proto`.
+/// The reason why a replica rejected a request.
+///
+/// The request had no effect unless [`ReplicaRejection::is_in_doubt`] is true. The discriminants
+/// match `proto/rows.proto`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
-    #[error("its queue is full")]
+pub enum ReplicaRejection {
+    #[error("the replica is overloaded")]
     Overloaded = 1,
-    /// The disk has less room than the reserve.
-    #[error("its disk is full")]
+    /// Free disk space is below the reserve.
+    #[error("the replica's disk is full")]
     DiskFull = 2,
-    /// A write or sync failed earlier, and nothing that it says about durability can be trusted.
-    #[error("its log failed earlier and it no longer acknowledges writes")]
+    /// An earlier WAL write or sync failed, so the replica can no longer guarantee durability.
+    #[error("the replica no longer accepts writes after a WAL failure")]
     LogFailed = 3,
-    /// A write or sync failed while it took this very row, which the next start may find.
-    #[error("its log failed while it took the write, which it may or may not have")]
+    /// The WAL write or sync of this row failed. The row may still be recovered at the next
+    /// startup.
+    #[error("the replica's WAL failed during the write, which may or may not be stored")]
     InDoubt = 11,
-    /// The version is older than what the replica still takes of writers, or beyond all clocks.
-    #[error("the write's stamp is hours old there, or of no clock that runs")]
+    /// The write's timestamp is older than the replica accepts, or implausibly far in the future.
+    #[error("the write's timestamp is too far from the replica's clock; check the nodes' clocks")]
     ClockOffset = 4,
-    #[error("its copy fails the checksum")]
+    #[error("the replica's copy of the key is corrupt")]
     Corrupt = 5,
-    #[error("the deadline passed before it was served")]
+    #[error("the deadline expired before the request was processed")]
     Expired = 6,
-    /// A hint for that target is not admitted: window, cap, or the target is unknown.
-    #[error("it does not admit a hint for that node")]
+    /// The fallback node cannot store the hint: the intended replica has been down for longer than
+    /// the hint window, its hints have reached the size limit, or it is unknown.
+    #[error(
+        "the fallback node cannot store a hint: the unavailable replica is not a known member, \
+         has been down too long, or has too many hints waiting for it"
+    )]
     HintNotAdmitted = 7,
-    /// Storage answered with an error that its log describes.
-    #[error("its storage failed")]
+    /// A storage error. The replica's server log has the details.
+    #[error("storage error on the replica")]
     Storage = 8,
-    /// It is stopping, has not joined yet, or has not heard of the keyspace yet.
-    #[error("it is not serving")]
+    /// The node is shutting down, has not joined the cluster, or does not know the keyspace yet.
+    #[error("the replica is not serving requests")]
     NotServing = 9,
     /// The keyspace was dropped, with all its rows.
     #[error("the keyspace was dropped")]
     KeyspaceDropped = 10,
-    /// It follows a newer ring, by which the request would do harm or is not its business.
-    #[error("it follows a newer ring than the request was made by")]
+    /// The replica has a newer ring, under which the request is unsafe or belongs to another node.
+    #[error("the request was routed with an outdated ring")]
     StaleRing = 20,
-    /// The key would have more siblings than are allowed, or siblings of more bytes.
+    /// The write would exceed the limit on the number or total size of siblings.
     #[error("the key has too many siblings")]
     TooManySiblings = 21,
-    /// Elements are to be removed as somebody had seen them, and the owner has not heard of all
-    /// that was seen.
-    #[error("has not heard of what the context names")]
-    ContextUnheard = 23,
-    #[error("the counter would leave its range")]
+    /// The update removes set elements, but its causal context includes writes that this replica
+    /// has not received yet.
+    #[error("the replica has not received all writes in the causal context")]
+    ContextNotReached = 23,
+    #[error("increment would overflow a signed 64-bit integer")]
     OutOfRange = 22,
 }
 
-impl Refusal {
-    pub const ALL: [Refusal; 15] = [
-        Refusal::Overloaded,
-        Refusal::DiskFull,
-        Refusal::LogFailed,
-        Refusal::InDoubt,
-        Refusal::ClockOffset,
-        Refusal::Corrupt,
-        Refusal::Expired,
-        Refusal::HintNotAdmitted,
-        Refusal::Storage,
-        Refusal::NotServing,
-        Refusal::KeyspaceDropped,
-        Refusal::StaleRing,
-        Refusal::TooManySiblings,
-        Refusal::ContextUnheard,
-        Refusal::OutOfRange,
+impl ReplicaRejection {
+    pub const ALL: [ReplicaRejection; 15] = [
+        ReplicaRejection::Overloaded,
+        ReplicaRejection::DiskFull,
+        ReplicaRejection::LogFailed,
+        ReplicaRejection::InDoubt,
+        ReplicaRejection::ClockOffset,
+        ReplicaRejection::Corrupt,
+        ReplicaRejection::Expired,
+        ReplicaRejection::HintNotAdmitted,
+        ReplicaRejection::Storage,
+        ReplicaRejection::NotServing,
+        ReplicaRejection::KeyspaceDropped,
+        ReplicaRejection::StaleRing,
+        ReplicaRejection::TooManySiblings,
+        ReplicaRejection::ContextNotReached,
+        ReplicaRejection::OutOfRange,
     ];
 
-    /// True when the row may be there all the same, now or after a restart.
-    pub fn leaves_doubt(self) -> bool {
-        self == Refusal::InDoubt
+    /// Returns whether the row may be stored despite the rejection, now or after a restart.
+    pub fn is_in_doubt(self) -> bool {
+        self == ReplicaRejection::InDoubt
     }
 }
 
-/// Which keys of a partition are wanted, and how many of them.
+/// The key range and page limits of a list request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ListRange {
-    /// Only keys that begin with this; empty for all.
+    /// The required key prefix. Empty for all keys.
     pub prefix: Bytes,
     pub after: Option<Key>,
-    /// The page ends with this many rows, deleted ones included.
-    pub rows_max: u32,
-    /// The page ends once its rows reach this many bytes.
-    pub bytes_max: u32,
-    /// Whether values are left out: every value that there is comes empty.
+    /// The maximum number of rows in the page, including tombstones.
+    pub max_rows: u32,
+    /// The page ends once its rows reach this size.
+    pub max_bytes: u32,
+    /// Whether to replace each value with an empty one.
     pub keys_only: bool,
 }
 
 impl ListRange {
-    /// Whether a key is among those that are wanted.
+    /// Returns whether the key is in the range.
     pub fn contains(&self, key: &Key) -> bool {
         key.0.starts_with(&self.prefix) && self.after.as_ref().is_none_or(|after| key > after)
     }
 
-    /// The record as it is listed.
-    pub fn shown(&self, record: Record) -> Record {
+    /// Returns the record as it appears in a page: with an empty value if `keys_only` is set.
+    pub fn strip_value_if_keys_only(&self, record: Record) -> Record {
         match record.value {
             Some(_) if self.keys_only => Record { value: Some(Bytes::new()), ..record },
             _ => record,
@@ -326,7 +345,7 @@ impl ListRange {
     }
 }
 
-/// A replica is asked for a page of the rows that a client wants listed.
+/// A request to one replica for a page of a client's key list.
 #[derive(Clone, Debug, PartialEq)]
 pub struct List {
     pub request: RequestId,
@@ -337,25 +356,25 @@ pub struct List {
     pub time_left: Duration,
 }
 
-/// Some rows of one partition, or what is told of them, in key order.
+/// A page of rows or row metadata from one partition, in key order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Page<T> {
     /// The rows with their keys.
     pub rows: Vec<(Key, T)>,
-    /// The key up to which these are all the rows that there are; `None` when they are all to the
-    /// end.
+    /// The last key that the page covers: no row up to this key is omitted. `None` if the page
+    /// extends to the end of the partition.
     pub reached: Option<Key>,
 }
 
 impl<T: Clone> Page<T> {
-    /// The first rows above `after`, at most `rows_max`.
-    pub fn of(rows: &BTreeMap<Key, T>, after: Option<&Key>, rows_max: usize) -> Page<T> {
+    /// Returns the first `max_rows` rows after `after`.
+    pub fn from_map(rows: &BTreeMap<Key, T>, after: Option<&Key>, max_rows: usize) -> Page<T> {
         let from = after.map_or(Bound::Unbounded, Bound::Excluded);
-        let mut above = rows.range::<Key, _>((from, Bound::Unbounded));
-        let first = above.by_ref().take(rows_max);
+        let mut remaining = rows.range::<Key, _>((from, Bound::Unbounded));
+        let first = remaining.by_ref().take(max_rows);
         let rows: Vec<_> = first.map(|(key, row)| (key.clone(), row.clone())).collect();
         let last = rows.last().map(|(key, _)| key.clone());
-        Page { rows, reached: last.filter(|_| above.next().is_some()) }
+        Page { rows, reached: last.filter(|_| remaining.next().is_some()) }
     }
 }
 
@@ -365,55 +384,60 @@ impl<T> Default for Page<T> {
     }
 }
 
-/// The outcome of a [`List`]. A replica that may lack rows refuses.
-pub(crate) type ListReply = Reply<ListPage>;
+/// The reply to a [`List`]. A replica that may be missing rows rejects the request.
+pub(crate) type ListReply = PeerReply<ListPage>;
 
-/// A page of a listing; of a leaderless keyspace with the deleted rows.
+/// A page of listed records. For a quorum keyspace, it includes tombstones.
 pub(crate) type ListPage = Page<Record>;
 
-/// A question about a partition's tree or rows; answered by [`TreeReply`].
+/// An anti-entropy request for part of a partition's Merkle tree. The reply is a [`TreeReply`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct TreeAsk {
+pub struct TreeRequest {
     pub request: RequestId,
     pub keyspace: KeyspaceId,
     pub partition: PartitionId,
     pub epoch: Epoch,
-    pub question: Question,
+    pub query: TreeQuery,
 }
 
-/// A question about a partition that one replica asks another, and itself.
+/// A query on a partition's Merkle tree. A replica runs each query both locally and on its peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Question {
+pub enum TreeQuery {
     Root,
     Branches,
-    /// The hashes of the buckets of these branches, one branch after the other.
+    /// The hashes of the buckets in these branches, in branch order.
     Buckets(Vec<u8>),
-    /// The rows of these buckets above a key.
+    /// Requests the keys and versions of the rows in these buckets, starting after the key `after`.
     Rows {
         buckets: Vec<u16>,
         after: Option<Key>,
     },
 }
 
-/// The answer to a [`Question`].
+/// The result of a [`TreeQuery`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Answer {
-    /// Hashes, in the order of the question.
+pub enum TreeResult {
+    /// The requested Merkle tree hashes, in the order of the query.
     Hashes(Vec<u64>),
-    Rows(RowList),
+    Rows(VersionPage),
 }
 
-/// Rows by version, tombstones included.
-pub(crate) type RowList = Page<Version>;
+/// A page of keys and versions, including tombstones.
+pub(crate) type VersionPage = Page<Version>;
 
-/// The outcome of a [`TreeAsk`].
+/// The reply to a [`TreeRequest`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TreeReply {
     pub request: RequestId,
-    pub outcome: Result<Answer, Refusal>,
-    /// False while the replica refills after a loss: then there is nothing to compare.
+    pub outcome: Result<TreeResult, ReplicaRejection>,
+    /// Whether the replica holds all of its data. It is false while the replica is still copying
+    /// lost data from other replicas, and its Merkle tree must then not be compared.
     pub complete: bool,
-    /// Where the question was for the root: the replica takes nothing new at or below this stamp,
-    /// and its tree has everything that it took before. Zero otherwise.
+    /// For a query of the root hash, the replica's reap fence: the timestamp at or below which it
+    /// accepts no new writes. Zero for other queries.
+    ///
+    /// The Merkle tree includes every write at or below the fence that the replica has accepted.
+    /// Tombstone garbage collection uses this to establish the timestamp up to which replicas
+    /// agree.
     pub fence: Timestamp,
 }

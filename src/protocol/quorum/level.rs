@@ -1,4 +1,4 @@
-//! How many replicas must answer, by name.
+//! Consistency levels, and the types that read and write quorums share.
 
 use std::str::FromStr;
 
@@ -11,27 +11,30 @@ use serde::{Deserialize, Serialize};
 pub enum Level {
     /// One replica.
     One,
-    /// A majority of the replicas in effect.
+    /// A majority of the key's replicas. A key has N replicas, or fewer while the cluster has fewer
+    /// than N members.
     Quorum,
-    /// Every replica in effect.
+    /// All of the key's replicas: N, or fewer while the cluster has fewer than N members.
     All,
 }
 
 names!(Level: One = "one", Quorum = "quorum", All = "all");
 
 impl Level {
-    /// The number of replicas that the level asks for, of `replicas` in effect.
-    pub fn required(self, replicas: u32) -> u32 {
+    /// Returns the number of responses that this level requires for a key that has `replicas`
+    /// replicas.
+    pub fn required_responses(self, replicas: u32) -> u32 {
         match self {
             Level::One => 1,
-            Level::Quorum => majority(replicas),
+            Level::Quorum => majority_size(replicas),
             Level::All => replicas,
         }
     }
 }
 
-/// The smallest number of `replicas` of which any two choices meet.
-pub fn majority(replicas: u32) -> u32 {
+/// Returns the size of a majority: the smallest size at which any two subsets of `replicas`
+/// overlap.
+pub fn majority_size(replicas: u32) -> u32 {
     replicas / 2 + 1
 }
 
@@ -40,32 +43,41 @@ impl FromStr for Level {
 
     fn from_str(text: &str) -> Result<Self, String> {
         Level::named(&text.to_ascii_lowercase())
-            .ok_or_else(|| format!("{text:?} is not a level; use one, quorum or all"))
+            .ok_or_else(|| format!("invalid level {text:?}; use one, quorum or all"))
     }
 }
 
-/// The keyspace's default quorum, of `replicas` in effect: a majority while there are fewer than N.
-pub fn default_in_effect(default: u32, factor: u32, replicas: u32) -> u32 {
-    if replicas < factor { majority(replicas) } else { default }
+/// Returns the quorum size for a request that specifies none.
+///
+/// This is the keyspace's configured `default`. If the cluster is too small for the replication
+/// factor (`replicas < factor`), it is a majority of `replicas` instead.
+pub fn default_quorum_size(default: u32, factor: u32, replicas: u32) -> u32 {
+    if replicas < factor { majority_size(replicas) } else { default }
 }
 
 /// One of the first N nodes of a partition's preference list, as the coordinator sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Primary {
-    /// The node.
+pub struct PrimaryReplica {
+    /// The node's ID.
     pub node: NodeId,
-    /// Whether it is up and connected, as far as is known. Only reachable nodes are asked.
+    /// Whether the coordinator considers the node up and connected. Requests go only to reachable
+    /// nodes.
     pub reachable: bool,
 }
 
-/// The second set of owners of a partition that moves: a request has to satisfy both.
+/// The additional set of owners for a partition that is being transferred.
+///
+/// During a transfer, the partition has an old and a new set of owners, and a request must reach a
+/// quorum in both.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SecondOwners {
-    /// How many of the primaries, from the first on, are the first set.
-    pub first: usize,
-    /// The second set, all among the primaries; some may be in the first as well.
+pub struct TransferOwnerSet {
+    /// The number of nodes in the first owner set. They are the first entries in the request's list
+    /// of primaries.
+    pub first_set_len: usize,
+    /// The second owner set. All of its nodes are among the primaries, and it may overlap the first
+    /// set.
     pub owners: Vec<NodeId>,
-    /// How many of them must have what is written, or answered; at least 1.
+    /// The number of nodes in this set that must store the written or returned record. At least 1.
     pub required: u32,
 }
 
@@ -75,9 +87,9 @@ pub struct SecondOwners {
 pub enum Outcome {
     /// Nothing was sent to any replica: safe to retry.
     NotAttempted,
-    /// Every replica that was asked refused: no effect.
+    /// Every contacted replica rejected the request, so it had no effect.
     Failed,
-    /// It may have been applied, or may yet be.
+    /// The request may have been applied, or may still be applied later.
     Unknown,
 }
 
@@ -88,24 +100,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_level_names_a_number_of_replicas() {
+    fn level_maps_to_required_replica_count() {
         for (replicas, quorum) in [(1, 1), (2, 2), (3, 2), (4, 3), (5, 3), (6, 4), (7, 4)] {
-            assert_eq!(Level::One.required(replicas), 1);
-            assert_eq!(Level::Quorum.required(replicas), quorum);
-            assert_eq!(Level::All.required(replicas), replicas);
+            assert_eq!(Level::One.required_responses(replicas), 1);
+            assert_eq!(Level::Quorum.required_responses(replicas), quorum);
+            assert_eq!(Level::All.required_responses(replicas), replicas);
         }
     }
 
     #[test]
-    fn two_majorities_meet_and_nothing_smaller_does() {
+    fn majority_is_smallest_overlapping_size() {
         for replicas in 1..=32 {
-            assert!(2 * majority(replicas) > replicas);
-            assert!(2 * (majority(replicas) - 1) <= replicas);
+            assert!(2 * majority_size(replicas) > replicas);
+            assert!(2 * (majority_size(replicas) - 1) <= replicas);
         }
     }
 
     #[test]
-    fn a_level_survives_its_text_in_any_case() {
+    fn level_parses_case_insensitively() {
         for level in [Level::One, Level::Quorum, Level::All] {
             assert_eq!(level.to_string().parse(), Ok(level));
             assert_eq!(level.to_string().to_uppercase().parse(), Ok(level));
@@ -113,15 +125,15 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_level_is_named_in_the_error() {
+    fn parse_error_names_unknown_level() {
         let error = "two".parse::<Level>().err();
         assert!(error.is_some_and(|text| text.contains("\"two\"")));
     }
 
     #[test]
-    fn fewer_members_than_replicas_make_the_default_their_majority() {
-        let in_effect = |replicas| default_in_effect(2, 3, replicas);
-        assert_eq!([1, 2, 3].map(in_effect), [1, 2, 2]);
-        assert_eq!([4, 5].map(|replicas| default_in_effect(1, 5, replicas)), [3, 1]);
+    fn default_quorum_is_majority_if_replicas_are_fewer_than_replication_factor() {
+        let effective = |replicas| default_quorum_size(2, 3, replicas);
+        assert_eq!([1, 2, 3].map(effective), [1, 2, 2]);
+        assert_eq!([4, 5].map(|replicas| default_quorum_size(1, 5, replicas)), [3, 1]);
     }
 }

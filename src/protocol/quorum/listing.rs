@@ -1,18 +1,18 @@
-//! One page of a partition as a quorum has it: asks as many replicas as must answer for the same
-//! range of keys, and merges what they list.
+//! State machine for listing one page of a partition at a read quorum.
 //!
-//! A page ends where its replica found enough, and that may be at another key on each. What they
-//! list together is complete only up to the least of these keys: beyond it, somebody was not heard
-//! out. So every write that was acknowledged before the page was asked for, by a write quorum that
-//! meets this read quorum, is in the merged page or beyond its end (DeCandia et al., "Dynamo",
-//! 2007, section 4.5).
+//! It requests the same key range from R replicas and merges their pages. Each replica ends its
+//! page when the page is full, so the pages may end at different keys. The merged page is complete
+//! only up to the lowest of these keys, and is cut there. If the read and write quorums overlap,
+//! every write that was acknowledged before the request is therefore either in the merged page or
+//! after its end (DeCandia et al., "Dynamo", 2007, section 4.5).
 //!
-//! A replica that refuses, is lost, or keeps silent for `hedge_after` is made up for by the next
-//! one on the list. The machine ends with its answer. Unlike a read, it repairs nothing: it names
-//! the keys that some replica is stale for.
+//! If a replica rejects the request, disconnects, or does not respond within `hedge_after`, the
+//! next replica in the list is contacted. The state machine finishes when it responds to the
+//! client. Unlike a read, it does not repair replicas. It only reports the keys for which a replica
+//! is stale.
 //!
-//! Caveat: an older record of two listings may come after a newer one, where the newer one was not
-//! acknowledged and only the first listing met a replica that has it.
+//! Listings are not monotonic for unacknowledged writes: a later listing may return an older record
+//! if only the earlier listing contacted a replica that has the newer one.
 
 #[cfg(test)]
 mod tests;
@@ -21,204 +21,220 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::protocol::kv::RequestError;
-use crate::protocol::message::{ListPage, Refusal};
-use crate::protocol::planted::{Planted, planted};
-use crate::protocol::quorum::level::{Outcome, Primary};
-use crate::protocol::quorum::timed_out;
-use crate::protocol::version::merging::joined;
-use crate::types::{Key, Merge, Moment, NodeId, Record};
+use crate::protocol::message::{ListPage, ReplicaRejection};
+use crate::protocol::planted::{PlantedBug, planted};
+use crate::protocol::quorum::level::{Outcome, PrimaryReplica};
+use crate::protocol::quorum::timeout_error;
+use crate::protocol::version::merging::merge_records;
+use crate::types::{Key, MergeStrategy, Moment, NodeId, Record};
 
 /// The parameters of one page of a listing.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ListSetup {
-    /// The first N nodes of the preference list, each once, in the order in which they should be
-    /// asked: nearest first.
-    pub primaries: Vec<Primary>,
-    /// R; at least 1.
+pub struct ListParams {
+    /// The first N distinct nodes of the preference list, in the order to contact them (nearest
+    /// first).
+    pub primaries: Vec<PrimaryReplica>,
+    /// The read quorum (R). At least 1.
     pub required: u32,
-    /// How copies of a key become one.
-    pub merge: Merge,
-    /// How long a replica may keep silent before another is asked as well; `None` for ever.
+    /// The keyspace's merge policy.
+    pub merge: MergeStrategy,
+    /// How long to wait for a replica before contacting another one as well. `None` disables
+    /// hedging.
     pub hedge_after: Option<Duration>,
-    /// When the client stops waiting.
+    /// The deadline of the client request.
     pub deadline: Moment,
 }
 
-/// The next action that the driver must take for a page.
+/// The next action that the coordinator must take to list a page.
 #[derive(Clone, Debug, PartialEq)]
 pub enum ListEffect {
-    /// Ask a replica for its page. Each is asked once at most.
-    Ask(NodeId),
-    /// Answer the client. Comes exactly once, and ends the machine.
-    Answer(Result<Merged, RequestError>),
+    /// Request a page from a replica. Emitted at most once per replica.
+    SendRequest(NodeId),
+    /// Respond to the client. Emitted exactly once, as the last effect.
+    Respond(Result<MergedPage, RequestError>),
 }
 
-/// The merged rows of a range, as a quorum of replicas holds them.
+/// The rows of a key range, merged from a quorum of replicas.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Merged {
+pub struct MergedPage {
     /// The merged record of each key, in key order. Deleted keys are included.
     pub rows: Vec<(Key, Record)>,
-    /// The key up to which these are all; `None` when it is the end of the range.
-    pub reached: Option<Key>,
-    /// Keys of these of which a replica that answered has an older record, or none.
+    /// The last key that the merged page covers: no row up to this key is omitted. `None` if the
+    /// page extends to the end of the range.
+    pub complete_up_to: Option<Key>,
+    /// The keys in `rows` for which a responding replica has an older record, or none.
     pub stale: BTreeSet<Key>,
 }
 
-/// The decisions of one page.
+/// The state machine for one page of a listing.
 #[derive(Clone, Debug)]
 pub struct ListQuorum {
-    /// Its primaries are those that were not asked yet and can be.
-    setup: ListSetup,
-    /// Replicas that owe an answer, and since when; `None` for those that have been silent so long
-    /// that they are made up for.
-    owing: Vec<(NodeId, Option<Moment>)>,
+    /// The parameters of the listing. `setup.primaries` holds only the reachable replicas that have
+    /// not been contacted yet.
+    setup: ListParams,
+    /// The replicas with a request in flight, each with the time at which the request was sent. The
+    /// time is set to `None` once the request has been outstanding for longer than the hedge delay.
+    in_flight: Vec<(NodeId, Option<Moment>)>,
     pages: Vec<ListPage>,
-    refusals: Vec<(NodeId, Refusal)>,
+    rejections: Vec<(NodeId, ReplicaRejection)>,
     effects: Vec<ListEffect>,
     done: bool,
 }
 
 impl ListQuorum {
-    /// Begins a page; poll it at once. If too few replicas can be reached, its only effect is the
-    /// answer that says so.
-    pub fn new(mut setup: ListSetup, now: Moment) -> Self {
+    /// Starts listing a page. The caller must poll immediately.
+    ///
+    /// If too few replicas are reachable, the only effect is a `QuorumUnavailable` response.
+    pub fn new(mut setup: ListParams, now: Moment) -> Self {
         setup.primaries.retain(|primary| primary.reachable);
         setup.required = setup.required.max(1);
         let required = setup.required;
         let reachable = setup.primaries.len() as u32;
-        let (owing, pages, refusals, effects) = Default::default();
-        let mut list = ListQuorum { setup, owing, pages, refusals, effects, done: false };
+        let (in_flight, pages, rejections, effects) = Default::default();
+        let mut list = ListQuorum { setup, in_flight, pages, rejections, effects, done: false };
         if reachable < required {
-            list.answer(Err(RequestError::QuorumUnavailable { required, reachable }));
+            list.respond_once(Err(RequestError::quorum_unavailable(required, reachable)));
         }
-        list.advance(now);
+        list.respond_or_contact_replicas(now);
         list
     }
 
-    /// A replica answered.
+    /// Handles a page from a replica.
     pub fn on_page(&mut self, from: NodeId, page: ListPage, now: Moment) {
-        if self.settle(from) {
+        if self.finish_request(from) {
             self.pages.push(page);
-            self.advance(now);
+            self.respond_or_contact_replicas(now);
         }
     }
 
-    /// A replica refused.
-    pub fn on_refusal(&mut self, from: NodeId, refusal: Refusal, now: Moment) {
-        if self.settle(from) {
-            self.refusals.push((from, refusal));
-            self.advance(now);
+    /// Handles a rejection from a replica.
+    pub fn on_rejection(&mut self, from: NodeId, rejection: ReplicaRejection, now: Moment) {
+        if self.finish_request(from) {
+            self.rejections.push((from, rejection));
+            self.respond_or_contact_replicas(now);
         }
     }
 
-    /// A replica could not be sent the question, or its stream is gone.
-    pub fn on_lost(&mut self, from: NodeId, now: Moment) {
-        if self.settle(from) {
-            self.advance(now);
+    /// Handles a request that could not be sent, or whose connection was lost.
+    pub fn on_request_lost(&mut self, from: NodeId, now: Moment) {
+        if self.finish_request(from) {
+            self.respond_or_contact_replicas(now);
         }
     }
 
-    /// Time has passed.
+    /// Advances time, which may trigger a hedged request or the timeout.
     pub fn on_tick(&mut self, now: Moment) {
         if now >= self.setup.deadline {
-            self.answer(Err(timed_out(self.counts(), Outcome::NotAttempted)));
+            let (required, received) = self.required_and_received_counts();
+            self.respond_once(Err(timeout_error(required, received, Outcome::NotAttempted)));
         }
-        self.advance(now);
+        self.respond_or_contact_replicas(now);
     }
 
-    /// Returns the next action for the driver, if there is one.
+    /// Returns the next action for the coordinator, if there is one.
     pub fn poll(&mut self) -> Option<ListEffect> {
         (!self.effects.is_empty()).then(|| self.effects.remove(0))
     }
 
-    /// When [`ListQuorum::on_tick`] is to be called at the latest.
+    /// Returns the time by which [`ListQuorum::on_tick`] must be called.
     pub fn next_deadline(&self) -> Moment {
         let hedge_after = self.setup.hedge_after.filter(|_| !self.setup.primaries.is_empty());
-        let oldest = self.owing.iter().filter_map(|(_, since)| *since).min();
+        let oldest = self.in_flight.iter().filter_map(|(_, since)| *since).min();
         let hedge = hedge_after.zip(oldest).map(|(after, since)| since + after);
         hedge.map_or(self.setup.deadline, |at| at.min(self.setup.deadline))
     }
 
-    /// Expects no answer of a replica any more; false if it owed none.
-    fn settle(&mut self, node: NodeId) -> bool {
-        let owing = self.owing.len();
-        self.owing.retain(|(other, _)| *other != node);
-        self.owing.len() < owing
+    /// Marks the request to `node` as finished. Returns false if none was in flight.
+    fn finish_request(&mut self, node: NodeId) -> bool {
+        let in_flight = self.in_flight.len();
+        self.in_flight.retain(|(other, _)| *other != node);
+        self.in_flight.len() < in_flight
     }
 
-    /// Answers, or asks as many as are still needed for an answer.
-    fn advance(&mut self, now: Moment) {
+    /// Responds to the client if R replicas have returned their pages. Otherwise contacts as many
+    /// more replicas as are needed to get R pages.
+    fn respond_or_contact_replicas(&mut self, now: Moment) {
         if self.done {
             return;
         }
         let required = self.setup.required as usize;
         if self.pages.len() >= required {
-            let merged = merge(self.setup.merge, std::mem::take(&mut self.pages));
-            return self.answer(Ok(merged));
+            let merged = merge_pages(self.setup.merge, std::mem::take(&mut self.pages));
+            return self.respond_once(Ok(merged));
         }
+        // Stop relying on requests that are older than the hedge delay. They stay in flight, and a
+        // late page still counts.
         let hedge_after = self.setup.hedge_after;
-        for (_, since) in &mut self.owing {
+        for (_, since) in &mut self.in_flight {
             since.take_if(|since| hedge_after.is_some_and(|after| now >= *since + after));
         }
-        let prompt = self.owing.iter().filter(|(_, since)| since.is_some()).count();
-        let missing = required.saturating_sub(self.pages.len() + prompt);
-        let unasked = &mut self.setup.primaries;
-        for Primary { node, .. } in unasked.drain(..missing.min(unasked.len())) {
-            self.owing.push((node, Some(now)));
-            self.effects.push(ListEffect::Ask(node));
+        // Contact one more replica for each of the R pages that has neither arrived nor been
+        // requested within the hedge delay.
+        let timely = self.in_flight.iter().filter(|(_, since)| since.is_some()).count();
+        let missing = required.saturating_sub(self.pages.len() + timely);
+        let uncontacted = &mut self.setup.primaries;
+        for PrimaryReplica { node, .. } in uncontacted.drain(..missing.min(uncontacted.len())) {
+            self.in_flight.push((node, Some(now)));
+            self.effects.push(ListEffect::SendRequest(node));
         }
-        if self.pages.len() + self.owing.len() < required {
-            let (required, received) = self.counts();
-            let refusals = std::mem::take(&mut self.refusals);
+        // Fail early if R is out of reach even when every request in flight succeeds.
+        if self.pages.len() + self.in_flight.len() < required {
+            let (required, received) = self.required_and_received_counts();
+            let rejections = std::mem::take(&mut self.rejections);
             let outcome = Outcome::NotAttempted;
-            self.answer(Err(RequestError::QuorumFailed { required, received, refusals, outcome }));
+            self.respond_once(Err(RequestError::quorum_failed(
+                required, received, rejections, outcome,
+            )));
         }
     }
 
-    fn answer(&mut self, answer: Result<Merged, RequestError>) {
+    /// Queues `result` as the response to the client, unless the listing has already finished.
+    fn respond_once(&mut self, result: Result<MergedPage, RequestError>) {
         if !self.done {
             self.done = true;
-            self.effects.push(ListEffect::Answer(answer));
+            self.effects.push(ListEffect::Respond(result));
         }
     }
 
-    /// How many replicas are required, and have answered.
-    fn counts(&self) -> (u32, u32) {
+    /// Returns the required and the received number of pages.
+    fn required_and_received_counts(&self) -> (u32, u32) {
         (self.setup.required, self.pages.len() as u32)
     }
 }
 
-/// Merges the pages that replicas listed for the same range.
+/// Merges the pages that replicas returned for the same key range.
 ///
-/// Invariant: the result has no key above the lowest key that a page reached. So every page is
-/// complete up to each key in the result.
-pub fn merge(merge: Merge, pages: Vec<ListPage>) -> Merged {
-    let reached = reached(&pages);
-    let is_complete = |key: &Key| reached.as_ref().is_none_or(|last| key <= last);
+/// The pages may end at different keys. The result ends at the lowest of these keys, so that every
+/// replica's page covers every key in the result.
+pub fn merge_pages(strategy: MergeStrategy, pages: Vec<ListPage>) -> MergedPage {
+    let complete_up_to = last_key_covered_by_all_pages(&pages);
+    let is_complete = |key: &Key| complete_up_to.as_ref().is_none_or(|last| key <= last);
+    // Maps each key to its merged record and the number of replicas that agree on it.
     let mut newest = BTreeMap::<Key, (Record, usize)>::new();
-    let heard = pages.len();
+    let page_count = pages.len();
     let rows = pages.into_iter().flat_map(|page| page.rows);
     for (key, record) in rows.filter(|(key, _)| is_complete(key)) {
         match newest.get_mut(&key) {
             None => drop(newest.insert(key, (record, 1))),
-            Some((held, holders)) if record == *held => *holders += 1,
-            Some((held, holders)) => {
-                // Whichever stands, somebody has another: never are all of one mind again.
-                *holders = 0;
-                *held = joined(merge, held.clone(), record);
+            Some((merged, agreeing)) if record == *merged => *agreeing += 1,
+            Some((merged, agreeing)) => {
+                // The replicas disagree. Resetting the count keeps it below the number of pages,
+                // which marks the key as stale.
+                *agreeing = 0;
+                *merged = merge_records(strategy, merged.clone(), record);
             }
         }
     }
-    let is_stale = |(_, (_, holders)): &(&Key, &(Record, usize))| *holders < heard;
+    let is_stale = |(_, (_, agreeing)): &(&Key, &(Record, usize))| *agreeing < page_count;
     let stale = newest.iter().filter(is_stale).map(|(key, _)| key.clone()).collect();
     let rows = newest.into_iter().map(|(key, (record, _))| (key, record)).collect();
-    Merged { rows, reached, stale }
+    MergedPage { rows, complete_up_to, stale }
 }
 
-/// The key up to which all pages are complete.
-fn reached(pages: &[ListPage]) -> Option<Key> {
+/// Returns the key up to which all pages are complete.
+fn last_key_covered_by_all_pages(pages: &[ListPage]) -> Option<Key> {
     let ends = pages.iter().map(|page| page.reached.clone());
-    if planted(Planted::ListedBeyondComplete) {
+    if planted(PlantedBug::ListedBeyondComplete) {
         let ends: Option<Vec<Key>> = ends.collect();
         return ends.and_then(|ends| ends.into_iter().max());
     }

@@ -1,9 +1,9 @@
-//! Quorums: how many replicas must answer, and the two machines that wait for them.
+//! State machines for quorum reads, writes and listings.
 //!
-//! [`write::WriteQuorum`] and [`read::ReadQuorum`] each decide one request (DeCandia et al.,
-//! "Dynamo", 2007, sections 4.5 and 4.6). They are fed what happened and polled for what to do
-//! next; the coordinator's driver sends, stores hints and answers the client. This node's own
-//! replica is one [`Primary`] among the others. Errors are those that the client is told.
+//! [`write::WriteQuorum`] and [`read::ReadQuorum`] each handle one request (DeCandia et al.,
+//! "Dynamo", 2007, sections 4.5 and 4.6). They do no I/O. The coordinator passes events in and
+//! polls for effects: it sends the messages, stores the hints and responds to the client. The local
+//! replica is treated like any other [`PrimaryReplica`]. Errors are returned to the client.
 
 pub mod level;
 pub mod listing;
@@ -13,17 +13,18 @@ mod script;
 pub mod write;
 
 use crate::protocol::kv::RequestError;
-use crate::protocol::message::Refusal;
-pub use level::{Outcome, Primary};
+use crate::protocol::message::ReplicaRejection;
+pub use level::{Outcome, PrimaryReplica};
 
-/// The error of a request whose time ran out, with how many replicas were required and had counted.
-/// The coordinator adds how long was waited.
-pub(crate) fn timed_out((required, received): (u32, u32), outcome: Outcome) -> RequestError {
+/// Creates a timeout error with the required and received number of responses. The coordinator
+/// fills in the elapsed time.
+pub(crate) fn timeout_error(required: u32, received: u32, outcome: Outcome) -> RequestError {
     RequestError::Timeout { required, received, waited_ms: 0, outcome }
 }
 
-/// Whether a request failed, and a replica had refused it for this reason.
-pub(crate) fn is_refused_for(error: &RequestError, reason: Refusal) -> bool {
-    let RequestError::QuorumFailed { refusals, .. } = error else { return false };
-    refusals.iter().any(|(_, refusal)| *refusal == reason)
+/// Returns true if `error` is a quorum failure in which a replica rejected the request with
+/// `reason`.
+pub(crate) fn has_rejection(error: &RequestError, reason: ReplicaRejection) -> bool {
+    let RequestError::QuorumFailed { rejections, .. } = error else { return false };
+    rejections.iter().any(|(_, rejection)| *rejection == reason)
 }

@@ -1,464 +1,569 @@
-//! One read: asks as many replicas as must answer, merges what they hold, mends the stale.
+//! State machine for a quorum read: queries R replicas, merges their records and repairs stale
+//! ones.
 //!
-//! The first replica asked sends its value, the others only versions. The answer is the newest
-//! record that any replica reported, never an older one: if only its version is known, its value
-//! is fetched from a replica that holds it. A replica that refuses, is lost, or keeps silent for
-//! `hedge_after` is made up for by the next one on the list.
+//! A record is a key's value or tombstone, with its version. The first replica returns its full
+//! record and the others return only versions. The result is always the newest record that any
+//! replica reported. If only its version is known, the value is fetched from a replica that has it.
+//! If a replica rejects the request, disconnects, or does not respond within `hedge_after`, the
+//! next replica in the list is contacted.
 //!
-//! With `blocking_repair` the answer waits until `required` replicas have had the record as the
-//! newest of its key, so that no later quorum read can go back in time, and no writer finds at a
-//! majority that its write was late and makes it anew. A replica that has something newer by the
-//! time of its repair says so, and that becomes the answer. Without `blocking_repair`, stale
-//! replicas are repaired behind the answer. Either way the machine lives on after the answer until
-//! every replica that it asked has replied, or the deadline, and repairs those that reply late.
+//! # Read repair
 //!
-//! While the key's partition moves, a read at a majority also sees to it that the owners which do
-//! not answer reads now, those to come or those that were, hold what it answers
-//! ([`ReadSetup::alongside`]):
-//! a write that was never acknowledged may have reached one of the two sets only, and once it was
-//! read, reads that ask the other set must not miss it.
+//! With `blocking_repair`, the response waits until `required` replicas have stored the record as
+//! the newest version of its key. A later quorum read then cannot return an older record. If a
+//! replica has a newer version by the time the repair arrives, it reports that version and the read
+//! returns it instead.
 //!
-//! A read may ask for a version at least ([`ReadSetup::at_least`]), and then begins as if some
-//! replica had reported it: further replicas are asked, at ONE too, until one holds that version or
-//! a newer one. Where all that can be asked have answered and none does, the read fails with
-//! [`RequestError::ContextNotReached`] rather than answer with what is older.
+//! Blocking repair also protects against a write taking effect twice. A writer retries with a
+//! higher version if a majority reports its write as superseded. That cannot happen to a write that
+//! a read has returned, because a quorum has stored it as the newest version.
 //!
-//! Caveat: a replica that refills after a loss (`Found::complete` is false) never counts, but what
-//! it does hold is merged and, being durable, supports blocking repair like any other copy.
+//! Without `blocking_repair`, stale replicas are repaired after the response. In both modes the
+//! state machine keeps running until every contacted replica has replied or the deadline passes, so
+//! that late replicas are repaired too.
+//!
+//! # Partition transfers
+//!
+//! While the key's partition is being transferred, only one of its two owner sets serves reads. A
+//! majority read also makes sure that a quorum of the other set stores the result
+//! ([`ReadParams::second_owners`]). Otherwise one read could return an unacknowledged write that
+//! reached only one set, and a later read from the other set could miss it.
+//!
+//! # Minimum version
+//!
+//! A read with [`ReadParams::at_least`] starts as if a replica had already reported that version.
+//! More replicas are contacted, even at level `one`, until one has that version or a newer one. If
+//! none does, the read fails with [`RequestError::ContextNotReached`] instead of returning an older
+//! record.
+//!
+//! # Refilling replicas
+//!
+//! A replica that has lost its data and is still copying it from other replicas
+//! (`ReplicaReadResult::complete` is false) never counts toward R. Its record is still merged.
+//! Because that record is durable, the replica does count toward the quorum of a blocking repair.
 
-mod known;
 #[cfg(test)]
 mod properties;
 mod replica;
+mod state;
 #[cfg(test)]
 mod tests;
 
 use std::time::Duration;
 
-use self::replica::{Heard, Part, Question, Repair, Replica};
+use self::replica::{ReadReplicaState, ReadRole, RepairState, RequestState, ResponseState};
 use crate::protocol::kv::RequestError;
-use crate::protocol::message::{Found, Holding, Rank, Refusal, Want};
-use crate::protocol::quorum::level::{Outcome, Primary, SecondOwners};
-use crate::protocol::quorum::timed_out;
+use crate::protocol::message::{
+    ReadMode, RecordOrVersion, ReplicaReadResult, ReplicaRejection, VersionRank,
+};
+use crate::protocol::quorum::level::{Outcome, PrimaryReplica, TransferOwnerSet};
+use crate::protocol::quorum::timeout_error;
 use crate::protocol::version::dvv::Context;
-use crate::types::{Merge, Moment, NodeId, Record, Version};
+use crate::types::{MergeStrategy, Moment, NodeId, Record, Version};
 
 /// The parameters of one read.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ReadSetup {
-    /// The first N nodes of the preference list, each once, in the order in which they should be
-    /// asked: nearest first; then owners `alongside` that are not among them.
-    pub primaries: Vec<Primary>,
-    /// R; at least 1.
+pub struct ReadParams {
+    /// The first N distinct nodes of the preference list, in the order to contact them (nearest
+    /// first). Any other nodes in `second_owners` come after them.
+    pub primaries: Vec<PrimaryReplica>,
+    /// The read quorum (R). At least 1.
     pub required: u32,
-    /// How copies of the key become one: with siblings, the answer is the join of all that is
-    /// heard, and whoever holds another row than that is stale.
-    pub merge: Merge,
-    /// The version that the reader has seen: the answer is that one or a newer one.
+    /// The keyspace's merge strategy. In a siblings keyspace, the result is the merge of all
+    /// responses, and any replica whose row differs from it is stale.
+    pub merge: MergeStrategy,
+    /// The version that the client has already seen. The result is never older.
     pub at_least: Option<Version>,
-    /// The context that the reader has seen: the answer knows of every write in it.
+    /// The causal context that the client has already seen. The result covers every write in it.
     pub seen: Option<Context>,
-    /// Whether stale replicas are repaired before the answer, as far as `required` demands.
+    /// Whether read repair is blocking: the response to the client waits until `required` replicas
+    /// store the record that is returned.
     pub blocking_repair: bool,
-    /// Owners who take the writes of a partition that moves and do not answer this read, where
-    /// later reads that ask them must find the answer; with `blocking_repair` only.
-    pub alongside: Option<SecondOwners>,
-    /// How long a replica may keep silent before another is asked as well; `None` for ever.
+    /// During a partition transfer, the set of owners that receives writes but does not serve this
+    /// read. A quorum of these owners must also store the returned record. Used only with
+    /// `blocking_repair`.
+    pub second_owners: Option<TransferOwnerSet>,
+    /// How long to wait for a replica before contacting another one as well. `None` disables
+    /// hedging.
     pub hedge_after: Option<Duration>,
-    /// When the client stops waiting.
+    /// The deadline of the client request.
     pub deadline: Moment,
 }
 
-/// The next action that the driver must take for a read.
+/// The next action that the coordinator must take for a read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ReadEffect {
-    /// Ask a replica. A replica is never asked while it owes a reply to an earlier question.
-    Ask {
-        /// The replica.
+    /// Send a read request to a replica. Each replica has at most one read request in flight.
+    SendRequest {
+        /// The destination replica.
         to: NodeId,
-        /// How much of the record to ask for.
-        want: Want,
+        /// Whether to request the full record or only its version.
+        want: ReadMode,
     },
     /// Send a stale replica the newest record.
     Repair {
-        /// The replica.
+        /// The destination replica.
         to: NodeId,
         /// The newest record.
         record: Record,
-        /// Whether the answer waits for it. A replica is never sent another awaited repair
-        /// before it has replied to the one before; replies to the others need not be reported.
-        awaited: bool,
+        /// Whether the response to the client waits for this repair. Each replica has at most one
+        /// blocking repair in flight. Replies to non-blocking repairs need not be reported.
+        blocking: bool,
     },
-    /// Answer the client. Comes exactly once.
-    Answer(Result<ReadSuccess, RequestError>),
+    /// Respond to the client. Emitted exactly once.
+    Respond(Result<ReadSuccess, RequestError>),
 }
 
-/// The result of a successful read: the record, and the replicas that show which guarantee held.
+/// The result of a successful read, with the replicas to list in its receipt.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReadSuccess {
-    /// The newest record; a tombstone is a record. `None` when no replica asked has one.
+    /// The newest record, which may be a tombstone. `None` if no contacted replica has a record.
     pub record: Option<Record>,
-    /// Replicas whose answers counted.
-    pub answered: Vec<NodeId>,
-    /// Replicas that acknowledged the record as a repair before the answer.
+    /// The replicas whose responses counted toward the quorum.
+    pub responded: Vec<NodeId>,
+    /// The replicas that acknowledged a repair before the response.
     pub repaired: Vec<NodeId>,
 }
 
-/// The decisions of one read.
+/// The state machine for one quorum read.
 #[derive(Clone, Debug, Default)]
 pub struct ReadQuorum {
-    /// Its `seen` stays until the merged record knows of every write in it.
-    setup: ReadSetup,
-    replicas: Vec<Replica>,
-    /// How many of those that answer must, and of those alongside must hold the answer.
+    /// The parameters of the read. The client's causal context in `setup.seen` is cleared once the
+    /// merged record covers every write in it.
+    setup: ReadParams,
+    replicas: Vec<ReadReplicaState>,
+    /// The quorum size for each `ReadRole`, indexed by role: R, and the quorum of the second owner
+    /// set during a partition transfer.
     required: [usize; 2],
-    /// The newest version that any replica reported, or that is asked for. Never falls back.
+    /// The newest version that any replica reported or that the client requires. Never decreases.
     newest: Option<Version>,
-    /// The newest record known with its value; older than `newest` while that is to be fetched.
+    /// The newest record whose value has been received. It can be older than `newest` if a replica
+    /// has reported a newer version whose value has not been fetched yet.
     record: Option<Record>,
-    /// Whether a counted replica has sent a value.
+    /// Whether a replica that counts toward the quorum has returned a full record.
     value_counted: bool,
-    refusals: Vec<(NodeId, Refusal)>,
-    /// Whether a replica was lost while it owed a reply.
+    rejections: Vec<(NodeId, ReplicaRejection)>,
+    /// Whether a replica disconnected with a request in flight.
     any_lost: bool,
+    /// Whether the result of the read has been determined.
     decided: bool,
-    answer: Option<Result<ReadSuccess, RequestError>>,
+    /// The result of the read, held until the coordinator polls it.
+    response: Option<Result<ReadSuccess, RequestError>>,
     /// Whether the deadline has passed.
-    over: bool,
+    expired: bool,
 }
 
 impl ReadQuorum {
-    /// Begins a read; poll it at once. If too few replicas can be reached, its only effect is the
-    /// answer that says so.
-    pub fn new(setup: ReadSetup, now: Moment) -> Self {
-        let alongside = setup.alongside.as_ref().map_or(0, |it| it.required.max(1) as usize);
+    /// Starts a read. The caller must poll immediately.
+    ///
+    /// If too few replicas are reachable, the only effect is a `QuorumUnavailable` response.
+    pub fn new(setup: ReadParams, now: Moment) -> Self {
+        let second_required =
+            setup.second_owners.as_ref().map_or(0, |owners| owners.required.max(1) as usize);
         let mut read = ReadQuorum {
-            replicas: replicas(&setup),
-            required: [(setup.required as usize).max(1), alongside],
+            replicas: initial_replica_states(&setup),
+            required: [(setup.required as usize).max(1), second_required],
             newest: setup.at_least,
             setup,
             ..ReadQuorum::default()
         };
-        let out_of_reach =
-            Part::BOTH.into_iter().find(|part| !read.has(*part, Replica::is_unasked));
-        if let Some(part) = out_of_reach {
-            read.over = true;
-            read.decide(Err(RequestError::QuorumUnavailable {
-                required: read.required[part as usize] as u32,
-                reachable: read.count(part, Replica::is_unasked) as u32,
-            }));
+        // Fail before sending anything if either owner set has too few reachable replicas.
+        let unavailable_role = ReadRole::ALL
+            .into_iter()
+            .find(|role| !read.has_quorum(*role, ReadReplicaState::is_uncontacted));
+        if let Some(role) = unavailable_role {
+            read.expired = true;
+            read.set_result(Err(RequestError::quorum_unavailable(
+                read.required[role as usize] as u32,
+                read.count_replicas(role, ReadReplicaState::is_uncontacted) as u32,
+            )));
         }
-        read.advance(now);
+        read.reevaluate(now);
         read
     }
 
-    /// A replica answered a question.
-    pub fn on_found(&mut self, from: NodeId, found: Found, now: Moment) {
-        let replica = self.replicas.iter_mut().find(|r| r.node == from && r.takes_answers());
+    /// Handles a replica's response to a read request.
+    pub fn on_response(&mut self, from: NodeId, found: ReplicaReadResult, now: Moment) {
+        let replica = self.replicas.iter_mut().find(|r| r.node == from && r.accepts_responses());
         if let Some(replica) = replica {
-            replica.note(&found);
-            if let Some(holding) = found.holding {
-                self.value_counted |= found.complete && matches!(holding, Holding::Record(_));
-                self.merge(holding);
+            replica.record_response(&found);
+            if let Some(holding) = found.record {
+                self.value_counted |=
+                    found.complete && matches!(holding, RecordOrVersion::Record(_));
+                self.merge_response(holding);
             }
         }
-        self.advance(now);
+        self.reevaluate(now);
     }
 
-    /// A replica refused a question.
-    pub fn on_refusal(&mut self, from: NodeId, refusal: Refusal, now: Moment) {
-        let replica = self.replicas.iter_mut().find(|r| r.node == from && r.owes_answer());
+    /// Handles a replica's rejection of a read request.
+    pub fn on_rejection(&mut self, from: NodeId, rejection: ReplicaRejection, now: Moment) {
+        let replica = self.replicas.iter_mut().find(|r| r.node == from && r.has_pending_request());
         if let Some(replica) = replica {
-            replica.close_question();
-            if refusal == Refusal::Corrupt {
+            replica.fail_request();
+            if rejection == ReplicaRejection::Corrupt {
                 replica.mark_corrupt();
             }
-            self.refusals.push((from, refusal));
+            self.rejections.push((from, rejection));
         }
-        self.advance(now);
+        self.reevaluate(now);
     }
 
-    /// The transport certainly did not send the replica its last question or repair.
-    pub fn on_unsent(&mut self, to: NodeId, now: Moment) {
-        self.give_up(to);
-        self.advance(now);
+    /// Handles a read request or repair that the transport definitely did not send.
+    pub fn on_send_failed(&mut self, to: NodeId, now: Moment) {
+        self.stop_waiting_for_replica(to);
+        self.reevaluate(now);
     }
 
-    /// The stream to the replica ended; what was in flight may have arrived.
-    pub fn on_lost(&mut self, peer: NodeId, now: Moment) {
-        self.any_lost |= self.give_up(peer);
-        self.advance(now);
+    /// Handles the loss of the connection to a replica. Messages in flight may have arrived.
+    pub fn on_connection_lost(&mut self, peer: NodeId, now: Moment) {
+        self.any_lost |= self.stop_waiting_for_replica(peer);
+        self.reevaluate(now);
     }
 
-    /// A replica has its awaited repair durably, and says how the record stands there. Report only
-    /// replies to the latest repair.
-    pub fn on_repaired(&mut self, from: NodeId, rank: Rank, now: Moment) {
+    /// Handles a replica's acknowledgment that it has durably stored a blocking repair.
+    ///
+    /// `rank` reports whether the replica has a newer version. If the replica was sent several
+    /// repairs, the caller must report only the reply to the latest one.
+    pub fn on_repair_ack(&mut self, from: NodeId, rank: VersionRank, now: Moment) {
         if let Some(replica) = self.replicas.iter_mut().find(|r| r.node == from)
-            && let Some(held) = replica.note_repaired(rank)
+            && let Some(stored) = replica.record_repair_ack(rank)
             && !self.decided
         {
-            self.newest = self.newest.max(Some(held));
+            // The replica may have a newer version than the repair, which then becomes the result.
+            self.newest = self.newest.max(Some(stored));
         }
-        self.advance(now);
+        self.reevaluate(now);
     }
 
-    /// A replica refused its awaited repair. Report only replies to the latest repair.
-    pub fn on_repair_refused(&mut self, from: NodeId, refusal: Refusal, now: Moment) {
+    /// Handles a replica's rejection of a blocking repair. If the replica was sent several repairs,
+    /// the caller must report only the reply to the latest one.
+    pub fn on_repair_rejected(&mut self, from: NodeId, rejection: ReplicaRejection, now: Moment) {
         let replica = self.replicas.iter_mut().find(|r| r.node == from);
-        if replica.is_some_and(Replica::give_up_repair) {
-            self.refusals.push((from, refusal));
+        if replica.is_some_and(ReadReplicaState::fail_repair) {
+            self.rejections.push((from, rejection));
         }
-        self.advance(now);
+        self.reevaluate(now);
     }
 
-    /// Time has passed.
+    /// Advances time, which may trigger a hedged request or the timeout.
     pub fn on_tick(&mut self, now: Moment) {
-        self.advance(now);
+        self.reevaluate(now);
     }
 
-    /// Returns the next action. Call it until `None`, after each event and after `new`.
+    /// Returns the next effect. Call it until it returns `None`, after `new` and after each event.
     pub fn poll(&mut self) -> Option<ReadEffect> {
-        if let Some((to, want)) = self.replicas.iter_mut().find_map(Replica::poll_question) {
-            return Some(ReadEffect::Ask { to, want });
+        if let Some((to, want)) = self.replicas.iter_mut().find_map(ReadReplicaState::poll_request)
+        {
+            return Some(ReadEffect::SendRequest { to, want });
         }
+        // Until the read's result is decided, send repairs as blocking repairs. Afterward, emit the
+        // client's response first and the repairs after it, so that they do not delay it.
         if !self.decided
             && let Some(repair) = self.poll_repair(true)
         {
             return Some(repair);
         }
-        if let Some(answer) = self.answer.take() {
-            return Some(ReadEffect::Answer(answer));
+        if let Some(response) = self.response.take() {
+            return Some(ReadEffect::Respond(response));
         }
         if self.decided { self.poll_repair(false) } else { None }
     }
 
-    /// When `on_tick` is next needed: when a silent replica is hedged, or at the deadline.
+    /// Returns the time at which `on_tick` must next be called: when the next hedged request is
+    /// due, or at the deadline of the read.
     pub fn next_deadline(&self) -> Option<Moment> {
-        if self.over || self.is_done() {
+        if self.expired || self.is_done() {
             return None;
         }
         let hedge_after = self.setup.hedge_after.filter(|_| !self.decided);
-        let oldest = self.replicas.iter().filter_map(Replica::prompt_since).min();
+        let oldest = self.replicas.iter().filter_map(ReadReplicaState::sent_at_unless_slow).min();
         let hedge = hedge_after.zip(oldest).map(|(after, since)| since + after);
         Some(hedge.map_or(self.setup.deadline, |at| at.min(self.setup.deadline)))
     }
 
-    /// Replicas that owe an answer, and when each was asked.
-    pub fn awaited(&self) -> impl Iterator<Item = (NodeId, Moment)> {
-        self.replicas.iter().filter_map(|replica| Some((replica.node, replica.asked_at()?)))
+    /// Returns the replicas with a read request in flight, and the time each request was sent.
+    pub fn in_flight_requests(&self) -> impl Iterator<Item = (NodeId, Moment)> {
+        self.replicas.iter().filter_map(|replica| Some((replica.node, replica.sent_at()?)))
     }
 
-    /// True once no further event can matter: drop the machine.
+    /// Returns true once no further event can have an effect, so the state machine can be dropped.
     pub fn is_done(&self) -> bool {
         self.decided
-            && self.answer.is_none()
-            && !self.replicas.iter().any(|r| r.is_question_due() || r.repair == Repair::Due)
-            && (self.over || !self.replicas.iter().any(Replica::owes_answer))
+            && self.response.is_none()
+            && !self
+                .replicas
+                .iter()
+                .any(|r| r.is_request_queued() || r.repair == RepairState::Queued)
+            && (self.expired || !self.replicas.iter().any(ReadReplicaState::has_pending_request))
     }
 }
 
-/// The kind of replica that the read asks next.
+/// Selects the replica to contact next: one with a given role, or any.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Wanted {
-    With(Part),
+enum ReplicaSelector {
+    WithRole(ReadRole),
     Any,
 }
 
-fn replicas(setup: &ReadSetup) -> Vec<Replica> {
-    let parts = |at, node| match &setup.alongside {
+/// Creates the tracking state for each primary, and records whether it counts toward R, belongs to
+/// the second owner set of a transfer, or both.
+fn initial_replica_states(setup: &ReadParams) -> Vec<ReadReplicaState> {
+    let roles = |index, node| match &setup.second_owners {
         None => [true, false],
-        Some(alongside) => [at < alongside.first, alongside.owners.contains(node)],
+        Some(second_owners) => {
+            [index < second_owners.first_set_len, second_owners.owners.contains(node)]
+        }
     };
     let primaries = setup.primaries.iter().enumerate();
-    primaries.map(|(at, primary)| Replica::new(primary, parts(at, &primary.node))).collect()
+    primaries
+        .map(|(index, primary)| ReadReplicaState::new(primary, roles(index, &primary.node)))
+        .collect()
 }
 
 impl ReadQuorum {
-    fn advance(&mut self, now: Moment) {
-        if self.over {
+    /// Re-evaluates the read after an event.
+    fn reevaluate(&mut self, now: Moment) {
+        if self.expired {
             return;
         }
+        // First, mark requests as slow if they have exceeded the hedge delay. The following steps
+        // then do not expect a prompt response to those requests.
         if let Some(hedge_after) = self.setup.hedge_after.filter(|_| !self.decided) {
-            self.replicas.iter_mut().for_each(|replica| replica.mark_slow(now, hedge_after));
+            self.replicas
+                .iter_mut()
+                .for_each(|replica| replica.mark_slow_if_overdue(now, hedge_after));
         }
-        self.fetch_value(now);
+        // If the newest version's value is missing, request it from a replica that reported that
+        // version. Do this before considering replicas that have not been contacted yet.
+        self.request_newest_value(now);
         if !self.decided {
-            while let Some(wanted) = self.wanted()
-                && self.ask(wanted, now)
+            // Contact more replicas until the responses that are expected would complete the read,
+            // or no replica is left. Do this before `set_result_if_known`, so that the read fails
+            // only if no other replica could help.
+            while let Some(selector) = self.next_replica_selector()
+                && self.contact_replica(selector, now)
             {}
-            self.settle();
+            self.set_result_if_known();
         }
         self.plan_repairs();
+        // Check the deadline last, so that a response that arrives at the deadline still counts.
         if now >= self.setup.deadline {
-            self.expire();
+            self.finish_at_deadline();
         }
     }
 
-    /// Asks a holder of the newest version for its value, if nothing else will bring it. Once the
-    /// client has its answer the value serves only repairs.
-    fn fetch_value(&mut self, now: Moment) {
-        let wanted = !self.decided || self.replicas.iter().any(|replica| self.is_stale(replica));
-        // Rows that are joined come with every answer.
-        let wanted = wanted && !self.setup.merge.joins();
-        if !self.lacks_value() || !wanted || self.is_value_coming() {
+    /// Requests the value of the newest version from a replica that reported that version. Does
+    /// nothing if an in-flight request may already return the value. After the client has its
+    /// response, the value is fetched only if a stale replica needs a repair.
+    fn request_newest_value(&mut self, now: Moment) {
+        let is_needed = !self.decided || self.replicas.iter().any(|replica| self.is_stale(replica));
+        // In CRDT keyspaces every response already contains the full row.
+        let is_needed = is_needed && !self.setup.merge.is_crdt();
+        if !self.needs_full_record() || !is_needed || self.may_still_receive_value() {
             return;
         }
         let newest = self.newest;
         let holders = self.replicas.iter_mut();
-        let holders = holders.filter(|r| r.can_be_asked_again() && r.holds == newest);
-        if let Some(holder) = holders.min_by_key(|holder| holder.shortfalls) {
-            holder.question = Question::Due { want: Want::Value, since: now };
+        let holders = holders.filter(|r| r.can_fetch_value() && r.version == newest);
+        // A replica sometimes returns an older version than it is known to store. Prefer the
+        // replica that has done so least often.
+        if let Some(holder) = holders.min_by_key(|holder| holder.outdated_responses) {
+            holder.request = RequestState::Queued { want: ReadMode::Value, since: now };
         }
     }
 
-    /// The kind of replica to ask in addition; `None` if those asked so far are enough when all
-    /// goes well. Replicas that are slow to answer are not relied on.
-    fn wanted(&self) -> Option<Wanted> {
-        let is_asked = |r: &Replica| r.heard == Heard::Nothing && r.prompt_want().is_some();
-        if !self.has(Part::Answers, |r| r.is_counted() || is_asked(r)) {
-            return Some(Wanted::With(Part::Answers));
+    /// Returns which kind of replica to contact next, or `None` if the requests in flight will
+    /// complete the read when they succeed. Requests that have exceeded the hedge delay are not
+    /// relied on.
+    fn next_replica_selector(&self) -> Option<ReplicaSelector> {
+        let is_expected = |r: &ReadReplicaState| {
+            r.response == ResponseState::None && r.pending_read_mode_unless_slow().is_some()
+        };
+        // First, R replicas must respond.
+        if !self.has_quorum(ReadRole::Responder, |r| r.counts_toward_quorum() || is_expected(r)) {
+            return Some(ReplicaSelector::WithRole(ReadRole::Responder));
         }
-        if self.lacks_value() {
-            return (!self.is_value_coming()).then_some(Wanted::Any);
+        // Second, the value of the newest version must be available.
+        if self.needs_full_record() {
+            return (!self.may_still_receive_value()).then_some(ReplicaSelector::Any);
         }
-        let will_do = |part| self.has(part, |r| self.may_be_holder(r) || is_asked(r));
-        let short = Part::BOTH.into_iter().find(|part| !will_do(*part));
-        short.filter(|_| self.setup.blocking_repair).map(Wanted::With)
+        // Third, a blocking repair needs a quorum in each owner set. Count the replicas that
+        // already have the newest record or can still be repaired.
+        let has_enough = |role| {
+            self.has_quorum(role, |r| self.has_or_may_receive_newest_version(r) || is_expected(r))
+        };
+        let lacking_role = ReadRole::ALL.into_iter().find(|role| !has_enough(*role));
+        lacking_role.filter(|_| self.setup.blocking_repair).map(ReplicaSelector::WithRole)
     }
 
-    /// Whether it permits to answer with the newest record that these replicas hold it.
-    fn is_supported_by(&self, is_holder: impl Fn(&Replica) -> bool) -> bool {
+    /// Returns whether the quorums of a blocking repair would be met if the replicas that match
+    /// `is_holder` stored the newest record. Always true if this read does not wait for read
+    /// repair.
+    fn would_meet_repair_quorums(&self, is_holder: impl Fn(&ReadReplicaState) -> bool) -> bool {
         !self.setup.blocking_repair
             || self.newest.is_none()
-            || Part::BOTH.into_iter().all(|part| self.has(part, &is_holder))
+            || ReadRole::ALL.into_iter().all(|role| self.has_quorum(role, &is_holder))
     }
 
-    fn is_supported(&self) -> bool {
-        self.is_supported_by(|replica| self.is_holder(replica))
+    /// Returns whether the newest record is stored on enough replicas to be returned to the client.
+    /// Always true if this read does not wait for read repair.
+    fn is_newest_record_sufficiently_replicated(&self) -> bool {
+        self.would_meet_repair_quorums(|replica| self.has_newest_version(replica))
     }
 
-    /// Asks a replica that is wanted; false if there is none left.
-    fn ask(&mut self, wanted: Wanted, now: Moment) -> bool {
-        let has_value = self.value_counted && !self.lacks_value();
-        let spared = !self.setup.merge.joins() && (has_value || self.is_value_coming());
-        let want = if spared { Want::Version } else { Want::Value };
-        let mut unasked = self.replicas.iter_mut().filter(|replica| replica.is_unasked());
-        let next = unasked.find(|replica| match wanted {
-            Wanted::With(part) => replica.has(part),
-            Wanted::Any => true,
+    /// Queues a request to an uncontacted replica that matches `selector`. Returns false if there
+    /// is none.
+    fn contact_replica(&mut self, selector: ReplicaSelector, now: Moment) -> bool {
+        // Request only the version if a value has arrived or is expected. CRDT rows are always
+        // needed in full, because they are merged.
+        let has_value = self.value_counted && !self.needs_full_record();
+        let version_only =
+            !self.setup.merge.is_crdt() && (has_value || self.may_still_receive_value());
+        let want = if version_only { ReadMode::Version } else { ReadMode::Value };
+        let mut uncontacted = self.replicas.iter_mut().filter(|replica| replica.is_uncontacted());
+        let next = uncontacted.find(|replica| match selector {
+            ReplicaSelector::WithRole(role) => replica.has_role(role),
+            ReplicaSelector::Any => true,
         });
         if let Some(replica) = next {
-            replica.question = Question::Due { want, since: now };
+            replica.request = RequestState::Queued { want, since: now };
             return true;
         }
         false
     }
 
-    /// Decides, if it is time: for an answer, or because an answer has become impossible.
-    fn settle(&mut self) {
-        let is_unheard = |r: &Replica| r.heard == Heard::Nothing && r.owes_answer();
-        if !self.is_heard() {
-            if !self.has(Part::Answers, |r| r.is_counted() || is_unheard(r)) {
-                self.fail();
+    /// Decides the result if the read has succeeded or can no longer succeed.
+    fn set_result_if_known(&mut self) {
+        let is_pending =
+            |r: &ReadReplicaState| r.response == ResponseState::None && r.has_pending_request();
+        if !self.has_read_quorum() {
+            // Fewer than R replicas have responded so far. Fail if R cannot be reached even when
+            // all requests in flight succeed.
+            if !self.has_quorum(ReadRole::Responder, |r| r.counts_toward_quorum() || is_pending(r))
+            {
+                self.fail_read();
             }
-        } else if self.lacks_value() {
-            if !self.replicas.iter().any(Replica::owes_answer) {
-                match self.behind() {
-                    Some(behind) => self.decide(Err(behind)),
-                    None => self.fail(),
+        } else if self.needs_full_record() {
+            // The value of the newest version has not been received. Fail once no request is left
+            // that could return it.
+            if !self.replicas.iter().any(ReadReplicaState::has_pending_request) {
+                match self.context_not_reached_error() {
+                    Some(error) => self.set_result(Err(error)),
+                    None => self.fail_read(),
                 }
             }
-        } else if self.is_supported() {
-            self.decide(Ok(self.success()));
-        } else if !self.is_supported_by(|r| self.may_be_holder(r) || is_unheard(r)) {
-            self.fail();
+        } else if self.is_newest_record_sufficiently_replicated() {
+            self.set_result(Ok(self.build_success()));
+        } else if !self.would_meet_repair_quorums(|r| {
+            self.has_or_may_receive_newest_version(r) || is_pending(r)
+        }) {
+            // Blocking repair can no longer reach enough replicas.
+            self.fail_read();
         }
     }
 
-    fn decide(&mut self, answer: Result<ReadSuccess, RequestError>) {
+    fn set_result(&mut self, response: Result<ReadSuccess, RequestError>) {
         self.decided = true;
-        self.answer = Some(answer);
+        self.response = Some(response);
     }
 
-    fn success(&self) -> ReadSuccess {
+    fn build_success(&self) -> ReadSuccess {
         ReadSuccess {
             record: self.newest_record().cloned(),
-            answered: self.nodes(|replica| replica.has(Part::Answers) && replica.is_counted()),
-            repaired: self.nodes(|replica| replica.repair == Repair::Done),
+            responded: self.nodes_matching(|replica| {
+                replica.has_role(ReadRole::Responder) && replica.counts_toward_quorum()
+            }),
+            repaired: self.nodes_matching(|replica| replica.repair == RepairState::Done),
         }
     }
 
-    fn fail(&mut self) {
-        let heard_or_open = |r: &Replica| r.heard != Heard::Nothing || r.owes_answer();
-        let any_effect = self.any_lost || self.replicas.iter().any(heard_or_open);
-        let (required, received) = self.progress();
-        let error = RequestError::QuorumFailed {
+    /// Sets the result to an error, because the read can no longer succeed.
+    fn fail_read(&mut self) {
+        let responded_or_pending =
+            |r: &ReadReplicaState| r.response != ResponseState::None || r.has_pending_request();
+        let any_effect = self.any_lost || self.replicas.iter().any(responded_or_pending);
+        let (required, received) = self.required_and_received_counts();
+        let error = RequestError::quorum_failed(
             required,
             received,
-            refusals: self.refusals.clone(),
-            outcome: if any_effect { Outcome::Unknown } else { Outcome::Failed },
-        };
-        self.cancel_unsent();
-        self.decide(Err(error));
+            self.rejections.clone(),
+            if any_effect { Outcome::Unknown } else { Outcome::Failed },
+        );
+        self.cancel_unsent_messages();
+        self.set_result(Err(error));
     }
 
-    /// How many replicas are required, and have counted so far: answers, then holders of the
-    /// record that was to be answered, then those alongside.
-    fn progress(&self) -> (u32, u32) {
-        let is_holder = |replica: &Replica| self.is_holder(replica);
-        let [answers, alongside] = self.required;
-        let (required, received) = if !self.is_heard() {
-            (answers, self.counted())
-        } else if self.has(Part::Answers, is_holder) && !self.has(Part::Alongside, is_holder) {
-            (alongside, self.count(Part::Alongside, is_holder))
+    /// Returns the required and received counts for an error message.
+    ///
+    /// The counts describe the first unmet requirement: R responses, then R replicas that store the
+    /// result, then the quorum of the second owner set.
+    fn required_and_received_counts(&self) -> (u32, u32) {
+        let is_holder = |replica: &ReadReplicaState| self.has_newest_version(replica);
+        let [responders, second_required] = self.required;
+        let (required, received) = if !self.has_read_quorum() {
+            (responders, self.quorum_response_count())
+        } else if self.has_quorum(ReadRole::Responder, is_holder)
+            && !self.has_quorum(ReadRole::SecondOwner, is_holder)
+        {
+            (second_required, self.count_replicas(ReadRole::SecondOwner, is_holder))
         } else {
-            (answers, self.count(Part::Answers, is_holder).min(self.counted()))
+            (
+                responders,
+                self.count_replicas(ReadRole::Responder, is_holder)
+                    .min(self.quorum_response_count()),
+            )
         };
         (required as u32, received as u32)
     }
 
-    /// Plans a repair of every stale replica: before the answer only if that is short of holders.
+    /// Schedules a repair for every stale replica. Before the client has its response, repairs are
+    /// scheduled only if too few replicas store the newest record for it to be returned.
     fn plan_repairs(&mut self) {
-        let short = self.is_heard() && !self.is_supported();
-        if self.newest_record().is_none() || !(self.decided || short) {
+        let needs_blocking_repair =
+            self.has_read_quorum() && !self.is_newest_record_sufficiently_replicated();
+        if self.newest_record().is_none() || !(self.decided || needs_blocking_repair) {
             return;
         }
         let newest = self.newest;
         let decided = self.decided;
         for replica in &mut self.replicas {
-            if replica.is_known() && replica.holds < newest {
+            if replica.is_version_known() && replica.version < newest {
                 replica.plan_repair(newest, decided);
             }
         }
     }
 
-    fn poll_repair(&mut self, awaited: bool) -> Option<ReadEffect> {
+    /// Returns the effect that sends the next queued repair, if there is one.
+    fn poll_repair(&mut self, blocking: bool) -> Option<ReadEffect> {
         let record = self.record.as_ref()?;
         let to = self.replicas.iter_mut().find_map(|r| r.poll_repair(record.version))?;
-        Some(ReadEffect::Repair { to, record: record.clone(), awaited })
+        Some(ReadEffect::Repair { to, record: record.clone(), blocking })
     }
 
-    /// Expects no more of the replica; false if nothing was expected.
-    fn give_up(&mut self, node: NodeId) -> bool {
+    /// Stops waiting for a replica. Returns false if it had no request or repair in flight.
+    fn stop_waiting_for_replica(&mut self, node: NodeId) -> bool {
         let Some(replica) = self.replicas.iter_mut().find(|r| r.node == node) else {
             return false;
         };
-        let owed_answer = replica.owes_answer();
-        replica.close_question();
-        replica.give_up_repair() || owed_answer
+        let was_pending = replica.has_pending_request();
+        replica.fail_request();
+        replica.fail_repair() || was_pending
     }
 
-    fn cancel_unsent(&mut self) {
+    fn cancel_unsent_messages(&mut self) {
         for replica in &mut self.replicas {
-            replica.cancel_unsent();
+            replica.cancel_unsent_messages();
         }
     }
 
-    fn expire(&mut self) {
-        self.over = true;
-        self.cancel_unsent();
+    /// Ends the read at its deadline, with a timeout if the result is still undecided.
+    fn finish_at_deadline(&mut self) {
+        self.expired = true;
+        self.cancel_unsent_messages();
         if !self.decided {
-            self.decide(Err(timed_out(self.progress(), Outcome::Unknown)));
+            let (required, received) = self.required_and_received_counts();
+            self.set_result(Err(timeout_error(required, received, Outcome::Unknown)));
         }
     }
 }

@@ -1,40 +1,52 @@
-//! Reads the scripts in which the tests of both machines are written.
+//! A small script language for testing the quorum read and write state machines.
 //!
-//! The first line sets the request up; each further line is an event and, behind `>`, what the
-//! machine then does, `;` between effects and `-` for nothing. `done` is printed once, when the
-//! machine may be dropped. Nodes are small numbers, unreachable ones with a minus.
+//! The first line of a script (the setup line) configures the request, and each following line is
+//! an event. On each line, the text after `>` lists the expected effects, separated by `;`, or is
+//! `-` if there are none. The effect `done` appears once, when the state machine has finished.
+//! Nodes are written as small integers, and a minus sign marks an unreachable node.
 
 use crate::protocol::kv::RequestError;
-use crate::protocol::message::Refusal;
-use crate::protocol::quorum::level::Primary;
+use crate::protocol::message::ReplicaRejection;
+use crate::protocol::quorum::level::PrimaryReplica;
 use crate::types::{Moment, NodeId};
 
-/// When every scripted request ends.
+/// The deadline of every scripted request.
 pub(super) const DEADLINE: Moment = Moment(1_000_000);
 
-/// A machine as a script drives it.
-pub(super) trait Scripted {
+/// A quorum state machine that a test script can drive, with events and effects written as text.
+pub(super) trait ScriptedStateMachine {
+    /// Applies one event, written in the script's notation.
     fn on_event(&mut self, event: &str);
-    fn poll_text(&mut self) -> Option<String>;
+    /// Returns the next effect in the script's notation, if there is one.
+    fn poll_effect_as_text(&mut self) -> Option<String>;
     fn is_done(&self) -> bool;
 }
 
-/// Runs a script and compares it line by line.
-pub(super) fn check<M: Scripted>(text: &str, begin: impl Fn(&str) -> M) {
+/// Runs a test script, and checks that each line produces the expected effects. `start` creates the
+/// state machine from the script's first line.
+pub(super) fn run_script<M: ScriptedStateMachine>(text: &str, start: impl Fn(&str) -> M) {
     let mut lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
-    let (setup, expected) = lines.next().and_then(|line| line.split_once('>')).expect("a setup");
-    let mut machine = begin(setup.trim());
+    let (setup, expected) = lines.next().and_then(|line| line.split_once('>')).expect("setup line");
+    let mut machine = start(setup.trim());
     let mut done = false;
-    assert_eq!(drain(&mut machine, &mut done), expected.trim(), "{setup}\nin {text}");
+    assert_eq!(
+        drain_effects_as_text(&mut machine, &mut done),
+        expected.trim(),
+        "{setup}\nin {text}"
+    );
     for line in lines {
-        let (event, expected) = line.split_once('>').expect("an event > effects");
+        let (event, expected) = line.split_once('>').expect("line of the form `event > effects`");
         machine.on_event(event.trim());
-        assert_eq!(drain(&mut machine, &mut done), expected.trim(), "after {event}\nin {text}");
+        assert_eq!(
+            drain_effects_as_text(&mut machine, &mut done),
+            expected.trim(),
+            "after {event}\nin {text}"
+        );
     }
 }
 
-fn drain<M: Scripted>(machine: &mut M, done: &mut bool) -> String {
-    let mut effects: Vec<String> = std::iter::from_fn(|| machine.poll_text()).collect();
+fn drain_effects_as_text<M: ScriptedStateMachine>(machine: &mut M, done: &mut bool) -> String {
+    let mut effects: Vec<String> = std::iter::from_fn(|| machine.poll_effect_as_text()).collect();
     if machine.is_done() && !*done {
         *done = true;
         effects.push("done".to_owned());
@@ -42,58 +54,60 @@ fn drain<M: Scripted>(machine: &mut M, done: &mut bool) -> String {
     if effects.is_empty() { "-".to_owned() } else { effects.join("; ") }
 }
 
-/// The words behind `name` in a setup, up to the next word that is no number.
-pub(super) fn numbers(setup: &str, name: &str) -> Vec<i64> {
+/// Returns the numbers that follow the word `name` in a setup line.
+pub(super) fn numbers_after_keyword(setup: &str, name: &str) -> Vec<i64> {
     let words = setup.split_whitespace().skip_while(|word| *word != name).skip(1);
     words.map_while(|word| word.parse().ok()).collect()
 }
 
-pub(super) fn primaries(setup: &str) -> Vec<Primary> {
-    let primary = |n: i64| Primary { node: NodeId(n.unsigned_abs()), reachable: n > 0 };
-    numbers(setup, "primaries").into_iter().map(primary).collect()
+pub(super) fn parse_primaries(setup: &str) -> Vec<PrimaryReplica> {
+    let primary = |n: i64| PrimaryReplica { node: NodeId(n.unsigned_abs()), reachable: n > 0 };
+    numbers_after_keyword(setup, "primaries").into_iter().map(primary).collect()
 }
 
-pub(super) fn number(setup: &str, name: &str) -> Option<u64> {
-    numbers(setup, name).first().map(|n| n.unsigned_abs())
+pub(super) fn first_number_after_keyword(setup: &str, name: &str) -> Option<u64> {
+    numbers_after_keyword(setup, name).first().map(|n| n.unsigned_abs())
 }
 
-pub(super) fn node(word: Option<&str>) -> NodeId {
-    NodeId(word.and_then(|word| word.parse().ok()).expect("a node"))
+pub(super) fn parse_node(word: Option<&str>) -> NodeId {
+    NodeId(word.and_then(|word| word.parse().ok()).expect("node ID"))
 }
 
-pub(super) fn refusal(word: Option<&str>) -> Refusal {
-    let name = word.expect("a refusal");
-    let known = Refusal::ALL.into_iter().find(|refusal| format!("{refusal:?}") == name);
-    known.expect("a known refusal")
+pub(super) fn parse_rejection(word: Option<&str>) -> ReplicaRejection {
+    let name = word.expect("rejection name");
+    let known =
+        ReplicaRejection::ALL.into_iter().find(|rejection| format!("{rejection:?}") == name);
+    known.expect("known rejection name")
 }
 
-pub(super) fn nodes(nodes: &[NodeId]) -> String {
-    let each: Vec<String> = nodes.iter().map(|node| node.0.to_string()).collect();
-    format!("[{}]", each.join(" "))
+pub(super) fn format_nodes(nodes: &[NodeId]) -> String {
+    let items: Vec<String> = nodes.iter().map(|node| node.0.to_string()).collect();
+    format!("[{}]", items.join(" "))
 }
 
-/// ` name [1 2]`, or nothing if there are none.
-pub(super) fn named(name: &str, list: &[NodeId]) -> String {
-    if list.is_empty() { String::new() } else { format!(" {name} {}", nodes(list)) }
+/// Formats a node list as ` name [1 2]`, or as an empty string if the list is empty.
+pub(super) fn format_labeled_nodes(name: &str, list: &[NodeId]) -> String {
+    if list.is_empty() { String::new() } else { format!(" {name} {}", format_nodes(list)) }
 }
 
-pub(super) fn error(error: &RequestError) -> String {
+pub(super) fn format_error(error: &RequestError) -> String {
     match error {
-        RequestError::QuorumUnavailable { required, reachable } => {
+        RequestError::QuorumUnavailable { required, reachable, .. } => {
             format!("unavailable {reachable}/{required}")
         }
-        RequestError::ContextNotReached { wanted, newest, answered } => {
-            let newest = newest.map_or("none".to_owned(), |it| it.timestamp.0.to_string());
-            format!("behind {} newest {newest} of {answered}", wanted.timestamp.0)
+        RequestError::ContextNotReached { required_version, newest, responded } => {
+            let newest =
+                newest.map_or("none".to_owned(), |version| version.timestamp.0.to_string());
+            format!("behind {} newest {newest} of {responded}", required_version.timestamp.0)
         }
         RequestError::Timeout { required, received, outcome, .. } => {
             format!("timeout {received}/{required} {outcome}")
         }
-        RequestError::QuorumFailed { required, received, refusals, outcome } => {
-            let each: Vec<String> =
-                refusals.iter().map(|(node, why)| format!("{}:{why:?}", node.0)).collect();
-            format!("failed {received}/{required} {outcome} [{}]", each.join(" "))
+        RequestError::QuorumFailed { required, received, rejections, outcome, .. } => {
+            let items: Vec<String> =
+                rejections.iter().map(|(node, reason)| format!("{}:{reason:?}", node.0)).collect();
+            format!("failed {received}/{required} {outcome} [{}]", items.join(" "))
         }
-        other => panic!("{other:?} is no error of a quorum"),
+        other => panic!("unexpected error from a quorum: {other:?}"),
     }
 }

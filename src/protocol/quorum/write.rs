@@ -1,417 +1,544 @@
-//! One write: sends it to every primary, counts acknowledgements, keeps hints for the absent.
+//! State machine for a quorum write: sends it to every primary, counts acknowledgments and stores
+//! hints for primaries that miss it.
 //!
-//! Each primary has a *place* in the quorum. A place counts once: by its primary's own
-//! acknowledgement or, in a sloppy quorum, by that of the fallback that holds its hint (DeCandia
-//! et al., "Dynamo", 2007, section 4.6). The client is answered when `required` places count.
-//! The machine then lives on until every node that it asked has replied, or the deadline.
+//! The *primaries* are the key's N regular replicas, and the *fallbacks* are the nodes after them
+//! in the preference list. Each primary has one *slot*, which tracks its progress and counts toward
+//! the write quorum at most once: when the primary acknowledges the write or, in a sloppy quorum,
+//! when a fallback acknowledges that it stored a hint for that primary (DeCandia et al., "Dynamo",
+//! 2007, section 4.6). The client gets its response once W slots count. The state machine keeps
+//! running until every contacted node has replied or the deadline passes.
 //!
-//! Hints never change the outcome: they wait until the write may exist, that is, until some node
-//! has acknowledged it, was lost with it in flight, or is still silent at the deadline. So a
-//! write that certainly failed leaves no hint that could bring it into existence later, and
-//! every other write reaches its absent primaries in the end. A hint that is due by the time of
-//! the answer comes out of [`WriteQuorum::poll`] before the answer does.
+//! # Hints
 //!
-//! A primary that refuses out of overload is never hinted: its hint would be more load.
+//! Hints never change the outcome of a write. They are held back until some node may have applied
+//! the write, meaning that a node has acknowledged it, has disconnected with it in flight, or has
+//! not replied by the deadline. A write that definitely failed thus leaves no hint that could apply
+//! it later, and every other write eventually reaches the primaries that missed it.
+//! [`WriteQuorum::poll`] emits pending hints before the response.
 //!
-//! A replica may hold something newer than the write, which may have been acknowledged before this
-//! write began, by a node whose clock was ahead. A majority of replicas for which the write was the
-//! newest is proof that it supersedes every write that a majority had acknowledged before. So W
-//! replicas must have the write, and of these it must have been the newest for a majority, or for
-//! all where W is less. Where the proof is not to be had, the write ends as
-//! [outranked](WriteError), and is to be made again with a stamp above what the replicas hold.
+//! A primary that rejects the write because it is overloaded gets no hint, because delivering the
+//! hint would add to its load.
 //!
-//! No more than a majority is asked to prove it: what was the newest for one may have been read and
-//! replaced since, and must not be made again on top of that.
+//! # Superseded writes
 //!
-//! While the key's partition moves, the write goes to its present and to its coming owners, and
-//! needs a quorum of each: whoever reads from either meets it.
+//! Suppose that an earlier write went through a coordinator whose clock was ahead. It then has a
+//! higher timestamp than this write, and would hide this write although it finished first.
+//!
+//! To detect this, each replica reports whether this write is its newest version. If that is true
+//! on a majority, the write supersedes every write that a majority acknowledged earlier. Success
+//! therefore requires that W replicas store the write and that it was the newest version on min(W,
+//! majority) of them. Otherwise the write fails as [superseded](WriteError), and the coordinator
+//! retries it with a timestamp above the reported version.
+//!
+//! The check never requires more than a majority, because an unnecessary retry can be harmful:
+//! another client may already have read this write and overwritten it, and the retry's higher
+//! timestamp would undo that later write.
+//!
+//! # Partition transfers
+//!
+//! While the key's partition is being transferred to other nodes, the write goes to both its
+//! current and its future (next) owners. It needs a quorum in each set, so that a read from either
+//! set sees it.
 
-mod place;
 #[cfg(test)]
 mod properties;
+mod slot;
 #[cfg(test)]
 mod tests;
 
 use std::time::Duration;
 
-use self::place::{Place, Progress, StandIn};
+use self::slot::{MissedWriteDestination, PrimaryState, PrimaryWriteProgress};
 use crate::protocol::kv::RequestError;
-use crate::protocol::message::{Rank, Refusal};
-use crate::protocol::planted::{Planted, planted};
-use crate::protocol::quorum::level::{Outcome, Primary, SecondOwners, majority};
-use crate::protocol::quorum::timed_out;
+use crate::protocol::message::{ReplicaRejection, VersionRank};
+use crate::protocol::planted::{PlantedBug, planted};
+use crate::protocol::quorum::level::{Outcome, PrimaryReplica, TransferOwnerSet, majority_size};
+use crate::protocol::quorum::timeout_error;
 use crate::types::{Moment, NodeId, Version};
 
-pub use place::WriteEffect;
+pub use slot::WriteEffect;
 
-/// How long a write of which one replica holds something newer waits for others that may yet take
-/// it as the newest. They were asked in the same moment, so that most have answered by then.
-pub const RANKING_TIME: Duration = Duration::from_millis(20);
+/// How long a write waits for the remaining replicas after one replica reports that it already has
+/// a newer version.
+///
+/// The write can still succeed if it is the newest version on enough of the remaining replicas. All
+/// requests were sent together, so most replicas reply within this time.
+pub const SUPERSEDED_GRACE_PERIOD: Duration = Duration::from_millis(20);
 
 /// The parameters of one write.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct WriteSetup {
-    /// The first N nodes of the preference list, each once; then coming owners that are not among
-    /// them.
-    pub primaries: Vec<Primary>,
-    /// Reachable nodes beyond the first N, in preference order, each once; used only if `sloppy`.
+pub struct WriteParams {
+    /// The replicas to write to: the first N distinct nodes of the key's preference list. If the
+    /// partition is being transferred, its future owners follow, unless they are already listed.
+    pub primaries: Vec<PrimaryReplica>,
+    /// The reachable nodes that follow the first N in the preference list, in order. In a sloppy
+    /// quorum, they store hints in place of unavailable primaries. Used only if `sloppy` is set.
     pub fallbacks: Vec<NodeId>,
-    /// W; at least 1.
+    /// The write quorum (W). At least 1.
     pub required: u32,
-    /// The owners-to-be, while the partition moves.
-    pub coming: Option<SecondOwners>,
-    /// Whether fallbacks may count.
+    /// The future owners of the partition, while it is being transferred.
+    pub next_owners: Option<TransferOwnerSet>,
+    /// Whether fallbacks count toward W (a sloppy quorum).
     pub sloppy: bool,
-    /// When the client stops waiting.
+    /// The deadline of the client request.
     pub deadline: Moment,
 }
 
-/// Which guarantee held when the client was answered.
+/// The result of a successful write: which nodes acknowledged it, and which replicas get a hint.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WriteSuccess {
-    /// Nodes whose acknowledgements counted, one per place.
+    /// The nodes whose acknowledgments counted toward the quorum. Each is a primary, or the
+    /// fallback that substituted for one.
     pub acknowledged: Vec<NodeId>,
-    /// Primaries whose hint this node was told to keep, or an acknowledging fallback keeps.
+    /// The primaries that missed the write and have a hint stored for them. Each hint is either on
+    /// the coordinator or on a fallback node.
     pub hinted: Vec<NodeId>,
-    /// Fallbacks among `acknowledged`.
+    /// The nodes in `acknowledged` that are fallbacks rather than primaries.
     pub fallbacks: Vec<NodeId>,
 }
 
-/// The error of a write. Where that is outranked, as so many replicas hold something newer that it
-/// does not stand, the newest version that one told of: with a later stamp it would stand.
+/// A failed write: the error and, if the write failed because a replica already had a newer
+/// version, the newest such version. A retry needs a timestamp above that version.
 pub type WriteError = (RequestError, Option<Version>);
 
-/// The decisions of one write.
+/// The state machine for one quorum write.
 #[derive(Clone, Debug, Default)]
 pub struct WriteQuorum {
-    /// Its fallbacks are those that stand in for nobody yet.
-    setup: WriteSetup,
-    places: Vec<Place>,
-    /// That of the present owners, then that of the coming ones, if there are any.
-    tallies: [Tally; 2],
-    refusals: Vec<(NodeId, Refusal)>,
-    /// The newest version that outranks the write, and until when it may yet stand all the same.
-    outranked: Option<(Version, Moment)>,
-    /// Whether some node may have applied the write. Never becomes false again.
-    may_exist: bool,
+    /// The parameters of the write. A node is removed from `setup.fallbacks` once it substitutes
+    /// for a primary.
+    setup: WriteParams,
+    slots: Vec<PrimaryWriteProgress>,
+    /// The acknowledgments required from the partition's current owners (index 0) and from the
+    /// future owners to which it is being transferred (index 1). If there is no transfer, index 1
+    /// requires none.
+    quorums: [OwnerSetQuorum; 2],
+    rejections: Vec<(NodeId, ReplicaRejection)>,
+    /// Set once a replica reports a version newer than this write. Holds the newest such version,
+    /// and the time until which to wait for the remaining replicas.
+    superseded: Option<(Version, Moment)>,
+    /// Whether any node may have applied the write. Once true, it stays true.
+    may_be_applied: bool,
+    /// Whether the result of the write has been determined.
     decided: bool,
-    answer: Option<Result<WriteSuccess, WriteError>>,
+    /// The response for the client, held here until [`WriteQuorum::poll`] returns it.
+    response: Option<Result<WriteSuccess, WriteError>>,
     /// Whether the deadline has passed.
-    over: bool,
+    expired: bool,
 }
 
 impl WriteQuorum {
-    /// Begins a write; poll it at once. If too few nodes can be reached, its only effect is the
-    /// answer that says so.
-    pub fn new(setup: WriteSetup, now: Moment) -> Self {
+    /// Starts a write. The caller must poll immediately.
+    ///
+    /// If too few nodes are reachable, the only effect is a `QuorumUnavailable` response.
+    pub fn new(setup: WriteParams, now: Moment) -> Self {
         let mut write = WriteQuorum {
-            places: setup.primaries.iter().map(Place::new).collect(),
-            tallies: Tally::both(&setup),
+            slots: setup.primaries.iter().map(PrimaryWriteProgress::new).collect(),
+            quorums: OwnerSetQuorum::for_owner_sets(&setup),
             setup,
             ..WriteQuorum::default()
         };
-        let out_of_reach = write.tallies.into_iter().find(|it| write.reachable(it) < it.required);
-        if let Some(tally) = out_of_reach {
-            let required = tally.required as u32;
-            let reachable = write.reachable(&tally) as u32;
-            write.places.clear();
-            write.decide(Err((RequestError::QuorumUnavailable { required, reachable }, None)));
+        let unavailable = write
+            .quorums
+            .into_iter()
+            .find(|quorum| write.reachable_count(quorum) < quorum.required);
+        if let Some(quorum) = unavailable {
+            let required = quorum.required as u32;
+            let reachable = write.reachable_count(&quorum) as u32;
+            // Too few nodes are reachable, so the write is not attempted. Clear the per-primary
+            // state, so that no request is sent and no hint is stored.
+            write.slots.clear();
+            write.set_result(Err((RequestError::quorum_unavailable(required, reachable), None)));
         } else {
-            write.cover_unreachable();
-            write.advance(now);
+            write.assign_substitutes_for_unreachable_primaries();
+            write.check_for_completion(now);
         }
         write
     }
 
-    /// The node has the write durably; as a fallback, it has it as a hint.
-    pub fn on_ack(&mut self, from: NodeId, rank: Rank, now: Moment) {
-        let mut is_owed = false;
-        for place in &mut self.places {
-            is_owed |= place.acknowledge(from, rank == Rank::Newest);
+    /// Handles a node's acknowledgment that it has durably stored the write. A fallback node stores
+    /// it as a hint. `rank` indicates whether the write is the newest version of the key on that
+    /// node.
+    pub fn on_ack(&mut self, from: NodeId, rank: VersionRank, now: Moment) {
+        // Duplicate and unsolicited acknowledgments match no outstanding request, and are ignored.
+        let mut is_expected = false;
+        for slot in &mut self.slots {
+            is_expected |= slot.record_ack(from, rank == VersionRank::Newest);
         }
-        self.may_exist |= is_owed;
+        self.may_be_applied |= is_expected;
         match rank {
-            Rank::Below(newer) if is_owed => {
-                let until = self.outranked.map_or(now + RANKING_TIME, |(_, until)| until);
-                let newest = self.outranked.map_or(newer, |(before, _)| before.max(newer));
-                self.outranked = Some((newest, until));
+            VersionRank::SupersededBy(newer) if is_expected => {
+                // The wait for the remaining replicas (`SUPERSEDED_GRACE_PERIOD`) starts when the
+                // first replica reports a newer version. Later reports do not extend it.
+                let until =
+                    self.superseded.map_or(now + SUPERSEDED_GRACE_PERIOD, |(_, until)| until);
+                let newest = self.superseded.map_or(newer, |(before, _)| before.max(newer));
+                self.superseded = Some((newest, until));
             }
-            Rank::Unknown if is_owed => self.refusals.push((from, Refusal::NotServing)),
+            // The replica stored the write but cannot determine whether it is the newest version of
+            // the key. Record this as a rejection, so that it appears in the error if the write
+            // fails.
+            VersionRank::Unknown if is_expected => {
+                self.rejections.push((from, ReplicaRejection::NotServing))
+            }
             _ => {}
         }
-        self.advance(now);
+        self.check_for_completion(now);
     }
 
-    /// The node did not acknowledge the write; it certainly did not apply it, unless the refusal
-    /// leaves doubt.
-    pub fn on_refusal(&mut self, from: NodeId, refusal: Refusal, now: Moment) {
-        if let Some((index, is_primary)) = self.end(from) {
-            self.refusals.push((from, refusal));
-            self.may_exist |= refusal.leaves_doubt();
-            if is_primary && is_never_hinted(refusal) {
-                self.places[index].stand_in = StandIn::Waived;
+    /// Handles a rejection. The node did not apply the write, unless the rejection leaves the
+    /// outcome unknown.
+    pub fn on_rejection(&mut self, from: NodeId, rejection: ReplicaRejection, now: Moment) {
+        if let Some((index, is_primary)) = self.fail_request(from) {
+            self.rejections.push((from, rejection));
+            self.may_be_applied |= rejection.is_in_doubt();
+            if is_primary && rejection_prevents_hint(rejection) {
+                self.slots[index].substitute = MissedWriteDestination::Forbidden;
             } else {
-                self.cover(index);
+                self.assign_substitute(index);
             }
         }
-        self.advance(now);
+        self.check_for_completion(now);
     }
 
-    /// The transport certainly did not send the write to the node.
-    pub fn on_unsent(&mut self, to: NodeId, now: Moment) {
-        self.end_and_cover(to);
-        self.advance(now);
+    /// Handles the transport's report that the write to node `to` was definitely not sent.
+    pub fn on_send_failed(&mut self, to: NodeId, now: Moment) {
+        self.fail_request_and_assign_substitute(to);
+        self.check_for_completion(now);
     }
 
-    /// The stream to the node ended while the write was in flight; it may have arrived.
-    pub fn on_lost(&mut self, peer: NodeId, now: Moment) {
-        self.may_exist |= self.end_and_cover(peer);
-        self.advance(now);
+    /// Handles the loss of the connection to `peer`. If the write was in flight to that node, it
+    /// may or may not have arrived.
+    pub fn on_connection_lost(&mut self, peer: NodeId, now: Moment) {
+        self.may_be_applied |= self.fail_request_and_assign_substitute(peer);
+        self.check_for_completion(now);
     }
 
-    /// Time has passed.
+    /// Advances the state machine's clock to `now`. This can time out the write, or end the
+    /// [`SUPERSEDED_GRACE_PERIOD`].
     pub fn on_tick(&mut self, now: Moment) {
-        self.advance(now);
+        self.check_for_completion(now);
     }
 
-    /// Returns the next action. Call it until `None`, after each event and after `new`.
+    /// Returns the next action for the caller to perform. After `new` and after each event, call
+    /// this until it returns `None`.
     pub fn poll(&mut self) -> Option<WriteEffect> {
-        if let Some(effect) = self.places.iter_mut().find_map(Place::poll_send) {
+        if let Some(effect) = self.slots.iter_mut().find_map(PrimaryWriteProgress::poll_send) {
             return Some(effect);
         }
-        if self.may_exist
-            && let Some(effect) = self.places.iter_mut().find_map(Place::poll_hint)
+        // Emit hints only once some node may have applied the write, so that a write that
+        // definitely failed is never applied later. Emit them before the response, because the
+        // response lists the hinted primaries.
+        if self.may_be_applied
+            && let Some(effect) = self.slots.iter_mut().find_map(PrimaryWriteProgress::poll_hint)
         {
             return Some(effect);
         }
-        self.answer.take().map(WriteEffect::Answer)
+        self.response.take().map(WriteEffect::Respond)
     }
 
-    /// When `on_tick` is next needed.
+    /// Returns the time at which `on_tick` must next be called.
     pub fn next_deadline(&self) -> Option<Moment> {
-        let ranked = self.outranked.filter(|_| !self.decided).map(|(_, until)| until);
-        let next = ranked.map_or(self.setup.deadline, |until| until.min(self.setup.deadline));
-        (!self.over && !self.is_done()).then_some(next)
+        let grace_deadline = self.superseded.filter(|_| !self.decided).map(|(_, until)| until);
+        let next =
+            grace_deadline.map_or(self.setup.deadline, |until| until.min(self.setup.deadline));
+        (!self.expired && !self.is_done()).then_some(next)
     }
 
-    /// True once no further event can matter: drop the machine.
+    /// Returns true once no further event can have an effect, so the state machine can be dropped.
     pub fn is_done(&self) -> bool {
         self.decided
-            && self.answer.is_none()
-            && (self.over || !self.places.iter().any(Place::is_in_flight))
-            && !self.places.iter().any(Place::is_send_due)
-            && !(self.may_exist && self.places.iter().any(Place::is_hint_due))
+            && self.response.is_none()
+            && (self.expired || !self.slots.iter().any(PrimaryWriteProgress::is_in_flight))
+            && !self.slots.iter().any(PrimaryWriteProgress::is_send_queued)
+            && !(self.may_be_applied
+                && self.slots.iter().any(PrimaryWriteProgress::is_hint_pending))
     }
 }
 
-/// How many of which places a quorum takes.
+/// How many acknowledgments a write needs from one set of owners: either the partition's current
+/// owners or, during a transfer, its next owners.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Tally {
+struct OwnerSetQuorum {
+    /// The number of replicas in this owner set that must store the write.
     required: usize,
-    /// For how many of them the write has to be the newest. Present owners have all that was
-    /// acknowledged, and show it; coming ones take rows over meanwhile, and cannot.
-    newest: usize,
-    /// A bit for each place that counts.
-    places: u64,
+    /// The number of replicas in this owner set that must have had no newer version of the key when
+    /// they stored the write. This is 0 for the future owners of a partition. They are still
+    /// receiving its data, so they might not know about a newer version.
+    required_newest: usize,
+    /// A bitmask of the primaries that belong to this owner set. Bit `i` stands for
+    /// `WriteQuorum::slots[i]`.
+    slots: u64,
 }
 
-impl Tally {
-    fn both(setup: &WriteSetup) -> [Tally; 2] {
+impl OwnerSetQuorum {
+    /// Returns the acknowledgments required from the partition's current owners and, if it is being
+    /// transferred, from its future owners.
+    fn for_owner_sets(setup: &WriteParams) -> [OwnerSetQuorum; 2] {
         let required = (setup.required as usize).max(1);
-        let Some(coming) = &setup.coming else {
+        let Some(next_owners) = &setup.next_owners else {
             let replicas = setup.primaries.len();
-            return [Tally::present(required, replicas, u64::MAX), Tally::coming(0, 0)];
+            return [
+                OwnerSetQuorum::for_current_owners(required, replicas, u64::MAX),
+                OwnerSetQuorum::for_next_owners(0, 0),
+            ];
         };
         let all = setup.primaries.iter().enumerate();
-        let owned = all.filter(|(_, primary)| coming.owners.contains(&primary.node));
-        let owned = owned.fold(0, |places, (at, _)| places | bit(at));
-        let present = (0..coming.first).fold(0, |places, at| places | bit(at));
-        if planted(Planted::QuorumsOfAMoveAdded) {
+        let owned = all.filter(|(_, primary)| next_owners.owners.contains(&primary.node));
+        let owned = owned.fold(0, |slots, (index, _)| slots | primary_bit(index));
+        let current =
+            (0..next_owners.first_set_len).fold(0, |slots, index| slots | primary_bit(index));
+        if planted(PlantedBug::MoveQuorumsCombined) {
             let all = setup.primaries.len();
-            return [Tally::present(required, all, present | owned), Tally::coming(0, 0)];
+            return [
+                OwnerSetQuorum::for_current_owners(required, all, current | owned),
+                OwnerSetQuorum::for_next_owners(0, 0),
+            ];
         }
-        let to_come = (coming.required as usize).max(1);
-        [Tally::present(required, coming.first, present), Tally::coming(to_come, owned)]
+        let next_required = (next_owners.required as usize).max(1);
+        [
+            OwnerSetQuorum::for_current_owners(required, next_owners.first_set_len, current),
+            OwnerSetQuorum::for_next_owners(next_required, owned),
+        ]
     }
 
-    fn present(required: usize, replicas: usize, places: u64) -> Tally {
-        let newest = required.min(majority(replicas as u32) as usize);
-        let newest = if planted(Planted::OutrankedCounts) { 0 } else { newest };
-        Tally { required, newest, places }
+    fn for_current_owners(required: usize, replicas: usize, slots: u64) -> OwnerSetQuorum {
+        let required_newest = required.min(majority_size(replicas as u32) as usize);
+        let required_newest =
+            if planted(PlantedBug::SupersededWriteCounts) { 0 } else { required_newest };
+        OwnerSetQuorum { required, required_newest, slots }
     }
 
-    fn coming(required: usize, places: u64) -> Tally {
-        Tally { required, newest: 0, places }
+    fn for_next_owners(required: usize, slots: u64) -> OwnerSetQuorum {
+        OwnerSetQuorum { required, required_newest: 0, slots }
     }
 
-    /// Whether a place among its own has what this quorum wants.
-    fn takes(&self, place: &Place) -> bool {
-        let may_be_older = self.newest < self.required;
-        place.counted().is_some() || (may_be_older && place.own == Progress::Outranked)
+    /// Returns true if the replica tracked by `slot` has acknowledged the write in a way that
+    /// counts toward this quorum.
+    fn counts_ack_from(&self, slot: &PrimaryWriteProgress) -> bool {
+        // The replica may have acknowledged the write but reported a newer version. That still
+        // counts toward W if `required_newest` is less than W, because some of the W replicas are
+        // then allowed to have a newer version. `required_newest` itself is checked separately.
+        let may_be_older = self.required_newest < self.required;
+        slot.node_counted_toward_quorum().is_some()
+            || (may_be_older && slot.state == PrimaryState::Superseded)
     }
 
-    fn counts(&self, place: usize) -> bool {
-        self.places & bit(place) != 0
+    /// Returns true if the primary at `index` in `WriteQuorum::slots` belongs to this owner set.
+    fn contains_primary(&self, index: usize) -> bool {
+        self.slots & primary_bit(index) != 0
     }
 }
 
-/// Two times the largest N is well below 64.
-fn bit(place: usize) -> u64 {
-    1u64.checked_shl(place as u32).unwrap_or(0)
+/// Returns the bit that stands for the primary at `index` in an owner set's bitmask. 64 bits are
+/// enough, because even two owner sets of the maximum size have far fewer nodes.
+fn primary_bit(index: usize) -> u64 {
+    1u64.checked_shl(index as u32).unwrap_or(0)
 }
 
 impl WriteQuorum {
-    fn reachable(&self, tally: &Tally) -> usize {
-        let primaries = self.count(tally, |place| place.own == Progress::Due);
-        let absent = self.count(tally, |_| true) - primaries;
+    /// Returns how many acknowledgments an owner set could provide: one for each reachable primary
+    /// and, in a sloppy quorum, one for each unreachable primary that a fallback can replace.
+    fn reachable_count(&self, quorum: &OwnerSetQuorum) -> usize {
+        let primaries = self.count_primaries(quorum, |slot| slot.state == PrimaryState::Queued);
+        let absent = self.count_primaries(quorum, |_| true) - primaries;
         primaries + if self.setup.sloppy { absent.min(self.setup.fallbacks.len()) } else { 0 }
     }
 
-    /// Places of a quorum's owners that are so.
-    fn count(&self, tally: &Tally, is_so: impl Fn(&Place) -> bool) -> usize {
-        let counted = self.places.iter().enumerate();
-        counted.filter(|(at, place)| tally.counts(*at) && is_so(place)).count()
+    /// Counts the primaries in the owner set of `quorum` whose write state matches `predicate`.
+    fn count_primaries(
+        &self,
+        quorum: &OwnerSetQuorum,
+        predicate: impl Fn(&PrimaryWriteProgress) -> bool,
+    ) -> usize {
+        let counted = self.slots.iter().enumerate();
+        counted.filter(|(index, slot)| quorum.contains_primary(*index) && predicate(slot)).count()
     }
 
-    fn cover_unreachable(&mut self) {
-        for index in 0..self.places.len() {
-            if self.places[index].own == Progress::Unasked {
-                self.cover(index);
+    /// Chooses a fallback node or a local hint for each primary that is unreachable when the write
+    /// starts.
+    fn assign_substitutes_for_unreachable_primaries(&mut self) {
+        for index in 0..self.slots.len() {
+            if self.slots[index].state == PrimaryState::Unreachable {
+                self.assign_substitute(index);
             }
         }
     }
 
-    /// Has a fallback stand in for the primary, or else a hint on this node. Once the client has
-    /// its answer a fallback could no longer count, and a hint here is cheaper.
-    fn cover(&mut self, index: usize) {
-        let more = self.setup.sloppy && !self.decided && !self.setup.fallbacks.is_empty();
-        self.places[index].stand_in = match more {
-            true => StandIn::Due(self.setup.fallbacks.remove(0)),
-            false => StandIn::HintDue,
+    /// Chooses where to store the write for the unavailable primary at `index`: on the next
+    /// fallback node if the quorum is sloppy and one is left, or else as a hint on this node.
+    ///
+    /// Once the write's result is decided, a local hint is always used, because a fallback can no
+    /// longer count toward the quorum and a local hint is cheaper.
+    fn assign_substitute(&mut self, index: usize) {
+        let use_fallback = self.setup.sloppy && !self.decided && !self.setup.fallbacks.is_empty();
+        self.slots[index].substitute = match use_fallback {
+            true => MissedWriteDestination::Queued(self.setup.fallbacks.remove(0)),
+            false => MissedWriteDestination::HintPending,
         };
     }
 
-    /// Expects no reply any more of a node: the place that it owed one for, and whether that is its
-    /// own.
-    fn end(&mut self, node: NodeId) -> Option<(usize, bool)> {
-        let mut places = self.places.iter_mut().enumerate();
-        places.find_map(|(index, place)| Some((index, place.end(node)?)))
+    /// Marks the in-flight request to `node` as failed. Returns the index of the request's primary,
+    /// and a flag that is true if `node` is that primary and false if `node` is its fallback.
+    /// Returns `None` if `node` had no request in flight.
+    fn fail_request(&mut self, node: NodeId) -> Option<(usize, bool)> {
+        let mut slots = self.slots.iter_mut().enumerate();
+        slots.find_map(|(index, slot)| Some((index, slot.fail_request(node)?)))
     }
 
-    /// Expects no more of the node; false if nothing was expected.
-    fn end_and_cover(&mut self, node: NodeId) -> bool {
-        let Some((index, _)) = self.end(node) else { return false };
-        self.cover(index);
+    /// Marks the in-flight request to `node` as failed, and chooses a fallback or a local hint to
+    /// replace it. Returns false if `node` had no request in flight.
+    fn fail_request_and_assign_substitute(&mut self, node: NodeId) -> bool {
+        let Some((index, _)) = self.fail_request(node) else { return false };
+        self.assign_substitute(index);
         true
     }
 
-    fn advance(&mut self, now: Moment) {
+    /// Checks after each event whether the write has now succeeded, failed or timed out.
+    fn check_for_completion(&mut self, now: Moment) {
         if !self.decided {
-            let open = |tally: &Tally| self.count(tally, Place::is_open);
-            let short = |tally: &Tally| !self.is_reached(tally, open(tally));
-            if let Some(tally) = self.tallies.into_iter().find(short) {
-                self.fail(&tally);
-            } else if self.tallies.iter().all(|it| self.is_reached(it, 0)) {
-                self.decide(Ok(self.success()));
-            } else if self.outranked.is_some_and(|(_, until)| now >= until) && self.would_stand() {
-                self.fail(&self.tallies[0].clone());
+            let open = |quorum: &OwnerSetQuorum| {
+                self.count_primaries(quorum, PrimaryWriteProgress::may_still_count_toward_quorum)
+            };
+            let is_impossible =
+                |quorum: &OwnerSetQuorum| !self.would_meet_quorum(quorum, open(quorum));
+            if let Some(quorum) = self.quorums.into_iter().find(is_impossible) {
+                // Fail early: the partition's current owners, or its future owners during a
+                // transfer, cannot reach their quorum even if all outstanding requests succeed.
+                self.fail_write(&quorum);
+            } else if self.quorums.iter().all(|quorum| self.would_meet_quorum(quorum, 0)) {
+                self.set_result(Ok(self.build_success()));
+            } else if self.superseded.is_some_and(|(_, until)| now >= until)
+                && self.is_stored_on_quorum()
+            {
+                // W replicas store the write, but some have a newer version, and the remaining
+                // replicas did not reply within `SUPERSEDED_GRACE_PERIOD`. Fail now, so that the
+                // coordinator has time to retry with a higher timestamp.
+                self.fail_write(&self.quorums[0].clone());
             }
         }
-        if now >= self.setup.deadline && !self.over {
-            self.expire();
+        // Check the deadline last, so that an acknowledgment that arrives at the deadline still
+        // counts.
+        if now >= self.setup.deadline && !self.expired {
+            self.finish_at_deadline();
         }
     }
 
-    /// Whether a quorum is complete once so many more places count.
-    fn is_reached(&self, tally: &Tally, more: usize) -> bool {
-        let newest = self.count(tally, |place| place.counted().is_some());
-        self.received(tally) + more >= tally.required && newest + more >= tally.newest
+    /// Returns true if the quorum would be met with `more` additional acknowledgments.
+    fn would_meet_quorum(&self, quorum: &OwnerSetQuorum, more: usize) -> bool {
+        let newest =
+            self.count_primaries(quorum, |slot| slot.node_counted_toward_quorum().is_some());
+        self.ack_count(quorum) + more >= quorum.required && newest + more >= quorum.required_newest
     }
 
-    fn received(&self, tally: &Tally) -> usize {
-        self.count(tally, |place| tally.takes(place))
+    fn ack_count(&self, quorum: &OwnerSetQuorum) -> usize {
+        self.count_primaries(quorum, |slot| quorum.counts_ack_from(slot))
     }
 
-    /// Whether enough replicas have the write, if only it were newer.
-    fn would_stand(&self) -> bool {
-        let present = &self.tallies[0];
-        let has_it = |place: &Place| present.takes(place) || place.own == Progress::Outranked;
-        self.count(present, has_it) >= present.required
+    /// Returns true if at least W of the partition's current owners have stored the write,
+    /// including those that reported a newer version.
+    fn is_stored_on_quorum(&self) -> bool {
+        let current = &self.quorums[0];
+        let has_write = |slot: &PrimaryWriteProgress| {
+            current.counts_ack_from(slot) || slot.state == PrimaryState::Superseded
+        };
+        self.count_primaries(current, has_write) >= current.required
     }
 
-    /// The quorum that is furthest from being reached.
-    fn furthest(&self) -> Tally {
-        let [present, coming] = self.tallies;
-        let missing = |it: &Tally| it.required.saturating_sub(self.received(it));
-        if missing(&coming) > missing(&present) { coming } else { present }
+    /// Compares the quorum of the partition's current owners with that of its future owners during
+    /// a transfer, and returns the quorum that is missing more acknowledgments.
+    fn quorum_missing_most_acks(&self) -> OwnerSetQuorum {
+        let [current, next] = self.quorums;
+        let missing =
+            |quorum: &OwnerSetQuorum| quorum.required.saturating_sub(self.ack_count(quorum));
+        if missing(&next) > missing(&current) { next } else { current }
     }
 
-    fn decide(&mut self, answer: Result<WriteSuccess, WriteError>) {
+    fn set_result(&mut self, response: Result<WriteSuccess, WriteError>) {
         self.decided = true;
-        self.answer = Some(answer);
+        self.response = Some(response);
     }
 
-    fn success(&self) -> WriteSuccess {
+    fn build_success(&self) -> WriteSuccess {
         let mut success = WriteSuccess {
-            acknowledged: Vec::with_capacity(self.places.len()),
+            acknowledged: Vec::with_capacity(self.slots.len()),
             ..WriteSuccess::default()
         };
-        for (at, place) in self.places.iter().enumerate() {
-            if self.tallies.iter().any(|tally| tally.counts(at) && tally.takes(place)) {
-                let node = place.counted().unwrap_or(place.primary);
+        for (index, slot) in self.slots.iter().enumerate() {
+            if self
+                .quorums
+                .iter()
+                .any(|quorum| quorum.contains_primary(index) && quorum.counts_ack_from(slot))
+            {
+                let node = slot.node_counted_toward_quorum().unwrap_or(slot.primary);
                 success.acknowledged.push(node);
-                if node != place.primary {
+                if node != slot.primary {
                     success.fallbacks.push(node);
                 }
             }
-            if place.is_hinted() {
-                success.hinted.push(place.primary);
+            if slot.is_hinted() {
+                success.hinted.push(slot.primary);
             }
         }
         success
     }
 
-    fn fail(&mut self, tally: &Tally) {
-        for place in &mut self.places {
-            place.cancel_due();
+    /// Fails the write because `quorum` cannot be met.
+    fn fail_write(&mut self, quorum: &OwnerSetQuorum) {
+        // Cancel the requests that have not been sent yet. Their primaries get a hint instead, but
+        // only if it turns out that some node may have applied the write.
+        for slot in &mut self.slots {
+            slot.cancel_queued_send();
         }
-        let in_flight = self.places.iter().any(Place::is_in_flight);
-        let required = tally.required as u32;
-        let received = self.received(tally) as u32;
-        self.decide(Err(match self.outranked {
-            Some((newer, _)) if tally.newest > 0 => {
-                (timed_out((required, received), Outcome::Unknown), Some(newer))
+        let in_flight = self.slots.iter().any(PrimaryWriteProgress::is_in_flight);
+        let required = quorum.required as u32;
+        let received = self.ack_count(quorum) as u32;
+        self.set_result(Err(match self.superseded {
+            // A replica has a newer version. Return that version so that the coordinator can retry
+            // with a higher timestamp. The client sees the accompanying timeout error only if the
+            // coordinator cannot retry.
+            Some((newer, _)) if quorum.required_newest > 0 => {
+                (timeout_error(required, received, Outcome::Unknown), Some(newer))
             }
             _ => {
-                let outcome = outcome(self.may_exist || in_flight);
-                let refusals = self.refusals.clone();
-                (RequestError::QuorumFailed { required, received, refusals, outcome }, None)
+                let outcome = failure_outcome(self.may_be_applied || in_flight);
+                let rejections = self.rejections.clone();
+                (RequestError::quorum_failed(required, received, rejections, outcome), None)
             }
         }));
     }
 
-    /// Gives the silent up: each may have applied the write, and each is hinted.
-    fn expire(&mut self) {
-        self.over = true;
-        self.may_exist |= self.places.iter().any(Place::is_in_flight);
-        for place in &mut self.places {
-            place.give_up();
+    /// Ends the write at its deadline. A node may have applied the write without replying, so a
+    /// hint is stored for each primary that has not sent an acknowledgment.
+    fn finish_at_deadline(&mut self) {
+        self.expired = true;
+        self.may_be_applied |= self.slots.iter().any(PrimaryWriteProgress::is_in_flight);
+        for slot in &mut self.slots {
+            slot.stop_waiting_and_schedule_hint();
         }
         if !self.decided {
-            let tally = self.furthest();
-            let progress = (tally.required as u32, self.received(&tally) as u32);
-            self.decide(Err((timed_out(progress, outcome(self.may_exist)), None)));
+            let quorum = self.quorum_missing_most_acks();
+            let received = self.ack_count(&quorum) as u32;
+            let error = timeout_error(
+                quorum.required as u32,
+                received,
+                failure_outcome(self.may_be_applied),
+            );
+            self.set_result(Err((error, None)));
         }
     }
 }
 
-fn outcome(may_exist: bool) -> Outcome {
+/// Returns the outcome of a failed write: unknown if a node may have applied it, and failed
+/// otherwise.
+fn failure_outcome(may_exist: bool) -> Outcome {
     if may_exist { Outcome::Unknown } else { Outcome::Failed }
 }
 
-/// Refusals after which the primary gets no hint: it has too much to do already (scylladb#7976
-/// among others), or the write itself is too far ahead for it, or has nowhere to go any more.
-fn is_never_hinted(refusal: Refusal) -> bool {
-    use Refusal::{ClockOffset, Expired, KeyspaceDropped, Overloaded};
-    matches!(refusal, Overloaded | Expired | ClockOffset | KeyspaceDropped)
+/// Returns true if no hint should be stored for a primary that rejected a write with `rejection`.
+/// That is the case if the primary is overloaded (see scylladb#7976, among others), if the request
+/// expired, if the write's timestamp is too far ahead of the primary's clock, or if the keyspace
+/// was dropped.
+fn rejection_prevents_hint(rejection: ReplicaRejection) -> bool {
+    use ReplicaRejection::{ClockOffset, Expired, KeyspaceDropped, Overloaded};
+    matches!(rejection, Overloaded | Expired | ClockOffset | KeyspaceDropped)
 }

@@ -1,66 +1,88 @@
-//! Orders to a leader: changes of the membership, and handing leadership over.
+//! Raft membership changes and leadership transfer.
 //!
-//! A membership is in force as soon as its entry is in the log (Ongaro 2014, section 4.1). A
-//! change of more than one voter goes through a joint membership, which the leader leaves by
-//! itself once it is committed (section 4.3). A leader that hands over takes no more proposals,
-//! brings the target up to date, commits what it has, and asks the target to stand for election at
-//! once (section 3.10). After an election timeout it gives up and serves again.
+//! A membership takes effect as soon as its entry is appended to the log (Ongaro 2014, section
+//! 4.1). A change of more than one voter uses joint consensus: the leader appends a joint
+//! membership and, once that is committed, automatically appends the final one (section 4.3).
 //!
-//! Caveat: learners are not made to catch up first (section 4.2.1). The driver looks at
-//! [`Raft::progress`] before it makes a voter of one.
+//! To transfer leadership, the leader stops accepting proposals, brings the target's log up to
+//! date, commits its pending entries and sends `TimeoutNow` (section 3.10). If the transfer has not
+//! completed after an election timeout, the leader aborts it and accepts proposals again.
+//!
+//! This module does not wait for a learner to catch up before promoting it (section 4.2.1). The
+//! caller must check [`Raft::follower_progress`] first.
 
-use crate::protocol::planted::{Planted, planted};
+use crate::protocol::planted::{PlantedBug, planted};
 use crate::protocol::raft::entry::{LogPosition, Payload};
-use crate::protocol::raft::membership::{Membership, Target};
+use crate::protocol::raft::membership::{Membership, TargetMembership};
 use crate::protocol::raft::message::Body;
-use crate::protocol::raft::progress::{Leading, Transfer};
-use crate::protocol::raft::replica::{Raft, State};
+use crate::protocol::raft::progress::{LeaderState, LeaderTransfer};
+use crate::protocol::raft::replica::{Raft, RoleState};
 use crate::types::{LogIndex, NodeId, ReplicaId};
 
-/// Why a leader does not do what it is asked; nothing was appended.
+/// The reason why a replica rejected a request that needs the leader. Nothing was appended to the
+/// log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum OrderError {
-    #[error("this replica does not lead the group")]
+pub enum LeaderRequestError {
+    #[error("this replica is not the leader")]
     NotLeader { leader: Option<ReplicaId> },
-    #[error("leadership of the group is being handed over")]
+    #[error("a leadership transfer is in progress")]
     Transferring,
-    #[error("leadership of the group is being handed over to replica {to}")]
+    #[error("a leadership transfer to replica {to} is already in progress")]
     TransferringTo { to: ReplicaId },
-    #[error("replica {to} is no voter of the group")]
+    #[error("replica {to} is not a voter")]
     NotVoter { to: ReplicaId },
-    #[error("{bytes} bytes wait for being committed, {bytes_max} are the most")]
-    TooMuchUncommitted { bytes: usize, bytes_max: usize },
-    /// The leader has not committed an entry of its own term yet. Without this rule two leaders
-    /// could change the membership in ways that share no quorum (Ongaro, "bug in single-server
-    /// membership changes", raft-dev, 2015).
-    #[error("the leader is new and has committed nothing yet")]
-    NotEstablished,
-    #[error("the membership in force is that of entry {in_force}, not of entry {expected}")]
-    Stale { expected: LogIndex, in_force: LogIndex },
-    #[error("the change before, entry {index}, is not committed yet")]
-    Uncommitted { index: LogIndex },
-    #[error("the membership is joint: an earlier change is under way")]
-    Joint,
-    #[error("the target has no voters")]
+    #[error(
+        "too much uncommitted data in the Raft log: {bytes} bytes are pending and the limit is \
+         {max_bytes}"
+    )]
+    TooMuchUncommitted { bytes: usize, max_bytes: usize },
+    /// The leader cannot change the membership because it has not yet committed an entry in its
+    /// term. Without this check, two leaders could make membership changes whose quorums do not
+    /// overlap (Ongaro, "bug in single-server membership changes", raft-dev, 2015).
+    #[error("the leader has not committed an entry in its term yet")]
+    NoCommitInTerm,
+    #[error(
+        "stale membership change: it expects the membership at index {expected}, but the current \
+         one is at index {current}"
+    )]
+    StaleMembership { expected: LogIndex, current: LogIndex },
+    #[error(
+        "cannot change the membership: the previous membership change (log index {index}) is not \
+         committed yet; retry when it is"
+    )]
+    ChangeUncommitted { index: LogIndex },
+    #[error(
+        "the group is in joint consensus for a previous membership change; retry when that \
+         change has finished"
+    )]
+    InJointConsensus,
+    #[error("the target membership has no voters")]
     NoVoters,
-    #[error("replica {replica} is both a voter and a learner of the target")]
-    InBothLists { replica: ReplicaId },
-    /// A replica never changes its node: its log and its votes would stay behind.
-    #[error("replica {replica} runs on node {from}, not on {to}; a new one needs another number")]
-    Moved { replica: ReplicaId, from: NodeId, to: NodeId },
+    #[error("the target membership lists replica {replica} as both a voter and a learner")]
+    VoterAndLearner { replica: ReplicaId },
+    /// A replica cannot move to another node, because its log and vote are stored on the original
+    /// node.
+    #[error(
+        "replica {replica} runs on node {from} and cannot move to node {to}; use a new replica ID"
+    )]
+    NodeChanged { replica: ReplicaId, from: NodeId, to: NodeId },
 }
 
 impl Membership {
-    /// The membership to append in order to reach `target`, or `None` when it is reached already.
+    /// Returns the membership to append in order to reach `target`, or `None` if it is already
+    /// reached.
     ///
-    /// The result is simple when at most one voter comes or goes, as majorities then meet anyway
-    /// (section 4.1); else it is joint, and [`Membership::leave_joint`] follows once it is
-    /// committed (section 4.3).
+    /// If at most one voter is added or removed, the old and new majorities always overlap, so the
+    /// result is a simple membership (section 4.1). Otherwise it is joint, and the caller must
+    /// append [`Membership::membership_after_joint_consensus`] once it is committed (section 4.3).
     ///
     /// # Errors
-    /// When this membership is joint, or the target is none that a group can have.
-    pub fn begin_change(&self, target: &Target) -> Result<Option<Membership>, OrderError> {
-        self.check(target)?;
+    /// Fails if this membership is joint or `target` is invalid.
+    pub fn next_membership_toward(
+        &self,
+        target: &TargetMembership,
+    ) -> Result<Option<Membership>, LeaderRequestError> {
+        self.validate_target(target)?;
         let mut next = Membership {
             voters: target.voters.keys().copied().collect(),
             learners: target.learners.keys().copied().collect(),
@@ -70,27 +92,33 @@ impl Membership {
         if next == *self {
             return Ok(None);
         }
+        // Adding or removing several voters at once could allow disjoint majorities. Use joint
+        // consensus, in which a majority of the old voters is also required.
         if self.voters.symmetric_difference(&next.voters).count() > 1 {
             next.outgoing = self.voters.clone();
-            let kept = self.nodes.iter().filter(|(replica, _)| self.voters.contains(replica));
-            next.nodes.extend(kept.map(|(replica, node)| (*replica, *node)));
+            let outgoing_nodes =
+                self.nodes.iter().filter(|(replica, _)| self.voters.contains(replica));
+            next.nodes.extend(outgoing_nodes.map(|(replica, node)| (*replica, *node)));
         }
         Ok(Some(next))
     }
 
-    fn check(&self, target: &Target) -> Result<(), OrderError> {
+    /// Checks that a change from this membership to `target` is allowed.
+    fn validate_target(&self, target: &TargetMembership) -> Result<(), LeaderRequestError> {
         if self.is_joint() {
-            return Err(OrderError::Joint);
+            return Err(LeaderRequestError::InJointConsensus);
         }
         if target.voters.is_empty() {
-            return Err(OrderError::NoVoters);
+            return Err(LeaderRequestError::NoVoters);
         }
         if let Some(&replica) = target.voters.keys().find(|r| target.learners.contains_key(r)) {
-            return Err(OrderError::InBothLists { replica });
+            return Err(LeaderRequestError::VoterAndLearner { replica });
         }
         target.voters.iter().chain(&target.learners).try_for_each(|(&replica, &to)| {
-            match self.node(replica) {
-                Some(from) if from != to => Err(OrderError::Moved { replica, from, to }),
+            match self.node_hosting(replica) {
+                Some(from) if from != to => {
+                    Err(LeaderRequestError::NodeChanged { replica, from, to })
+                }
                 _ => Ok(()),
             }
         })
@@ -98,102 +126,130 @@ impl Membership {
 }
 
 impl Raft {
-    /// The state of a leader, unless it hands leadership over.
-    pub(super) fn taking_proposals(&self) -> Result<&Leading, OrderError> {
+    /// Returns the leader state, or an error if this replica cannot accept proposals.
+    pub(super) fn check_accepts_proposals(&self) -> Result<&LeaderState, LeaderRequestError> {
         match &self.state {
-            State::Leader(leading) if leading.transfer.is_none() => Ok(leading),
-            State::Leader(_) => Err(OrderError::Transferring),
-            _ => Err(OrderError::NotLeader { leader: self.leader }),
+            RoleState::Leader(leader_state) if leader_state.transfer.is_none() => Ok(leader_state),
+            RoleState::Leader(_) => Err(LeaderRequestError::Transferring),
+            _ => Err(LeaderRequestError::NotLeader { leader: self.leader }),
         }
     }
 
-    /// Begins to change the membership to `target`. `expected` is the index of the membership in
-    /// force that the order was meant for, so that a late order does not undo a later one. Returns
-    /// where the change stands in the log, or `None` if there is nothing to change.
+    /// Starts a membership change to `target`.
+    ///
+    /// `expected` is the log index of the membership that the caller based the change on. It
+    /// prevents a delayed request from undoing a newer change. Returns the position of the new
+    /// entry, or `None` if there is nothing to change.
     ///
     /// # Errors
-    /// When the replica does not lead, is new to it or hands it over, when the order is stale, a
-    /// change is under way, or a group cannot have such a membership.
+    /// Fails if this replica is not the leader, is transferring leadership or has not committed an
+    /// entry in its term, if `expected` is stale, if another change is in progress, or if `target`
+    /// is invalid.
     pub fn propose_membership(
         &mut self,
-        target: &Target,
+        target: &TargetMembership,
         expected: LogIndex,
-    ) -> Result<Option<LogPosition>, OrderError> {
-        self.taking_proposals()?;
+    ) -> Result<Option<LogPosition>, LeaderRequestError> {
+        self.check_accepts_proposals()?;
         let index = self.log.membership_index();
-        let committed = self.log.committed();
-        if !self.has_committed_own_term() {
-            return Err(OrderError::NotEstablished);
+        let committed = self.log.commit_index();
+        if !self.has_committed_in_term() {
+            return Err(LeaderRequestError::NoCommitInTerm);
         }
-        if expected != index && !planted(Planted::StaleMembershipOrder) {
-            return Err(OrderError::Stale { expected, in_force: index });
+        if expected != index && !planted(PlantedBug::StaleMembershipChange) {
+            return Err(LeaderRequestError::StaleMembership { expected, current: index });
         }
-        if index > committed && !planted(Planted::ChangeWhileUncommitted) {
-            return Err(OrderError::Uncommitted { index });
+        // Only one change may be pending. Quorums are guaranteed to overlap only between
+        // consecutive memberships (section 4.1).
+        if index > committed && !planted(PlantedBug::ChangeWhileUncommitted) {
+            return Err(LeaderRequestError::ChangeUncommitted { index });
         }
-        let next = self.log.membership().begin_change(target)?;
+        let next = self.log.membership().next_membership_toward(target)?;
         Ok(next.map(|membership| self.append_membership(membership)))
     }
 
-    /// The membership in force may have been committed: a joint one is left, and a leader that is
-    /// no voter any more has done its last duty (section 4.2.2).
+    /// Takes the next step of a membership change, if the latest membership entry is committed.
+    ///
+    /// If that membership is joint, the leader appends the final membership. Otherwise the change
+    /// is complete, and the leader steps down if it is no longer a voter (section 4.2.2).
     pub(super) fn on_membership_committed(&mut self) {
-        if self.log.membership_index() > self.log.committed() {
+        if self.log.membership_index() > self.log.commit_index() {
             return;
         }
-        if let Some(left) = self.log.membership().leave_joint() {
-            self.append_membership(left);
+        if let Some(final_membership) = self.log.membership().membership_after_joint_consensus() {
+            self.append_membership(final_membership);
         } else if !self.is_voter() {
             self.become_follower();
         }
     }
 
+    /// Appends a membership entry to the leader's log and returns its position.
     fn append_membership(&mut self, membership: Membership) -> LogPosition {
-        let position = self.append_own(Payload::Membership(membership));
-        self.refresh_peers();
+        let position = self.append_as_leader(Payload::Membership(membership));
+        // The membership takes effect immediately, so start replicating to added replicas now.
+        self.sync_peers_with_membership();
         position
     }
 
-    /// Begins to hand leadership over to a voter; to itself, or to whom it is being handed over,
-    /// there is nothing to do. Whether it worked shows in who leads. From here on, and for the rest
-    /// of the term, there is no lease. The target is told whether somebody `ordered` it.
+    /// Starts transferring leadership to the voter `to`.
+    ///
+    /// Does nothing if `to` is this replica or is already the transfer target. The outcome is not
+    /// reported: the caller observes who becomes leader. Starting a transfer disables lease reads
+    /// on this leader for the rest of the term. `manual` marks a transfer that was explicitly
+    /// requested, and is passed on to the target.
     ///
     /// # Errors
-    /// When the replica does not lead, the target is no voter, or a transfer to another one is
-    /// under way.
-    pub fn transfer_leader(&mut self, to: ReplicaId, ordered: bool) -> Result<(), OrderError> {
+    /// Fails if this replica is not the leader, `to` is not a voter, or a transfer to another
+    /// replica is in progress.
+    pub fn transfer_leader(
+        &mut self,
+        to: ReplicaId,
+        manual: bool,
+    ) -> Result<(), LeaderRequestError> {
         let is_voter = self.log.membership().is_voter(to);
-        let State::Leader(leading) = &mut self.state else {
-            return Err(OrderError::NotLeader { leader: self.leader });
+        let RoleState::Leader(leader_state) = &mut self.state else {
+            return Err(LeaderRequestError::NotLeader { leader: self.leader });
         };
-        if let Some(transfer) = &mut leading.transfer {
+        if let Some(transfer) = &mut leader_state.transfer {
             let is_same = transfer.to == to;
-            transfer.ordered |= ordered && is_same;
-            let under_way = OrderError::TransferringTo { to: transfer.to };
-            return if is_same { Ok(()) } else { Err(under_way) };
+            transfer.manual |= manual && is_same;
+            let in_progress = LeaderRequestError::TransferringTo { to: transfer.to };
+            return if is_same { Ok(()) } else { Err(in_progress) };
         }
         if !is_voter {
-            return Err(OrderError::NotVoter { to });
+            return Err(LeaderRequestError::NotVoter { to });
         }
-        if to != self.own {
-            let given_up_at = self.now + self.options.election_ticks;
-            leading.transfer = Some(Transfer { to, ordered, given_up_at });
-            leading.lease_void |= !planted(Planted::LeaseAfterTransfer);
-            self.hasten_transfer(None);
+        if to != self.id {
+            let deadline = self.now + self.options.election_ticks;
+            leader_state.transfer = Some(LeaderTransfer { to, manual, deadline });
+            // Disable lease reads. A lease is safe only because voters do not vote for another
+            // candidate within an election timeout of contact with the leader. That rule does not
+            // apply to the target of a transfer, so it could be elected while the lease is still
+            // running.
+            leader_state.lease_revoked |= !planted(PlantedBug::LeaseAfterTransfer);
+            self.maybe_send_timeout_now(None);
         }
         Ok(())
     }
 
-    /// Asks the target of a transfer to stand for election once it holds the whole log, and that is
-    /// committed: a former leader, and those who wait there for their entries, would hear of that
-    /// only by a later heartbeat. With a replica that was `heard`, only if that is the target.
-    pub(super) fn hasten_transfer(&mut self, heard: Option<ReplicaId>) {
-        let State::Leader(leading) = &self.state else { return };
-        let Some(Transfer { to, ordered, .. }) = leading.transfer else { return };
+    /// Sends `TimeoutNow` to the target of a leadership transfer, once the target has the entire
+    /// log and all entries are committed. The message makes the target start an election.
+    ///
+    /// Waiting for the commit lets this leader respond to its pending clients first. If it stepped
+    /// down earlier, they would have to wait until the new leader's heartbeat reported the commit.
+    ///
+    /// `responder` is the replica whose response triggered this call, if any. Nothing is sent if
+    /// that replica is not the target.
+    pub(super) fn maybe_send_timeout_now(&mut self, responder: Option<ReplicaId>) {
+        let RoleState::Leader(leader_state) = &self.state else { return };
+        let Some(LeaderTransfer { to, manual, .. }) = leader_state.transfer else { return };
         let last = self.log.last_index();
-        let holds_all = leading.peers.get(&to).is_some_and(|peer| peer.matched == last);
-        if holds_all && self.log.committed() == last && heard.is_none_or(|heard| heard == to) {
-            self.send(to, self.term, Body::TimeoutNow { ordered });
+        let is_caught_up = leader_state.peers.get(&to).is_some_and(|peer| peer.matched == last);
+        if is_caught_up
+            && self.log.commit_index() == last
+            && responder.is_none_or(|responder| responder == to)
+        {
+            self.send(to, self.term, Body::TimeoutNow { manual });
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The entries of a group's log, and the state that a replica must not forget.
+//! Raft log entries and the persistent state of a replica.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -6,25 +6,25 @@ use serde::{Deserialize, Serialize};
 use crate::protocol::raft::membership::Membership;
 use crate::types::{LogIndex, ReplicaId, Term};
 
-/// One entry of a group's log.
+/// An entry in the Raft log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
-    /// The term of the leader that appended it.
+    /// The term of the leader that appended this entry.
     pub term: Term,
-    /// Its position.
+    /// The entry's index in the log.
     pub index: LogIndex,
     /// The content of the entry.
     pub payload: Payload,
 }
 
 impl Entry {
-    /// Where the entry stands.
+    /// Returns the entry's index and term.
     pub fn position(&self) -> LogPosition {
         LogPosition { index: self.index, term: self.term }
     }
 
-    /// Bytes that the entry stands for against limits: its command and a fixed overhead.
-    pub fn cost_bytes(&self) -> usize {
+    /// Returns the size that counts toward byte limits: the payload plus a fixed overhead.
+    pub fn size_bytes(&self) -> usize {
         const ENTRY_OVERHEAD_BYTES: usize = 32;
         let payload = match &self.payload {
             Payload::Empty => 0,
@@ -35,19 +35,22 @@ impl Entry {
     }
 }
 
-/// The content of an entry.
+/// The content of a log entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Payload {
-    /// Nothing: a leader's first entry, which lets it commit those of earlier terms
+    /// A no-op entry. A new leader appends one in order to commit entries from earlier terms
     /// (Ongaro 2014, section 6.4).
     Empty,
-    /// A command of the state machine, which alone knows what it means.
+    /// A state machine command, opaque to Raft.
     Command(Bytes),
-    /// From here on the group consists of these replicas (section 4.1: in force once appended).
+    /// A new membership. It takes effect when appended, not when committed (section 4.1).
     Membership(Membership),
 }
 
-/// Where an entry stands: what two logs that agree on it agree on (log matching, section 3.5).
+/// The index and term that identify a log entry.
+///
+/// Two logs that contain the same position are identical up to it (Log Matching Property, section
+/// 3.5).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct LogPosition {
     /// The entry's index.
@@ -56,38 +59,41 @@ pub struct LogPosition {
     pub term: Term,
 }
 
-/// The state that a replica must remember across a crash before it answers (section 3.8). The
-/// commit index is stored with it and may lag behind.
+/// The state that a replica must persist before responding to messages (section 3.8).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HardState {
     /// The latest term that the replica has seen.
     pub term: Term,
-    /// The replica that it voted for in that term.
+    /// The candidate that the replica voted for in `term`.
     pub voted_for: Option<ReplicaId>,
-    /// A committed index.
+    /// A lower bound on the commit index. It is only persisted along with other changes, so it may
+    /// lag.
     pub commit: LogIndex,
 }
 
-/// Where a log begins: everything up to `position` is in the state machine and nowhere else.
+/// The start of a compacted log. Entries up to and including `position` exist only in the state
+/// machine.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogStart {
-    /// The last entry that was compacted away; 0 when none was.
+    /// The last compacted entry, or index 0 if the log was never compacted.
     pub position: LogPosition,
-    /// The membership in force there.
+    /// The membership in effect at `position`.
     pub membership: Membership,
-    /// The index of the entry that said so; 0 for the membership that the group was created with.
+    /// The index of the entry that set `membership`, or 0 for the group's initial membership.
     pub membership_index: LogIndex,
 }
 
-/// The durable state that a replica starts with. In a new group all but `start` is empty.
+/// The persistent state that a replica is started from. For a new group, everything except `start`
+/// is empty.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Restored {
-    /// The hard state that was last made durable.
+pub struct RestoredState {
+    /// The most recently persisted hard state.
     pub hard_state: HardState,
-    /// Where the log begins.
+    /// The position and membership up to which the log has been compacted.
     pub start: LogStart,
-    /// The entries behind that, without a gap.
+    /// The consecutive entries after `start`.
     pub entries: Vec<Entry>,
-    /// The last entry that the state machine holds; at least the start's.
+    /// The index of the last entry applied to the state machine. Not less than the index of
+    /// `start`.
     pub applied: LogIndex,
 }

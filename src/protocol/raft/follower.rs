@@ -1,162 +1,208 @@
-//! A replica that does not lead: it follows, votes and stands for election.
+//! Follower and candidate behavior: accepting entries, voting and campaigning.
 //!
-//! A replica first asks whether it could win (pre-vote, Ongaro 2014, section 9.6): that changes
-//! nobody's term, so a replica that was cut off does not depose a leader when it comes back. A
-//! replica that has heard a leader within an election timeout refuses both kinds of votes, and does
-//! not even take over the candidate's term (section 4.2.3); leases rest on the same refusal
-//! (section 6.4.1).
+//! An election starts with a pre-vote (Ongaro 2014, section 9.6). A pre-vote does not change any
+//! replica's term, so a partitioned replica cannot depose the leader when it reconnects.
 //!
-//! A candidate's own vote counts once it is durable, like everybody else's: a voter that forgot it
-//! could vote again.
+//! A replica that has had contact with a leader within the election timeout ignores vote and
+//! pre-vote requests for higher terms, and does not adopt the candidate's term (section 4.2.3).
+//! Leader leases depend on this rule (section 6.4.1).
+//!
+//! Like any other vote, a candidate's vote for itself counts only once it is durable. Otherwise the
+//! candidate could crash, lose the vote and vote again in the same term.
 
 use std::collections::BTreeMap;
 
-use crate::protocol::planted::{Planted, planted};
-use crate::protocol::raft::membership::Tally;
+use crate::protocol::planted::{PlantedBug, planted};
+use crate::protocol::raft::membership::VoteResult;
 use crate::protocol::raft::message::{Append, AppendOutcome, AppendReply, Body, Heartbeat, Vote};
 use crate::protocol::raft::reads::Freshness;
-use crate::protocol::raft::replica::{Raft, State};
+use crate::protocol::raft::replica::{Raft, RoleState};
 use crate::types::{LogIndex, ReplicaId, Term};
 
 impl Raft {
-    /// Entries from the leader of this term (Ongaro 2014, section 3.5).
+    /// Handles an append from the leader of the current term (Ongaro 2014, section 3.5).
     pub(super) fn on_append(&mut self, from: ReplicaId, append: Append) {
         let Append { previous, entries, commit, round } = append;
-        if !self.follow(from, round) {
+        if !self.accept_leader(from, round) {
             return;
         }
-        let before = self.log.last();
+        let last_before = self.log.last_position();
         let appended = self.log.try_append(previous, &entries);
-        // Entries are only ever replaced by others, so a log that changed ends elsewhere.
-        self.outbox.log_changed |= self.log.last() != before;
+        // Detect a change to the log by comparing its last index and term. This also detects
+        // truncation, because truncated entries are always replaced by entries with a different
+        // term.
+        self.outbox.log_changed |= self.log.last_position() != last_before;
         let (outcome, through) = match appended {
             Ok(matched) => {
+                // Entries after `matched` may be left over from a deposed leader, so the leader's
+                // commit index does not apply to them.
                 self.log.commit_to(commit.min(matched));
-                // What is committed here matches as well, as every leader holds it (section 3.6.3).
-                let matched = matched.max(self.log.committed());
+                // Entries that this follower has already committed also match the leader's log,
+                // because every leader has all committed entries (section 3.6.3).
+                let matched = matched.max(self.log.commit_index());
                 (AppendOutcome::Matches(matched), matched)
             }
             Err(hint) => (AppendOutcome::Rejected { previous: previous.index, hint }, LogIndex(0)),
         };
-        let through = if planted(Planted::AckBeforeSync) { LogIndex(0) } else { through };
+        let through = if planted(PlantedBug::AckBeforeSync) { LogIndex(0) } else { through };
+        // The leader counts an acknowledgment toward the commit quorum, so delay the acknowledgment
+        // until the entries are durable. A rejection acknowledges no entries, so it does not wait
+        // for any.
         self.send_when_durable(from, Body::AppendReply(AppendReply { round, outcome }), through);
     }
 
-    /// The leader of this term lives.
+    /// Handles a heartbeat from the leader of the current term.
     pub(super) fn on_heartbeat(&mut self, from: ReplicaId, heartbeat: Heartbeat) {
-        if !self.follow(from, heartbeat.round) {
+        if !self.accept_leader(from, heartbeat.round) {
             return;
         }
+        // It is safe to commit without a log consistency check, because the leader has already
+        // capped the heartbeat's commit index at this replica's match index.
         self.log.commit_to(heartbeat.commit);
-        self.note_freshness(&heartbeat);
+        self.update_staleness_bound(&heartbeat);
         let body = Body::HeartbeatReply { round: heartbeat.round, last: self.log.last_index() };
         self.send_when_durable(from, body, LogIndex(0));
     }
 
-    /// Notes a sign of life of this term's leader; false if this replica itself leads, which two
-    /// replicas never do in one term (section 3.4).
-    fn follow(&mut self, leader: ReplicaId, round: u64) -> bool {
+    /// Becomes a follower of `leader` and resets the election timer.
+    ///
+    /// Returns false if this replica is itself the leader. That should not happen, because a term
+    /// has at most one leader (section 3.4).
+    fn accept_leader(&mut self, leader: ReplicaId, round: u64) -> bool {
         if self.is_leader() {
             return false;
         }
-        self.state = State::Follower;
+        self.state = RoleState::Follower;
         self.leader = Some(leader);
+        // The response to this message may extend the leader's read lease, so this replica must not
+        // vote for another candidate until that lease has expired.
         self.no_votes_before = self.no_votes_before.max(self.now + self.options.election_ticks);
-        self.answered.note(round, self.now);
-        self.draw_election_deadline();
+        self.responded_rounds.record_round(round, self.now);
+        self.reset_election_timer();
         true
     }
 
-    /// At the tick of the answer that the leader names, less the time since when no quorum had
-    /// confirmed the leader, nothing beyond `fresh_commit` was committed. One tick more is taken
-    /// off, as the clocks of the two tick at different times.
+    /// Uses a heartbeat to update the bound on how stale this follower's state can be.
     ///
-    /// In the term in which this life began the leader may name an answer of a former life, whose
-    /// tick nobody knows: an old heartbeat that arrives now would pass for the one answered then.
-    /// So freshness is known from the next term on.
-    fn note_freshness(&mut self, heartbeat: &Heartbeat) {
-        if self.term == self.began_in {
+    /// The bound is the local tick at which a quorum last confirmed the leader. The nodes share no
+    /// clock, so the heartbeat gives that time indirectly: `quorum_age_ticks` before this
+    /// follower's response to the earlier heartbeat round `confirmed_round`. One more tick is
+    /// subtracted, because the two nodes do not tick at the same instant. No entry after
+    /// `fresh_commit` was committed at the resulting tick.
+    fn update_staleness_bound(&mut self, heartbeat: &Heartbeat) {
+        // Do not compute a staleness bound during the term in which this replica started. The
+        // leader may refer to a response from before this replica's restart, and the replica no
+        // longer knows when it sent that response. If a delayed duplicate of the same heartbeat
+        // arrived after the restart, the duplicate's later time would be used instead. This replica
+        // would then appear more up to date than it is.
+        if self.term == self.startup_term {
             return;
         }
-        let Some(answered) = self.answered.tick_of(heartbeat.confirmed_round) else { return };
-        let tick = answered.saturating_sub(heartbeat.quorum_age_ticks.saturating_add(1));
-        if self.fresh.is_none_or(|fresh| fresh.tick < tick) {
-            self.fresh = Some(Freshness { tick, commit: heartbeat.fresh_commit });
+        let Some(response_tick) =
+            self.responded_rounds.first_seen_tick_of_round(heartbeat.confirmed_round)
+        else {
+            return;
+        };
+        let tick = response_tick.saturating_sub(heartbeat.quorum_age_ticks.saturating_add(1));
+        if self.freshness.is_none_or(|fresh| fresh.tick < tick) {
+            self.freshness = Some(Freshness { tick, commit: heartbeat.fresh_commit });
         }
     }
 
-    /// No leader was heard, and no election was won, for too long.
+    /// Starts a pre-vote after the election timeout elapsed without leader contact or an election
+    /// win.
     pub(super) fn on_election_timeout(&mut self) {
         self.leader = None;
-        self.draw_election_deadline();
-        if !self.may_stand() {
-            self.state = State::Follower;
+        self.reset_election_timer();
+        if !self.can_start_election() {
+            self.state = RoleState::Follower;
             return;
         }
-        let votes = BTreeMap::from([(self.own, true)]);
-        self.state = State::Candidate { pre_vote: true, votes };
-        self.request_votes(Vote { last: self.log.last(), pre_vote: true, transfer: false });
+        // The replica's own pre-vote counts immediately, because pre-votes are not persisted.
+        let votes = BTreeMap::from([(self.id, true)]);
+        self.state = RoleState::Candidate { pre_vote: true, votes };
+        self.request_votes(Vote {
+            last: self.log.last_position(),
+            pre_vote: true,
+            transfer: false,
+        });
+        // Count the votes immediately, because in a group with a single voter this replica's own
+        // pre-vote is already a quorum.
         self.count_votes();
     }
 
-    /// Somebody asks for a vote, or a pre-vote.
-    pub(super) fn on_vote(&mut self, from: ReplicaId, term: Term, vote: Vote) {
-        let bound = !vote.transfer && self.is_bound_to_leader();
-        if bound && term > self.term {
+    /// Handles a vote or pre-vote request.
+    pub(super) fn on_vote_request(&mut self, from: ReplicaId, term: Term, vote: Vote) {
+        // Ignore a disruptive candidate while the leader appears healthy, without adopting its term
+        // (section 4.2.3). An election started by a leadership transfer is exempt.
+        let has_leader = !vote.transfer && self.has_recent_leader();
+        if has_leader && term > self.term {
             return;
         }
         if vote.pre_vote {
-            self.answer_pre_vote(from, term, vote);
+            self.respond_to_pre_vote(from, term, vote);
         } else {
-            self.answer_vote(from, term, vote);
+            self.respond_to_vote(from, term, vote);
         }
     }
 
-    /// A vote or a pre-vote is granted or refused. One that was granted stays granted, whatever
-    /// order answers arrive in.
+    /// Records a vote or pre-vote response. A granted vote is never overwritten by a reordered
+    /// rejection.
     pub(super) fn on_vote_reply(&mut self, from: ReplicaId, pre_vote: bool, granted: bool) {
-        if let State::Candidate { pre_vote: asked, votes } = &mut self.state
-            && *asked == pre_vote
+        // A late pre-vote response must not count in the real election, or vice versa.
+        if let RoleState::Candidate { pre_vote: in_pre_vote, votes } = &mut self.state
+            && *in_pre_vote == pre_vote
         {
             *votes.entry(from).or_insert(granted) |= granted;
             self.count_votes();
         }
     }
 
-    /// Whether this replica may stand for election: as a voter, or because it was one and the
-    /// entry that takes this away is not known to be committed. In the second case the others may
-    /// lack that entry, need this replica's vote, and not get it, as its log is longer; so it must
-    /// lead them, without counting itself, until the entry is committed (section 4.2.2).
-    pub(super) fn may_stand(&self) -> bool {
+    /// Returns whether this replica may start an election.
+    ///
+    /// A voter may start one. So may a removed voter, until it knows that its removal is committed
+    /// (section 4.2.2). Otherwise the group could be left without a leader: replicas without the
+    /// removal entry may still need the removed voter's vote, which it denies because its own log
+    /// is longer. If the removed voter wins, it leads the group until the removal is committed, but
+    /// does not count itself in quorums.
+    pub(super) fn can_start_election(&self) -> bool {
         let index = self.log.membership_index();
-        let before = LogIndex(index.0.saturating_sub(1));
-        let was_voter = || self.log.membership_at(before).is_some_and(|m| m.is_voter(self.own));
-        // In the last of all terms nobody can be elected any more.
+        let previous_index = LogIndex(index.0.saturating_sub(1));
+        let was_voter =
+            || self.log.membership_at(previous_index).is_some_and(|m| m.is_voter(self.id));
+        // An election increments the term, which must not overflow.
         self.term < Term(u64::MAX)
-            && (self.is_voter() || index > self.log.committed() && was_voter())
+            && (self.is_voter() || index > self.log.commit_index() && was_voter())
     }
 
-    /// Whether a leader was heard so lately that no other must be elected now.
-    fn is_bound_to_leader(&self) -> bool {
+    /// Returns whether this replica is the leader or had leader contact within the election
+    /// timeout.
+    fn has_recent_leader(&self) -> bool {
         self.is_leader() || self.now < self.no_votes_before
     }
 
-    pub(super) fn stand_for_election(&mut self, transfer: bool) {
+    /// Starts an election in the next term. `transfer` is true if the current leader requested the
+    /// election as part of a leadership transfer.
+    pub(super) fn start_election(&mut self, transfer: bool) {
         self.enter_term(Term(self.term.0 + 1));
-        self.voted_for = Some(self.own);
-        self.state = State::Candidate { pre_vote: false, votes: BTreeMap::new() };
-        self.draw_election_deadline();
-        self.request_votes(Vote { last: self.log.last(), pre_vote: false, transfer });
+        self.voted_for = Some(self.id);
+        // The tally starts empty. `Raft::advance` adds this replica's own vote once it is durable.
+        self.state = RoleState::Candidate { pre_vote: false, votes: BTreeMap::new() };
+        self.reset_election_timer();
+        self.request_votes(Vote { last: self.log.last_position(), pre_vote: false, transfer });
     }
 
-    /// Requests for pre-votes promise nothing and leave at once; those for votes say that this
-    /// replica has voted for itself, and wait until that is durable.
+    /// Sends a vote request to every other voter, including outgoing voters in joint consensus.
+    ///
+    /// Pre-vote requests are sent immediately. Vote requests wait until the new term and this
+    /// replica's own vote are durable.
     fn request_votes(&mut self, vote: Vote) {
         let membership = self.log.membership();
         let voters = membership.voters.union(&membership.outgoing).copied();
-        let others: Vec<ReplicaId> = voters.filter(|&voter| voter != self.own).collect();
+        let others: Vec<ReplicaId> = voters.filter(|&voter| voter != self.id).collect();
         for to in others {
             if vote.pre_vote {
+                // A pre-vote carries the term that this replica would campaign in.
                 self.send(to, Term(self.term.0 + 1), Body::Vote(vote));
             } else {
                 self.send_when_durable(to, Body::Vote(vote), LogIndex(0));
@@ -164,28 +210,32 @@ impl Raft {
         }
     }
 
+    /// Tallies the votes so far, and changes role if the election is decided.
     fn count_votes(&mut self) {
-        let State::Candidate { pre_vote, votes } = &self.state else { return };
-        match self.log.membership().tally(votes) {
-            Tally::Open => {}
-            Tally::Lost => self.state = State::Follower,
-            Tally::Won if *pre_vote => self.stand_for_election(false),
-            Tally::Won => self.become_leader(),
+        let RoleState::Candidate { pre_vote, votes } = &self.state else { return };
+        match self.log.membership().tally_votes(votes) {
+            VoteResult::Pending => {}
+            VoteResult::Lost => self.state = RoleState::Follower,
+            VoteResult::Won if *pre_vote => self.start_election(false),
+            VoteResult::Won => self.become_leader(),
         }
     }
 
-    /// Whether the candidate's log has at least what this one has (section 3.6.1).
-    fn is_up_to_date(&self, vote: &Vote) -> bool {
-        if planted(Planted::VoteByIndexOnly) {
+    /// Returns whether the candidate's log is at least as up to date as the local log (section
+    /// 3.6.1).
+    fn is_candidate_log_up_to_date(&self, vote: &Vote) -> bool {
+        if planted(PlantedBug::VoteByIndexOnly) {
             return vote.last.index >= self.log.last_index();
         }
-        self.log.is_up_to_date(vote.last)
+        self.log.is_other_log_up_to_date(vote.last)
     }
 
-    /// A grant binds nobody and bears the term that was asked about; a refusal bears this
-    /// replica's own term, from which a candidate that has fallen behind learns of it.
-    fn answer_pre_vote(&mut self, from: ReplicaId, term: Term, vote: Vote) {
-        let granted = term > self.term && self.is_up_to_date(&vote);
+    /// Responds to a pre-vote request without changing any local state.
+    ///
+    /// A grant carries the requested term. A rejection carries the local term, so that a candidate
+    /// with a stale term can catch up.
+    fn respond_to_pre_vote(&mut self, from: ReplicaId, term: Term, vote: Vote) {
+        let granted = term > self.term && self.is_candidate_log_up_to_date(&vote);
         let body = Body::VoteReply { pre_vote: true, granted };
         if granted {
             self.send(from, term, body);
@@ -194,18 +244,24 @@ impl Raft {
         }
     }
 
-    /// At most one vote per term, for a log that is up to date (sections 3.4 and 3.6.1).
-    fn answer_vote(&mut self, from: ReplicaId, term: Term, vote: Vote) {
-        self.note_term(term);
-        let free = self.voted_for.is_none_or(|voted| voted == from);
-        let may_vote = free || planted(Planted::TwoVotesPerTerm) && !self.is_leader();
-        let granted = term == self.term && may_vote && self.is_up_to_date(&vote);
+    /// Responds to a vote request. Grants at most one vote per term, and only to a candidate with
+    /// an up-to-date log (sections 3.4 and 3.6.1).
+    fn respond_to_vote(&mut self, from: ReplicaId, term: Term, vote: Vote) {
+        self.observe_term(term);
+        // Voting again for the same candidate is safe, and means that a duplicate request gets the
+        // same response.
+        let vote_available = self.voted_for.is_none_or(|voted| voted == from);
+        let may_vote = vote_available || planted(PlantedBug::TwoVotesPerTerm) && !self.is_leader();
+        let granted = term == self.term && may_vote && self.is_candidate_log_up_to_date(&vote);
         if granted {
             self.voted_for = Some(from);
-            self.draw_election_deadline();
+            // Give the candidate time to win before starting a competing election.
+            self.reset_election_timer();
         }
         let body = Body::VoteReply { pre_vote: false, granted };
-        if planted(Planted::VoteBeforeSync) {
+        // The vote must be durable before it is sent, or this replica could vote twice after a
+        // crash.
+        if planted(PlantedBug::VoteBeforeSync) {
             self.send(from, self.term, body);
         } else {
             self.send_when_durable(from, body, LogIndex(0));

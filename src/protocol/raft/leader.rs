@@ -1,99 +1,110 @@
-//! A leader at work: proposals, appends and their answers, rounds of heartbeats, and reads.
+//! Leader behavior: proposals, log replication, heartbeats and linearizable reads.
 //!
-//! A proposal is only put into the log; [`Raft::ready`] sends what has gathered, so proposals that
-//! come together travel together. Appends leave before the leader's own write is durable, which
-//! counts as one more replica once it is (Ongaro 2014, section 10.2.1).
+//! Proposing a command only appends it to the local log. [`Raft::ready`] later replicates all
+//! pending entries, which batches concurrent proposals. The leader sends appends in parallel with
+//! its own disk write, and counts itself toward the quorum once that write is durable (Ongaro 2014,
+//! section 10.2.1).
 //!
-//! Every round of heartbeats has a number. A quorum that answers one proves that no later leader
-//! had been elected when it was begun; reads, leases and freshness rest on that (section 6.4).
-//! Appends bear the present round, so their replies confirm it as well.
+//! Each broadcast of heartbeats is called a round and has a sequence number. If a quorum responds
+//! to a round, no newer leader had been elected when that round started. Read index, leases and the
+//! staleness bounds of follower reads all rely on this (section 6.4). Appends carry the current
+//! round number, so responses to appends also count as responses to the round.
 //!
-//! A read index needs a leader that has committed an entry of its own term, so that its commit
-//! index covers what earlier leaders committed, and a quorum that confirms after the read arrived
-//! that it still leads. A lease replaces the second by clocks whose rates agree (section 6.4.1).
+//! A read index has two requirements. The leader must have committed an entry in its term, so that
+//! its commit index covers everything that previous leaders committed. A quorum must also confirm
+//! its leadership after the read arrived. A lease replaces the second requirement with the
+//! assumption that clocks run at the same rate (section 6.4.1).
 
 use bytes::Bytes;
 
-use crate::protocol::planted::{Planted, planted};
-use crate::protocol::raft::change::OrderError;
+use crate::protocol::planted::{PlantedBug, planted};
+use crate::protocol::raft::change::LeaderRequestError;
 use crate::protocol::raft::entry::{Entry, LogPosition, Payload};
-use crate::protocol::raft::log::Log;
+use crate::protocol::raft::log::RaftLog;
 use crate::protocol::raft::message::{
     Append, AppendOutcome, AppendReply, Body, Heartbeat, Message,
 };
-use crate::protocol::raft::progress::{Leading, Progress};
-use crate::protocol::raft::reads::{Freshness, Rounds};
-use crate::protocol::raft::replica::{Raft, State};
+use crate::protocol::raft::progress::{FollowerProgress, LeaderState};
+use crate::protocol::raft::reads::{Freshness, HeartbeatRoundHistory};
+use crate::protocol::raft::replica::{Raft, RoleState};
 use crate::types::{LogIndex, ReplicaId};
 
 impl Raft {
-    /// Appends a command, and says where; it is committed if it comes out of [`Raft::ready`] with
-    /// this position's index and term, and lost if another entry does with its index.
+    /// Appends a command to the log and returns its position.
+    ///
+    /// The command is committed if [`Raft::ready`] later returns a committed entry at that
+    /// position. It was discarded if the entry committed at that index has a different term.
     ///
     /// # Errors
-    /// When the replica does not lead, hands leadership over, or has too much uncommitted. A
-    /// command beyond the limit is taken when nothing else waits.
-    pub fn propose(&mut self, command: Bytes) -> Result<LogPosition, OrderError> {
-        let bytes = self.taking_proposals()?.uncommitted_bytes;
-        let bytes_max = self.options.uncommitted_bytes_max;
-        if bytes > 0 && bytes.saturating_add(command.len()) > bytes_max {
-            return Err(OrderError::TooMuchUncommitted { bytes, bytes_max });
+    /// Fails if this replica is not the leader, is transferring leadership, or has too much
+    /// uncommitted data. A command larger than the limit is accepted if nothing else is
+    /// uncommitted.
+    pub fn propose(&mut self, command: Bytes) -> Result<LogPosition, LeaderRequestError> {
+        let bytes = self.check_accepts_proposals()?.uncommitted_bytes;
+        let max_bytes = self.options.max_uncommitted_bytes;
+        if bytes > 0 && bytes.saturating_add(command.len()) > max_bytes {
+            return Err(LeaderRequestError::TooMuchUncommitted { bytes, max_bytes });
         }
-        Ok(self.append_own(Payload::Command(command)))
+        Ok(self.append_as_leader(Payload::Command(command)))
     }
 
-    /// The stream to a replica's node broke: what was in flight to it may be lost.
+    /// Reports that the connection to a replica failed, so in-flight appends may have been lost.
     pub fn on_unreachable(&mut self, replica: ReplicaId) {
-        if let State::Leader(leading) = &mut self.state
-            && let Some(peer) = leading.peers.get_mut(&replica)
+        if let RoleState::Leader(leader_state) = &mut self.state
+            && let Some(peer) = leader_state.peers.get_mut(&replica)
         {
             peer.on_unreachable();
         }
     }
 
-    /// A snapshot that this leader was asked for is in place at `to` through that index, or has
-    /// failed (`None`).
-    pub fn snapshot_done(&mut self, to: ReplicaId, through: Option<LogIndex>) {
+    /// Reports the outcome of a snapshot transfer to `to`: the index that the installed snapshot
+    /// covers, or `None` if it failed.
+    pub fn on_snapshot_transfer_finished(&mut self, to: ReplicaId, through: Option<LogIndex>) {
         let last = self.log.last_index();
-        let State::Leader(leading) = &mut self.state else { return };
-        if let Some(peer) = leading.peers.get_mut(&to) {
-            peer.end_snapshot(through.map(|index| index.min(last)));
-            leading.appends_due |= peer.wants_append(last);
+        let RoleState::Leader(leader_state) = &mut self.state else { return };
+        if let Some(peer) = leader_state.peers.get_mut(&to) {
+            peer.finish_snapshot(through.map(|index| index.min(last)));
+            leader_state.appends_pending |= peer.should_send_append(last);
         }
     }
 
-    /// Puts an entry of its own at the end of a leader's log (leader append-only, section 3.6.3).
-    pub(super) fn append_own(&mut self, payload: Payload) -> LogPosition {
+    /// Appends an entry in the current term. A leader never overwrites its log (Leader Append-Only
+    /// Property, section 3.6.3).
+    pub(super) fn append_as_leader(&mut self, payload: Payload) -> LogPosition {
         let entry = Entry { term: self.term, index: self.log.last_index().next(), payload };
         let position = entry.position();
-        if let State::Leader(leading) = &mut self.state {
-            leading.uncommitted_bytes += entry.cost_bytes();
-            leading.appends_due = true;
+        if let RoleState::Leader(leader_state) = &mut self.state {
+            leader_state.uncommitted_bytes += entry.size_bytes();
+            leader_state.appends_pending = true;
         }
         self.log.append(entry);
         self.outbox.log_changed = true;
         position
     }
 
-    /// Sends every replica what it lacks, as far as its window allows.
+    /// Sends each peer the entries that it is missing, up to its in-flight limit.
     pub(super) fn send_appends(&mut self) {
-        let State::Leader(leading) = &mut self.state else { return };
-        if !std::mem::take(&mut leading.appends_due) {
+        let RoleState::Leader(leader_state) = &mut self.state else { return };
+        if !std::mem::take(&mut leader_state.appends_pending) {
             return;
         }
         let last = self.log.last_index();
-        let round = leading.rounds.latest();
-        for (&to, peer) in &mut leading.peers {
-            while peer.wants_append(last) {
-                let bytes_max = self.options.append_bytes_max;
-                let Some(append) = next_append(&self.log, peer.next, round, bytes_max) else {
-                    let through = self.log.start().index;
-                    peer.begin_snapshot(through);
-                    self.outbox.ready.snapshots_wanted.push((to, through));
+        let round = leader_state.rounds.latest_round();
+        for (&to, peer) in &mut leader_state.peers {
+            while peer.should_send_append(last) {
+                let max_bytes = self.options.max_append_bytes;
+                let Some(append) = build_append(&self.log, peer.next, round, max_bytes) else {
+                    // The entries that the peer needs have been compacted. Pause replication, and
+                    // ask the caller to send it a snapshot.
+                    let through = self.log.start_position().index;
+                    peer.start_snapshot(through);
+                    self.outbox.ready.snapshot_requests.push((to, through));
                     break;
                 };
-                peer.on_sent(LogIndex(append.previous.index.0 + append.entries.len() as u64));
-                let from = self.own;
+                peer.on_append_sent(LogIndex(
+                    append.previous.index.0 + append.entries.len() as u64,
+                ));
+                let from = self.id;
                 let term = self.term;
                 let body = Body::Append(append);
                 self.outbox.ready.messages.push(Message { from, to, term, body });
@@ -101,137 +112,171 @@ impl Raft {
         }
     }
 
-    /// A replica's answer to an append.
+    /// Handles a peer's response to an append.
     pub(super) fn on_append_reply(&mut self, from: ReplicaId, reply: AppendReply) {
-        let State::Leader(leading) = &mut self.state else { return };
+        let RoleState::Leader(leader_state) = &mut self.state else { return };
         let last = self.log.last_index();
-        let round = leading.rounds.latest();
-        let Some(peer) = leading.peers.get_mut(&from) else { return };
-        peer.on_answer(reply.round, &leading.rounds, self.now);
+        let round = leader_state.rounds.latest_round();
+        let Some(peer) = leader_state.peers.get_mut(&from) else { return };
+        // Even a rejection shows that the peer recognizes this leader. The reply therefore counts
+        // as a response to the append's heartbeat round.
+        peer.on_response(reply.round, &leader_state.rounds, self.now);
         let advanced = match reply.outcome {
-            AppendOutcome::Matches(index) => peer.on_matched(index.min(last), round),
+            AppendOutcome::Matches(index) => peer.on_append_accepted(index.min(last), round),
             AppendOutcome::Rejected { previous, hint } => {
-                peer.on_rejected(previous, self.log.find_conflict(hint).next());
+                // Use the follower's conflict hint to skip entire conflicting terms, instead of
+                // backing up one entry at a time.
+                peer.on_append_rejected(
+                    previous,
+                    self.log.highest_possible_match_index(hint).next(),
+                );
                 false
             }
         };
-        leading.appends_due |= peer.wants_append(last);
-        if advanced && !self.advance_commit() {
-            self.hasten_transfer(Some(from));
+        leader_state.appends_pending |= peer.should_send_append(last);
+        // The peer may be the target of a leadership transfer and may just have caught up, so check
+        // whether the transfer can proceed. If the commit index advanced, `advance_commit_index`
+        // has already checked.
+        if advanced && !self.advance_commit_index() {
+            self.maybe_send_timeout_now(Some(from));
         }
-        self.confirm_reads();
+        self.release_confirmed_reads();
     }
 
-    /// Commits what a quorum holds durably, if its last entry is of this term: replicas of an
-    /// earlier term's entry prove nothing, as a later leader may still replace it (section 3.6.2,
-    /// figure 3.7). What lies before is committed along (log matching). True if anything was.
-    pub(super) fn advance_commit(&mut self) -> bool {
-        let own = self.log.stable();
-        let held = self.quorum_latest(own, |peer| peer.matched);
-        let alone = self.is_leader() && planted(Planted::CommitBeforeMajority);
-        let index = if alone { own } else { held };
-        let own_term = self.log.term_at(index) == Some(self.term);
-        let may_commit = own_term || planted(Planted::CommitEarlierTerm);
-        index > self.log.committed() && may_commit && self.commit_to(index)
+    /// Advances the commit index to the highest index that is durable on a quorum. Returns true if
+    /// it advanced.
+    pub(super) fn advance_commit_index(&mut self) -> bool {
+        // The leader counts only its durable entries, like any other replica.
+        let local = self.log.last_durable_index();
+        let quorum_index = self.highest_value_reached_by_quorum(local, |peer| peer.matched);
+        let skip_quorum = self.is_leader() && planted(PlantedBug::CommitBeforeMajority);
+        let index = if skip_quorum { local } else { quorum_index };
+        // Only an entry from the current term may be committed by counting replicas. A future
+        // leader could still overwrite an older entry that is stored on a quorum (section 3.6.2,
+        // figure 3.7). Older entries are committed indirectly, through the Log Matching Property.
+        let is_current_term = self.log.term_at(index) == Some(self.term);
+        let may_commit = is_current_term || planted(PlantedBug::CommitEarlierTerm);
+        index > self.log.commit_index() && may_commit && self.commit_to(index)
     }
 
-    /// Takes entries as committed, and does what follows from that on a leader. True if any were
-    /// not before.
+    /// Raises the commit index to `index` and returns true if it advanced.
+    ///
+    /// On a leader, this also continues any pending membership change or leadership transfer.
     pub(super) fn commit_to(&mut self, index: LogIndex) -> bool {
-        if let State::Leader(leading) = &mut self.state {
-            let news = self.log.entries_between(self.log.committed().next(), index);
-            leading.uncommitted_bytes -= news.iter().map(Entry::cost_bytes).sum::<usize>();
+        if let RoleState::Leader(leader_state) = &mut self.state {
+            let newly_committed = self.log.entries_between(self.log.commit_index().next(), index);
+            leader_state.uncommitted_bytes -=
+                newly_committed.iter().map(Entry::size_bytes).sum::<usize>();
         }
         let advanced = self.log.commit_to(index);
         if advanced && self.is_leader() {
             self.on_membership_committed();
-            self.hasten_transfer(None);
+            self.maybe_send_timeout_now(None);
         }
         advanced
     }
 
-    /// The latest value that a quorum has reached, given this leader's own and what it knows of
-    /// the others; the default on a replica that does not lead.
-    fn quorum_latest<T: Ord + Copy + Default>(&self, own: T, of: impl Fn(&Progress) -> T) -> T {
-        let State::Leader(leading) = &self.state else { return T::default() };
-        self.log.membership().quorum_latest(|replica| {
-            if replica == self.own {
-                return own;
+    /// Returns the highest value, such as a log index, that a quorum of voters has reached or
+    /// exceeded. Returns the default value if this replica is not the leader.
+    ///
+    /// `local` is the leader's own value, and `peer_value` extracts the value of each peer.
+    fn highest_value_reached_by_quorum<T: Ord + Copy + Default>(
+        &self,
+        local: T,
+        peer_value: impl Fn(&FollowerProgress) -> T,
+    ) -> T {
+        let RoleState::Leader(leader_state) = &self.state else { return T::default() };
+        self.log.membership().highest_value_reached_by_quorum(|replica| {
+            if replica == self.id {
+                return local;
             }
-            leading.peers.get(&replica).map(&of).unwrap_or_default()
+            leader_state.peers.get(&replica).map(&peer_value).unwrap_or_default()
         })
     }
 
-    /// An election is won. The leader appends an entry of its own term at once, as it may commit
-    /// what earlier leaders left only together with one of its own (sections 3.6.2 and 6.4).
+    /// Becomes the leader after winning an election.
     pub(super) fn become_leader(&mut self) {
-        let mut rounds = Rounds::default();
-        rounds.note(1, self.now);
-        let uncommitted = self.log.entries_from(self.log.committed().next());
-        let leading = Leading {
+        let mut rounds = HeartbeatRoundHistory::default();
+        rounds.record_round(1, self.now);
+        // Uncommitted entries inherited from previous leaders count toward `max_uncommitted_bytes`,
+        // which limits new proposals.
+        let uncommitted = self.log.entries_from(self.log.commit_index().next());
+        let leader_state = LeaderState {
             rounds,
-            beat_round: 1,
-            heartbeat_at: self.next_beat(),
-            first_own: self.log.last_index().next(),
-            uncommitted_bytes: uncommitted.iter().map(Entry::cost_bytes).sum(),
-            ..Leading::default()
+            heartbeat_round: 1,
+            heartbeat_at: self.next_heartbeat_tick(),
+            term_start_index: self.log.last_index().next(),
+            uncommitted_bytes: uncommitted.iter().map(Entry::size_bytes).sum(),
+            ..LeaderState::default()
         };
-        self.state = State::Leader(Box::new(leading));
-        self.leader = Some(self.own);
-        self.refresh_peers();
-        self.append_own(Payload::Empty);
+        self.state = RoleState::Leader(Box::new(leader_state));
+        self.leader = Some(self.id);
+        self.sync_peers_with_membership();
+        // Entries from previous terms can only be committed along with one from this term, so
+        // append a no-op immediately (sections 3.6.2 and 6.4). Replicating it also announces the
+        // new leader.
+        self.append_as_leader(Payload::Empty);
     }
 
-    /// Keeps one [`Progress`] for every other replica of the membership in force.
-    pub(super) fn refresh_peers(&mut self) {
-        let State::Leader(leading) = &mut self.state else { return };
+    /// Adds and removes [`FollowerProgress`] entries to match the current membership.
+    pub(super) fn sync_peers_with_membership(&mut self) {
+        let RoleState::Leader(leader_state) = &mut self.state else { return };
         let membership = self.log.membership();
         let next = self.log.last_index().next();
-        let window = self.options.appends_in_flight_max;
-        leading.peers.retain(|peer, _| membership.contains(*peer));
-        for replica in membership.replicas().into_iter().filter(|replica| *replica != self.own) {
-            let new = || Progress::new(next, window, self.now);
-            leading.peers.entry(replica).or_insert_with(new);
+        let window = self.options.max_appends_in_flight;
+        leader_state.peers.retain(|peer, _| membership.contains(*peer));
+        for replica in membership.replicas().into_iter().filter(|replica| *replica != self.id) {
+            let new_progress = || FollowerProgress::new(next, window, self.now);
+            leader_state.peers.entry(replica).or_insert_with(new_progress);
         }
     }
 
-    /// Heartbeats, check-quorum and the end of a transfer's patience.
+    /// Runs the leader's timers: the transfer timeout, check-quorum and heartbeats.
     pub(super) fn on_leader_tick(&mut self) {
-        let next_beat = self.next_beat();
-        let State::Leader(leading) = &mut self.state else { return };
-        leading.transfer.take_if(|transfer| transfer.given_up_at <= self.now);
-        if self.now < leading.heartbeat_at {
+        let next_heartbeat_tick = self.next_heartbeat_tick();
+        let RoleState::Leader(leader_state) = &mut self.state else { return };
+        // Abort a leadership transfer that timed out, so that proposals are accepted again.
+        leader_state.transfer.take_if(|transfer| transfer.deadline <= self.now);
+        if self.now < leader_state.heartbeat_at {
             return;
         }
-        leading.heartbeat_at = next_beat;
-        if !self.is_heard_by_quorum() {
+        leader_state.heartbeat_at = next_heartbeat_tick;
+        if !self.is_quorum_active() {
             return self.become_follower();
         }
-        self.begin_round();
-        let State::Leader(leading) = &mut self.state else { return };
-        leading.beat_round = leading.rounds.latest();
-        leading.peers.values_mut().for_each(|peer| peer.beat_answered = false);
+        self.start_heartbeat_round();
+        // Heartbeats are also sent on demand for linearizable reads. Remember that this broadcast
+        // is a periodic one, because lost appends are detected only from each peer's first response
+        // after a periodic heartbeat.
+        let RoleState::Leader(leader_state) = &mut self.state else { return };
+        leader_state.heartbeat_round = leader_state.rounds.latest_round();
+        leader_state.peers.values_mut().for_each(|peer| peer.heartbeat_acked = false);
     }
 
-    /// The tick of the next heartbeat: the same for all groups of a node, so that few frames hold
-    /// what they have to say to a peer.
-    fn next_beat(&self) -> u64 {
-        let every = self.options.heartbeat_ticks.max(1);
-        (self.now / every + 1) * every
+    /// Returns the tick of the next heartbeat.
+    ///
+    /// Heartbeats are aligned to multiples of the interval, so that the heartbeats of all groups on
+    /// a node can be batched into a few frames per peer.
+    fn next_heartbeat_tick(&self) -> u64 {
+        let interval = self.options.heartbeat_ticks.max(1);
+        (self.now / interval + 1) * interval
     }
 
-    /// Begins a round of heartbeats, which the waiting reads go with.
-    pub(super) fn begin_round(&mut self) {
-        let quorum_tick = self.quorum_tick();
-        let may_serve = self.may_serve_reads();
-        let State::Leader(leading) = &mut self.state else { return };
-        let round = leading.rounds.latest() + 1;
-        leading.rounds.note(round, self.now);
-        let commit = self.log.committed();
-        for (&to, peer) in &leading.peers {
+    /// Sends a new round of heartbeats to all peers. The linearizable reads that are waiting are
+    /// released once a quorum responds to this round.
+    pub(super) fn start_heartbeat_round(&mut self) {
+        let quorum_tick = self.last_quorum_confirmation_tick();
+        let can_serve = self.can_serve_reads();
+        let RoleState::Leader(leader_state) = &mut self.state else { return };
+        let round = leader_state.rounds.latest_round() + 1;
+        leader_state.rounds.record_round(round, self.now);
+        let commit = self.log.commit_index();
+        for (&to, peer) in &leader_state.peers {
+            // A heartbeat has no log consistency check, so the peer may only commit entries that
+            // are known to match.
             let clamped = commit.min(peer.matched);
-            let unclamped = planted(Planted::CommitBeyondMatched);
-            let (confirmed_round, quorum_age_ticks) = peer.freshness(quorum_tick);
+            let unclamped = planted(PlantedBug::CommitBeyondMatched);
+            let (confirmed_round, quorum_age_ticks) = peer.staleness_bound_fields(quorum_tick);
             let body = Body::Heartbeat(Heartbeat {
                 commit: if unclamped { commit } else { clamped },
                 round,
@@ -239,110 +284,149 @@ impl Raft {
                 confirmed_round,
                 quorum_age_ticks,
             });
-            self.outbox.ready.messages.push(Message { from: self.own, to, term: self.term, body });
+            self.outbox.ready.messages.push(Message { from: self.id, to, term: self.term, body });
         }
-        // It is the round of the waiting reads.
-        if may_serve {
-            leading.reads.begin(round, commit);
+        // Attach the waiting linearizable reads to this heartbeat round, with the current commit
+        // index as their read index. They arrived before the round started, so a quorum's response
+        // will prove that this replica was still the leader after they arrived.
+        if can_serve {
+            leader_state.reads.assign_waiting_reads_to_round(round, commit);
         }
-        self.confirm_reads();
+        // Try to confirm the reads immediately, because in a group with a single voter the leader
+        // alone is a quorum and no responses will arrive.
+        self.release_confirmed_reads();
     }
 
-    /// The tick at which the last round that a quorum confirmed was begun: until then at least, no
-    /// other leader was elected. `None` if that is not known, or the commit index may lag.
-    fn quorum_tick(&self) -> Option<u64> {
-        let tick = self.quorum_latest(Some(self.now), |peer| peer.round_tick);
-        tick.filter(|_| self.has_committed_own_term())
+    /// Returns the latest tick at which a quorum is known to have recognized this leader. No other
+    /// leader was elected before that tick. The tick is the start of the latest heartbeat round to
+    /// which a quorum responded.
+    ///
+    /// Returns `None` if there is no such round yet, or if this leader has not yet committed an
+    /// entry in its term.
+    fn last_quorum_confirmation_tick(&self) -> Option<u64> {
+        let tick = self.highest_value_reached_by_quorum(Some(self.now), |peer| peer.round_tick);
+        tick.filter(|_| self.has_committed_in_term())
     }
 
-    /// Whether the commit index covers everything that was ever committed (section 6.4).
-    pub(super) fn has_committed_own_term(&self) -> bool {
-        let committed = self.log.committed();
-        matches!(&self.state, State::Leader(leading) if committed >= leading.first_own)
+    /// Returns whether this leader has committed an entry in its term, so that its commit index
+    /// covers all committed entries (section 6.4).
+    pub(super) fn has_committed_in_term(&self) -> bool {
+        let committed = self.log.commit_index();
+        matches!(&self.state, RoleState::Leader(leader_state) if committed >= leader_state.term_start_index)
     }
 
-    /// A heartbeat is answered. Only one answer per beat says something of lost appends, as rounds
-    /// for reads follow each other faster than appends become durable.
+    /// Handles a peer's response to a heartbeat.
     pub(super) fn on_heartbeat_reply(&mut self, from: ReplicaId, round: u64, last: LogIndex) {
-        let State::Leader(leading) = &mut self.state else { return };
-        let Some(peer) = leading.peers.get_mut(&from) else { return };
-        peer.on_answer(round, &leading.rounds, self.now);
-        if round >= leading.beat_round && !peer.beat_answered {
-            peer.beat_answered = true;
+        let RoleState::Leader(leader_state) = &mut self.state else { return };
+        let Some(peer) = leader_state.peers.get_mut(&from) else { return };
+        peer.on_response(round, &leader_state.rounds, self.now);
+        // Check for lost appends only once per heartbeat interval. An append is considered lost if
+        // it is still unacknowledged at two consecutive checks. Linearizable reads cause extra
+        // heartbeats, which can complete faster than a disk write. Checking on those heartbeats
+        // would make a slow append look lost.
+        if round >= leader_state.heartbeat_round && !peer.heartbeat_acked {
+            peer.heartbeat_acked = true;
             peer.on_heartbeat_reply(round, last);
-            leading.appends_due |= peer.wants_append(self.log.last_index());
+            leader_state.appends_pending |= peer.should_send_append(self.log.last_index());
         }
-        self.confirm_reads();
-        self.hasten_transfer(Some(from));
+        self.release_confirmed_reads();
+        // If this peer is the target of a leadership transfer, resend `TimeoutNow` in case it was
+        // lost.
+        self.maybe_send_timeout_now(Some(from));
     }
 
-    /// Check-quorum: a leader that a majority has not answered for an election timeout gives up,
-    /// so that clients and followers look for another (section 6.2).
-    fn is_heard_by_quorum(&self) -> bool {
-        self.quorum_latest(true, |peer| self.now < peer.recent_tick + self.options.election_ticks)
+    /// Returns whether a quorum has responded within the election timeout (check-quorum, section
+    /// 6.2).
+    ///
+    /// Otherwise the leader steps down, so that clients and followers look for a new one.
+    fn is_quorum_active(&self) -> bool {
+        self.highest_value_reached_by_quorum(true, |peer| {
+            self.now < peer.last_active_tick + self.options.election_ticks
+        })
     }
 
-    /// Asks for an index that a linearizable read must have applied. The answer comes under the
-    /// reader's own `token` in `Ready::reads` or, when leadership is lost, in `Ready::reads_lost`.
-    /// How many reads may wait is for the caller to limit.
+    /// Requests a read index: the index that must be applied before a linearizable read is served.
+    ///
+    /// The result is returned under `token` in `Ready::reads`, or in `Ready::reads_lost` if
+    /// leadership is lost first. The caller must limit the number of pending reads.
     ///
     /// # Errors
-    /// When the replica does not lead.
-    pub fn read_index(&mut self, token: u64) -> Result<(), OrderError> {
-        let State::Leader(leading) = &mut self.state else {
-            return Err(OrderError::NotLeader { leader: self.leader });
+    /// Fails if this replica is not the leader.
+    pub fn request_read_index(&mut self, token: u64) -> Result<(), LeaderRequestError> {
+        let RoleState::Leader(leader_state) = &mut self.state else {
+            return Err(LeaderRequestError::NotLeader { leader: self.leader });
         };
-        leading.reads.push(token);
+        leader_state.reads.push(token);
         Ok(())
     }
 
-    /// Whether this leader may serve a linearizable read at tick `now` from what it has committed,
-    /// without asking anybody. One tick less than an election timeout after a quorum was last
-    /// asked, as the ticks of others begin at other times.
-    pub fn lease_holds(&self, now: u64) -> bool {
-        let State::Leader(leading) = &self.state else { return false };
-        let asked = self.quorum_tick().filter(|_| self.options.lease_reads && !leading.lease_void);
-        asked.is_some_and(|tick| now + 1 < tick + self.options.election_ticks)
+    /// Returns whether the leader holds a lease at tick `now`, and so may serve a linearizable read
+    /// at its commit index without contacting a quorum.
+    ///
+    /// The lease is measured from the send time of the latest heartbeats acknowledged by a quorum.
+    /// It lasts one tick less than the election timeout, because another replica's next tick can
+    /// occur up to one tick earlier than the leader's.
+    pub fn has_lease(&self, now: u64) -> bool {
+        let RoleState::Leader(leader_state) = &self.state else { return false };
+        let lease_start = self
+            .last_quorum_confirmation_tick()
+            .filter(|_| self.options.lease_reads && !leader_state.lease_revoked);
+        lease_start.is_some_and(|tick| now + 1 < tick + self.options.election_ticks)
     }
 
-    /// How fresh this replica is at least; `None` when that is not known.
-    pub fn freshness(&self) -> Option<Freshness> {
+    /// Returns a bound on how stale this replica is, for reads with bounded staleness, or `None` if
+    /// no bound is known.
+    ///
+    /// The bound consists of a tick and a log index. Once the replica has applied that index, its
+    /// state includes every write that was acknowledged before that tick.
+    pub fn staleness_bound(&self) -> Option<Freshness> {
         if !self.is_leader() {
-            return self.fresh;
+            return self.freshness;
         }
-        Some(Freshness { tick: self.quorum_tick()?, commit: self.log.committed() })
+        Some(Freshness {
+            tick: self.last_quorum_confirmation_tick()?,
+            commit: self.log.commit_index(),
+        })
     }
 
-    /// Whether reads wait for a round of heartbeats that may begin.
-    pub(super) fn wants_read_round(&self) -> bool {
-        matches!(&self.state, State::Leader(leading) if leading.reads.wants_round())
-            && self.may_serve_reads()
+    /// Returns whether heartbeats should be sent now, ahead of the timer, to confirm leadership for
+    /// waiting linearizable reads.
+    pub(super) fn needs_heartbeat_for_reads(&self) -> bool {
+        matches!(&self.state, RoleState::Leader(leader_state) if leader_state.reads.needs_heartbeat_round())
+            && self.can_serve_reads()
     }
 
-    /// Serves the reads whose round a quorum has confirmed.
-    pub(super) fn confirm_reads(&mut self) {
-        let State::Leader(leading) = &self.state else { return };
-        if leading.reads.is_empty() {
+    /// Releases the confirmed linearizable reads. A read is confirmed once a quorum has responded
+    /// to heartbeats sent after the read arrived.
+    pub(super) fn release_confirmed_reads(&mut self) {
+        let RoleState::Leader(leader_state) = &self.state else { return };
+        if leader_state.reads.is_empty() {
             return;
         }
-        let present = leading.rounds.latest();
-        let confirmed = match planted(Planted::ReadIndexWithoutQuorum) {
-            true => present,
-            false => self.quorum_latest(present, |peer| peer.round),
+        let current_round = leader_state.rounds.latest_round();
+        let confirmed = match planted(PlantedBug::ReadIndexWithoutQuorum) {
+            true => current_round,
+            false => self.highest_value_reached_by_quorum(current_round, |peer| peer.round),
         };
-        let State::Leader(leading) = &mut self.state else { return };
-        self.outbox.ready.reads.append(&mut leading.reads.confirm(confirmed));
+        let RoleState::Leader(leader_state) = &mut self.state else { return };
+        self.outbox
+            .ready
+            .reads
+            .append(&mut leader_state.reads.confirm_reads_through_round(confirmed));
     }
 
-    fn may_serve_reads(&self) -> bool {
-        self.has_committed_own_term() || planted(Planted::ReadIndexWithoutOwnTerm)
+    /// Returns whether this leader may serve linearizable reads, which requires a committed entry
+    /// in its term.
+    fn can_serve_reads(&self) -> bool {
+        self.has_committed_in_term() || planted(PlantedBug::ReadIndexWithoutOwnTerm)
     }
 }
 
-/// The next append to a replica; `None` when it needs entries that are compacted.
-fn next_append(log: &Log, next: LogIndex, round: u64, bytes_max: usize) -> Option<Append> {
+/// Builds an append message with up to `max_bytes` of entries, starting at index `next`. Returns
+/// `None` if the required entries are compacted.
+fn build_append(log: &RaftLog, next: LogIndex, round: u64, max_bytes: usize) -> Option<Append> {
     let index = LogIndex(next.0 - 1);
     let previous = LogPosition { index, term: log.term_at(index)? };
-    let entries = log.slice(next, bytes_max)?;
-    Some(Append { previous, entries, commit: log.committed(), round })
+    let entries = log.entries_up_to_size(next, max_bytes)?;
+    Some(Append { previous, entries, commit: log.commit_index(), round })
 }

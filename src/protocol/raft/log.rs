@@ -1,47 +1,54 @@
-//! The log of one replica: where it begins, its entries, and the memberships among them.
+//! The in-memory Raft log of a replica, including the memberships that it contains.
 //!
-//! Entries enter by [`Log::append`] on a leader and by [`Log::try_append`] on a follower, become
-//! durable by [`Log::stable_to`], and leave by [`Log::compact`] or because a conflicting entry
-//! replaced them. What happens on disk is the driver's part: this is the log as the replica means
-//! it, and [`Log::unstable`] is what the disk still lacks of it.
+//! A leader adds entries with [`RaftLog::append`] and a follower with [`RaftLog::try_append`].
+//! Entries are removed by [`RaftLog::compact`], or truncated when they conflict with the leader's
+//! entries.
 //!
-//! Invariants: indices have no gap and terms never fall along the log; no committed entry is ever
-//! replaced (Ongaro 2014, section 3.6.3); what is compacted is durable. The membership in force is
-//! the latest one in the log, committed or not (section 4.1).
+//! The caller does the disk I/O. As in etcd, an entry is *stable* once it is durable:
+//! [`RaftLog::unstable_entries`] returns the entries that still have to be written, and
+//! [`RaftLog::mark_durable_through`] marks them as written.
+//!
+//! # Invariants
+//!
+//! * Indexes are consecutive and terms never decrease.
+//! * A committed entry is never replaced (Ongaro 2014, section 3.6.3).
+//! * Only durable entries are compacted.
+//! * The current membership is the latest one in the log, whether or not it is committed (section
+//!   4.1).
 
 #[cfg(test)]
 mod properties;
 #[cfg(test)]
 mod tests;
 
-use crate::protocol::planted::{Planted, planted};
+use crate::protocol::planted::{PlantedBug, planted};
 use crate::protocol::raft::entry::{Entry, LogPosition, LogStart, Payload};
 use crate::protocol::raft::membership::Membership;
 use crate::types::{LogIndex, Term};
 
-/// The entries of one replica that are not compacted away.
+/// The uncompacted entries of a replica's Raft log.
 #[derive(Clone, Debug)]
-pub struct Log {
-    /// The last entry that was compacted away.
+pub struct RaftLog {
+    /// The position of the last compacted entry.
     start: LogPosition,
     entries: Vec<Entry>,
-    /// The membership where the log begins, which is always there, and those behind it, each with
-    /// the index of its entry.
+    /// The membership at the start of the log, followed by all later ones, each with the index of
+    /// its entry. Never empty.
     memberships: Vec<(LogIndex, Membership)>,
-    /// Entries up to here are durable.
+    /// The index of the last durable entry.
     stable: LogIndex,
-    /// Entries up to here are committed, as far as is known.
+    /// The highest index known to be committed.
     committed: LogIndex,
 }
 
-impl Log {
-    /// The log as it was made durable: all entries count as stable, those up to `start` as
-    /// committed.
+impl RaftLog {
+    /// Creates a log from persisted state. All entries are stable, and the commit index is that of
+    /// `start`.
     ///
     /// # Panics
-    /// When the entries do not follow the start without a gap.
-    pub fn new(start: LogStart, entries: Vec<Entry>) -> Log {
-        let mut log = Log {
+    /// Panics if the entries do not follow `start` consecutively.
+    pub fn new(start: LogStart, entries: Vec<Entry>) -> RaftLog {
+        let mut log = RaftLog {
             start: start.position,
             entries: Vec::with_capacity(entries.len()),
             memberships: vec![(start.membership_index, start.membership)],
@@ -53,28 +60,28 @@ impl Log {
         log
     }
 
-    /// The last entry that was compacted away: index 0 when none was.
-    pub fn start(&self) -> LogPosition {
+    /// Returns the position of the last compacted entry, or index 0 if nothing was compacted.
+    pub fn start_position(&self) -> LogPosition {
         self.start
     }
 
-    /// The index of the first entry that is held or would be.
+    /// Returns the index of the first entry, or of the next entry if the log is empty.
     pub fn first_index(&self) -> LogIndex {
         self.start.index.next()
     }
 
-    /// The position of the last entry; the start's when none is held.
-    pub fn last(&self) -> LogPosition {
+    /// Returns the position of the last entry, or the start position if the log is empty.
+    pub fn last_position(&self) -> LogPosition {
         self.entries.last().map_or(self.start, Entry::position)
     }
 
-    /// The index of the last entry; the start's when none is held.
+    /// Returns the index of the last entry, or the start index if the log is empty.
     pub fn last_index(&self) -> LogIndex {
-        self.last().index
+        self.last_position().index
     }
 
-    /// The term of the entry at `index`; `None` below the start and beyond the end. The start's own
-    /// term is known.
+    /// Returns the term at `index`, or `None` if it is before the start position or after the last
+    /// entry.
     pub fn term_at(&self, index: LogIndex) -> Option<Term> {
         if index == self.start.index {
             return Some(self.start.term);
@@ -82,27 +89,30 @@ impl Log {
         self.entry(index).map(|entry| entry.term)
     }
 
-    /// Whether the log is known to hold this very entry (log matching, section 3.5).
-    pub fn matches(&self, position: LogPosition) -> bool {
+    /// Returns whether the log contains an entry with this index and term (section 3.5).
+    pub fn contains_position(&self, position: LogPosition) -> bool {
         self.term_at(position.index) == Some(position.term)
     }
 
-    /// Whether a log that ends at `last` has at least everything that this one can have committed:
-    /// a later last term, or the same and no fewer entries (section 3.6.1).
-    pub fn is_up_to_date(&self, last: LogPosition) -> bool {
-        let own = self.last();
-        (last.term, last.index) >= (own.term, own.index)
+    /// Returns whether another log, which ends at `last`, is at least as up to date as this log.
+    ///
+    /// That is the case if the other log's last term is higher, or if the terms are equal and the
+    /// other log is at least as long (section 3.6.1).
+    pub fn is_other_log_up_to_date(&self, last: LogPosition) -> bool {
+        let local = self.last_position();
+        (last.term, last.index) >= (local.term, local.index)
     }
 
-    /// Adds a leader's own entry at the end.
+    /// Appends an entry to the end of the log.
     ///
     /// # Panics
-    /// When the entry is not the next one, or of an earlier term than the last.
+    /// Panics if the entry does not have the next index, or if its term is lower than that of the
+    /// last entry.
     pub fn append(&mut self, entry: Entry) {
-        let last = self.last();
+        let last = self.last_position();
         assert!(
             entry.index == last.index.next() && entry.term >= last.term,
-            "invariant: {:?} does not follow {last:?}",
+            "invariant: log entries are consecutive, but {:?} does not follow {last:?}",
             entry.position()
         );
         if let Payload::Membership(membership) = &entry.payload {
@@ -111,84 +121,101 @@ impl Log {
         self.entries.push(entry);
     }
 
-    /// Adds a leader's entries behind `previous` to a follower's log (section 3.5) and returns the
-    /// last index up to which the two are now known to match.
+    /// Appends the leader's entries after `previous` (section 3.5). Returns the highest index that
+    /// is now known to match the leader's log.
     ///
-    /// Entries that are there already are skipped, so that an old message takes nothing away. From
-    /// the first one that conflicts on, the log's own entries are dropped. What is compacted counts
-    /// as matching, as it was committed.
+    /// Entries that are already present are skipped, so a delayed message never removes anything.
+    /// At the first conflict, the rest of the local log is truncated. Compacted entries count as
+    /// matching because they are committed.
     ///
     /// # Errors
-    /// The log lacks `previous`, and nothing changed. The error is its last position that the
-    /// leader's log may hold as well. Own entries of later terms than `previous` lie behind that,
-    /// as the leader has none of those so early; so a whole conflicting term costs one message.
+    /// If the log does not contain `previous`, it is left unchanged and the error is a hint: the
+    /// last local position that may also be in the leader's log. The hint skips local entries with
+    /// a higher term than `previous`, since the leader cannot have those at a lower index. An
+    /// entire conflicting term therefore costs only one round trip.
     ///
     /// # Panics
-    /// When `entries` do not follow `previous` without a gap, or contradict a committed entry.
+    /// Panics if `entries` do not follow `previous` consecutively, or conflict with a committed
+    /// entry.
     pub fn try_append(
         &mut self,
         previous: LogPosition,
         entries: &[Entry],
     ) -> Result<LogIndex, LogPosition> {
-        if previous.index >= self.start.index && !self.matches(previous) {
-            return Err(self.last_within(previous).unwrap_or(self.start));
+        // Consistency check: if `previous` matches, so do all entries before it.
+        if previous.index >= self.start.index && !self.contains_position(previous) {
+            return Err(self.last_position_at_or_before(previous).unwrap_or(self.start));
         }
-        let known = if planted(Planted::TruncateOnOverlap) {
+        // Count the leading entries that the log already has.
+        let duplicate_count = if planted(PlantedBug::TruncateOnOverlap) {
             entries.partition_point(|entry| entry.index <= self.committed)
         } else {
-            let is_known =
-                |entry: &&Entry| entry.index <= self.start.index || self.matches(entry.position());
-            entries.iter().take_while(is_known).count()
+            let is_duplicate = |entry: &&Entry| {
+                entry.index <= self.start.index || self.contains_position(entry.position())
+            };
+            entries.iter().take_while(is_duplicate).count()
         };
-        let Some(first) = entries.get(known) else {
+        let Some(first) = entries.get(duplicate_count) else {
+            // The log already has all of the message's entries. Keep any local entries after them,
+            // because those may have been acknowledged already. Report a match only up to the
+            // message's last entry, since the message proves nothing beyond it.
             return Ok(entries.last().map_or(previous.index, |last| last.index));
         };
+        // Remove any local entries from the first new index onward, because they conflict with the
+        // leader's log. If the new entries only extend the log, this removes nothing.
         self.truncate_from(first.index);
-        entries[known..].iter().for_each(|entry| self.append(entry.clone()));
+        entries[duplicate_count..].iter().for_each(|entry| self.append(entry.clone()));
         Ok(self.last_index())
     }
 
-    /// The leader's answer to a hint: the last index at which the two logs may still match, behind
-    /// which to append next. Lies below [`Log::start`] when the entries in question are compacted:
-    /// the follower then needs a snapshot.
-    pub fn find_conflict(&self, hint: LogPosition) -> LogIndex {
-        match self.last_within(hint) {
+    /// Returns the highest index at which a follower's log may match this one. `hint` is the
+    /// position that the follower returned when it rejected an append.
+    ///
+    /// The leader probes after that index next. The result is below [`RaftLog::start_position`] if the
+    /// candidate entries are compacted, in which case the follower needs a snapshot.
+    pub fn highest_possible_match_index(&self, hint: LogPosition) -> LogIndex {
+        match self.last_position_at_or_before(hint) {
             Some(position) => position.index,
             None => hint.index.min(LogIndex(self.start.index.0.saturating_sub(1))),
         }
     }
 
-    /// The membership in force: the latest in the log, committed or not (section 4.1).
+    /// Returns the current membership: the latest in the log, whether or not it is committed
+    /// (section 4.1).
     pub fn membership(&self) -> &Membership {
         &self.memberships[self.memberships.len() - 1].1
     }
 
-    /// The index of the entry that put [`Log::membership`] in force; 0 for the founding one.
+    /// Returns the index of the entry that set [`RaftLog::membership`], or 0 for the initial
+    /// membership.
     pub fn membership_index(&self) -> LogIndex {
         self.memberships[self.memberships.len() - 1].0
     }
 
-    /// The membership that the entries up to `index` put in force; `None` below the start, and the
-    /// latest beyond the end.
+    /// Returns the membership in effect at `index`, or `None` if `index` is before the start.
+    /// Beyond the last entry, returns the current membership.
     pub fn membership_at(&self, index: LogIndex) -> Option<&Membership> {
-        (index >= self.start.index).then(|| &self.memberships[self.in_force(index)].1)
+        (index >= self.start.index).then(|| &self.memberships[self.membership_offset(index)].1)
     }
 
-    /// The start of a log that was compacted through `index`. A snapshot taken there has the same
-    /// start (section 5.1). `None` when the log neither holds that entry nor starts at it.
-    pub fn start_at(&self, index: LogIndex) -> Option<LogStart> {
+    /// Returns the `LogStart` (position and membership) that the log would have if it were
+    /// compacted through `index`.
+    ///
+    /// This is also the metadata of a snapshot taken at `index` (section 5.1). Returns `None` if
+    /// the log neither contains that entry nor starts at it.
+    pub fn log_start_at(&self, index: LogIndex) -> Option<LogStart> {
         let term = self.term_at(index)?;
-        let (membership_index, membership) = self.memberships[self.in_force(index)].clone();
+        let (membership_index, membership) =
+            self.memberships[self.membership_offset(index)].clone();
         Some(LogStart { position: LogPosition { index, term }, membership, membership_index })
     }
 
-    /// Entries up to here are committed, as far as [`Log::commit_to`] was told.
-    pub fn committed(&self) -> LogIndex {
+    /// Returns the commit index.
+    pub fn commit_index(&self) -> LogIndex {
         self.committed
     }
 
-    /// Notes that entries up to `index` are committed, as far as the log reaches; never takes
-    /// anything back. Says whether that is news.
+    /// Raises the commit index to `index`, capped at the last entry. Returns true if it advanced.
     pub fn commit_to(&mut self, index: LogIndex) -> bool {
         let committed = index.min(self.last_index()).max(self.committed);
         let advanced = committed > self.committed;
@@ -196,38 +223,40 @@ impl Log {
         advanced
     }
 
-    /// Entries up to here are durable.
-    pub fn stable(&self) -> LogIndex {
+    /// Returns the index of the last durable entry.
+    pub fn last_durable_index(&self) -> LogIndex {
         self.stable
     }
 
-    /// The entries that are yet to be made durable. They replace everything from the first one's
-    /// index on.
-    pub fn unstable(&self) -> &[Entry] {
+    /// Returns the entries that are not durable yet. When they are written, they must replace any
+    /// entries on disk at or after the index of the first returned entry.
+    pub fn unstable_entries(&self) -> &[Entry] {
         self.entries_from(self.stable.next())
     }
 
-    /// Notes that a write that ended with this entry is durable. Ignored when the log no longer
-    /// holds the entry: what replaced it is another write's.
-    pub fn stable_to(&mut self, position: LogPosition) {
-        if self.matches(position) {
+    /// Marks the entries up to `position` as durable.
+    ///
+    /// Does nothing if that entry was replaced during the write, because its replacement still has
+    /// to be written.
+    pub fn mark_durable_through(&mut self, position: LogPosition) {
+        if self.contains_position(position) {
             self.stable = self.stable.max(position.index);
         }
     }
 
-    /// The entry at `index`, if held.
+    /// Returns the entry at `index`, if the log contains it.
     pub fn entry(&self, index: LogIndex) -> Option<&Entry> {
-        self.entries.get(self.offset(index)?)
+        self.entries.get(self.entry_offset(index)?)
     }
 
-    /// The index through which to compact so that the entries left up to `through` have at most
-    /// `bytes_kept`.
-    pub fn cut_keeping(&self, through: LogIndex, bytes_kept: usize) -> LogIndex {
+    /// Returns the index through which to compact the log. It is at most `through`, and is chosen
+    /// to retain the newest entries up to `through` that together fit in `retained_bytes`.
+    pub fn compaction_index(&self, through: LogIndex, retained_bytes: usize) -> LogIndex {
         let mut cut = through;
         let mut bytes = 0;
         while let Some(entry) = self.entry(cut) {
-            bytes += entry.cost_bytes();
-            if bytes > bytes_kept {
+            bytes += entry.size_bytes();
+            if bytes > retained_bytes {
                 break;
             }
             cut = LogIndex(cut.0 - 1);
@@ -235,72 +264,82 @@ impl Log {
         cut
     }
 
-    /// The held entries from `from` on.
+    /// Returns the uncompacted entries starting at `from`.
     pub fn entries_from(&self, from: LogIndex) -> &[Entry] {
-        let first = self.offset(from).unwrap_or(0).min(self.entries.len());
+        let first = self.entry_offset(from).unwrap_or(0).min(self.entries.len());
         &self.entries[first..]
     }
 
-    /// The held entries from `from` through `through`.
+    /// Returns the uncompacted entries in `from..=through`.
     pub fn entries_between(&self, from: LogIndex, through: LogIndex) -> &[Entry] {
         let entries = self.entries_from(from);
         let count = entries.partition_point(|entry| entry.index <= through);
         &entries[..count]
     }
 
-    /// The last command up to `through`; where the log begins if it holds none.
-    pub fn last_command(&self, through: LogIndex) -> LogIndex {
-        let held = self.entries_between(self.first_index(), through).iter();
-        let command = held.rev().find(|entry| matches!(entry.payload, Payload::Command(_)));
-        command.map_or(self.start().index, |entry| entry.index).min(through)
+    /// Returns the index of the last `Payload::Command` entry at or before `through`, or the log's
+    /// start index if there is none.
+    pub fn last_command_index(&self, through: LogIndex) -> LogIndex {
+        let entries = self.entries_between(self.first_index(), through).iter();
+        let command = entries.rev().find(|entry| matches!(entry.payload, Payload::Command(_)));
+        command.map_or(self.start_position().index, |entry| entry.index).min(through)
     }
 
-    /// Entries from `from` on that together cost at most `bytes_max`, or a single one that costs
-    /// more; empty at the end of the log. `None` when `from` is compacted.
-    pub fn slice(&self, from: LogIndex, bytes_max: usize) -> Option<Vec<Entry>> {
-        self.offset(from)?;
+    /// Returns entries starting at `from` with a total size of at most `max_bytes`, or `None` if
+    /// `from` is compacted.
+    ///
+    /// The result is only empty at the end of the log: an oversized first entry is returned on its
+    /// own.
+    pub fn entries_up_to_size(&self, from: LogIndex, max_bytes: usize) -> Option<Vec<Entry>> {
+        self.entry_offset(from)?;
         let entries = self.entries_from(from);
         let mut bytes = 0_usize;
         let fits = |entry: &&Entry| {
-            bytes = bytes.saturating_add(entry.cost_bytes());
-            bytes <= bytes_max
+            bytes = bytes.saturating_add(entry.size_bytes());
+            bytes <= max_bytes
         };
         let count = entries.iter().take_while(fits).count().max(1).min(entries.len());
         Some(entries[..count].to_vec())
     }
 
-    /// Drops the entries through `index`, which the state machine holds durably (section 5.1).
-    /// Never drops what is not committed and durable. Costs a move of what stays, so compact many
-    /// at a time.
+    /// Discards the entries up to and including `index`, which the state machine must have
+    /// persisted (section 5.1).
+    ///
+    /// Entries that are not both committed and durable are kept. The remaining entries are moved in
+    /// memory, so compact in batches.
     pub fn compact(&mut self, index: LogIndex) {
-        self.drop_through(index.min(self.stable).min(self.committed));
+        self.drop_entries_through(index.min(self.stable).min(self.committed));
     }
 
-    /// Begins the log at a snapshot that has taken its place (section 5.1). When the log holds the
-    /// snapshot's last entry, what follows it stays, as some of it may have been acknowledged;
-    /// otherwise all entries go. Does nothing when the log begins later already.
-    pub fn reset(&mut self, start: LogStart) {
+    /// Moves the start of the log to an installed snapshot (section 5.1).
+    ///
+    /// If the log contains the snapshot's last entry, later entries are kept because they may have
+    /// been acknowledged. Otherwise the entire log is discarded. Does nothing if the log already
+    /// starts at or after the snapshot.
+    pub fn reset_to_snapshot(&mut self, start: LogStart) {
         let position = start.position;
         if position.index <= self.start.index {
             return;
         }
-        if self.matches(position) {
-            self.drop_through(position.index);
+        if self.contains_position(position) {
+            self.drop_entries_through(position.index);
             self.stable = self.stable.max(position.index);
             self.committed = self.committed.max(position.index);
         } else {
-            *self = Log::new(start, Vec::new());
+            *self = RaftLog::new(start, Vec::new());
         }
     }
 
-    /// The place in `memberships` of the one that the entries up to `index` put in force.
-    fn in_force(&self, index: LogIndex) -> usize {
+    /// Returns the offset in `memberships` of the membership in effect at `index`.
+    fn membership_offset(&self, index: LogIndex) -> usize {
         self.memberships[1..].partition_point(|(at, _)| *at <= index)
     }
 
-    /// The last known position whose index and term both do not exceed the bound's.
-    fn last_within(&self, bound: LogPosition) -> Option<LogPosition> {
+    /// Returns the position of the last entry whose index is at most `bound.index` and whose term
+    /// is at most `bound.term`. The last compacted entry is also considered.
+    fn last_position_at_or_before(&self, bound: LogPosition) -> Option<LogPosition> {
         let within = |at: LogPosition| at.index <= bound.index && at.term <= bound.term;
+        // Indexes and terms never decrease along the log, so a binary search works.
         let count = self.entries.partition_point(|entry| within(entry.position()));
         match count.checked_sub(1) {
             Some(last) => Some(self.entries[last].position()),
@@ -308,28 +347,33 @@ impl Log {
         }
     }
 
-    fn offset(&self, index: LogIndex) -> Option<usize> {
+    fn entry_offset(&self, index: LogIndex) -> Option<usize> {
         let offset = index.0.checked_sub(self.first_index().0)?;
         usize::try_from(offset).ok()
     }
 
+    /// Removes the entries from `index` onward.
     fn truncate_from(&mut self, index: LogIndex) {
         assert!(
             index > self.committed,
-            "invariant: entry {index} is committed (through {}) and conflicts with the leader's",
+            "invariant: entry {index} conflicts with the leader's log but is committed (commit \
+             index {})",
             self.committed
         );
         let last = LogIndex(index.0 - 1);
         self.entries.truncate(self.entries.partition_point(|entry| entry.index <= last));
-        self.memberships.truncate(self.in_force(last) + 1);
+        // Truncating a membership entry reverts to the previous membership (section 4.1).
+        self.memberships.truncate(self.membership_offset(last) + 1);
         self.stable = self.stable.min(last);
     }
 
-    fn drop_through(&mut self, index: LogIndex) {
+    fn drop_entries_through(&mut self, index: LogIndex) {
         let count = self.entries.partition_point(|entry| entry.index <= index);
         if let Some(last) = self.entries.drain(..count).next_back() {
             self.start = last.position();
         }
-        self.memberships.drain(..self.in_force(index));
+        // Drop the memberships that were replaced at or before the new start of the log. Keep the
+        // one in effect there, even though its entry is compacted.
+        self.memberships.drain(..self.membership_offset(index));
     }
 }

@@ -1,12 +1,13 @@
-//! The replicas of a group, and the sets of them that decide for it.
+//! Group membership and quorum calculation.
 //!
-//! A quorum of a simple membership is a majority of its voters; one of a joint membership is a
-//! majority of the new voters and a majority of the outgoing ones (Ongaro 2014, section 4.3).
-//! Learners never count. A membership without voters has no quorum at all.
+//! In a simple membership, a quorum is a majority of the voters. In a joint membership, it needs
+//! both a majority of the new voters and a majority of the outgoing voters (Ongaro 2014, section
+//! 4.3). Learners never count, and a membership without voters has no quorum.
 //!
-//! Invariant: any two quorums of one membership have a replica in common. So do a quorum of a
-//! membership and one of the membership that [`Membership::begin_change`] or
-//! [`Membership::leave_joint`] makes of it. Safety across changes rests on this (section 4.1).
+//! Any two quorums of the same membership intersect. So do the quorums of a membership and of its
+//! successor from [`Membership::next_membership_toward`] or
+//! [`Membership::membership_after_joint_consensus`]. The safety of membership changes depends on
+//! this invariant (section 4.1).
 
 #[cfg(test)]
 mod properties;
@@ -17,136 +18,159 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::protocol::planted::{Planted, planted};
+use crate::protocol::planted::{PlantedBug, planted};
 use crate::types::{NodeId, ReplicaId};
 
-/// The replicas of a group: simple, or joint while it changes (Ongaro 2014, section 4.3).
+/// The configuration of a Raft group. It is joint during a change of several voters (Ongaro 2014,
+/// section 4.3).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Membership {
-    /// Those whose majority decides.
+    /// The voters. In a joint membership, these are the new voters.
     pub voters: BTreeSet<ReplicaId>,
-    /// In a joint membership, the voters of before, whose majority must agree as well; else empty.
+    /// The previous voters in a joint membership. Empty in a simple membership.
     pub outgoing: BTreeSet<ReplicaId>,
-    /// Those that are sent everything and decide nothing. In a joint membership an outgoing voter
-    /// among them still decides, and becomes a learner when the joint membership is left.
+    /// Replicas that receive the log but do not vote.
+    ///
+    /// An outgoing voter may also be listed here. It keeps voting until the group leaves the joint
+    /// membership.
     pub learners: BTreeSet<ReplicaId>,
-    /// Where each of them runs.
+    /// The node that hosts each replica.
     pub nodes: BTreeMap<ReplicaId, NodeId>,
 }
 
-/// The state of an election, judged by the votes that are known so far.
+/// The outcome of an election, based on the votes received so far.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Tally {
+pub enum VoteResult {
     /// A quorum granted its vote.
     Won,
-    /// No quorum can grant its vote any more.
+    /// Too many voters rejected the candidate for it to reach a quorum.
     Lost,
-    /// The missing votes decide.
-    Open,
+    /// The outcome depends on votes that have not arrived yet.
+    Pending,
 }
 
-/// The replicas that a group is to have after a change.
+/// The desired result of a membership change.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Target {
-    /// The voters, and where they run.
+pub struct TargetMembership {
+    /// The voters and their nodes.
     pub voters: BTreeMap<ReplicaId, NodeId>,
-    /// The learners, and where they run.
+    /// The learners and their nodes.
     pub learners: BTreeMap<ReplicaId, NodeId>,
 }
 
 impl Membership {
-    /// The simple membership of these voters, without learners.
-    pub fn founding(voters: BTreeMap<ReplicaId, NodeId>) -> Membership {
+    /// Creates the initial membership of a group, with the given voters and no learners.
+    pub fn initial(voters: BTreeMap<ReplicaId, NodeId>) -> Membership {
         let ids = voters.keys().copied().collect();
         Membership { voters: ids, nodes: voters, ..Membership::default() }
     }
 
-    /// Whether a change is half done, so that two majorities must agree.
+    /// Returns whether the group is in joint consensus.
     pub fn is_joint(&self) -> bool {
         !self.outgoing.is_empty()
     }
 
-    /// Whether the replica belongs to the group in any role.
+    /// Returns whether the replica belongs to the group in any role.
     pub fn contains(&self, replica: ReplicaId) -> bool {
         self.is_voter(replica) || self.learners.contains(&replica)
     }
 
-    /// Whether the replica's vote counts: it is a new or an outgoing voter.
+    /// Returns whether the replica is a new or an outgoing voter.
     pub fn is_voter(&self, replica: ReplicaId) -> bool {
         self.voters.contains(&replica) || self.outgoing.contains(&replica)
     }
 
-    /// All replicas, in any role.
+    /// Returns all voters and learners.
     pub fn replicas(&self) -> BTreeSet<ReplicaId> {
         let sets = [&self.voters, &self.outgoing, &self.learners];
         sets.into_iter().flatten().copied().collect()
     }
 
-    /// Where a replica runs.
-    pub fn node(&self, replica: ReplicaId) -> Option<NodeId> {
+    /// Returns the node that hosts the replica.
+    pub fn node_hosting(&self, replica: ReplicaId) -> Option<NodeId> {
         self.nodes.get(&replica).copied()
     }
 
-    /// The latest value that some quorum has reached, given how far each voter is; the default
-    /// value without voters.
-    pub fn quorum_latest<T: Ord + Copy + Default>(&self, at: impl Fn(ReplicaId) -> T) -> T {
-        let incoming = if planted(Planted::LearnerCounts) {
-            majority_latest(&self.voters.union(&self.learners).copied().collect(), &at)
+    /// Returns the highest value that a quorum of voters has reached or exceeded. For example, if
+    /// `value_of` returns each voter's match index, the result is the highest index stored on a
+    /// quorum.
+    ///
+    /// Returns the default value if there are no voters.
+    pub fn highest_value_reached_by_quorum<T: Ord + Copy + Default>(
+        &self,
+        value_of: impl Fn(ReplicaId) -> T,
+    ) -> T {
+        let incoming = if planted(PlantedBug::LearnerCounts) {
+            highest_value_reached_by_majority(
+                &self.voters.union(&self.learners).copied().collect(),
+                &value_of,
+            )
         } else {
-            majority_latest(&self.voters, &at)
+            highest_value_reached_by_majority(&self.voters, &value_of)
         };
-        if self.is_joint() && !planted(Planted::SingleQuorumInJoint) {
-            incoming.min(majority_latest(&self.outgoing, &at))
+        // Joint consensus needs a majority of both the new and the outgoing voters, so take the
+        // lower of the two values.
+        if self.is_joint() && !planted(PlantedBug::SingleQuorumInJoint) {
+            incoming.min(highest_value_reached_by_majority(&self.outgoing, &value_of))
         } else {
             incoming
         }
     }
 
-    /// Whether those that agree hold a quorum.
+    /// Returns whether the voters that satisfy `agrees` form a quorum.
     pub fn has_quorum(&self, agrees: impl Fn(ReplicaId) -> bool) -> bool {
-        self.quorum_latest(agrees)
+        self.highest_value_reached_by_quorum(agrees)
     }
 
-    /// Counts an election's votes (section 3.4): true is granted, false is refused, and a replica
-    /// without an entry has not answered. Votes of replicas that are no voters do not count.
-    pub fn tally(&self, votes: &BTreeMap<ReplicaId, bool>) -> Tally {
+    /// Tallies an election (section 3.4).
+    ///
+    /// `votes` maps each replica that has responded to whether it granted its vote. Votes from
+    /// non-voters are ignored.
+    pub fn tally_votes(&self, votes: &BTreeMap<ReplicaId, bool>) -> VoteResult {
         if self.has_quorum(|voter| votes.get(&voter) == Some(&true)) {
-            Tally::Won
+            VoteResult::Won
         } else if self.has_quorum(|voter| votes.get(&voter) != Some(&false)) {
-            Tally::Open
+            // The candidate can still win if the voters that have not responded grant their votes.
+            VoteResult::Pending
         } else {
-            Tally::Lost
+            VoteResult::Lost
         }
     }
 
-    /// The membership to append once this joint one is committed, or `None` when it is simple.
-    /// Outgoing voters leave the group, except those that the target kept as learners.
-    pub fn leave_joint(&self) -> Option<Membership> {
+    /// Returns the final membership to append once this joint membership is committed, or `None` if
+    /// it is not joint.
+    ///
+    /// The outgoing voters are removed from the group, unless they are also listed as new voters or
+    /// as learners.
+    pub fn membership_after_joint_consensus(&self) -> Option<Membership> {
         if !self.is_joint() {
             return None;
         }
-        let mut left = Membership { outgoing: BTreeSet::new(), ..self.clone() };
-        let staying = left.replicas();
-        left.nodes.retain(|replica, _| staying.contains(replica));
-        Some(left)
+        let mut next = Membership { outgoing: BTreeSet::new(), ..self.clone() };
+        let remaining = next.replicas();
+        next.nodes.retain(|replica, _| remaining.contains(replica));
+        Some(next)
     }
 }
 
-/// The latest value that a majority of `set` has reached; the default when the set is empty.
-fn majority_latest<T: Ord + Copy + Default>(
+/// Returns the highest value that a majority of `set` has reached, or the default value if it is
+/// empty.
+fn highest_value_reached_by_majority<T: Ord + Copy + Default>(
     set: &BTreeSet<ReplicaId>,
-    at: &impl Fn(ReplicaId) -> T,
+    value_of: &impl Fn(ReplicaId) -> T,
 ) -> T {
-    // Asked with every acknowledgement, so it allocates for large sets alone.
-    let mut few = [T::default(); 8];
-    let mut many = Vec::new();
-    let values = if let Some(values) = few.get_mut(..set.len()) {
+    // This runs for every acknowledgment, so avoid allocating for typical group sizes.
+    let mut stack_buffer = [T::default(); 8];
+    let mut heap_buffer = Vec::new();
+    let values = if let Some(values) = stack_buffer.get_mut(..set.len()) {
         values
     } else {
-        many.resize(set.len(), T::default());
-        &mut many[..]
+        heap_buffer.resize(set.len(), T::default());
+        &mut heap_buffer[..]
     };
-    values.iter_mut().zip(set).for_each(|(value, &replica)| *value = at(replica));
+    values.iter_mut().zip(set).for_each(|(value, &replica)| *value = value_of(replica));
+    // After sorting in descending order, the first `len / 2 + 1` replicas are a majority, and all
+    // of them have reached at least the value at `len / 2`.
     values.sort_unstable_by(|one, other| other.cmp(one));
     values.get(set.len() / 2).copied().unwrap_or_default()
 }

@@ -1,121 +1,136 @@
-//! The messages between the replicas of one group.
+//! Messages between the replicas of a Raft group.
 //!
-//! Every message may be lost, repeated, delayed or reordered. Rows of a snapshot do not travel
-//! here: they are streamed by the driver, which tells the core when they are in place.
+//! Any message may be lost, duplicated, delayed or reordered. Snapshots are not sent as Raft
+//! messages: the caller streams them separately, and notifies the Raft state machine once they are
+//! installed.
 
 use crate::protocol::raft::entry::{Entry, LogPosition};
 use crate::types::{LogIndex, ReplicaId, Term};
 
-/// One message between two replicas of a group.
+/// A message between two replicas of a group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Message {
     /// The sender.
     pub from: ReplicaId,
-    /// The receiver. A replica ignores messages for any other replica, also for an earlier one
-    /// on the same node.
+    /// The ID of the receiving replica. A replica ignores messages addressed to any other ID, such
+    /// as that of an earlier replica of the group on the same node.
     pub to: ReplicaId,
-    /// The sender's term; that which it would have if elected for a request of a pre-vote.
+    /// The sender's term. Pre-vote requests and grants carry the term of the proposed election
+    /// instead.
     pub term: Term,
-    /// The content of the message.
+    /// The message type and its payload.
     pub body: Body,
 }
 
-/// The content of a message.
+/// The type and content of a Raft message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Body {
-    /// A leader's entries (Ongaro 2014, section 3.5).
+    /// Replicates log entries (`AppendEntries` in Ongaro 2014, section 3.5).
     Append(Append),
-    /// A follower's answer to an append.
+    /// A follower's response to an append.
     AppendReply(AppendReply),
-    /// The leader lives.
+    /// Asserts leadership and propagates the commit index.
     Heartbeat(Heartbeat),
-    /// The follower has heard it.
+    /// A follower's response to a heartbeat.
     HeartbeatReply {
-        /// The heartbeat's round.
+        /// The `round` (sequence number) of the heartbeat that this message responds to.
         round: u64,
-        /// The last index of the follower's log: lets the leader notice what got lost.
+        /// The follower's last log index, which lets the leader detect lost entries.
         last: LogIndex,
     },
-    /// May the sender become leader?
+    /// Requests a vote or pre-vote (`RequestVote`).
     Vote(Vote),
-    /// Whether it may.
+    /// A response to a vote or pre-vote request.
     VoteReply {
-        /// Whether the vote was for a pre-vote.
+        /// Whether the request was a pre-vote.
         pre_vote: bool,
-        /// Whether it is granted.
+        /// Whether the vote is granted.
         granted: bool,
     },
-    /// The receiver is to stand for election at once (leader transfer, section 3.10).
+    /// Instructs the recipient to start an election immediately (leadership transfer, section
+    /// 3.10).
     TimeoutNow {
-        /// Whether somebody ordered it; otherwise the leader does so by itself.
-        ordered: bool,
+        /// True if the transfer was explicitly requested, false if the leader started it
+        /// automatically.
+        manual: bool,
     },
 }
 
-/// Entries to append behind one that both logs are thought to hold.
+/// A request to append entries after one that the leader expects the follower to have.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Append {
-    /// The entry before the first of `entries`.
+    /// The position of the entry that precedes `entries`.
     pub previous: LogPosition,
-    /// The entries that follow `previous`; empty to probe.
+    /// The entries to append. May be empty during probing, when the leader is finding out how far
+    /// the follower's log matches its own.
     pub entries: Vec<Entry>,
     /// The leader's commit index.
     pub commit: LogIndex,
-    /// The leader's present round of heartbeats; the reply confirms it as well.
+    /// The sequence number of the leader's latest heartbeat broadcast (round). The follower echoes
+    /// it, so a response to this append confirms the sender's leadership just like a heartbeat
+    /// response.
     pub round: u64,
 }
 
-/// A follower's answer to [`Append`].
+/// A follower's response to [`Append`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AppendReply {
-    /// The round that the append bore.
+    /// The sequence number of the leader's heartbeat round, echoed from [`Append::round`].
     pub round: u64,
-    /// The result of the append.
+    /// Whether the follower accepted the entries.
     pub outcome: AppendOutcome,
 }
 
-/// The result of an append at a follower.
+/// The result of an append on a follower.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AppendOutcome {
-    /// Its log matches the leader's up to this index, durably.
+    /// The follower's log is durable and matches the leader's up to this index.
     Matches(LogIndex),
-    /// It lacks the entry that the append was to follow.
+    /// The follower's log does not contain the append's previous entry.
     Rejected {
-        /// The index of that entry.
+        /// The index of [`Append::previous`] in the rejected request.
         previous: LogIndex,
-        /// The last index at which its log may match: its own conflicting term skipped
-        /// (section 3.5, "conflicting terms").
+        /// The last entry in the follower's log that may match the leader's log. The leader retries
+        /// from there, which skips whole terms of conflicting entries at once (section 3.5).
         hint: LogPosition,
     },
 }
 
-/// A leader's sign of life.
+/// A heartbeat from the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Heartbeat {
-    /// How far the receiver may commit: the leader's commit index, or less if the receiver's log is
-    /// not known to match so far.
+    /// The index that the follower may commit: the leader's commit index, capped at the follower's
+    /// match index.
     pub commit: LogIndex,
-    /// Counts the leader's rounds; a quorum that answers one confirms that it still leads.
+    /// The sequence number of this heartbeat broadcast (round). Responses to it from a quorum
+    /// confirm that the sender was still the leader when the round started.
     pub round: u64,
-    /// The leader's whole commit index: what a read here must have applied to be as fresh as this.
+    /// The leader's own commit index, which, unlike `commit`, is not capped at the follower's match
+    /// index. The staleness bound that the follower derives from this heartbeat is valid only once
+    /// it has applied this index.
     pub fresh_commit: LogIndex,
-    /// The last round that the receiver is known to have answered; 0 when the leader cannot tell
-    /// yet how fresh the receiver is.
+    /// The sequence number of the latest heartbeat round to which the leader has received this
+    /// follower's response. The follower uses the time of that response as the reference point for
+    /// `quorum_age_ticks`. It is 0 if the leader cannot provide a staleness bound yet.
     pub confirmed_round: u64,
-    /// How many ticks before that answer arrived a quorum last confirmed the leader; 0 if since.
-    /// Told from an answer of the receiver's, as it knows when it gave that: a heartbeat itself
-    /// may be of any age when it arrives.
+    /// Lets the follower compute when a quorum last confirmed the leader, and therefore how stale
+    /// the follower's state can be.
+    ///
+    /// The value is the number of ticks from that confirmation until the leader received this
+    /// follower's response to `confirmed_round`. It is 0 if the confirmation came after the
+    /// response. The response is the reference point because the follower knows when it sent the
+    /// response, but does not know how long this heartbeat was delayed.
     pub quorum_age_ticks: u64,
 }
 
-/// A candidate's request.
+/// A candidate's request for a vote or pre-vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Vote {
-    /// The last entry of its log (section 3.6.1).
+    /// The position of the candidate's last log entry (section 3.6.1).
     pub last: LogPosition,
-    /// True for a pre-vote, which changes nobody's term (section 9.6).
+    /// True for a pre-vote, which does not change any replica's term (section 9.6).
     pub pre_vote: bool,
-    /// True when the leader itself asked for the election: a live leader is no reason to refuse
-    /// (section 4.2.3).
+    /// True if the election is part of a leadership transfer. Voters then respond even if they had
+    /// recent leader contact (section 4.2.3).
     pub transfer: bool,
 }

@@ -1,60 +1,61 @@
-//! Raft (Ongaro, "Consensus: Bridging Theory and Practice", 2014), one replica of one group, as a
-//! pure state machine.
+//! The Raft consensus algorithm (Ongaro, "Consensus: Bridging Theory and Practice", 2014) as a
+//! deterministic state machine.
 //!
-//! [`Raft`] takes what happens (time, messages, requests) and hands out what to do ([`Ready`]); it
-//! performs no I/O and decides nothing by chance but what follows from its seed. The same calls in
-//! the same order give the same replica.
+//! [`Raft`] is one replica of one group. It takes ticks, messages and requests as input, and
+//! returns the work to perform as a [`Ready`]. It does no I/O and derives all randomness from a
+//! seed, so the same sequence of calls always produces the same state. Section numbers in this
+//! module refer to the dissertation.
 //!
-//! # What is guaranteed
+//! # Guarantees
 //!
-//! * At most one leader per term (section 3.4), and every leader holds all that is committed
-//!   (section 3.6.3). So all replicas hand out the same entries in the same order.
-//! * An entry is handed out as committed only when it is durable here and on a quorum.
-//! * No vote and no acknowledgement leaves before what it promises is durable (section 3.8).
-//! * A read index covers every entry that was committed anywhere when the read was asked for
-//!   (section 6.4); so does what a leader has committed while [`Raft::lease_holds`].
-//! * A membership changes by one quorum-sharing step at a time, in force once appended
-//!   (sections 4.1 and 4.3), and never by an order that was meant for another membership.
+//! * Each term has at most one leader (section 3.4), and every leader has all committed entries
+//!   (section 3.6.3). All replicas therefore apply the same entries in the same order.
+//! * An entry is returned as committed only once it is durable both locally and on a quorum.
+//! * A vote or acknowledgment is sent only once the state that it reports is durable (section 3.8).
+//! * A read index covers every entry that was committed when the read was requested (section 6.4).
+//!   So does the leader's commit index while [`Raft::has_lease`] is true.
+//! * Membership changes happen one at a time, with overlapping quorums, and take effect when
+//!   appended (sections 4.1 and 4.3). A change that is based on an outdated membership is rejected.
 //!
-//! All this holds under loss, delay, repetition and reordering of messages, and under crashes that
-//! lose what was not durable. Leases and [`Raft::freshness`] also need clocks that run at the same
-//! rate; nothing else does.
+//! These guarantees hold when messages are lost, delayed, duplicated or reordered, and across
+//! crashes that lose unsynced state. Only leases and [`Raft::staleness_bound`] also require clocks that
+//! run at the same rate.
 //!
-//! # What the driver does
+//! # Driver responsibilities
 //!
-//! 1. It calls [`Raft::tick`] when [`Raft::deadline`] has come, and before any other call if the
-//!    present tick is another than it told last: everything that is received or asked is dated by
-//!    the last tick told.
-//! 2. It passes messages to [`Raft::step`], whatever their age or order, and requests to
-//!    [`Raft::propose`], [`Raft::read_index`] and their like.
-//! 3. While [`Raft::has_ready`] it calls [`Raft::ready`], sends the messages, in order as far as
-//!    the network keeps it, and answers the reads once their index is applied.
-//! 4. It applies the committed entries in order. On a restart it is handed those behind
-//!    `Restored::applied` again.
-//! 5. It makes the write durable: the hard state and the entries together, behind all writes
-//!    before. Then, and only then, it calls [`Raft::advance`]. Between the two it may call anything
-//!    else.
-//! 6. It sends a snapshot to each replica that wants one, taken at an index no lower than asked for
-//!    and with the `LogStart` of [`log::Log::start_at`]; the outcome goes to
-//!    [`Raft::snapshot_done`].
-//! 7. It puts a snapshot's rows in place only if they reach further than [`Raft::applied`], and
-//!    makes them and the new start durable behind the writes that it was handed, the outstanding
-//!    one included; on disk as in memory, entries behind the start stay if the log holds the
-//!    start's position, and go otherwise. Then it calls [`Raft::restore`]. Entries that were handed
-//!    out before and lie at or below the start are not applied any more.
-//! 8. It calls [`Raft::compact`] with what its state machine holds durably, and makes the new start
-//!    durable when it likes.
-//! 9. It never starts two replicas with one id, and never one with less than was durable: a replica
-//!    that lost its disk comes back under another id.
+//! 1. Call [`Raft::tick`] at [`Raft::next_timer_deadline`], and before any other call if the tick
+//!    has advanced. Messages and requests are timestamped with the most recently reported tick.
+//! 2. Pass messages to [`Raft::step`], regardless of their age or order. Pass requests to
+//!    [`Raft::propose`], [`Raft::request_read_index`] and similar methods.
+//! 3. While [`Raft::has_ready`] is true, call [`Raft::ready`] and send the messages, preferably in
+//!    order. Serve each read once its index is applied.
+//! 4. Apply the committed entries in order. After a restart, the entries after
+//!    `RestoredState::applied` are returned again.
+//! 5. Persist each write (the hard state and the entries) atomically, after all earlier writes.
+//!    Call [`Raft::advance`] only once it is durable. Any other method may be called in the
+//!    meantime.
+//! 6. Send a snapshot to each replica that needs one. It must cover at least the requested index
+//!    and carry the `LogStart` from [`log::RaftLog::log_start_at`]. Report the outcome to
+//!    [`Raft::on_snapshot_transfer_finished`].
+//! 7. Install a received snapshot only if it is ahead of [`Raft::applied_index`]. Persist its rows and
+//!    the new log start after all writes returned so far, including the one in flight. On disk, as
+//!    in memory, keep the later entries if the log contains the start position, and discard them
+//!    otherwise. Then call [`Raft::restore_from_snapshot`], and skip any previously returned
+//!    entries that the snapshot covers.
+//! 8. Call [`Raft::compact`] with the index that the state machine has persisted. The new log start
+//!    may be persisted lazily.
+//! 9. Never run two replicas with the same ID, and never restart a replica without all of its
+//!    durable state. A replica that lost its disk must rejoin under a new ID.
 //!
-//! # Caveats
+//! # Limitations
 //!
-//! * Followers learn that an entry is committed with the next append or heartbeat.
-//! * A replica that was removed may not learn of it, as nobody sends to it any more; it asks for
-//!   pre-votes in vain until its driver removes it.
-//! * A read that waits when leadership is lost is reported lost, never answered by another replica.
-//! * A group that has lost a quorum for good does nothing more by itself: `recovery` says how it
-//!   goes on.
+//! * Followers learn that an entry is committed only with the next append or heartbeat.
+//! * A removed replica may never learn of its removal, because the leader stops sending to it. It
+//!   keeps requesting pre-votes, without success, until its driver deletes it.
+//! * A read that is pending when leadership is lost is reported as lost. It is not forwarded to the
+//!   new leader.
+//! * A group that permanently loses its quorum cannot recover automatically. See the `recovery`
+//!   module.
 
 mod change;
 pub mod entry;
@@ -71,7 +72,7 @@ mod replica;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use change::OrderError;
+pub(crate) use change::LeaderRequestError;
 pub use reads::Freshness;
-pub use ready::{Ready, Write};
-pub use replica::{Options, Raft, Role};
+pub use ready::{RaftWrite, Ready};
+pub use replica::{Raft, RaftOptions, Role};

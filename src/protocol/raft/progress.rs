@@ -1,12 +1,15 @@
-//! A leader's knowledge of the other replicas, and whether it may send them more.
+//! Replication progress and flow control for each follower, as tracked by the leader.
 //!
-//! A replica is probed, one append at a time, until its log is known to match somewhere; then
-//! appends are pipelined, as many as the window allows, each on the assumption that those before
-//! arrive (Ongaro 2014, section 10.2.2). Anything that contradicts the assumption leads back to
-//! probing. While a snapshot is on its way nothing is appended.
+//! The leader probes a follower with one append at a time until it finds an index at which their
+//! logs match. It then pipelines appends up to an in-flight limit, assuming that earlier ones will
+//! arrive (Ongaro 2014, section 10.2.2). A rejection or a suspected loss returns the follower to
+//! probing. No appends are sent while a snapshot is in flight.
 //!
-//! Invariants: `matched < next`; in [`State::Replicate`] the window holds the last indices of
-//! the appends that are not yet acknowledged, rising, all above `matched` and below `next`.
+//! # Invariants
+//!
+//! * `matched < next`.
+//! * In [`ProgressState::Replicate`], `in_flight` holds the last index of each unacknowledged
+//!   append, in increasing order and strictly between `matched` and `next`.
 
 #[cfg(test)]
 mod properties;
@@ -15,240 +18,286 @@ mod tests;
 
 use std::collections::{BTreeMap, VecDeque};
 
-use crate::protocol::raft::reads::{ReadQueue, Rounds};
+use crate::protocol::raft::reads::{HeartbeatRoundHistory, ReadQueue};
 use crate::types::{LogIndex, ReplicaId};
 
-/// How a replica is sent entries.
+/// How the leader replicates entries to a follower.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum State {
-    /// Where its log matches is a guess: one append at a time finds out.
+pub enum ProgressState {
+    /// The leader does not know how far the follower's log matches its own, so it sends only one
+    /// append at a time.
     Probe { sent: bool },
-    /// It is known to match, and appends are pipelined.
+    /// The logs are known to match, so appends are pipelined.
     Replicate,
-    /// It needs entries that are compacted, so a snapshot through that index goes first.
+    /// The follower needs compacted entries and is waiting for a snapshot that covers `through`.
     Snapshot { through: LogIndex },
 }
 
-/// Another replica as its leader sees it.
+/// The leader's view of a follower.
 #[derive(Clone, Debug)]
-pub struct Progress {
-    /// Its log is durable and matches the leader's up to here.
+pub struct FollowerProgress {
+    /// The highest index known to match the leader's log and to be durable on the follower.
     pub matched: LogIndex,
-    /// The last round of heartbeats that had begun when that was last news.
+    /// The sequence number of the leader's latest heartbeat broadcast (round) when `matched` last
+    /// advanced. A response to any later round must report a log that reaches `matched`, or the
+    /// follower has lost entries.
     matched_round: u64,
-    /// The first index of the next append to it.
+    /// The index of the next entry to send.
     pub next: LogIndex,
-    pub state: State,
-    /// Appends that are not acknowledged yet; counted in [`State::Replicate`] alone.
+    pub state: ProgressState,
+    /// The last index of each unacknowledged append. Only used in [`ProgressState::Replicate`].
     pub in_flight: VecDeque<LogIndex>,
-    appends_in_flight_max: usize,
-    /// The oldest append in flight when the replica last answered a heartbeat.
-    oldest_seen: Option<LogIndex>,
-    /// The tick at which it was last heard.
-    pub(super) recent_tick: u64,
-    /// The last round of heartbeats that it confirmed; 0 before the first.
+    max_appends_in_flight: usize,
+    /// Used to detect a lost append: the oldest append that was in flight when the previous
+    /// heartbeat response arrived, identified by its last index. If it is still unacknowledged at
+    /// the next heartbeat response, it is assumed to be lost.
+    previous_oldest_in_flight: Option<LogIndex>,
+    /// The tick of the follower's most recent response.
+    pub(super) last_active_tick: u64,
+    /// The sequence number of the latest heartbeat broadcast (round) to which the follower has
+    /// responded, or 0 if none.
     pub(super) round: u64,
-    /// The tick at which that round was begun: until then at least, the replica knew of no later
-    /// leader.
+    /// The send time, in ticks, of the latest heartbeat acknowledged by the follower. The
+    /// follower's response proves that it knew of no newer leader at that tick.
     pub(super) round_tick: Option<u64>,
-    /// The tick at which its answer to that round arrived.
-    round_heard_tick: u64,
-    /// Whether it has answered the last round that was begun because it was time.
-    pub(super) beat_answered: bool,
+    /// The tick at which the leader first received the follower's response to its latest
+    /// acknowledged heartbeat (the one numbered `round`).
+    round_response_tick: u64,
+    /// Whether the follower has responded since the last periodic heartbeat.
+    pub(super) heartbeat_acked: bool,
 }
 
-impl Progress {
-    /// A replica of which nothing is known yet. A new leader begins behind its own last entry
-    /// (section 3.5); `now` counts as the last time that it was heard, so that it has a whole
-    /// election timeout to answer.
-    pub(super) fn new(next: LogIndex, appends_in_flight_max: usize, now: u64) -> Progress {
-        Progress {
+impl FollowerProgress {
+    /// Creates the progress of a follower whose log is unknown.
+    ///
+    /// A new leader starts probing after its own last entry (section 3.5). The follower counts as
+    /// active at `now`, which gives it a full election timeout to respond.
+    pub(super) fn new(next: LogIndex, max_appends_in_flight: usize, now: u64) -> FollowerProgress {
+        FollowerProgress {
             matched: LogIndex(0),
             matched_round: 0,
             next: next.max(LogIndex(1)),
-            state: State::Probe { sent: false },
+            state: ProgressState::Probe { sent: false },
             in_flight: VecDeque::new(),
-            appends_in_flight_max: appends_in_flight_max.max(1),
-            oldest_seen: None,
-            recent_tick: now,
+            max_appends_in_flight: max_appends_in_flight.max(1),
+            previous_oldest_in_flight: None,
+            last_active_tick: now,
             round: 0,
             round_tick: None,
-            round_heard_tick: now,
-            beat_answered: false,
+            round_response_tick: now,
+            heartbeat_acked: false,
         }
     }
 
-    /// Whether there is an append to send to it. A probe is sent even without entries, as its
-    /// answer tells where the logs match.
-    pub(super) fn wants_append(&self, last: LogIndex) -> bool {
-        let news = self.next <= last || self.state != State::Replicate;
-        news && self.may_send()
+    /// Returns whether an append should be sent to the follower now. While probing, an append is
+    /// sent even without new entries, because the response shows how far the follower's log
+    /// matches.
+    pub(super) fn should_send_append(&self, last: LogIndex) -> bool {
+        let has_work = self.next <= last || self.state != ProgressState::Replicate;
+        has_work && self.can_send_append()
     }
 
-    /// For a heartbeat: the round that it has answered, and for how many ticks no quorum had
-    /// confirmed the leader when that answer arrived.
-    pub(super) fn freshness(&self, quorum_tick: Option<u64>) -> (u64, u64) {
+    /// Returns the two heartbeat fields from which this follower computes how stale it can be:
+    /// `confirmed_round` and `quorum_age_ticks`. `quorum_tick` is the tick at which a quorum last
+    /// confirmed the leader. If it is unknown, both values are 0.
+    pub(super) fn staleness_bound_fields(&self, quorum_tick: Option<u64>) -> (u64, u64) {
         match quorum_tick {
-            Some(tick) => (self.round, self.round_heard_tick.saturating_sub(tick)),
+            Some(tick) => (self.round, self.round_response_tick.saturating_sub(tick)),
             None => (0, 0),
         }
     }
 
-    /// Whether an append may be sent to it now.
-    fn may_send(&self) -> bool {
+    /// Returns whether flow control allows another append.
+    fn can_send_append(&self) -> bool {
         match self.state {
-            State::Probe { sent } => !sent,
-            State::Replicate => self.in_flight.len() < self.appends_in_flight_max,
-            State::Snapshot { .. } => false,
+            ProgressState::Probe { sent } => !sent,
+            ProgressState::Replicate => self.in_flight.len() < self.max_appends_in_flight,
+            ProgressState::Snapshot { .. } => false,
         }
     }
 
-    /// Notes that an append from [`Progress::next`] through `last` is sent; `last` is the index
-    /// before `next` when it bears no entries.
-    pub(super) fn on_sent(&mut self, last: LogIndex) {
+    /// Records that the entries from [`FollowerProgress::next`] through `last` were sent. For an
+    /// empty append, `last` is `next - 1`.
+    pub(super) fn on_append_sent(&mut self, last: LogIndex) {
         match self.state {
-            State::Probe { .. } => self.state = State::Probe { sent: true },
-            State::Replicate if last >= self.next => {
+            ProgressState::Probe { .. } => self.state = ProgressState::Probe { sent: true },
+            ProgressState::Replicate if last >= self.next => {
+                // Advance optimistically, without waiting for the acknowledgment.
                 self.next = last.next();
                 self.in_flight.push_back(last);
             }
-            State::Replicate | State::Snapshot { .. } => {}
+            ProgressState::Replicate | ProgressState::Snapshot { .. } => {}
         }
     }
 
-    /// Its log matches through `index`, durably, as is heard while `round` is the latest round of
-    /// heartbeats. Says whether that is news, so that more may be committed. A probe is over with
-    /// it.
-    pub(super) fn on_matched(&mut self, index: LogIndex, round: u64) -> bool {
+    /// Records that the follower's log is durable and matches through `index`. Returns true if the
+    /// match index advanced.
+    ///
+    /// `round` is the leader's latest heartbeat round.
+    pub(super) fn on_append_accepted(&mut self, index: LogIndex, round: u64) -> bool {
         let before = self.matched;
         let advanced = index > self.matched;
         if advanced {
-            (self.matched, self.matched_round) = (index, round);
+            self.matched = index;
+            self.matched_round = round;
         }
+        // Acknowledgments are cumulative, so one may complete several in-flight appends.
         while self.in_flight.front().is_some_and(|&last| last <= index) {
             self.in_flight.pop_front();
         }
         match self.state {
-            State::Probe { .. } if index >= before => self.replicate(),
-            State::Snapshot { through } if self.matched >= through => self.replicate(),
+            // The probe found an index at which the logs match, so start pipelining. An
+            // acknowledgment below the known match index is a delayed one, and does not end
+            // probing.
+            ProgressState::Probe { .. } if index >= before => self.enter_replicate_state(),
+            // The follower's log already reaches the index that the pending snapshot covers, so
+            // there is no need to wait for the snapshot.
+            ProgressState::Snapshot { through } if self.matched >= through => {
+                self.enter_replicate_state()
+            }
             _ => self.next = self.next.max(self.matched.next()),
         }
         advanced
     }
 
-    /// It lacks the entry at `previous`, and `next_guess` is what to send it instead. Says whether
-    /// to do so: false when the answer is older than what is known.
-    pub(super) fn on_rejected(&mut self, previous: LogIndex, next_guess: LogIndex) -> bool {
+    /// Handles the follower's rejection of an append whose previous index was `previous`. The
+    /// leader then probes with an append that starts at `next_guess`.
+    ///
+    /// Returns false, and changes nothing, if the rejection is stale.
+    pub(super) fn on_append_rejected(&mut self, previous: LogIndex, next_guess: LogIndex) -> bool {
+        // A rejection is stale if it contradicts the match index or does not refer to an
+        // outstanding append.
         let stale = match self.state {
-            State::Probe { .. } => previous.next() != self.next || previous <= self.matched,
-            State::Replicate => previous <= self.matched || previous >= self.next,
-            State::Snapshot { .. } => true,
+            ProgressState::Probe { .. } => previous.next() != self.next || previous <= self.matched,
+            ProgressState::Replicate => previous <= self.matched || previous >= self.next,
+            ProgressState::Snapshot { .. } => true,
         };
         if !stale {
-            self.probe(next_guess.min(previous));
+            // Always move back by at least one entry, so that probing terminates.
+            self.enter_probe_state(next_guess.min(previous));
         }
         !stale
     }
 
-    /// It answered something that bore this round of heartbeats.
-    pub(super) fn on_answer(&mut self, round: u64, rounds: &Rounds, now: u64) {
-        self.recent_tick = self.recent_tick.max(now);
+    /// Records that the follower responded to a heartbeat or an append. `round` is the heartbeat
+    /// sequence number that the response echoes.
+    pub(super) fn on_response(&mut self, round: u64, rounds: &HeartbeatRoundHistory, now: u64) {
+        self.last_active_tick = self.last_active_tick.max(now);
         if round > self.round
-            && let Some(begun) = rounds.tick_of(round)
+            && let Some(start_tick) = rounds.first_seen_tick_of_round(round)
         {
-            (self.round, self.round_tick) = (round, Some(begun));
-            self.round_heard_tick = now;
+            // The response proves that the follower recognized this leader at some time after the
+            // heartbeat was sent, but not that it still does. Leases and staleness bounds must
+            // therefore use the tick at which the heartbeat was sent, not the current tick.
+            self.round = round;
+            self.round_tick = Some(start_tick);
+            self.round_response_tick = now;
         }
     }
 
-    /// It answered a heartbeat of that round, and its log ends at `last`: a probe is tried again,
-    /// and when the oldest append in flight was that at the last answer as well, it is given up as
-    /// lost.
-    ///
-    /// A log that ends before what it acknowledged earlier than the round began has lost that: its
-    /// disk was put back to an earlier state. Nothing can undo what was committed by its word; but
-    /// it counts for nothing from now on, and is sent what it lacks, so that it hears of the loss.
+    /// Handles a heartbeat response and retries appends that appear to be lost. The follower's log
+    /// ends at `last`.
     pub(super) fn on_heartbeat_reply(&mut self, round: u64, last: LogIndex) {
-        let installs = matches!(self.state, State::Snapshot { .. });
-        if last < self.matched && round > self.matched_round && !installs {
+        let is_installing_snapshot = matches!(self.state, ProgressState::Snapshot { .. });
+        // Detect a follower that has lost entries. If the follower acknowledged entries before this
+        // heartbeat was sent and its log no longer reaches them, its disk must have been rolled
+        // back. Commits that relied on that acknowledgment cannot be undone, so reset the
+        // follower's match index and resend the entries. That also lets the follower detect the
+        // loss.
+        if last < self.matched && round > self.matched_round && !is_installing_snapshot {
             self.matched = LogIndex(0);
-            return self.probe(last.next());
+            return self.enter_probe_state(last.next());
         }
         let oldest = self.in_flight.front().copied();
         match self.state {
-            State::Probe { .. } => self.state = State::Probe { sent: false },
-            State::Replicate if oldest.is_some() && oldest == self.oldest_seen => {
-                self.probe(last.next().min(self.next));
+            // The follower is reachable, so allow another probe in case the last one was lost.
+            ProgressState::Probe { .. } => self.state = ProgressState::Probe { sent: false },
+            // The same append was in flight for an entire heartbeat interval. Assume that it was
+            // lost.
+            ProgressState::Replicate
+                if oldest.is_some() && oldest == self.previous_oldest_in_flight =>
+            {
+                self.enter_probe_state(last.next().min(self.next));
             }
-            State::Replicate => self.oldest_seen = oldest,
-            State::Snapshot { .. } => {}
+            ProgressState::Replicate => self.previous_oldest_in_flight = oldest,
+            ProgressState::Snapshot { .. } => {}
         }
     }
 
-    /// It needs a snapshot, which is to cover everything through `through`.
-    pub(super) fn begin_snapshot(&mut self, through: LogIndex) {
-        self.probe(self.matched.next());
-        self.state = State::Snapshot { through };
+    /// Pauses replication until a snapshot that covers `through` has been sent.
+    pub(super) fn start_snapshot(&mut self, through: LogIndex) {
+        self.enter_probe_state(self.matched.next());
+        self.state = ProgressState::Snapshot { through };
     }
 
-    /// The snapshot is in place there through that index, or has failed, or was refused. What it
-    /// covers counts as matched once an append behind it is confirmed. After a failure nothing is
-    /// sent until the replica answers a heartbeat; then it is asked whether it has by now what the
-    /// snapshot was to bring, and needs another only if it has not.
-    pub(super) fn end_snapshot(&mut self, through: Option<LogIndex>) {
-        let State::Snapshot { through: wanted } = self.state else { return };
-        self.probe(through.unwrap_or(wanted).next());
-        self.state = State::Probe { sent: through.is_none() };
+    /// Resumes probing after a snapshot transfer. `through` is the installed index, or `None` if
+    /// the snapshot failed or was rejected.
+    ///
+    /// The snapshot counts toward the match index only once the follower acknowledges an append
+    /// after it. After a failure, the leader waits for a heartbeat response and then probes at the
+    /// snapshot's index. It sends another snapshot only if the follower still lacks that entry.
+    pub(super) fn finish_snapshot(&mut self, through: Option<LogIndex>) {
+        let ProgressState::Snapshot { through: requested } = self.state else { return };
+        self.enter_probe_state(through.unwrap_or(requested).next());
+        self.state = ProgressState::Probe { sent: through.is_none() };
     }
 
-    /// The stream to its node broke: what is in flight may be lost.
+    /// Falls back to probing after a connection failure, since in-flight appends may have been
+    /// lost.
     pub(super) fn on_unreachable(&mut self) {
-        if self.state == State::Replicate {
-            self.probe(self.matched.next());
+        if self.state == ProgressState::Replicate {
+            self.enter_probe_state(self.matched.next());
         }
     }
 
-    fn probe(&mut self, next: LogIndex) {
-        self.state = State::Probe { sent: false };
+    /// Starts probing from index `next` to find where the follower's log matches the leader's.
+    fn enter_probe_state(&mut self, next: LogIndex) {
+        self.state = ProgressState::Probe { sent: false };
         self.next = next.max(self.matched.next());
         self.in_flight.clear();
-        self.oldest_seen = None;
+        self.previous_oldest_in_flight = None;
     }
 
-    fn replicate(&mut self) {
-        self.probe(self.matched.next());
-        self.state = State::Replicate;
+    /// Starts pipelining appends from the entry after the match index.
+    fn enter_replicate_state(&mut self) {
+        self.enter_probe_state(self.matched.next());
+        self.state = ProgressState::Replicate;
     }
 }
 
-/// A transfer of leadership under way.
+/// A leadership transfer in progress.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Transfer {
+pub(super) struct LeaderTransfer {
     pub(super) to: ReplicaId,
-    /// Whether somebody ordered it, which the target is told.
-    pub(super) ordered: bool,
-    /// The tick at which the leader serves again.
-    pub(super) given_up_at: u64,
+    /// True if the transfer was explicitly requested, false if the leader started it automatically.
+    /// The flag is sent to the target in `TimeoutNow`.
+    pub(super) manual: bool,
+    /// The tick at which the transfer is aborted.
+    pub(super) deadline: u64,
 }
 
-/// The state that only a leader has.
+/// The volatile state of a leader.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Leading {
-    /// All other replicas of the membership in force.
-    pub(super) peers: BTreeMap<ReplicaId, Progress>,
-    pub(super) rounds: Rounds,
-    /// The last round that was begun because it was time, and not for reads.
-    pub(super) beat_round: u64,
+pub(super) struct LeaderState {
+    /// The progress of every other replica in the current membership.
+    pub(super) peers: BTreeMap<ReplicaId, FollowerProgress>,
+    pub(super) rounds: HeartbeatRoundHistory,
+    /// The sequence number of the latest periodic heartbeat broadcast. Extra heartbeats that are
+    /// sent for linearizable reads do not update it.
+    pub(super) heartbeat_round: u64,
     pub(super) heartbeat_at: u64,
     pub(super) reads: ReadQueue,
-    /// The leader's first entry: once that is committed, the commit index is that of the group.
-    pub(super) first_own: LogIndex,
-    /// The cost of the entries after the commit index.
+    /// The index of the no-op entry that this leader appended at the start of its term. Once that
+    /// entry is committed, the leader's commit index covers everything that previous leaders
+    /// committed.
+    pub(super) term_start_index: LogIndex,
+    /// The total size of the entries after the commit index.
     pub(super) uncommitted_bytes: usize,
-    /// Whether a replica may have to be sent entries.
-    pub(super) appends_due: bool,
-    pub(super) transfer: Option<Transfer>,
-    /// A transfer was begun in this term. What it set going may have effects at any later time, so
-    /// the lease stays void even if the transfer is given up.
-    pub(super) lease_void: bool,
+    /// Whether any peer may need an append.
+    pub(super) appends_pending: bool,
+    pub(super) transfer: Option<LeaderTransfer>,
+    /// Whether lease reads are disabled for the rest of this term because a leadership transfer was
+    /// started. A delayed `TimeoutNow` can trigger an election at any later time, so this stays set
+    /// even if the transfer is aborted.
+    pub(super) lease_revoked: bool,
 }

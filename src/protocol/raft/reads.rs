@@ -1,14 +1,17 @@
-//! Reads that wait for a quorum, and the rounds of heartbeats that confirm them (Ongaro 2014,
-//! section 6.4).
+//! Read index requests and the heartbeat rounds that confirm them (Ongaro 2014, section 6.4).
 //!
-//! A round of heartbeats that is begun after a read arrived, and that a quorum answers, proves that
-//! no later leader had committed anything when the read arrived. So all reads that wait when a
-//! round begins share it; those that arrive while it is under way gather for the next one. The
-//! leader begins no round for reads before it has committed an entry of its own term, as its commit
-//! index may lag. How many reads may wait is the driver's limit on requests in progress.
+//! If a quorum responds to a round that started after a read arrived, no newer leader can have
+//! committed anything before the read arrived. All reads that are waiting when a round starts
+//! therefore share that round. Reads that arrive while it is in flight are batched for the next
+//! one.
 //!
-//! A leader notes the tick at which each round began; a follower notes the tick at which it first
-//! answered each. From these follow the lease, and how fresh a follower is.
+//! The leader does not start a round for reads until it has committed an entry in its term, because
+//! its commit index may lag until then. The queue is unbounded: the driver limits the number of
+//! requests in flight.
+//!
+//! The leader records the tick at which each round started, and a follower records the tick at
+//! which it first responded to each round. Leases and follower freshness are derived from these
+//! ticks.
 
 #[cfg(test)]
 mod tests;
@@ -17,156 +20,170 @@ use std::collections::VecDeque;
 
 use crate::types::LogIndex;
 
-/// A read that may be served.
+/// A linearizable read that can be served once `index` is applied. A quorum has already confirmed
+/// the leader for this read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ReadState {
-    /// The reader's own name for it.
+pub struct ConfirmedRead {
+    /// The caller's identifier for the read.
     pub token: u64,
     /// The index that the state machine must have applied before the read is served.
     pub index: LogIndex,
 }
 
-/// The reads of one leader.
+/// A leader's pending read index requests.
 #[derive(Clone, Debug, Default)]
 pub struct ReadQueue {
-    under_way: Option<Round>,
+    in_flight: Option<ReadBatch>,
     waiting: Vec<u64>,
 }
 
+/// The reads that wait for a quorum to respond to the same heartbeat round (one broadcast of
+/// heartbeats).
 #[derive(Clone, Debug)]
-struct Round {
+struct ReadBatch {
     round: u64,
     index: LogIndex,
     tokens: Vec<u64>,
 }
 
 impl ReadQueue {
-    /// Whether no read waits for anything.
+    /// Returns whether there are no pending reads.
     pub fn is_empty(&self) -> bool {
-        self.under_way.is_none() && self.waiting.is_empty()
+        self.in_flight.is_none() && self.waiting.is_empty()
     }
 
-    /// Whether reads wait for a round to begin, and one may.
-    pub fn wants_round(&self) -> bool {
-        self.under_way.is_none() && !self.waiting.is_empty()
+    /// Returns whether the leader should start a heartbeat round for reads: some reads are waiting,
+    /// and no earlier batch of reads is still waiting for confirmation.
+    pub fn needs_heartbeat_round(&self) -> bool {
+        self.in_flight.is_none() && !self.waiting.is_empty()
     }
 
-    /// Adds a read; it waits for the next round.
+    /// Queues the read identified by `token`, to be confirmed by the next heartbeat round.
     pub fn push(&mut self, token: u64) {
         self.waiting.push(token);
     }
 
-    /// A round of heartbeats begins, with this commit index, which has an entry of the leader's
-    /// own term. Takes the waiting reads along unless others are under way; says whether it did.
-    pub fn begin(&mut self, round: u64, commit: LogIndex) -> bool {
-        let begins = self.wants_round();
-        if begins {
+    /// Assigns all waiting reads to heartbeat round `round`, with `commit` as their read index. The
+    /// leader must already have committed an entry in its own term, or `commit` could be outdated.
+    ///
+    /// Returns false if no reads are waiting, or if an earlier batch of reads is still unconfirmed.
+    pub fn assign_waiting_reads_to_round(&mut self, round: u64, commit: LogIndex) -> bool {
+        let should_start = self.needs_heartbeat_round();
+        if should_start {
             let tokens = std::mem::take(&mut self.waiting);
-            self.under_way = Some(Round { round, index: commit, tokens });
+            self.in_flight = Some(ReadBatch { round, index: commit, tokens });
         }
-        begins
+        should_start
     }
 
-    /// A quorum has confirmed `round`: the reads that it or an earlier one carries may be served,
-    /// in the order in which they came.
-    pub fn confirm(&mut self, round: u64) -> Vec<ReadState> {
-        match self.under_way.take_if(|under_way| under_way.round <= round) {
-            Some(Round { index, tokens, .. }) => {
-                tokens.into_iter().map(|token| ReadState { token, index }).collect()
+    /// Reports that a quorum has responded to heartbeat round `round`. Returns the reads that this
+    /// confirms, in arrival order.
+    pub fn confirm_reads_through_round(&mut self, round: u64) -> Vec<ConfirmedRead> {
+        match self.in_flight.take_if(|in_flight| in_flight.round <= round) {
+            Some(ReadBatch { index, tokens, .. }) => {
+                tokens.into_iter().map(|token| ConfirmedRead { token, index }).collect()
             }
             None => Vec::new(),
         }
     }
 
-    /// Leadership is lost: all reads that are not served, in the order in which they came.
+    /// Removes and returns all pending reads in arrival order. Called when leadership is lost.
     pub fn take_all(&mut self) -> Vec<u64> {
-        let mut tokens = self.under_way.take().map_or_else(Vec::new, |round| round.tokens);
+        let mut tokens = self.in_flight.take().map_or_else(Vec::new, |round| round.tokens);
         tokens.append(&mut self.waiting);
         tokens
     }
 }
 
-/// Ticks that are remembered. Leases and check-quorum look back one election timeout, in which far
-/// fewer rounds begin unless reads ask for them, and then the latest rounds are what counts.
-const MARKS_MAX: usize = 64;
+/// The maximum number of entries in a [`HeartbeatRoundHistory`], which has one entry for each tick
+/// in which a heartbeat round started.
+///
+/// Leases and check-quorum look back at most one election timeout, which normally contains far
+/// fewer rounds than this. Reads can start many additional rounds, but then a quorum has confirmed
+/// a recent round, and the older ones are not needed.
+const MAX_ROUND_HISTORY: usize = 64;
 
-/// The rounds of one leader.
+/// The times at which this replica first saw each recent heartbeat round (numbered broadcast of
+/// heartbeats) of one leader, in ticks.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Rounds {
+pub(super) struct HeartbeatRoundHistory {
     latest: u64,
-    /// Rounds and their ticks, both rising.
-    marks: VecDeque<(u64, u64)>,
+    /// The first heartbeat round of each tick, as `(round, tick)` pairs in increasing order.
+    ticks: VecDeque<(u64, u64)>,
 }
 
-impl Rounds {
-    /// The last round that was noted; 0 before the first.
-    pub(super) fn latest(&self) -> u64 {
+impl HeartbeatRoundHistory {
+    /// Returns the number of the latest recorded heartbeat round, or 0 if there is none.
+    pub(super) fn latest_round(&self) -> u64 {
         self.latest
     }
 
-    /// Notes a round at this tick. One that was noted already, or an earlier one, is ignored: what
-    /// counts is the first time.
-    pub(super) fn note(&mut self, round: u64, tick: u64) {
+    /// Records that heartbeat round `round` was first observed at `tick`. Ignores a round that is
+    /// not newer than the latest one.
+    pub(super) fn record_round(&mut self, round: u64, tick: u64) {
         if round <= self.latest {
             return;
         }
         self.latest = round;
-        if self.marks.back().is_some_and(|&(_, marked)| marked == tick) {
+        // Store only the first heartbeat round of each tick. A lookup of a later round finds that
+        // entry, which has the same tick.
+        if self.ticks.back().is_some_and(|&(_, recorded)| recorded == tick) {
             return;
         }
-        if self.marks.len() == MARKS_MAX {
-            self.marks.pop_front();
+        if self.ticks.len() == MAX_ROUND_HISTORY {
+            self.ticks.pop_front();
         }
-        self.marks.push_back((round, tick));
+        self.ticks.push_back((round, tick));
     }
 
-    /// The tick of a round, or an earlier one; `None` when that is forgotten or was never known.
-    pub(super) fn tick_of(&self, round: u64) -> Option<u64> {
-        let mark = self.marks.iter().rev().find(|&&(marked, _)| marked <= round);
-        mark.map(|&(_, tick)| tick)
+    /// Returns the tick at which heartbeat round `round` was first seen, or the tick of the closest
+    /// earlier round. Returns `None` if the history does not reach back that far.
+    pub(super) fn first_seen_tick_of_round(&self, round: u64) -> Option<u64> {
+        let entry = self.ticks.iter().rev().find(|&&(recorded, _)| recorded <= round);
+        entry.map(|&(_, tick)| tick)
     }
 }
 
-/// How fresh a replica is at least.
+/// A lower bound on how up to date a replica is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Freshness {
-    /// A tick of this replica's own clock.
+    /// The tick of the local clock at which the replica is known to have been up to date.
     pub tick: u64,
-    /// The index that a state machine must have applied to be as fresh as that tick. No entry that
-    /// was committed and acknowledged up to that tick has a higher index.
+    /// The log index that the replica must apply to be up to date as of `tick`. Every write that
+    /// had been acknowledged by that tick is at or below this index.
     pub commit: LogIndex,
 }
 
 #[cfg(test)]
-mod rounds_tests {
+mod round_history_tests {
     use super::*;
 
     #[test]
-    fn a_round_has_the_tick_at_which_it_was_first_noted() {
-        let mut rounds = Rounds::default();
+    fn heartbeat_round_keeps_the_tick_at_which_it_was_first_seen() {
+        let mut rounds = HeartbeatRoundHistory::default();
         for (round, tick) in [(1, 10), (2, 10), (3, 12), (2, 13), (3, 14), (5, 15)] {
-            rounds.note(round, tick);
+            rounds.record_round(round, tick);
         }
-        let ticks = [0, 1, 2, 3, 4, 5, 9].map(|round| rounds.tick_of(round));
+        let ticks = [0, 1, 2, 3, 4, 5, 9].map(|round| rounds.first_seen_tick_of_round(round));
         let expected = [None, Some(10), Some(10), Some(12), Some(12), Some(15), Some(15)];
         assert_eq!(ticks, expected);
-        assert_eq!(rounds.latest(), 5);
+        assert_eq!(rounds.latest_round(), 5);
     }
 
     #[test]
-    fn a_round_that_shares_a_tick_is_not_noted_again_later() {
-        let mut rounds = Rounds::default();
-        rounds.note(1, 10);
-        rounds.note(2, 10);
-        rounds.note(2, 50);
-        assert_eq!(rounds.tick_of(2), Some(10));
+    fn heartbeat_rounds_in_the_same_tick_share_one_history_entry() {
+        let mut rounds = HeartbeatRoundHistory::default();
+        rounds.record_round(1, 10);
+        rounds.record_round(2, 10);
+        rounds.record_round(2, 50);
+        assert_eq!(rounds.first_seen_tick_of_round(2), Some(10));
     }
 
     #[test]
-    fn what_lies_too_far_back_is_not_told() {
-        let mut rounds = Rounds::default();
-        (1..=MARKS_MAX as u64 + 1).for_each(|round| rounds.note(round, round));
-        assert_eq!(rounds.tick_of(1), None);
-        assert_eq!(rounds.tick_of(2), Some(2));
+    fn oldest_heartbeat_rounds_are_evicted_from_history() {
+        let mut rounds = HeartbeatRoundHistory::default();
+        (1..=MAX_ROUND_HISTORY as u64 + 1).for_each(|round| rounds.record_round(round, round));
+        assert_eq!(rounds.first_seen_tick_of_round(1), None);
+        assert_eq!(rounds.first_seen_tick_of_round(2), Some(2));
     }
 }

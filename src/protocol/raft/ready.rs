@@ -1,62 +1,68 @@
-//! The driver's duties, and the messages that wait for them.
+//! The output of the Raft core: work for the driver, and messages that wait for a disk write.
 //!
-//! A message that promises something leaves only after the write that makes it true is durable
-//! (Ongaro 2014, section 3.8). One write is under way at a time. What is promised about changes
-//! that came after it waits for the write after it; what needs no write leaves at once.
+//! A message that reports persistent state is released only once that state is durable (Ongaro
+//! 2014, section 3.8). At most one write is in flight, so a message about a later change waits for
+//! the following write. Messages that depend on no write are released immediately.
 
 use crate::protocol::raft::entry::{Entry, HardState, LogPosition};
 use crate::protocol::raft::message::Message;
-use crate::protocol::raft::reads::ReadState;
+use crate::protocol::raft::reads::ConfirmedRead;
 use crate::types::{LogIndex, ReplicaId};
 
-/// The work that a replica hands to its driver.
+/// A batch of work for the driver.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Ready {
-    /// To be sent. They may leave at once: those that wait for a write are not among them.
+    /// Messages that can be sent immediately. Those that depend on `write` are returned in a later
+    /// batch.
     pub messages: Vec<Message>,
-    /// To be made durable; [`Raft::advance`](crate::protocol::raft::Raft::advance) says that it is.
-    /// `None` while an earlier one is under way, or when there is nothing to write.
-    pub write: Option<Write>,
-    /// To be applied, in this order; each entry is handed out once, and is durable here.
+    /// State to persist before calling [`Raft::advance`](crate::protocol::raft::Raft::advance).
+    /// `None` if there is nothing to write or a write is already in flight.
+    pub write: Option<RaftWrite>,
+    /// Committed entries to apply in order. Each is returned once and is already durable locally.
     pub committed: Vec<Entry>,
     /// Reads that may be served once the state machine has applied their index.
-    pub reads: Vec<ReadState>,
-    /// Reads that this replica cannot answer any more.
+    pub reads: Vec<ConfirmedRead>,
+    /// The tokens of reads that failed because this replica lost leadership.
     pub reads_lost: Vec<u64>,
-    /// Replicas that need a snapshot which covers at least that index. Each is handed out once;
-    /// [`Raft::snapshot_done`](crate::protocol::raft::Raft::snapshot_done) ends it.
-    pub snapshots_wanted: Vec<(ReplicaId, LogIndex)>,
+    /// Replicas that need a snapshot, each with the minimum index that the snapshot must cover.
+    /// Each request is returned once and is completed by
+    /// [`Raft::on_snapshot_transfer_finished`](crate::protocol::raft::Raft::on_snapshot_transfer_finished).
+    pub snapshot_requests: Vec<(ReplicaId, LogIndex)>,
 }
 
-/// A write to make durable, all of it or nothing, after the writes before it.
+/// State to persist atomically, after all earlier writes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Write {
+pub struct RaftWrite {
     /// The hard state, if it changed.
     pub hard_state: Option<HardState>,
-    /// Entries that replace everything from the index of the first one on.
+    /// The log entries to write. They replace any stored entries at or after the index of the first
+    /// one.
     pub entries: Vec<Entry>,
 }
 
-/// The write that is under way.
+/// The write that the driver is currently persisting.
 #[derive(Clone, Debug)]
-pub(super) struct Outstanding {
-    /// Whether it makes a term or a vote durable that was not before.
-    pub(super) bears_vote: bool,
+pub(super) struct InFlightWrite {
+    /// Whether the write includes a new term or vote.
+    pub(super) includes_vote: bool,
     pub(super) last: Option<LogPosition>,
 }
 
-/// Work and messages that wait for the driver, sorted by the write that they wait for.
+/// The Raft core's pending output for the driver. Messages are grouped by the disk write that must
+/// complete before they may be sent.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Outbox {
-    /// Work for the driver to do at once, besides that which follows from the log.
+    /// Work that the driver can do immediately. Its `write` and `committed` fields are filled in
+    /// from the log only when `Raft::ready` is called.
     pub(super) ready: Ready,
-    /// Wait for the write that is under way.
-    pub(super) behind_write: Vec<Message>,
-    /// Wait for the one after that, which is not handed out yet.
-    pub(super) behind_next: Vec<Message>,
-    pub(super) write: Option<Outstanding>,
-    /// The hard state as it was last handed out: that of the write under way, if there is one.
-    pub(super) handed: HardState,
-    /// Whether the log has changed since its entries were last handed out.
+    /// Messages that must wait until the in-flight disk write is durable.
+    pub(super) after_current_write: Vec<Message>,
+    /// Messages that may be sent only once the next disk write is durable. That write has not been
+    /// handed to the driver yet.
+    pub(super) after_next_write: Vec<Message>,
+    pub(super) write: Option<InFlightWrite>,
+    /// The hard state most recently returned to the driver. It may still be in flight.
+    pub(super) last_hard_state: HardState,
+    /// Whether the log has changed since the last disk write was handed to the driver.
     pub(super) log_changed: bool,
 }

@@ -1,56 +1,68 @@
-//! The next life of a group that has lost most of its voters for good.
+//! Forced recovery of a group that has permanently lost a majority of its voters.
 //!
-//! No quorum is left that could decide anything. So somebody outside of the group decides that one
-//! replica goes on alone, with all that its log holds. It should be the one whose log ends last, by
-//! term and then by index. That log has every entry which any replica that is left knows to be
-//! committed, for the same reason for which only such a replica is elected (Ongaro 2014, section
-//! 3.6.3).
+//! Such a group has no quorum, so the decision must come from outside: one surviving replica starts
+//! a new *generation* of the group on its own, with its entire log. It should be the survivor with
+//! the most up-to-date log, by term and then by index. That log contains every entry that any
+//! survivor knows to be committed, by the same argument as for the election restriction (Ongaro
+//! 2014, section 3.6.3).
 //!
-//! Lost replicas may come back all the same, with entries that the survivor never had, and in such
-//! numbers that they elect a leader among themselves. So a position of one life is never taken for
-//! one of the other:
+//! The lost replicas may still return, with entries that the survivor never had, and may even elect
+//! a leader among themselves. Three measures keep the generations apart:
 //!
-//! * The survivor goes on under another number, and new replicas of a partition's group have new
-//!   numbers, too: former ones never speak to them.
-//! * The log begins far above all indexes of the former life. So no entry of that life follows one
-//!   of this, every other replica begins with a snapshot, and clients that watch keys hear of the
-//!   gap.
-//! * The term is above all that elections can have led to. A former leader that hears of it gives
-//!   up.
+//! * The survivor takes a new replica ID, as do new replicas of a partition's group, so old
+//!   replicas never address them.
+//! * The new log starts far above all indexes of the previous generation. Entries of the two
+//!   generations are never adjacent, every other replica starts from a snapshot, and watch clients
+//!   are notified of the gap.
+//! * The new term is higher than elections in the previous generation could have reached, so an old
+//!   leader steps down when it sees that term.
 
 use crate::protocol::raft::entry::LogPosition;
 use crate::protocol::raft::replica::Raft;
 use crate::types::{LogIndex, Term};
 
-/// Indexes between two lives: at 100,000 entries a second, lost replicas would have to have gone on
-/// for months. A round number, so that people see that there is another life.
-const ENTRIES_SKIPPED: u64 = 1_000_000_000_000;
+/// How many log indexes a forced recovery skips, to separate the recovered log from anything that
+/// the lost replicas may still write.
+///
+/// At 100,000 entries per second, the lost replicas would need months to close this gap. It is a
+/// round number so that operators can recognize a recovered log.
+const GENERATION_INDEX_GAP: u64 = 1_000_000_000_000;
 
-/// Terms between two lives: at an election a second, 11 days of them. A new replica, which knows of
-/// no term, takes those of 4,000 lives for plausible.
-const TERMS_SKIPPED: u64 = 1_000_000;
+/// How many terms a forced recovery skips, so that the lost replicas cannot reach the recovered
+/// group's term. At one election per second, they would need 11 days to close this gap.
+///
+/// A replica rejects a term that is more than `MAX_TERM_JUMP` above its own. With this gap, a new
+/// replica at term 0 can still join a group that has been recovered about 4,000 times.
+const GENERATION_TERM_GAP: u64 = 1_000_000;
 
 impl LogPosition {
-    /// The position behind which the next life begins, if the survivor's log ends at this one.
-    pub(crate) fn next_life(self) -> LogPosition {
+    /// Returns the position at which the log starts after a forced recovery, given that the
+    /// surviving replica's log ends at this position.
+    pub(crate) fn after_forced_recovery(self) -> LogPosition {
         let LogPosition { index, term } = self;
         LogPosition {
-            index: LogIndex(index.0.saturating_add(ENTRIES_SKIPPED)),
-            term: Term(term.0.saturating_add(TERMS_SKIPPED)),
+            index: LogIndex(index.0.saturating_add(GENERATION_INDEX_GAP)),
+            term: Term(term.0.saturating_add(GENERATION_TERM_GAP)),
         }
     }
 
-    /// Whether a log that begins at `start` is of a later life than this position. In a life as
-    /// long as half the gap this may be a mistake: then rows are copied that need not be.
-    pub(crate) fn is_outlived_by(self, start: LogIndex) -> bool {
-        start.0.saturating_sub(self.index.0) >= ENTRIES_SKIPPED / 2
+    /// Returns whether a forced recovery happened between this position and a log that starts at
+    /// `start`.
+    ///
+    /// A recovery is recognized by a distance of at least half of `GENERATION_INDEX_GAP`. If a
+    /// group really wrote that many entries, the result would be a false positive. The only
+    /// consequence is that rows would be copied unnecessarily.
+    pub(crate) fn predates_forced_recovery_of(self, start: LogIndex) -> bool {
+        start.0.saturating_sub(self.index.0) >= GENERATION_INDEX_GAP / 2
     }
 }
 
 impl Raft {
-    /// Takes everything that the log holds for committed, although no quorum may have it. This is
-    /// the last act of a survivor's former replica, which another one then replaces.
-    pub(crate) fn commit_all(&mut self) {
+    /// Marks the entire log as committed, even though a quorum may not have it.
+    ///
+    /// A forced recovery calls this on the surviving replica, just before replacing it with the
+    /// first replica of the recovered group.
+    pub(crate) fn force_commit_entire_log(&mut self) {
         self.become_follower();
         self.commit_to(self.log.last_index());
     }

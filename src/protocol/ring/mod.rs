@@ -1,103 +1,110 @@
-//! The ring: which nodes answer for which key (Dynamo, sections 4.2, 4.3 and 6.2, strategy 3).
+//! The consistent hash ring, which maps keys to nodes (Dynamo, sections 4.2, 4.3 and 6.2, strategy
+//! 3).
 //!
-//! A key has a [`Token`]; the token space is cut into Q equal partitions; members claim tokens
-//! with their vnodes; and a partition belongs to the first N distinct nodes met clockwise from
-//! its start, spread over zones while there are unused ones. That order, continued past N, is the
-//! partition's preference list: the first N are its primaries, the rest its fallbacks.
+//! A key hashes to a [`Token`], and the token space is divided into Q equal partitions. Members
+//! claim tokens with their vnodes. A partition belongs to the first N distinct nodes found
+//! clockwise from its start, preferring zones that are not used yet. Continued past N, this order
+//! is the partition's preference list: the first N nodes are its primaries, and the rest are its
+//! fallbacks.
 //!
-//! Invariants:
-//! * The same members give the same ring, in whatever order they are named.
-//! * A preference list names every member once, and its first nodes are of different zones while
-//!   there are zones left.
-//! * When one node joins, no other node becomes primary of anything, and each partition that it
-//!   gains is lost by at most one other; a leave is the same in reverse. This holds with zones
-//!   too. A node that changes its zone counts as one that left and another that joined.
+//! # Preference order
 //!
-//! Caveat: how evenly the load lies depends on Q per node. With N = 3 and 128 vnodes a node's
-//! share has a standard deviation of about 32 % / √(Q / nodes), at best about 2 %. At the default
-//! Q of 256 that is 4 % for 5 nodes and 7 % for 12, which stay within 15 % and 25 % of the fair
-//! share, but 11 % for 32, where single nodes were seen 42 % off: a node then has only 24 places
-//! to fill. From Q = 128 × nodes on, all stay within 15 %. Zones of unequal size carry unequal
-//! loads, because each zone gets its replica of everything. Figures and advice:
-//! `docs/decisions/0001-ring-placement.md`.
+//! The walk goes clockwise from the partition's start and visits each node at its first token. It
+//! makes two passes. The first takes one node from every zone, and the second takes the remaining
+//! nodes. A node without a zone counts as its own zone.
 //!
-//! The order in which nodes answer for a partition.
+//! Without zones, the relative order of two nodes depends only on their own tokens, so a join or
+//! leave does not reorder the other nodes. With zones, a joining node can displace the first node
+//! of its zone into the second pass, which may reorder the others. Even then, no other node gains a
+//! partition from a join or loses one from a leave. The tests assert both properties.
 //!
-//! The walk goes clockwise from the partition's start and takes each node at its first token. It
-//! goes round twice: first it takes only nodes of zones that it has not met, until there is one
-//! of every zone, then the rest. A node without a zone counts as a zone of its own.
+//! # Invariants
 //!
-//! Without zones, the order of any two nodes depends on their own tokens alone, so a node that
-//! joins or leaves shifts the others without reordering them. With zones a joining node may put
-//! the node that stood for its zone back among the rest: the others' order may then change, but
-//! still none of them becomes primary of anything through a join, nor loses anything through a
-//! leave (the tests of this module assert both).
+//! * The same members produce the same ring, regardless of their order.
+//! * A preference list contains every member once, and starts with one node from each zone.
+//! * When a node joins, no other node becomes a primary of any partition, and each partition that
+//!   it gains is lost by at most one node. A leave is the reverse. This also holds with zones. A
+//!   zone change counts as a leave and a join.
+//!
+//! # Load balance
+//!
+//! The balance depends on the number of partitions per node. With N = 3 and 128 vnodes, a node's
+//! share has a standard deviation of about 32% / √(Q / nodes), and at best about 2%. At the default
+//! Q of 256 this is 4% for 5 nodes and 7% for 12 nodes, which stay within 15% and 25% of their fair
+//! share. For 32 nodes it is 11%, and individual nodes were 42% off, because each has only 24
+//! replicas on average. With Q >= 128 × nodes, all nodes stay within 15%. Zones of unequal size
+//! carry unequal load per node, because each zone gets a replica of every partition. See decision
+//! 0001 for measurements and advice.
 
 #[cfg(test)]
-mod spread_tests;
+mod balance_tests;
 #[cfg(test)]
 mod tests;
 mod tokens;
 
-pub(crate) use tokens::{PARTITIONS_MAX, Partitioning, RingError, tagged_token_of, token_of};
+pub(crate) use tokens::{MAX_PARTITIONS, Partitioning, RingError, tagged_token_of, token_of};
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::protocol::ring::tokens::{TOKENS_PER_VNODE, tokens_of};
+use crate::protocol::ring::tokens::{TOKENS_PER_VNODE, tokens_of_node};
 use crate::types::{Epoch, Key, NodeId, PartitionId, Token};
 
-/// The most vnodes of one node, 128 times the default; at four tokens of 16 bytes each, 1 MiB.
-pub(crate) const VNODES_MAX: u32 = 1 << 14;
+/// The maximum number of vnodes per node, which is 128 times the default. It limits the memory for
+/// one node's tokens to 1 MiB, at four 16-byte tokens per vnode.
+pub(crate) const MAX_VNODES: u32 = 1 << 14;
 
-/// A node that the ring is made of.
+/// A node on the ring.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RingMember {
-    /// The node.
+    /// The ID of the node.
     pub node: NodeId,
-    /// The node whose tokens it claims: itself, or the node whose place it has taken over.
-    pub seat: NodeId,
-    /// Its failure domain; empty for none, which counts as a zone of its own.
+    /// The node ID from which the tokens are derived: the node's own, or that of the node it
+    /// replaced.
+    #[serde(rename = "seat")]
+    pub token_seed: NodeId,
+    /// The failure domain. If empty, the node counts as its own zone.
     pub zone: String,
-    /// Its virtual nodes: its share of the load is in proportion to them.
+    /// The number of virtual nodes. The node's share of the load is proportional to it.
     pub vnodes: u32,
 }
 
 impl RingMember {
-    /// A node that claims its own tokens.
+    /// Creates a member whose tokens are derived from its own ID.
     pub fn new(node: NodeId, zone: &str, vnodes: u32) -> RingMember {
-        RingMember { node, seat: node, zone: zone.to_owned(), vnodes }
+        RingMember { node, token_seed: node, zone: zone.to_owned(), vnodes }
     }
 }
 
-/// An immutable placement of all partitions over the members.
+/// An immutable assignment of all partitions to members.
 ///
-/// Lookups of [`partition_of`](Ring::partition_of) and [`primaries`](Ring::primaries) take a hash,
-/// a shift and a slice, and allocate nothing.
+/// [`partition_of`](Ring::partition_of) and [`primaries`](Ring::primaries) cost a hash, a shift and
+/// a slice lookup, and do not allocate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ring {
     epoch: Epoch,
     partitioning: Partitioning,
     replication_factor: u32,
-    /// Sorted by node.
+    /// The nodes on the ring, sorted by node ID.
     members: Vec<RingMember>,
     /// The zone of each member, as an index below `zone_count`.
     zones: Vec<usize>,
     zone_count: usize,
-    /// Sorted by token, then by member.
-    claims: Vec<Claim>,
-    /// `replicas_in_effect` nodes for each partition in turn.
+    /// All members' tokens, sorted by token and then by member.
+    claims: Vec<TokenClaim>,
+    /// The primaries of all partitions, flattened: `replicas_per_partition` nodes for each
+    /// partition.
     primaries: Vec<NodeId>,
 }
 
 impl Ring {
-    /// Makes the ring of these members; without members no partition has a primary.
+    /// Builds the ring for the given members. If there are none, no partition has a primary.
     ///
     /// # Errors
-    /// `RingError` when `partitions` is not a power of two up to `PARTITIONS_MAX`,
-    /// `replication_factor` is 0, a member's vnodes are 0 or above `VNODES_MAX`, or a node is
-    /// named twice.
+    /// Returns a `RingError` if `partitions` is not a power of two up to `MAX_PARTITIONS`,
+    /// `replication_factor` is 0, a member has 0 or more than `MAX_VNODES` vnodes, or a node or its
+    /// tokens appear twice.
     pub fn new(
         epoch: Epoch,
         partitions: u32,
@@ -114,171 +121,177 @@ impl Ring {
             epoch,
             partitioning,
             replication_factor,
-            claims: sorted_claims(&members),
+            claims: sorted_token_claims(&members),
             members,
             zones,
             zone_count,
             primaries: Vec::new(),
         };
-        let replicas = ring.replicas_in_effect() as usize;
+        let replicas = ring.replicas_per_partition() as usize;
         let lists = partition_ids(partitions).map(|partition| ring.preference_list(partition));
         ring.primaries = lists.flat_map(|list| list.take(replicas)).collect();
         Ok(ring)
     }
 
-    /// The version of this ring.
+    /// Returns the epoch, which is the version of this ring.
     pub fn epoch(&self) -> Epoch {
         self.epoch
     }
 
-    /// Q, the number of partitions.
-    pub fn partitions(&self) -> u32 {
-        self.partitioning.partitions()
+    /// Returns the number of partitions (Q).
+    pub fn partition_count(&self) -> u32 {
+        self.partitioning.partition_count()
     }
 
-    /// N as configured.
+    /// Returns the configured replication factor (N).
     pub fn replication_factor(&self) -> u32 {
         self.replication_factor
     }
 
-    /// N, or the number of members while there are fewer.
-    pub fn replicas_in_effect(&self) -> u32 {
+    /// Returns the number of replicas that each partition has: the replication factor N, or the
+    /// number of members if that is smaller.
+    pub fn replicas_per_partition(&self) -> u32 {
         let members = u32::try_from(self.members.len()).unwrap_or(u32::MAX);
         self.replication_factor.min(members)
     }
 
-    /// The vnodes of all members.
-    pub fn vnodes(&self) -> u32 {
+    /// Returns the total number of vnodes.
+    pub fn total_vnode_count(&self) -> u32 {
         u32::try_from(self.claims.len() / TOKENS_PER_VNODE).unwrap_or(u32::MAX)
     }
 
-    /// The members, sorted by node.
+    /// Returns the members, sorted by node ID.
     pub fn members(&self) -> &[RingMember] {
         &self.members
     }
 
-    /// The partition that a key belongs to.
+    /// Returns the partition that a key belongs to.
     pub fn partition_of(&self, key: &Key) -> PartitionId {
-        self.partitioning.of_token(token_of(key))
+        self.partitioning.partition_for_token(token_of(key))
     }
 
-    /// How the token space is cut.
+    /// Returns the division of the token space into partitions.
     pub fn partitioning(&self) -> Partitioning {
         self.partitioning
     }
 
-    /// The partition's replicas in preference order: as many as are in effect, or none when the
-    /// ring has no such partition.
+    /// Returns the partition's replicas in preference order, or an empty slice if the partition
+    /// does not exist.
     pub fn primaries(&self, partition: PartitionId) -> &[NodeId] {
-        let replicas = self.replicas_in_effect() as usize;
+        let replicas = self.replicas_per_partition() as usize;
         let first = usize::from(partition.0) * replicas;
         self.primaries.get(first..first + replicas).unwrap_or(&[])
     }
 
-    /// The partition's replicas, whatever their order.
+    /// Returns the partition's replicas as a set.
     pub fn owners(&self, partition: PartitionId) -> BTreeSet<NodeId> {
         self.primaries(partition).iter().copied().collect()
     }
 
-    /// The rest of the preference list, found as it is asked for.
-    pub fn fallbacks(&self, partition: PartitionId) -> impl Iterator<Item = NodeId> + '_ {
-        self.preference_list(partition).skip(self.replicas_in_effect() as usize)
+    /// Lazily iterates over the nodes that follow the primaries in the preference list.
+    pub fn fallback_nodes(&self, partition: PartitionId) -> impl Iterator<Item = NodeId> + '_ {
+        self.preference_list(partition).skip(self.replicas_per_partition() as usize)
     }
 
-    /// The partitions that the node is a primary of, in order.
+    /// Iterates, in order, over the partitions of which the node is a primary.
     pub fn partitions_of(&self, node: NodeId) -> impl Iterator<Item = PartitionId> + '_ {
-        partition_ids(self.partitions())
+        partition_ids(self.partition_count())
             .filter(move |partition| self.primaries(*partition).contains(&node))
     }
 
-    /// All members in the order in which they answer for a partition, one at a time; none for a
-    /// partition that the ring does not have.
+    /// Lazily iterates over all members in the partition's preference order. Empty if the partition
+    /// does not exist.
     pub(crate) fn preference_list(
         &self,
         partition: PartitionId,
     ) -> impl Iterator<Item = NodeId> + '_ {
-        let exists = u32::from(partition.0) < self.partitions();
-        let start = self.partitioning.start_of(partition).0;
+        let exists = u32::from(partition.0) < self.partition_count();
+        let start = self.partitioning.first_token_of(partition).0;
         let (before, after) =
             self.claims.split_at(self.claims.partition_point(|claim| claim.token.0 < start));
         let clockwise = after.iter().chain(before).map(|claim| claim.member as usize);
-        let was_met = |met: &mut Vec<bool>, at: usize| std::mem::replace(&mut met[at], true);
-        // First round: whoever is the first of a zone.
-        let mut zones_met = vec![false; self.zone_count];
-        let mut zones_met_again = zones_met.clone();
-        let first_of_zones =
-            clockwise.clone().filter(move |at| !was_met(&mut zones_met, self.zones[*at]));
-        // Second round: every member once, but for those that the first has taken.
-        let mut met = vec![false; self.members.len()];
+        let check_and_mark =
+            |visited: &mut Vec<bool>, index: usize| std::mem::replace(&mut visited[index], true);
+        // The first pass over the ring selects the first node that it finds in each zone.
+        let mut zones_visited = vec![false; self.zone_count];
+        let mut zones_visited_again = zones_visited.clone();
+        let first_per_zone = clockwise
+            .clone()
+            .filter(move |index| !check_and_mark(&mut zones_visited, self.zones[*index]));
+        // The second pass selects each remaining member once, at its first token.
+        let mut visited = vec![false; self.members.len()];
         let rest = clockwise
-            .filter(move |at| !was_met(&mut met, *at))
-            .filter(move |at| was_met(&mut zones_met_again, self.zones[*at]));
-        let list = first_of_zones.take(self.zone_count).chain(rest);
-        list.take(if exists { self.members.len() } else { 0 }).map(|at| self.members[at].node)
+            .filter(move |index| !check_and_mark(&mut visited, *index))
+            .filter(move |index| check_and_mark(&mut zones_visited_again, self.zones[*index]));
+        let list = first_per_zone.take(self.zone_count).chain(rest);
+        list.take(if exists { self.members.len() } else { 0 }).map(|index| self.members[index].node)
     }
 }
 
-/// All partitions of a ring of so many: at most 32,768, so that their numbers fit 16 bits.
+/// Iterates over the IDs of a ring's partitions. There are at most 32,768, so they fit in 16 bits.
 pub(crate) fn partition_ids(partitions: u32) -> impl Iterator<Item = PartitionId> + use<> {
     (0..partitions).map(|partition| PartitionId(partition as u16))
 }
 
-/// One token of one member.
+/// A token and the member that owns it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Claim {
+struct TokenClaim {
     token: Token,
-    /// Index of the member.
+    /// The index of the member in `Ring::members`.
     member: u32,
 }
 
+/// Returns the members sorted by node ID, or an error if they are invalid.
 fn sorted_members(members: &[RingMember]) -> Result<Vec<RingMember>, RingError> {
     let mut sorted = members.to_vec();
     sorted.sort_by_key(|member| member.node);
     for member in &sorted {
-        if member.vnodes == 0 || member.vnodes > VNODES_MAX {
+        if member.vnodes == 0 || member.vnodes > MAX_VNODES {
             let node = member.node;
             let got = member.vnodes;
-            return Err(RingError::VnodesOutOfRange { node, got, vnodes_max: VNODES_MAX });
+            return Err(RingError::VnodesOutOfRange { node, got, max_vnodes: MAX_VNODES });
         }
     }
     if let Some(pair) = sorted.windows(2).find(|pair| pair[0].node == pair[1].node) {
         return Err(RingError::DuplicateNode { node: pair[0].node });
     }
-    let mut seats: Vec<NodeId> = sorted.iter().map(|member| member.seat).collect();
-    seats.sort_unstable();
-    match seats.windows(2).find(|pair| pair[0] == pair[1]) {
-        Some(pair) => Err(RingError::DuplicateSeat { seat: pair[0] }),
+    let mut token_seeds: Vec<NodeId> = sorted.iter().map(|member| member.token_seed).collect();
+    token_seeds.sort_unstable();
+    match token_seeds.windows(2).find(|pair| pair[0] == pair[1]) {
+        Some(pair) => Err(RingError::DuplicateTokenSeed { token_seed: pair[0] }),
         None => Ok(sorted),
     }
 }
 
-/// The zone of each member as a small number, and how many zones there are.
+/// Returns the zone index of each member, and the number of zones.
 fn zone_indices(members: &[RingMember]) -> (Vec<usize>, usize) {
-    let mut known: BTreeMap<(&str, Option<NodeId>), usize> = BTreeMap::new();
+    let mut zone_ids: BTreeMap<(&str, Option<NodeId>), usize> = BTreeMap::new();
     let indices = members.iter().map(|member| {
         let zone = member.zone.as_str();
-        let next = known.len();
-        *known.entry((zone, zone.is_empty().then_some(member.node))).or_insert(next)
+        let next = zone_ids.len();
+        *zone_ids.entry((zone, zone.is_empty().then_some(member.node))).or_insert(next)
     });
-    (indices.collect(), known.len())
+    (indices.collect(), zone_ids.len())
 }
 
-fn sorted_claims(members: &[RingMember]) -> Vec<Claim> {
-    let mut claims: Vec<Claim> = (members.iter().zip(0..))
+/// Returns the tokens of all members, each with its owner, in ring order.
+fn sorted_token_claims(members: &[RingMember]) -> Vec<TokenClaim> {
+    let mut claims: Vec<TokenClaim> = (members.iter().zip(0..))
         .flat_map(|(member, index)| {
-            tokens_of(member.seat, member.vnodes).map(move |token| Claim { token, member: index })
+            tokens_of_node(member.token_seed, member.vnodes)
+                .map(move |token| TokenClaim { token, member: index })
         })
         .collect();
     claims.sort_unstable();
     claims
 }
 
-/// A partition whose set of primaries differs between two rings.
+/// The change in a partition's replica nodes (primaries) between two rings.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Move {
+pub(crate) struct OwnerChange {
     pub(crate) partition: PartitionId,
-    /// Primaries of the new ring that the old one did not have, in the new preference order.
+    /// The nodes that are primaries only in the new ring, in the new preference order.
     pub(crate) gained: Vec<NodeId>,
-    /// Primaries of the old ring that the new one does not have, in the old preference order.
+    /// The nodes that are primaries only in the old ring, in the old preference order.
     pub(crate) lost: Vec<NodeId>,
 }

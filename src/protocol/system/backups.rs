@@ -1,188 +1,222 @@
-//! Backups as far as the whole cluster must agree on them: their schedules, and the keyspaces that
-//! are being restored.
+//! The replicated backup state: backup schedules, and the keyspaces that are being restored.
 //!
-//! A keyspace is marked from before its first row is restored until after its last. So whoever
-//! restores it again goes on where it was broken off, and nobody takes it for whole before. Each
-//! run of a restoration has a number. The last one that was begun counts, and earlier ones give up.
+//! A keyspace is marked as restoring before its first row is written, and the mark is cleared after
+//! its last. The mark lets an interrupted restore resume, and prevents a partly restored keyspace
+//! from being treated as complete. Each restore attempt, called a run, has a number. If several
+//! runs restore the same keyspace, the most recently started one continues and the others abort.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::protocol::system::keyspace::{Keyspace, Mode, ReplicationAsked};
-use crate::protocol::system::refusal::{SystemRefusal, rule};
-use crate::protocol::system::settings::{KeyspaceLimits, LimitsAsked, Replication};
-use crate::types::{KeyspaceId, LogIndex, Merge};
+use crate::protocol::system::keyspace::{Keyspace, Mode, ReplicationOptions};
+use crate::protocol::system::limits::{KeyspaceLimits, LimitOptions};
+use crate::protocol::system::rejection::{SystemRejection, ensure};
+use crate::protocol::system::replication::Replication;
+use crate::types::{KeyspaceId, LogIndex, MergeStrategy};
 
-/// Schedules at once, and bytes of a destination: every node holds them.
-const SCHEDULES_MAX: usize = 64;
-const DESTINATION_BYTES_MAX: usize = 1024;
+/// Maximum number of backup schedules. The number of schedules and the length of their destinations
+/// are limited because every node stores them.
+const MAX_SCHEDULES: usize = 64;
+const MAX_DESTINATION_BYTES: usize = 1024;
 
-/// The shortest time between two backups of a schedule: a minute.
-const INTERVAL_MS_MIN: u64 = 60_000;
+/// The minimum interval between scheduled backups: one minute.
+const MIN_INTERVAL_MS: u64 = 60_000;
 
-/// Schedules, and keyspaces that are not whole yet.
+/// Backup schedules and restores in progress.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Backups {
-    /// The schedules, by destination.
-    pub schedules: BTreeMap<String, Schedule>,
-    /// Keyspaces that lack rows, with the backups that these are to come from.
+pub struct BackupState {
+    /// The schedules by destination.
+    pub schedules: BTreeMap<String, BackupSchedule>,
+    /// Maps each keyspace that is being restored to its source backup.
     pub restoring: BTreeMap<KeyspaceId, String>,
-    /// The number of the run that restores each of them.
+    /// For each keyspace that is being restored, the number that identifies the latest restore
+    /// attempt (run).
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub runs: BTreeMap<KeyspaceId, u64>,
-    /// The last entry by which a keyspace was restored. Restored rows have old stamps, so no backup
-    /// finds them by what changed since one from before.
+    /// The system log index at which each keyspace was last restored.
+    ///
+    /// Backups use this to detect a restore. Restored rows keep their old timestamps, so an
+    /// incremental backup would miss them if its base backup was taken before the restore.
     #[serde(default)]
     pub restored: BTreeMap<KeyspaceId, LogIndex>,
 }
 
-/// Backups that the cluster makes by itself.
+/// A schedule for automatic backups.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Schedule {
-    /// How often, in milliseconds.
-    pub every_ms: u64,
-    /// How many are kept, besides those that these build on.
+pub struct BackupSchedule {
+    /// The interval between backups, in milliseconds.
+    #[serde(rename = "every_ms")]
+    pub interval_ms: u64,
+    /// How many of the most recent backups to retain. Older backups that they incrementally depend
+    /// on are retained as well.
     pub keep: u32,
-    /// One of so many is full; the others add to the one before them.
+    /// How often a full backup is taken: one in every `full_every` backups. The others are
+    /// incremental backups based on the previous one.
     pub full_every: u32,
-    /// The keyspaces; all of them when empty.
+    /// The keyspaces to back up. If empty, all keyspaces are backed up.
     #[serde(default)]
     pub keyspaces: BTreeSet<String>,
-    /// When the last one was due that succeeded, in Unix milliseconds.
-    pub made_ms: Option<u64>,
-    /// Why the last attempt failed, if it did.
+    /// The scheduled time of the last successful backup, in Unix milliseconds.
+    #[serde(rename = "made_ms")]
+    pub last_success_ms: Option<u64>,
+    /// The error of the last attempt, if it failed.
     pub error: Option<String>,
 }
 
-/// A change of schedules, or the beginning or the end of a restoration.
+/// A command that changes a backup schedule, or marks the start or end of a restore.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum BackupCommand {
-    /// A destination gets a schedule, or loses it.
-    Schedule {
+    /// Sets or removes the schedule for a destination.
+    #[serde(rename = "schedule")]
+    BackupSchedule {
         destination: String,
-        /// The schedule; none any more when absent.
-        schedule: Option<Schedule>,
+        /// The new schedule. If absent, the schedule is removed.
+        schedule: Option<BackupSchedule>,
     },
-    /// A backup of a schedule has succeeded, or failed for now.
-    Made { destination: String, due_ms: u64, error: Option<String> },
-    /// Keyspaces are restored from now on: all of them, or none if one cannot be.
+    /// Records the result of an attempt at a scheduled backup.
+    #[serde(rename = "made")]
+    RecordResult {
+        destination: String,
+        #[serde(rename = "due_ms")]
+        scheduled_ms: u64,
+        error: Option<String>,
+    },
+    /// Starts restoring keyspaces. If any of them cannot be restored, none is.
     Restore {
-        /// The backup, and where it lies.
+        /// The location and name of the backup.
         backup: String,
-        keyspaces: Vec<Restoration>,
-        /// The number of this run. Programs before protocol 11 do not name it.
+        keyspaces: Vec<RestoreTarget>,
+        /// The number that identifies this restore attempt. Binaries before protocol version 11 do
+        /// not send it.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         run: Option<u64>,
     },
-    /// All rows of keyspaces are restored.
+    /// Marks the restore of the keyspaces as complete.
     Restored {
         keyspaces: BTreeSet<KeyspaceId>,
-        /// The run that did so, as [`BackupCommand::Restore`] names it.
+        /// The number that identifies the restore attempt that completed, as given in
+        /// [`BackupCommand::Restore`].
         #[serde(default, skip_serializing_if = "Option::is_none")]
         run: Option<u64>,
-        /// The backup that the rows are from: programs of protocol 10 name it in place of the run.
+        /// The backup that was restored. Binaries with protocol version 10 send it instead of
+        /// `run`.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         backup: Option<String>,
     },
 }
 
-/// A keyspace that is to be as it is in a backup. It is created, or exists and may be written over.
+/// A keyspace to restore from a backup. It is created if it does not exist.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Restoration {
-    /// The name that it is to have.
+pub struct RestoreTarget {
+    /// The name of the keyspace to restore into.
     pub name: String,
     pub mode: Mode,
-    pub merge: Merge,
-    /// N, R and W, if it is created.
-    pub replication: ReplicationAsked,
-    pub limits: LimitsAsked,
-    /// Whether keys that are there may be written over.
-    pub overwrites: bool,
+    pub merge: MergeStrategy,
+    /// N, R and W, used if the keyspace is created.
+    pub replication: ReplicationOptions,
+    pub limits: LimitOptions,
+    /// Whether the keys of an existing keyspace may be overwritten.
+    #[serde(rename = "overwrites")]
+    pub overwrite: bool,
 }
 
-impl Restoration {
-    /// Asks for a keyspace as it was, in a cluster whose strong keyspaces have this N, if any.
-    pub fn new(keyspace: Keyspace, strong_factor: Option<u32>, overwrites: bool) -> Restoration {
+impl RestoreTarget {
+    /// Returns a target with the settings of the backed-up keyspace. `strong_factor` is the
+    /// cluster's N for strong keyspaces, if it has one.
+    pub fn new(keyspace: Keyspace, strong_factor: Option<u32>, overwrite: bool) -> RestoreTarget {
         let Keyspace { id, name, mode, replication, limits, .. } = keyspace;
         let Replication { factor, read_quorum, write_quorum } = replication;
         let replication = match (mode, strong_factor) {
-            // All strong keyspaces have the N of the first.
-            (Mode::Strong, Some(_)) => ReplicationAsked::default(),
-            _ => ReplicationAsked {
+            // All strong keyspaces in the cluster share one replication factor, which is already
+            // set, so do not use the one from the backup.
+            (Mode::Strong, Some(_)) => ReplicationOptions::default(),
+            _ => ReplicationOptions {
                 factor: Some(factor),
                 read_quorum: Some(read_quorum),
                 write_quorum: Some(write_quorum),
             },
         };
         let KeyspaceLimits { operations_per_second, bytes_per_second } = limits;
-        let limits = LimitsAsked { operations_per_second, bytes_per_second };
-        Restoration { name, mode, merge: id.merge(), replication, limits, overwrites }
+        let limits = LimitOptions { operations_per_second, bytes_per_second };
+        RestoreTarget { name, mode, merge: id.merge_strategy(), replication, limits, overwrite }
     }
 }
 
-impl Backups {
-    /// Whether this run is the last that was begun into a keyspace, and not over.
-    pub fn is_restored_by(&self, keyspace: KeyspaceId, run: u64) -> bool {
+impl BackupState {
+    /// Returns whether the restore attempt numbered `run` is the keyspace's latest one and is still
+    /// in progress.
+    pub fn is_current_restore_attempt(&self, keyspace: KeyspaceId, run: u64) -> bool {
         self.runs.get(&keyspace) == Some(&run)
     }
 
-    /// A keyspace has all its rows, or is gone.
-    pub(super) fn end_restoration(&mut self, keyspace: KeyspaceId) {
+    /// Clears the restore state of a keyspace that has been fully restored or dropped.
+    pub(super) fn finish_restore(&mut self, keyspace: KeyspaceId) {
         self.restoring.remove(&keyspace);
         self.runs.remove(&keyspace);
     }
 
-    /// Another schedule, or none. What is known of earlier backups stays.
-    pub(super) fn schedule(
+    /// Sets or removes a schedule. Replacing a schedule preserves the time of its last success.
+    pub(super) fn set_schedule(
         &mut self,
         destination: &str,
-        schedule: Option<&Schedule>,
-    ) -> Result<(), SystemRefusal> {
-        let before = self.schedules.remove(destination);
+        schedule: Option<&BackupSchedule>,
+    ) -> Result<(), SystemRejection> {
+        let previous = self.schedules.remove(destination);
         let Some(schedule) = schedule else {
-            let what = "schedule for".to_owned();
+            let kind = "backup schedule for destination".to_owned();
             let name = destination.to_owned();
-            return before.map(drop).ok_or(SystemRefusal::Missing { what, name });
+            return previous.map(drop).ok_or(SystemRejection::NotFound { kind, name });
         };
-        let made_ms = before.and_then(|before| before.made_ms);
-        self.schedules.insert(destination.to_owned(), Schedule { made_ms, ..schedule.clone() });
-        let Schedule { every_ms, keep, full_every, .. } = *schedule;
-        let right = format!("{INTERVAL_MS_MIN} at least");
-        rule(every_ms >= INTERVAL_MS_MIN, "every_ms", every_ms, right)?;
-        rule(keep > 0, "keep", keep, "1 at least")?;
-        rule(full_every > 0, "full_every", full_every, "1 at least")?;
+        let last_success_ms = previous.and_then(|previous| previous.last_success_ms);
+        self.schedules
+            .insert(destination.to_owned(), BackupSchedule { last_success_ms, ..schedule.clone() });
+        let BackupSchedule { interval_ms, keep, full_every, .. } = *schedule;
+        let reason = format!("must be at least {MIN_INTERVAL_MS}");
+        ensure(interval_ms >= MIN_INTERVAL_MS, "interval_ms", interval_ms, reason)?;
+        ensure(keep > 0, "keep", keep, "must be at least 1")?;
+        ensure(full_every > 0, "full_every", full_every, "must be at least 1")?;
         let length = destination.len();
-        let right = format!("{DESTINATION_BYTES_MAX} bytes at most");
-        rule(length <= DESTINATION_BYTES_MAX, "destination", destination, right)?;
+        let reason = format!("must be at most {MAX_DESTINATION_BYTES} bytes");
+        ensure(length <= MAX_DESTINATION_BYTES, "destination", destination, reason)?;
         let count = self.schedules.len();
-        let right = format!("{SCHEDULES_MAX} at most");
-        rule(count <= SCHEDULES_MAX, "schedules", count, right)
+        let reason = format!(
+            "a cluster can have at most {MAX_SCHEDULES} backup schedules; remove one first"
+        );
+        ensure(count <= MAX_SCHEDULES, "number of schedules", count, reason)
     }
 
-    /// Notes what came of a backup that was due. A schedule that is gone meanwhile stays so.
-    pub(super) fn made(&mut self, destination: &str, due_ms: u64, error: Option<&String>) {
+    /// Records the result of a scheduled backup. Does nothing if the schedule has been removed.
+    pub(super) fn record_scheduled_backup_result(
+        &mut self,
+        destination: &str,
+        scheduled_ms: u64,
+        error: Option<&String>,
+    ) {
         let Some(schedule) = self.schedules.get_mut(destination) else { return };
         schedule.error = error.cloned();
         if error.is_none() {
-            schedule.made_ms = schedule.made_ms.max(Some(due_ms));
+            schedule.last_success_ms = schedule.last_success_ms.max(Some(scheduled_ms));
         }
     }
 }
 
-impl Schedule {
-    /// When the backup was due that is to be made now; `None` until the next one is. Every node
-    /// finds the same moment, and so goes on with what another one has begun.
-    pub fn due_ms(&self, now_ms: u64) -> Option<u64> {
-        let due_ms = now_ms - now_ms.checked_rem(self.every_ms)?;
-        (self.made_ms < Some(due_ms)).then_some(due_ms)
+impl BackupSchedule {
+    /// Returns the scheduled time of the most recent backup that is due, or `None` if that backup
+    /// has already succeeded.
+    ///
+    /// The time is a multiple of the interval, so all nodes compute the same one and can resume a
+    /// backup that another node started.
+    pub fn due_backup_time_ms(&self, now_ms: u64) -> Option<u64> {
+        let scheduled_ms = now_ms - now_ms.checked_rem(self.interval_ms)?;
+        (self.last_success_ms < Some(scheduled_ms)).then_some(scheduled_ms)
     }
 
-    /// Whether the backup that was due then is a full one.
-    pub fn is_full(&self, due_ms: u64) -> bool {
-        (due_ms / self.every_ms.max(1)).is_multiple_of(u64::from(self.full_every))
+    /// Returns whether the backup scheduled at `scheduled_ms` is a full backup.
+    pub fn is_full_backup(&self, scheduled_ms: u64) -> bool {
+        (scheduled_ms / self.interval_ms.max(1)).is_multiple_of(u64::from(self.full_every))
     }
 }
 
@@ -192,31 +226,36 @@ mod tests {
 
     const HOUR_MS: u64 = 3_600_000;
 
-    fn hourly() -> Schedule {
-        Schedule { every_ms: HOUR_MS, keep: 2, full_every: 3, ..Schedule::default() }
+    fn hourly_schedule() -> BackupSchedule {
+        BackupSchedule { interval_ms: HOUR_MS, keep: 2, full_every: 3, ..BackupSchedule::default() }
     }
 
     #[test]
-    fn every_node_finds_the_same_moment_until_a_backup_has_succeeded() {
-        let mut backups = Backups::default();
-        backups.schedule("/b", Some(&hourly())).unwrap();
-        let due = |backups: &Backups, now_ms| backups.schedules["/b"].due_ms(now_ms);
-        assert_eq!(due(&backups, 7 * HOUR_MS + 1), Some(7 * HOUR_MS));
-        assert_eq!(due(&backups, 8 * HOUR_MS - 1), Some(7 * HOUR_MS));
-        backups.made("/b", 7 * HOUR_MS, Some(&"no room".to_owned()));
-        assert_eq!(due(&backups, 8 * HOUR_MS - 1), Some(7 * HOUR_MS), "it failed");
-        backups.made("/b", 7 * HOUR_MS, None);
+    fn scheduled_time_is_stable_until_backup_succeeds() {
+        let mut backups = BackupState::default();
+        backups.set_schedule("/b", Some(&hourly_schedule())).unwrap();
+        let pending =
+            |backups: &BackupState, now_ms| backups.schedules["/b"].due_backup_time_ms(now_ms);
+        assert_eq!(pending(&backups, 7 * HOUR_MS + 1), Some(7 * HOUR_MS));
+        assert_eq!(pending(&backups, 8 * HOUR_MS - 1), Some(7 * HOUR_MS));
+        backups.record_scheduled_backup_result("/b", 7 * HOUR_MS, Some(&"disk full".to_owned()));
+        assert_eq!(
+            pending(&backups, 8 * HOUR_MS - 1),
+            Some(7 * HOUR_MS),
+            "a failed backup is still pending"
+        );
+        backups.record_scheduled_backup_result("/b", 7 * HOUR_MS, None);
         assert_eq!(backups.schedules["/b"].error, None);
-        assert_eq!(due(&backups, 8 * HOUR_MS - 1), None);
-        assert_eq!(due(&backups, 8 * HOUR_MS), Some(8 * HOUR_MS));
-        let daily = Schedule { every_ms: 24 * HOUR_MS, ..hourly() };
-        backups.schedule("/b", Some(&daily)).unwrap();
-        assert_eq!(due(&backups, 8 * HOUR_MS), None, "what was made stays known");
+        assert_eq!(pending(&backups, 8 * HOUR_MS - 1), None);
+        assert_eq!(pending(&backups, 8 * HOUR_MS), Some(8 * HOUR_MS));
+        let daily = BackupSchedule { interval_ms: 24 * HOUR_MS, ..hourly_schedule() };
+        backups.set_schedule("/b", Some(&daily)).unwrap();
+        assert_eq!(pending(&backups, 8 * HOUR_MS), None, "the last success is preserved");
     }
 
     #[test]
-    fn one_of_so_many_is_full() {
-        let full = |hour| hourly().is_full(hour * HOUR_MS);
+    fn every_nth_scheduled_backup_is_a_full_backup() {
+        let full = |hour| hourly_schedule().is_full_backup(hour * HOUR_MS);
         assert_eq!([6, 7, 8, 9].map(full), [true, false, false, true]);
     }
 }

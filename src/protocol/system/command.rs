@@ -1,4 +1,4 @@
-//! Commands to the system group, their text in its log, and the replies to them.
+//! System group commands, their encoding in the Raft log, and their replies.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,215 +8,249 @@ use serde_json::Value;
 use crate::protocol::access::AccessCommand;
 use crate::protocol::compatibility::ProtocolVersion;
 use crate::protocol::membership::Member;
-use crate::protocol::reaping::Share;
+use crate::protocol::reaping::SyncMark;
 use crate::protocol::system::backups::BackupCommand;
-use crate::protocol::system::keyspace::{Mode, ReplicationAsked};
-use crate::protocol::system::refusal::SystemRefusal;
-use crate::protocol::system::settings::LimitsAsked;
+use crate::protocol::system::keyspace::{Mode, ReplicationOptions};
+use crate::protocol::system::limits::LimitOptions;
+use crate::protocol::system::rejection::SystemRejection;
 use crate::types::{
-    Epoch, GroupId, Incarnation, KeyspaceId, Merge, NodeId, PartitionId, ReplicaId, is_default,
+    Epoch, GroupId, Incarnation, KeyspaceId, MergeStrategy, NodeId, PartitionId, ReplicaId,
+    is_default,
 };
 
-/// The version of the commands' text that this program writes and reads.
+/// The version of the command encoding that this binary reads and writes.
 pub(crate) const COMMAND_VERSION: u32 = 1;
 
-/// A command and the number by which whoever asks finds the answer.
+/// A command together with the ID that identifies the request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct SystemRequest {
-    /// Drawn at random by the proposer. A keyspace that is created or dropped remembers it, so a
-    /// request that is proposed twice is answered alike the second time.
+    /// A random ID chosen by the proposer. A keyspace records the IDs of the requests that created
+    /// and dropped it, so a retry gets the same reply.
     pub(crate) request_id: u64,
     pub(crate) command: SystemCommand,
 }
 
-/// A change of the cluster's facts. One that names an epoch or a generation was decided on that,
-/// and is refused once there is another.
+/// A change to the cluster metadata.
+///
+/// Some commands are conditional: they carry an expected ring epoch or an expected placement
+/// generation (the version of a Raft group's placement), and are rejected if the current value
+/// differs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
-#[allow(missing_docs, reason = "most fields say themselves what they are")]
+#[allow(missing_docs, reason = "the variants are documented, and most field names are clear")]
 pub enum SystemCommand {
-    /// A node joins, or says what has changed about it. The higher revision wins. A new incarnation
-    /// has lost what its replicas promised, so all of them get new numbers.
-    Describe {
+    /// Adds a node as a member, or updates its metadata if the revision is higher. If the node has
+    /// a new incarnation, it has lost its Raft state, so all of its replicas get new IDs.
+    #[serde(rename = "describe")]
+    RegisterMember {
         node: NodeId,
         member: Member,
-        /// Whether it takes a place on the ring as soon as it is a member; otherwise it waits until
-        /// it is told to. Of no meaning for one that is a member already.
-        #[serde(default = "by_itself")]
-        joins: bool,
+        /// Whether the node joins the ring as soon as it is a member. Otherwise it waits for an
+        /// operator. Ignored if the node is already a member.
+        #[serde(default = "default_auto_join")]
+        #[serde(rename = "joins")]
+        auto_join: bool,
     },
-    /// Members take places on the ring, or give them up. Partitions begin to move; a node that
-    /// gives its place up stays a member until it is told to [retire](SystemCommand::Retire).
-    Reshape {
+    /// Adds members to the ring or takes them off it, which starts partition moves. A node that
+    /// leaves the ring remains a member until it is [retired](SystemCommand::Retire).
+    #[serde(rename = "reshape")]
+    ChangeRing {
         join: BTreeSet<NodeId>,
         leave: BTreeSet<NodeId>,
-        /// Members that give their place up to another, which takes exactly that one.
+        /// Maps each member that is being replaced to its replacement. The replacement takes over
+        /// exactly the same positions on the ring.
         replace: BTreeMap<NodeId, NodeId>,
         expected_epoch: Option<Epoch>,
     },
-    /// Partitions take the next step of their moves, as the leader of the system group finds them
-    /// ready for it.
-    Advance {
-        /// Those that set out.
+    /// Advances partition moves. The leader of the system group proposes this when partitions are
+    /// ready for their next phase.
+    #[serde(rename = "advance")]
+    AdvanceMoves {
+        /// The partitions that start moving.
         prepare: BTreeSet<PartitionId>,
-        /// Those that arrive: their new owners serve, and nobody reads from the old ones any more.
+        /// The partitions whose moves complete: the new owners serve reads, and no coordinator can
+        /// still read from the old owners.
         settle: BTreeSet<PartitionId>,
         expected_epoch: Epoch,
     },
-    /// A node has taken over all rows of partitions that move to it.
-    Synced {
+    /// Reports that a node has finished copying the rows of some incoming partitions.
+    #[serde(rename = "synced")]
+    ReportCopied {
         node: NodeId,
         incarnation: Incarnation,
-        /// The partitions, and the epochs in which their moves were prepared.
+        /// The copied partitions, each with the ring epoch in which its move started.
         partitions: BTreeMap<PartitionId, Epoch>,
     },
-    /// A node shares everything up to some stamps with all owners that it compares itself with.
-    Shared { node: NodeId, incarnation: Incarnation, partitions: BTreeMap<PartitionId, Share> },
-    /// A member that has given up its place, and holds nothing any more that others need, goes for
-    /// good.
+    /// Reports, per partition, the timestamp up to which anti-entropy has brought a node in sync
+    /// with the other owners.
+    #[serde(rename = "shared")]
+    ReportSyncMarks {
+        node: NodeId,
+        incarnation: Incarnation,
+        partitions: BTreeMap<PartitionId, SyncMark>,
+    },
+    /// Completes a graceful leave: permanently removes a member that has left the ring and no
+    /// longer holds any needed data.
     Retire { node: NodeId },
-    /// A member goes for good. Each of its replicas is replaced by one on the next node of the
-    /// partition's preference list, if there is one that holds none yet.
+    /// Permanently removes a member without waiting for its data to move. Each of its replicas is
+    /// reassigned to the next node in the partition's preference list that has none, if there is
+    /// one.
     Remove { node: NodeId, expected_epoch: Option<Epoch> },
-    /// A new keyspace.
+    /// Creates a keyspace.
     CreateKeyspace {
         name: String,
         mode: Mode,
-        /// How copies that differ become one; in a strong keyspace there are none.
+        /// How conflicting writes are merged. Strong keyspaces have no conflicts.
         #[serde(default)]
-        merge: Merge,
-        /// N, R and W; what is absent is filled in from the default keyspace, or for a strong
-        /// keyspace with the N that the groups were founded with.
-        replication: Option<ReplicationAsked>,
+        merge: MergeStrategy,
+        /// N, R and W. Absent values come from the default keyspace. For a strong keyspace, N
+        /// defaults to the factor of the existing Raft groups.
+        replication: Option<ReplicationOptions>,
         #[serde(default, skip_serializing_if = "is_default")]
-        limits: LimitsAsked,
+        limits: LimitOptions,
     },
-    /// Other N, R and W for a quorum keyspace, those of a strong one being fixed; other limits for
-    /// any. What is absent stays.
+    /// Changes the rate limits of a keyspace, or N, R and W of a quorum keyspace. Absent values are
+    /// left unchanged.
     AlterKeyspace {
         name: String,
-        replication: ReplicationAsked,
+        replication: ReplicationOptions,
         #[serde(default, skip_serializing_if = "is_default")]
-        limits: LimitsAsked,
+        limits: LimitOptions,
     },
-    /// A keyspace goes, with all its keys; its name may be used again, its id never.
+    /// Drops a keyspace and all of its keys. Its name may be reused, but its ID never is.
     DropKeyspace { name: String },
-    /// Groups consist of what was ordered in these generations, for good, as their leaders find.
-    Followed { groups: BTreeMap<GroupId, u64> },
-    /// A group's replicas move.
+    /// Reports that Raft groups have completed their membership changes. `groups` maps each group
+    /// to the generation (version) of the placement that its leader has committed.
+    #[serde(rename = "followed")]
+    ReportConverged { groups: BTreeMap<GroupId, u64> },
+    /// Moves the replicas of a group.
     PlaceGroup {
         group: GroupId,
         expected_generation: u64,
-        /// All nodes that are to have a replica: as many as the factor asks and members allow.
+        /// All nodes that should have a replica: as many as the replication factor, or all nodes on
+        /// the ring if there are fewer.
         nodes: BTreeSet<NodeId>,
     },
-    /// Groups, given with their generations, have lost their majority for good, and go on with what
-    /// a node has of them.
+    /// Forces the recovery of Raft groups that have permanently lost their majority, using the data
+    /// on `node`. `groups` maps each group to the expected generation (version) of its placement.
     RecoverGroups { node: NodeId, groups: BTreeMap<GroupId, u64> },
-    /// The cluster uses a newer protocol version from now on: all members speak it. An older one
-    /// than the active changes nothing.
+    /// Activates a protocol version that all members support. A version older than the active one
+    /// is ignored.
     Activate { version: ProtocolVersion },
-    /// Users, roles, tokens or the rules about them change.
+    /// Changes the access control state.
     Access(AccessCommand),
-    /// Schedules of backups change, or a keyspace is restored.
+    /// Changes a backup schedule, or starts or completes a restore.
     Backup(BackupCommand),
 }
 
-/// The value of `joins` in descriptions that were written before nodes could wait.
-fn by_itself() -> bool {
+/// The default of `auto_join` for entries written before the field existed.
+fn default_auto_join() -> bool {
     true
 }
 
-/// The reply to a command, or why it has changed nothing.
-pub(crate) type Applied = Result<SystemReply, SystemRefusal>;
+/// The reply to a command, or the reason it was rejected.
+pub(crate) type ApplyResult = Result<SystemReply, SystemRejection>;
 
-/// The result of a command that was applied.
+/// The result of a successfully applied command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum SystemReply {
-    /// The node is a member.
-    Described { system_replica: ReplicaId, epoch: Epoch },
-    /// The partitions are on their way.
-    Reshaped { epoch: Epoch },
-    /// The node is no member any more.
+    /// The node is a member with the given metadata.
+    #[serde(rename = "described")]
+    MemberRegistered { system_replica: ReplicaId, epoch: Epoch },
+    /// The applied command changed the ring or reported the progress of partition moves.
+    #[serde(rename = "reshaped")]
+    RingChanged { epoch: Epoch },
+    /// The node is no longer a member.
     Removed { epoch: Epoch },
-    /// The keyspace is there.
+    /// The keyspace was created.
     Created { keyspace: KeyspaceId },
-    /// The keyspace has the N, R and W that were asked for.
+    /// The keyspace has the requested settings.
     Altered { keyspace: KeyspaceId },
-    /// The keyspace is gone.
+    /// The keyspace was dropped.
     Dropped { keyspace: KeyspaceId },
-    /// The group is to be where it was asked to be.
+    /// The requested placement of a Raft group was recorded. Its replicas move asynchronously.
     Placed {
-        /// The index of the entry that ordered so.
+        /// The placement's generation (version): the log index of the entry that set the placement.
         generation: u64,
     },
-    /// The protocol version is active, or a newer one.
+    /// The requested protocol version, or a newer one, is active.
     Activated { version: ProtocolVersion },
-    /// Users and rights are as they were to be.
+    /// The access control change was applied.
     AccessChanged {
-        /// How many changes of them there were by then.
-        changes: u64,
+        /// The revision (change counter) of the access control state after the change.
+        #[serde(rename = "changes")]
+        revision: u64,
     },
-    /// Schedules or marks of restorations are as they were to be.
+    /// The backup command was applied.
     BackupsChanged {},
 }
 
-/// The refusal of a command that this program cannot read. Peers are refused it; where it is in the
-/// log already, every replica passes it over. So no node may propose a command of a later version
-/// before all members run programs that know it.
-fn unreadable(right: String) -> SystemRefusal {
+/// Returns the error for a command that this binary cannot decode.
+///
+/// If a peer proposes such a command, it receives this error. If the command is already in the Raft
+/// log, this node skips it while newer nodes apply it. A node must therefore not propose a command
+/// from a later protocol version until all members support that version.
+fn undecodable_command_error(reason: String) -> SystemRejection {
     let field = "command".to_owned();
-    let sent = "unreadable".to_owned();
-    SystemRefusal::Unusable { field, sent, right }
+    let value = "undecodable".to_owned();
+    SystemRejection::InvalidArgument { field, value, reason }
 }
 
-fn malformed(error: serde_json::Error) -> SystemRefusal {
-    unreadable(format!(
-        "a system command cannot be read: {error}; if a newer program sent it, start that here, too"
+/// Returns the rejection for a command whose JSON is malformed.
+fn malformed_command_error(error: serde_json::Error) -> SystemRejection {
+    undecodable_command_error(format!(
+        "cannot decode system command: {error}; if a newer version of Coterie sent it, upgrade \
+         this node"
     ))
 }
 
-/// A request as it stands in the log.
+/// The encoding of a request in the Raft log.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Envelope<C> {
+struct CommandEnvelope<C> {
     version: u32,
     request_id: u64,
     command: C,
 }
 
-/// As much of an envelope as all versions share.
+/// The version field of an encoded command. It is decoded first, because the other fields may
+/// differ between versions.
 #[derive(Deserialize)]
-struct Versioned {
+struct VersionHeader {
     version: u64,
 }
 
 impl SystemRequest {
-    /// The request as JSON, for an entry of the system group's log.
+    /// Encodes the request as JSON, for an entry in the system group's Raft log.
     pub(crate) fn encode(&self) -> Vec<u8> {
         let SystemRequest { request_id, command } = self;
-        let envelope = Envelope { version: COMMAND_VERSION, request_id: *request_id, command };
-        serde_json::to_vec(&envelope).expect("invariant: a command has only text for map keys")
+        let envelope =
+            CommandEnvelope { version: COMMAND_VERSION, request_id: *request_id, command };
+        serde_json::to_vec(&envelope)
+            .expect("invariant: all map keys in a command serialize as strings")
     }
 
-    /// Reads an entry of the system group's log.
+    /// Decodes an entry of the system group's Raft log.
     ///
     /// # Errors
-    /// [`SystemRefusal::Unusable`] when this program did not write it.
-    pub(crate) fn decode(bytes: &[u8]) -> Result<SystemRequest, SystemRefusal> {
-        let Versioned { version: got } = serde_json::from_slice(bytes).map_err(malformed)?;
+    /// Returns [`SystemRejection::InvalidArgument`] if the entry is malformed or has an unsupported
+    /// version.
+    pub(crate) fn decode(bytes: &[u8]) -> Result<SystemRequest, SystemRejection> {
+        let VersionHeader { version: got } =
+            serde_json::from_slice(bytes).map_err(malformed_command_error)?;
         if got != u64::from(COMMAND_VERSION) {
-            return Err(unreadable(format!(
-                "a system command has version {got}, this program knows version \
-                 {COMMAND_VERSION}; start a newer program on this node"
+            return Err(undecodable_command_error(format!(
+                "system command has version {got}, but this binary supports version \
+                 {COMMAND_VERSION}; upgrade this node"
             )));
         }
-        let Envelope::<Value> { request_id, command, .. } =
-            serde_json::from_slice(bytes).map_err(malformed)?;
-        // All programs read it in two steps, by which the last of two fields of one name counts: no
-        // replica may refuse what another one applies.
-        let command = serde_json::from_value(command).map_err(malformed)?;
+        let CommandEnvelope::<Value> { request_id, command, .. } =
+            serde_json::from_slice(bytes).map_err(malformed_command_error)?;
+        // Decode the command through an intermediate JSON `Value`, as every released version does,
+        // so that all replicas treat an entry identically. With a `Value`, the last occurrence of a
+        // duplicate field wins. Decoding directly would reject the entry instead.
+        let command = serde_json::from_value(command).map_err(malformed_command_error)?;
         Ok(SystemRequest { request_id, command })
     }
 }

@@ -1,28 +1,31 @@
-//! Keyspaces: their names, modes and replication, and the rules for these.
+//! Keyspace metadata (name, mode and replication settings) and its validation.
 
 use serde::{Deserialize, Serialize};
 
-use crate::protocol::system::refusal::{SystemRefusal, rule};
-use crate::protocol::system::settings::{Before, KeyspaceLimits, Replication, Spread};
+use crate::protocol::system::limits::KeyspaceLimits;
+use crate::protocol::system::rejection::{SystemRejection, ensure};
+use crate::protocol::system::replication::{PreviousReplication, Replication, ReplicationByLayout};
 use crate::types::{KeyspaceId, LogIndex};
 
-/// Keyspaces at once. Each costs a hash tree per partition, so a cluster has few.
-pub const KEYSPACES_MAX: usize = 1024;
+/// The maximum number of keyspaces, not counting dropped ones. Each one costs a Merkle tree per
+/// partition.
+pub const MAX_KEYSPACES: usize = 1024;
 
-/// Dropped keyspaces that are remembered, to recognise a repeated request; the oldest go first.
-pub const DROPPED_KEYSPACES_MAX: usize = 1024;
+/// The maximum number of dropped keyspaces to keep metadata for. The metadata is needed to
+/// recognize a retried create or drop request. The oldest keyspaces are pruned first.
+pub const MAX_DROPPED_KEYSPACES: usize = 1024;
 
-/// Names that are kept for the cluster's own use.
-pub const RESERVED_NAMES: [&str; 3] = ["admin", "cluster", "system"];
+/// Keyspace names reserved for internal use.
+pub const RESERVED_KEYSPACE_NAMES: [&str; 3] = ["admin", "cluster", "system"];
 
-/// The name of the keyspace that every cluster is founded with.
-pub const DEFAULT_NAME: &str = "default";
+/// The name of the keyspace that every cluster starts with.
+pub const DEFAULT_KEYSPACE_NAME: &str = "default";
 
-/// The promise of a keyspace to its clients; fixed when the keyspace is created.
+/// The consistency model of a keyspace. It is fixed when the keyspace is created.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Mode {
-    /// Leaderless and always writable, N, R and W as one likes.
+    /// Leaderless replication with tunable N, R and W.
     Quorum,
     /// Linearizable: each partition's replicas run Raft.
     Strong,
@@ -30,18 +33,18 @@ pub enum Mode {
 
 names!(Mode: Quorum = "quorum", Strong = "strong");
 
-/// When something came to be, and by which request.
+/// Identifies the system log entry and the request that created or dropped a keyspace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Marker {
-    /// The index of the system entry; 0 for what the cluster was founded with.
+pub struct SystemLogEntryRef {
+    /// The index of the entry, or 0 for a keyspace that was created at bootstrap.
     pub index: LogIndex,
-    /// The request's own number.
+    /// The ID of the request.
     pub request_id: u64,
 }
 
-impl Marker {
-    /// Whether a request of this number did it.
-    pub(super) fn is_by(&self, request_id: u64) -> bool {
+impl SystemLogEntryRef {
+    /// Returns whether this log entry came from the request with ID `request_id`.
+    pub(super) fn is_from_request(&self, request_id: u64) -> bool {
         self.index > LogIndex(0) && self.request_id == request_id
     }
 }
@@ -49,114 +52,128 @@ impl Marker {
 /// A named set of keys with its own replication and consistency.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Keyspace {
-    /// Never used by another keyspace.
+    /// The ID, which is never reused.
     pub id: KeyspaceId,
-    /// Unique among the keyspaces that are not dropped.
+    /// The name, which is unique among live keyspaces.
     pub name: String,
-    /// The mode, which says what the keyspace promises.
+    /// The consistency model.
     pub mode: Mode,
-    /// N, R and W; R and W of a strong keyspace are the majority of N.
+    /// N, R and W. In a strong keyspace, R and W are a majority of N.
     pub replication: Replication,
-    /// The replication before N was changed, kept while partitions are on their way from there.
+    /// The replication settings from before the replication factor was last changed. They are kept
+    /// until all partitions have moved to the owners for the new factor.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub before: Option<Before>,
-    /// By what it was created.
-    pub created: Marker,
-    /// By what it was dropped, if it was.
-    pub dropped: Option<Marker>,
-    /// The numbers of the last requests that altered it: one that comes again must not undo what
-    /// another has done since.
+    #[serde(rename = "before")]
+    pub previous: Option<PreviousReplication>,
+    /// The system log entry that created the keyspace.
+    pub created: SystemLogEntryRef,
+    /// The system log entry that dropped the keyspace, if any.
+    pub dropped: Option<SystemLogEntryRef>,
+    /// The IDs of the most recent alter requests, so that a retry cannot undo a later change.
     #[serde(default)]
     pub altered_by: Vec<u64>,
-    /// Its limits on each node.
+    /// The rate limits, per node.
     #[serde(default, skip_serializing_if = "KeyspaceLimits::is_none")]
     pub limits: KeyspaceLimits,
 }
 
 impl Keyspace {
-    /// A keyspace that nobody has altered, without limits.
+    /// Creates the metadata of a new keyspace without rate limits.
     pub(super) fn new(
         id: KeyspaceId,
         name: String,
         mode: Mode,
         replication: Replication,
-        created: Marker,
+        created: SystemLogEntryRef,
     ) -> Keyspace {
-        let before = None;
+        let previous = None;
         let dropped = None;
         let altered_by = Vec::new();
         let limits = KeyspaceLimits::default();
-        Keyspace { id, name, mode, replication, before, created, dropped, altered_by, limits }
+        Keyspace { id, name, mode, replication, previous, created, dropped, altered_by, limits }
     }
 
-    /// Whether it is there to be read and written.
+    /// Returns whether the keyspace has not been dropped.
     pub fn is_live(&self) -> bool {
         self.dropped.is_none()
     }
 
-    /// N, R and W by layout.
-    pub fn spread(&self) -> Spread {
-        let before = self.before.map(|before| (before.layout, before.replication));
-        Spread { now: self.replication, before }
+    /// Returns the keyspace's N, R and W for each ring layout. They differ between layouts only
+    /// while a change of N is being rolled out.
+    pub fn replication_by_layout(&self) -> ReplicationByLayout {
+        let previous = self.previous.map(|previous| (previous.layout, previous.replication));
+        ReplicationByLayout { current: self.replication, previous }
     }
 
-    /// Whether a read may miss the newest acknowledged write; never in a strong keyspace.
-    pub fn is_weak(&self) -> bool {
-        self.mode == Mode::Quorum && self.replication.is_weak()
+    /// Returns whether a read may miss the latest acknowledged write. Always false for a strong
+    /// keyspace.
+    pub fn allows_stale_reads(&self) -> bool {
+        self.mode == Mode::Quorum && self.replication.allows_stale_reads()
     }
 }
 
-/// N, R and W as far as a request names them.
+/// The replication settings in a request. Each of them is optional.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct ReplicationAsked {
-    /// N.
+pub struct ReplicationOptions {
+    /// The replication factor (N).
     pub factor: Option<u32>,
-    /// R.
+    /// The read quorum (R).
     pub read_quorum: Option<u32>,
-    /// W.
+    /// The write quorum (W).
     pub write_quorum: Option<u32>,
 }
 
-impl ReplicationAsked {
-    /// The replication of a new keyspace. Values that are not named come from `default` if that has
-    /// the same N; otherwise they are a majority.
-    pub(super) fn for_new(self, default: Replication) -> Replication {
+impl ReplicationOptions {
+    /// Returns the replication settings for a new keyspace. An unspecified N is taken from
+    /// `default`. An unspecified R or W is taken from `default` if N is the same as there, and is a
+    /// majority of N otherwise.
+    pub(super) fn for_new_keyspace(self, default: Replication) -> Replication {
         let factor = self.factor.unwrap_or(default.factor);
-        let same = factor == default.factor;
-        self.over(if same { default } else { Replication::majority_of(factor) })
+        let same_factor = factor == default.factor;
+        self.apply_to(if same_factor {
+            default
+        } else {
+            Replication::with_majority_quorums(factor)
+        })
     }
 
-    /// The replication of a keyspace that has `present`: values that are not named stay.
-    pub(super) fn over(self, present: Replication) -> Replication {
+    /// Returns `current` with the requested values applied. Absent values are left unchanged.
+    pub(super) fn apply_to(self, current: Replication) -> Replication {
         Replication {
-            factor: self.factor.unwrap_or(present.factor),
-            read_quorum: self.read_quorum.unwrap_or(present.read_quorum),
-            write_quorum: self.write_quorum.unwrap_or(present.write_quorum),
+            factor: self.factor.unwrap_or(current.factor),
+            read_quorum: self.read_quorum.unwrap_or(current.read_quorum),
+            write_quorum: self.write_quorum.unwrap_or(current.write_quorum),
         }
     }
 
-    /// Refuses an R or W of a strong keyspace that is not the majority, which alone decides there.
-    pub(super) fn check_strong(self, factor: u32) -> Result<(), SystemRefusal> {
-        let majority = Replication::majority_of(factor).read_quorum;
-        let right = format!("a strong keyspace of factor {factor} always uses its majority");
-        for (field, asked) in [("r", self.read_quorum), ("w", self.write_quorum)] {
-            let asked = asked.unwrap_or(majority);
-            rule(asked == majority, field, asked, format!("{right} of {majority}; leave it out"))?;
+    /// Rejects an R or W other than a majority, because a strong keyspace always uses a majority.
+    pub(super) fn check_quorums_are_majorities(self, factor: u32) -> Result<(), SystemRejection> {
+        let majority = Replication::with_majority_quorums(factor).read_quorum;
+        let reason = format!("a strong keyspace with n = {factor} always uses a majority");
+        for (field, requested) in [("r", self.read_quorum), ("w", self.write_quorum)] {
+            let requested = requested.unwrap_or(majority);
+            ensure(
+                requested == majority,
+                field,
+                requested,
+                format!("{reason} of {majority}; omit it"),
+            )?;
         }
         Ok(())
     }
 }
 
-pub(crate) fn check_replication(replication: Replication) -> Result<(), SystemRefusal> {
+/// Validates the replication factor (N) and the read and write quorums (R and W).
+pub(crate) fn check_replication(replication: Replication) -> Result<(), SystemRejection> {
     let Replication { factor, read_quorum, write_quorum } = replication;
-    check_factor(factor)?;
-    let right = format!("it must be from 1 to n, which is {factor}");
-    rule((1..=factor).contains(&read_quorum), "r", read_quorum, &right)?;
-    rule((1..=factor).contains(&write_quorum), "w", write_quorum, &right)
+    check_replication_factor(factor)?;
+    let reason = format!("must be between 1 and n ({factor})");
+    ensure((1..=factor).contains(&read_quorum), "r", read_quorum, &reason)?;
+    ensure((1..=factor).contains(&write_quorum), "w", write_quorum, &reason)
 }
 
-pub(super) fn check_factor(factor: u32) -> Result<(), SystemRefusal> {
-    let right = format!("it must be from 1 to {}", Replication::FACTOR_MAX);
-    rule((1..=Replication::FACTOR_MAX).contains(&factor), "n", factor, right)
+pub(super) fn check_replication_factor(factor: u32) -> Result<(), SystemRejection> {
+    let reason = format!("must be between 1 and {}", Replication::MAX_FACTOR);
+    ensure((1..=Replication::MAX_FACTOR).contains(&factor), "n", factor, reason)
 }

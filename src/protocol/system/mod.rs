@@ -1,57 +1,72 @@
-//! The system group's state machine: the facts that the whole cluster must agree on.
+//! The system group's state machine, which holds the metadata that the whole cluster must agree on.
 //!
-//! One Raft group of all nodes, [`GroupId::SYSTEM`](crate::types::GroupId::SYSTEM), orders
-//! commands; every node applies them, in that order, to its [`SystemState`]: members, the ring's
-//! epoch, keyspaces, and which replicas the groups of the partitions consist of. Gossip tells who
-//! is alive and never who owns what, so no two nodes can come to place data differently.
+//! The system group, [`GroupId::SYSTEM`](crate::types::GroupId::SYSTEM), is a Raft group that spans
+//! all nodes. Every node applies its commands in log order to a [`SystemState`]: the members, the
+//! ring epoch (the ring's version number), the keyspaces, and the replicas of each partition's Raft
+//! group. Gossip carries only liveness and never ownership, so nodes cannot diverge on where data
+//! is placed.
 //!
-//! * `command` says what can be asked, `apply` what becomes of it, `refusal` why nothing does.
-//! * [`voters`] says which groups are to move, and who votes in the system group.
+//! * `command` defines the commands, `apply` executes them, and `rejection` defines their errors.
+//! * [`voters`] chooses the voters of the system group.
+//! * `group_moves` finds the partition groups that need to move.
 //!
-//! Invariants:
-//! * `SystemState::apply` depends on the state, the index and the command alone, and a refused
+//! # Invariants
+//!
+//! * `SystemState::apply` depends only on the state, the log index and the command. A rejected
 //!   command changes nothing.
-//! * Ids of keyspaces and of replicas are never used twice, not even by another group.
-//! * A removed node never returns, and a replica never outlives the memory of its votes: a node
-//!   that comes back with a new incarnation gets new replica ids in every group.
-//! * The epoch grows by one with each command that changes what the ring is made of, or by which a
-//!   reap floor rises, and with no other. It leaps when this group itself has to be recovered.
-//! * The first strong keyspace founds the groups of all partitions, with its factor, and they are
-//!   never given up, even when the last strong keyspace is dropped. What a partition's replicas
-//!   keep (rows, sessions, the position that was applied) lies under the partition's number, so a
-//!   second founding would have to begin above everything that the first left behind on any node.
-//!   To keep idle groups costs little, and to go on with them needs no such care.
+//! * Keyspace IDs and replica IDs are never reused, not even in another group.
+//! * A removed node never rejoins.
+//! * A replica ID is never used after its Raft state is lost. A node that loses its data returns
+//!   with a new incarnation, and gets a new replica ID in every group.
+//! * The ring epoch increases exactly when a command changes the ring or raises a reap floor (the
+//!   timestamp below which a partition's tombstones may be purged). It skips ahead after a forced
+//!   recovery of the system group.
+//! * Creating the first strong keyspace creates the Raft groups of all partitions, with that
+//!   keyspace's replication factor.
+//! * Those groups are never deleted, even when the last strong keyspace is dropped. A replica
+//!   stores its rows, sessions and applied index under the partition number, so a recreated group
+//!   could conflict with state that its predecessor left on some node. Keeping the idle groups is
+//!   cheap and avoids this.
 //!
-//! Caveats:
-//! * Removing a node moves its places at once in this state, while the groups follow one by one
-//!   through their own membership changes (Ongaro 2014, chapter 4). Whoever removes several nodes
-//!   in a row must wait until the groups have followed, or a group may find most of its voters
-//!   gone. Their leaders tell when they have; a node that leaves in order waits for all of them.
-//! * A group whose voters lost their memory in majority stays without a leader: the state gives
-//!   their nodes new replicas, and nobody is left to let these in. That is meant, as acknowledged
-//!   writes may be gone. It goes on once an operator accepts that
+//! # Caveats
+//!
+//! * Removing a node reassigns its replicas immediately in this state, but each Raft group must
+//!   then carry out its own membership change (Ongaro 2014, chapter 4). A group has *converged*
+//!   once its leader reports that change as committed. An operator who removes several nodes must
+//!   wait for the groups to converge after each one, or a group may lose its majority. A node that
+//!   leaves gracefully waits for all groups.
+//! * A group stays without a leader if a majority of its voters lose their state. Their nodes get
+//!   new replica IDs, but no quorum remains to add them. This is intentional, because acknowledged
+//!   writes may have been lost. The group resumes once an operator accepts that risk
 //!   ([`RecoverGroups`](SystemCommand::RecoverGroups)).
-//! * The factor of the first strong keyspace is that of all later ones, even if there is no other
-//!   at the time.
+//! * All strong keyspaces use the replication factor of the first one, even after it has been
+//!   dropped.
 
 mod apply;
 pub(crate) mod backups;
 pub(crate) mod command;
+pub(crate) mod group_moves;
 pub mod keyspace;
+pub mod limits;
+pub(crate) mod member_report;
+pub(crate) mod member_validation;
+pub mod partition_map;
 pub(crate) mod placement;
-pub mod placing;
-pub(crate) mod refusal;
+pub(crate) mod rejection;
+pub mod replication;
+pub(crate) mod ring_change_plan;
 pub mod settings;
 pub(crate) mod state;
 pub(crate) mod transfers;
+pub(crate) mod upgrade;
 pub mod voters;
 
 pub use self::command::SystemCommand;
 pub(crate) use self::command::{SystemReply, SystemRequest};
-pub(crate) use self::refusal::SystemRefusal;
+pub(crate) use self::rejection::SystemRejection;
 pub use self::state::SystemState;
 
 #[cfg(test)]
-mod properties;
+pub(crate) mod fixtures;
 #[cfg(test)]
-pub(crate) mod samples;
+mod properties;

@@ -1,57 +1,70 @@
-//! Which replicas a partition's group consists of, and the numbers that they bear.
+//! The placement of a partition's Raft group: its replicas, their IDs and their nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::protocol::planted::{Planted, planted};
+use crate::protocol::planted::{PlantedBug, planted};
 use crate::types::{LogIndex, NodeId, ReplicaId};
 
-/// Hands out the next replica id: each only once.
-pub(super) fn fresh(next: &mut ReplicaId) -> ReplicaId {
-    let fresh = *next;
-    *next = ReplicaId(fresh.0 + 1);
-    fresh
+/// Allocates the next replica ID. IDs are never reused.
+pub(super) fn allocate_replica_id(next: &mut ReplicaId) -> ReplicaId {
+    let id = *next;
+    *next = ReplicaId(id.0 + 1);
+    id
 }
 
-/// Where a group's replicas are to be.
+/// The desired placement of a Raft group's replicas.
 ///
 /// Invariant: no two replicas of a group are on the same node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Placement {
+pub struct GroupPlacement {
     pub replicas: BTreeMap<ReplicaId, NodeId>,
-    /// Those that it was created with. Such a replica begins with all of them as its membership,
-    /// however late its node hears of it; any other begins knowing nobody, and waits to be told.
-    pub founders: BTreeMap<ReplicaId, NodeId>,
-    /// The index of the system entry that last ordered it.
+    /// The replicas that the group was created with. Each of them starts with this set as its Raft
+    /// membership, no matter how late its node learns about the group. Any other replica starts
+    /// with an empty membership and waits for the leader to add it.
+    #[serde(rename = "founders")]
+    pub initial_replicas: BTreeMap<ReplicaId, NodeId>,
+    /// The version of this placement: the index of the system log entry that last changed it.
     pub generation: u64,
-    /// The generation that the group itself consists of, as its leader has told: until it is the
-    /// one above, replicas that have lost their place may still be needed.
+    /// The latest value of `generation` for which the group's leader has reported its Raft
+    /// membership change as committed.
+    ///
+    /// While this is less than `generation`, replicas that were removed from the placement may
+    /// still be needed.
     #[serde(default)]
-    pub followed: u64,
-    /// The replica that began the group's present life alone, after most of the others were lost
-    /// for good; `None` in the first life.
+    #[serde(rename = "followed")]
+    pub converged_generation: u64,
+    /// The replica from which the group was last recovered after permanently losing its majority.
+    /// `None` if the group has never been recovered.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub survivor: Option<ReplicaId>,
 }
 
-impl Placement {
-    /// Whether the group consists of what was ordered last.
-    pub fn is_followed(&self) -> bool {
-        self.followed == self.generation
+impl GroupPlacement {
+    /// Returns whether the Raft group has committed the membership change to this placement.
+    pub fn is_converged(&self) -> bool {
+        self.converged_generation == self.generation
     }
 
+    /// Creates the initial placement of a Raft group, with a new replica ID on each of `nodes`.
     pub(super) fn create(
         nodes: &BTreeSet<NodeId>,
         index: LogIndex,
         next: &mut ReplicaId,
-    ) -> Placement {
-        let founders: BTreeMap<ReplicaId, NodeId> =
-            nodes.iter().map(|node| (fresh(next), *node)).collect();
+    ) -> GroupPlacement {
+        let initial_replicas: BTreeMap<ReplicaId, NodeId> =
+            nodes.iter().map(|node| (allocate_replica_id(next), *node)).collect();
         let generation = index.0;
-        let replicas = founders.clone();
-        let followed = generation;
-        Placement { replicas, founders, generation, followed, survivor: None }
+        let replicas = initial_replicas.clone();
+        let converged_generation = generation;
+        GroupPlacement {
+            replicas,
+            initial_replicas,
+            generation,
+            converged_generation,
+            survivor: None,
+        }
     }
 
     pub fn nodes(&self) -> BTreeSet<NodeId> {
@@ -59,52 +72,59 @@ impl Placement {
     }
 
     pub fn replica_on(&self, node: NodeId) -> Option<ReplicaId> {
-        self.replicas.iter().find(|(_, on)| **on == node).map(|(replica, _)| *replica)
+        self.replicas.iter().find(|(_, host)| **host == node).map(|(replica, _)| *replica)
     }
 
-    /// Moves the group to these nodes: those that have a replica keep it, the others get one that
-    /// was never there before.
-    pub(super) fn reorder(
+    /// Moves the group to the given nodes. Nodes that already have a replica keep its ID, and the
+    /// others get new IDs.
+    pub(super) fn move_to(
         &mut self,
         nodes: &BTreeSet<NodeId>,
         index: LogIndex,
         next: &mut ReplicaId,
     ) {
-        let had = self.nodes();
-        if had == *nodes {
+        let current = self.nodes();
+        if current == *nodes {
             return;
         }
-        let gone = self.replicas.iter().filter(|(_, node)| !nodes.contains(node));
-        let mut gone: Vec<ReplicaId> = gone.map(|(replica, _)| *replica).collect();
+        let removed = self.replicas.iter().filter(|(_, node)| !nodes.contains(node));
+        let mut removed: Vec<ReplicaId> = removed.map(|(replica, _)| *replica).collect();
         self.replicas.retain(|_, node| nodes.contains(node));
-        for node in nodes.difference(&had) {
-            let reused = if planted(Planted::ReusedReplicaId) { gone.pop() } else { None };
-            self.replicas.insert(reused.unwrap_or_else(|| fresh(next)), *node);
+        for node in nodes.difference(&current) {
+            let reused = if planted(PlantedBug::ReusedReplicaId) { removed.pop() } else { None };
+            self.replicas.insert(reused.unwrap_or_else(|| allocate_replica_id(next)), *node);
         }
         self.generation = index.0;
     }
 
-    /// Whether the group's present life began on this node, whose replica is still wanted.
-    pub fn goes_on_from(&self, node: NodeId) -> bool {
+    /// Returns whether the group's last forced recovery used the replica on this node, and that
+    /// replica is still part of the placement.
+    pub fn is_recovered_from(&self, node: NodeId) -> bool {
         self.survivor.is_some_and(|survivor| self.replica_on(node) == Some(survivor))
     }
 
-    /// Begins the group's next life on this node. All replicas get other numbers, so that former
-    /// ones have no part in it.
-    pub(super) fn recover(&mut self, node: NodeId, index: LogIndex, next: &mut ReplicaId) {
+    /// Starts a forced recovery from the given node. All replicas get new IDs, so that the previous
+    /// replicas cannot take part in the recovered group.
+    pub(super) fn start_forced_recovery(
+        &mut self,
+        node: NodeId,
+        index: LogIndex,
+        next: &mut ReplicaId,
+    ) {
         let nodes: BTreeSet<NodeId> = self.nodes().into_iter().chain([node]).collect();
-        self.replicas = nodes.into_iter().map(|node| (fresh(next), node)).collect();
+        self.replicas = nodes.into_iter().map(|node| (allocate_replica_id(next), node)).collect();
         self.survivor = self.replica_on(node);
         self.generation = index.0;
     }
 
-    /// Gives the node's replica another number, if it has one: the old one has lost its memory.
-    pub(super) fn renew(&mut self, node: NodeId, index: LogIndex, next: &mut ReplicaId) {
+    /// Assigns a new ID to the node's replica, if it has one, because the old replica has lost its
+    /// state.
+    pub(super) fn renew_replica_id(&mut self, node: NodeId, index: LogIndex, next: &mut ReplicaId) {
         if let Some(replica) = self.replica_on(node)
-            && !planted(Planted::ReusedReplicaId)
+            && !planted(PlantedBug::ReusedReplicaId)
         {
             self.replicas.remove(&replica);
-            self.replicas.insert(fresh(next), node);
+            self.replicas.insert(allocate_replica_id(next), node);
             self.generation = index.0;
         }
     }

@@ -1,6 +1,4 @@
-//! The state of the system group: everything that it has decided so far.
-//!
-//! The rings that follow from the state.
+//! The replicated state of the system group, and the rings that are derived from it.
 
 #[cfg(test)]
 mod tests;
@@ -9,69 +7,76 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::protocol::access::Access;
+use crate::protocol::access::AccessControl;
 use crate::protocol::compatibility::ProtocolVersion;
 use crate::protocol::membership::Member;
-use crate::protocol::raft::membership::Target;
-use crate::protocol::reaping::Reaping;
-use crate::protocol::ring::{PARTITIONS_MAX, Ring, RingMember};
-use crate::protocol::system::backups::Backups;
-use crate::protocol::system::keyspace::{DEFAULT_NAME, Keyspace, Marker, Mode, check_replication};
-use crate::protocol::system::placement::{Placement, fresh};
-use crate::protocol::system::placing::{Layout, Placing, Rings};
-use crate::protocol::system::refusal::{SystemRefusal, rule};
-use crate::protocol::system::settings::{
-    ClusterSettings, Factors, Replication, Spread, check_member,
+use crate::protocol::raft::membership::TargetMembership;
+use crate::protocol::reaping::ReapState;
+use crate::protocol::ring::{MAX_PARTITIONS, Ring, RingMember};
+use crate::protocol::system::backups::BackupState;
+use crate::protocol::system::keyspace::{
+    DEFAULT_KEYSPACE_NAME, Keyspace, Mode, SystemLogEntryRef, check_replication,
 };
+use crate::protocol::system::member_validation::validate_member_metadata;
+use crate::protocol::system::partition_map::{Layout, PartitionMap, RingsByFactor};
+use crate::protocol::system::placement::{GroupPlacement, allocate_replica_id};
+use crate::protocol::system::rejection::{SystemRejection, ensure};
+use crate::protocol::system::replication::{FactorByLayout, Replication, ReplicationByLayout};
+use crate::protocol::system::settings::ClusterSettings;
 use crate::types::{
     ClusterId, Epoch, GroupId, Incarnation, KeyspaceId, LogIndex, NodeId, ReplicaId, is_default,
 };
 
-/// The version of the state's text that this program writes and reads.
+/// The version of the state encoding that this binary writes.
 pub(crate) const STATE_FORMAT: u32 = 2;
 
-/// The oldest version that it reads: the one in which every member had its place at once.
-const STATE_FORMAT_OLDEST: u32 = 1;
+/// The oldest state encoding that this binary can read. That format has no partition map, because
+/// every member was put on the ring as soon as it joined.
+const MIN_STATE_FORMAT: u32 = 1;
 
-/// A member and its place in the system group.
+/// A member as recorded in the system state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SystemMember {
     pub member: Member,
-    /// Its replica of the system group; another one with each incarnation.
+    /// The ID of the member's replica of the system group. The member gets a new one whenever it
+    /// returns with a new incarnation, that is, after losing its data.
     pub system_replica: ReplicaId,
-    /// Whether it is to have a place on the ring.
+    /// Whether the member should be on the ring.
     #[serde(default)]
-    pub standing: Standing,
-    /// The node whose tokens the member has taken over; `None` if it claims its own tokens.
+    #[serde(rename = "standing")]
+    pub ring_state: RingState,
+    /// If this member replaced another node, the node ID from which its ring positions (tokens) are
+    /// derived. `None` if they are derived from its own ID.
     #[serde(default)]
-    pub seat: Option<NodeId>,
+    #[serde(rename = "seat")]
+    pub token_seed: Option<NodeId>,
 }
 
-/// Whether a member is to have a place on the ring.
+/// Whether a member should be on the ring.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Standing {
-    /// It waits until it is told to join.
+pub enum RingState {
+    /// The member is not on the ring, and waits for an operator to add it.
     Waiting,
-    /// It has one, or is to get it.
+    /// The member is on the ring, or partitions are moving to it.
     #[default]
     Active,
-    /// It gives its place up.
+    /// The member is leaving the ring.
     Leaving,
 }
 
-names!(Standing: Waiting = "waiting", Active = "active", Leaving = "leaving");
+names!(RingState: Waiting = "waiting", Active = "active", Leaving = "leaving");
 
 impl SystemMember {
-    /// The part of the member that the ring depends on.
-    pub(super) fn ring_member(&self, node: NodeId) -> RingMember {
+    /// Returns the member's attributes that determine the ring.
+    pub(super) fn to_ring_member(&self, node: NodeId) -> RingMember {
         let Member { zone, vnodes, .. } = &self.member;
-        let seat = self.seat.unwrap_or(node);
-        RingMember { node, seat, zone: zone.clone(), vnodes: *vnodes }
+        let token_seed = self.token_seed.unwrap_or(node);
+        RingMember { node, token_seed, zone: zone.clone(), vnodes: *vnodes }
     }
 }
 
-/// The cluster's facts, the same on every node that has applied the same entries.
+/// The cluster metadata. It is identical on all nodes that have applied the same entries.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SystemState {
     format: u32,
@@ -82,77 +87,85 @@ pub struct SystemState {
     pub(super) epoch: Epoch,
     pub(super) keyspaces: BTreeMap<KeyspaceId, Keyspace>,
     pub(super) next_keyspace: KeyspaceId,
-    /// N of all strong keyspaces, from the first of them on.
+    /// N of all strong keyspaces. Set when the first one is created.
     pub(super) strong_factor: Option<u32>,
-    pub(super) groups: BTreeMap<GroupId, Placement>,
-    /// All below it were given out before.
+    pub(super) groups: BTreeMap<GroupId, GroupPlacement>,
+    /// The next replica ID to allocate.
     #[serde(rename = "replica_ids")]
     pub(super) next_replica: ReplicaId,
     #[serde(default)]
-    pub(super) placing: Placing,
+    #[serde(rename = "placing")]
+    pub(super) partition_map: PartitionMap,
     #[serde(default)]
-    pub(super) reaping: Reaping,
-    /// Left out while it is the first, so that the text is that of programs which know no other.
+    pub(super) reaping: ReapState,
+    /// The active protocol version. The field is omitted if it holds the first version, so that the
+    /// encoding stays the same as in older binaries without this field.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(super) version: ProtocolVersion,
     #[serde(default, skip_serializing_if = "is_default")]
-    pub(super) access: Access,
+    pub(super) access: AccessControl,
     #[serde(default, skip_serializing_if = "is_default")]
-    pub(super) backups: Backups,
+    pub(super) backups: BackupState,
 }
 
+/// An error from decoding a stored [`SystemState`].
 #[derive(Debug, thiserror::Error)]
-pub enum StateError {
+pub enum SystemStateDecodeError {
     #[error(
-        "the system state has format {got}, this program knows format {STATE_FORMAT}; start the \
-         program that wrote it, or a newer one"
+        "system state has format {got}, but this binary supports formats up to {STATE_FORMAT}; \
+         run the version that wrote it, or a newer one"
     )]
     UnknownFormat { got: u64 },
-    /// It is not what any program wrote.
-    #[error("the system state cannot be read: {source}")]
+    /// The data is not a valid encoding of the state.
+    #[error("cannot decode the system state: {source}")]
     Malformed {
         #[from]
         source: serde_json::Error,
     },
 }
 
-/// As much of a state as all formats share.
+/// The format number of an encoded state. It is decoded first, because the other fields may differ
+/// between formats.
 #[derive(Deserialize)]
-struct Formatted {
+struct FormatHeader {
     format: u64,
 }
 
 impl SystemState {
-    /// The state of a new cluster: its founder, and the default keyspace.
+    /// Returns the state of a new cluster, with the bootstrap node and the default keyspace.
     ///
     /// # Errors
-    /// [`SystemRefusal::Unusable`] when the settings or the founder's description break a rule.
-    pub(crate) fn found(
+    /// Returns [`SystemRejection::InvalidArgument`] if the settings or the node's metadata are
+    /// invalid.
+    pub(crate) fn bootstrap(
         settings: &ClusterSettings,
-        (founder, member): (NodeId, Member),
+        bootstrap_node: NodeId,
+        member: Member,
         version: ProtocolVersion,
-    ) -> Result<SystemState, SystemRefusal> {
+    ) -> Result<SystemState, SystemRejection> {
         let partitions = settings.partitions;
-        let power = partitions.is_power_of_two() && partitions <= PARTITIONS_MAX;
-        let right = format!("it must be a power of two from 1 to {PARTITIONS_MAX}");
-        rule(power, "partitions", partitions, right)?;
+        let is_valid = partitions.is_power_of_two() && partitions <= MAX_PARTITIONS;
+        let reason = format!("must be a power of two between 1 and {MAX_PARTITIONS}");
+        ensure(is_valid, "partitions", partitions, reason)?;
         check_replication(settings.replication)?;
-        check_member(&member)?;
-        let mut state = SystemState::unheard(settings);
-        let standing = Standing::Active;
-        let system_replica = fresh(&mut state.next_replica);
-        let founding = SystemMember { member, system_replica, standing, seat: None };
-        state.placing = Placing::at_rest(vec![founding.ring_member(founder)]);
-        state.members.insert(founder, founding);
-        (state.epoch, state.version) = (Epoch(1), version);
+        validate_member_metadata(&member)?;
+        let mut state = SystemState::empty(settings);
+        let ring_state = RingState::Active;
+        let system_replica = allocate_replica_id(&mut state.next_replica);
+        let entry = SystemMember { member, system_replica, ring_state, token_seed: None };
+        state.partition_map = PartitionMap::new(vec![entry.to_ring_member(bootstrap_node)]);
+        state.members.insert(bootstrap_node, entry);
+        state.epoch = Epoch(1);
+        state.version = version;
         Ok(state)
     }
 
-    /// The state that a node goes by before it has heard of any decision: without members.
-    pub(crate) fn unheard(settings: &ClusterSettings) -> SystemState {
+    /// Returns the placeholder state, without members, that a node uses until it receives the real
+    /// one.
+    pub(crate) fn empty(settings: &ClusterSettings) -> SystemState {
         let id = KeyspaceId::DEFAULT;
-        let name = DEFAULT_NAME.to_owned();
-        let created = Marker { index: LogIndex(0), request_id: 0 };
+        let name = DEFAULT_KEYSPACE_NAME.to_owned();
+        let created = SystemLogEntryRef { index: LogIndex(0), request_id: 0 };
         let default = Keyspace::new(id, name, Mode::Quorum, settings.replication, created);
         SystemState {
             format: STATE_FORMAT,
@@ -165,42 +178,43 @@ impl SystemState {
             next_keyspace: KeyspaceId(id.0 + 1),
             strong_factor: None,
             groups: BTreeMap::new(),
-            // The first is 1: nothing is called 0.
+            // Replica IDs start at 1.
             next_replica: ReplicaId(1),
-            placing: Placing::default(),
-            reaping: Reaping::default(),
+            partition_map: PartitionMap::default(),
+            reaping: ReapState::default(),
             version: ProtocolVersion::FIRST,
-            access: Access::default(),
-            backups: Backups::default(),
+            access: AccessControl::default(),
+            backups: BackupState::default(),
         }
     }
 
-    /// The state of a new cluster that has users from the first moment.
-    pub(crate) fn with_access(self, access: Access) -> SystemState {
+    /// Sets the initial access control state, for a cluster that is bootstrapped with security
+    /// enabled.
+    pub(crate) fn with_access(self, access: AccessControl) -> SystemState {
         SystemState { access, ..self }
     }
 
-    /// The state as JSON, for the engine and for snapshots.
+    /// Encodes the state as JSON, for the storage engine and for snapshots.
     pub fn encode(&self) -> Vec<u8> {
-        serde_json::to_vec(self).expect("invariant: ids and numbers are the state's only map keys")
+        serde_json::to_vec(self).expect("invariant: all map keys in the state serialize as strings")
     }
 
-    /// Reads a state back.
-    pub fn decode(bytes: &[u8]) -> Result<SystemState, StateError> {
-        let Formatted { format: got } = serde_json::from_slice(bytes)?;
-        if !(u64::from(STATE_FORMAT_OLDEST)..=u64::from(STATE_FORMAT)).contains(&got) {
-            return Err(StateError::UnknownFormat { got });
+    /// Decodes a state, and upgrades it from an older format if needed.
+    pub fn decode(bytes: &[u8]) -> Result<SystemState, SystemStateDecodeError> {
+        let FormatHeader { format: got } = serde_json::from_slice(bytes)?;
+        if !(u64::from(MIN_STATE_FORMAT)..=u64::from(STATE_FORMAT)).contains(&got) {
+            return Err(SystemStateDecodeError::UnknownFormat { got });
         }
         let mut state: SystemState = serde_json::from_slice(bytes)?;
         if got < u64::from(STATE_FORMAT) {
             state.format = STATE_FORMAT;
-            state.placing = Placing::at_rest(state.wanted_layout());
+            state.partition_map = PartitionMap::new(state.active_layout());
         }
         Ok(state)
     }
 
-    /// The settings that joining nodes take over. The replication is that of the default keyspace
-    /// as it is now.
+    /// Returns the settings that joining nodes adopt, with the default keyspace's current
+    /// replication settings.
     pub fn settings(&self) -> ClusterSettings {
         ClusterSettings {
             cluster_id: self.cluster_id,
@@ -209,144 +223,176 @@ impl SystemState {
         }
     }
 
-    /// The protocol version that all members speak, and use. A cluster that stood still while its
-    /// programs were replaced uses one that they speak.
+    /// Returns the active protocol version, which all members support.
+    ///
+    /// If all nodes were upgraded while the cluster was stopped, the stored version may be too old
+    /// for this binary. In that case, this method returns the oldest version that the binary
+    /// supports.
     pub fn version(&self) -> ProtocolVersion {
         self.version.max(ProtocolVersion::OLDEST)
     }
 
-    /// Users and their rights.
-    pub fn access(&self) -> &Access {
+    /// Returns the access control state.
+    pub fn access(&self) -> &AccessControl {
         &self.access
     }
 
-    /// Schedules of backups, and keyspaces that are being restored.
-    pub fn backups(&self) -> &Backups {
+    /// Returns the backup schedules and the restores in progress.
+    pub fn backups(&self) -> &BackupState {
         &self.backups
     }
 
-    /// Whether every change of rights that another state knows is known here: of users, roles and
-    /// tokens, and by the removal of members.
-    pub(crate) fn has_rights_of(&self, other: &SystemState) -> bool {
-        self.access.changes() >= other.access.changes() && self.removed.is_superset(&other.removed)
+    /// Returns whether this state includes all access changes of `other`: changes to users, roles
+    /// and tokens, and member removals.
+    pub(crate) fn includes_access_changes_of(&self, other: &SystemState) -> bool {
+        self.access.revision() >= other.access.revision()
+            && self.removed.is_superset(&other.removed)
     }
 
-    /// Q.
+    /// Returns the number of partitions (Q).
     pub fn partitions(&self) -> u32 {
         self.partitions
     }
 
-    /// The members, by node.
+    /// Returns the members by node ID.
     pub fn members(&self) -> &BTreeMap<NodeId, SystemMember> {
         &self.members
     }
 
-    /// The nodes that were removed, for good. They are kept, 8 bytes each.
-    pub fn removed(&self) -> &BTreeSet<NodeId> {
+    /// Returns the name of a member for use in messages, or the ID of an unknown node.
+    pub(crate) fn node_name(&self, node: NodeId) -> String {
+        self.members()
+            .get(&node)
+            .map_or_else(|| node.to_string(), |entry| entry.member.name.clone())
+    }
+
+    /// Replaces each "node ID" in a message with "node NAME", for messages from layers that know
+    /// only IDs. An ID in any other position, such as in a suggested command, is kept.
+    pub(crate) fn replace_node_ids_with_names(&self, message: &str) -> String {
+        self.members().iter().fold(message.to_owned(), |message, (node, entry)| {
+            message.replace(&format!("node {node}"), &format!("node {}", entry.member.name))
+        })
+    }
+
+    /// Returns the permanently removed nodes. The set is never pruned, and costs 8 bytes per node.
+    pub fn removed_nodes(&self) -> &BTreeSet<NodeId> {
         &self.removed
     }
 
-    /// Where the partitions are and are to go.
-    pub fn placing(&self) -> &Placing {
-        &self.placing
+    /// Returns the current and target placement of the partitions.
+    pub fn partition_map(&self) -> &PartitionMap {
+        &self.partition_map
     }
 
-    /// Up to where the owners of each partition share everything.
-    pub fn reaping(&self) -> &Reaping {
+    /// Returns the state that determines when tombstones can be purged (reaped). For each
+    /// partition, the state holds the timestamp up to which tombstones can be purged. It also holds
+    /// the anti-entropy reports that determine this timestamp.
+    pub fn reap_state(&self) -> &ReapState {
         &self.reaping
     }
 
-    /// The version of the ring.
+    /// Returns the ring epoch, which is the version of the ring.
     pub fn epoch(&self) -> Epoch {
         self.epoch
     }
 
-    /// The keyspaces that can be read and written.
+    /// Returns the live keyspaces.
     pub fn keyspaces(&self) -> impl Iterator<Item = &Keyspace> {
         self.keyspaces.values().filter(|keyspace| keyspace.is_live())
     }
 
-    /// A keyspace that can be read and written, by id.
+    /// Returns the live keyspace with the given ID.
     pub fn keyspace(&self, id: KeyspaceId) -> Option<&Keyspace> {
         self.keyspaces.get(&id).filter(|keyspace| keyspace.is_live())
     }
 
-    /// A keyspace that can be read and written, by name.
+    /// Returns the live keyspace with the given name.
     pub fn keyspace_named(&self, name: &str) -> Option<&Keyspace> {
         self.keyspaces().find(|keyspace| keyspace.name == name)
     }
 
-    /// The number that the next keyspace gets: all below it were given out.
-    pub fn next_keyspace(&self) -> KeyspaceId {
+    /// Returns the ID number that the next created keyspace will get. All lower numbers have been
+    /// used.
+    pub fn next_keyspace_number(&self) -> KeyspaceId {
         self.next_keyspace
     }
 
-    /// Whether rows of this keyspace are of no more use: it existed once and was dropped. One that
-    /// does not exist yet is another matter, as this node may be behind.
-    pub fn is_dropped(&self, id: KeyspaceId) -> bool {
+    /// Returns whether the keyspace has been dropped, so that its rows can be deleted. Returns
+    /// false for an ID that has not been allocated yet, because this node may be lagging.
+    pub fn is_keyspace_dropped(&self, id: KeyspaceId) -> bool {
         id.number() < self.next_keyspace.number() && self.keyspace(id).is_none()
     }
 
-    /// The strong keyspaces that were dropped and are remembered.
-    pub fn dropped_strong(&self) -> impl Iterator<Item = KeyspaceId> + '_ {
+    /// Returns the dropped strong keyspaces whose metadata is still retained.
+    pub fn dropped_strong_keyspaces(&self) -> impl Iterator<Item = KeyspaceId> + '_ {
         let dropped = self.keyspaces.values().filter(|keyspace| !keyspace.is_live());
         dropped.filter(|keyspace| keyspace.mode == Mode::Strong).map(|keyspace| keyspace.id)
     }
 
-    /// Whether a keyspace is strong, or was until it was dropped, or may be one that this node has
-    /// not heard of.
-    pub fn may_be_strong(&self, id: KeyspaceId) -> bool {
-        let is_unheard = id.number() >= self.next_keyspace.number();
-        self.keyspaces.get(&id).map_or(is_unheard, |known| known.mode == Mode::Strong)
+    /// Returns whether the keyspace is strong, was strong until it was dropped, or is too new for
+    /// this node to know.
+    pub fn may_be_strong_keyspace(&self, id: KeyspaceId) -> bool {
+        let is_unknown = id.number() >= self.next_keyspace.number();
+        self.keyspaces.get(&id).map_or(is_unknown, |entry| entry.mode == Mode::Strong)
     }
 
-    /// N of all strong keyspaces, those to come included; `None` until there was a first one.
-    pub fn strong_factor(&self) -> Option<u32> {
+    /// Returns N of all current and future strong keyspaces, or `None` if none has ever been
+    /// created.
+    pub fn strong_keyspace_replication_factor(&self) -> Option<u32> {
         self.strong_factor
     }
 
-    /// The groups of the partitions: none until the first strong keyspace is created, and all of
-    /// them ever after, also while there is no strong keyspace.
-    pub fn groups(&self) -> &BTreeMap<GroupId, Placement> {
+    /// Returns the partition Raft groups. They are created with the first strong keyspace and never
+    /// deleted.
+    pub fn groups(&self) -> &BTreeMap<GroupId, GroupPlacement> {
         &self.groups
     }
 
-    /// The replica that a node in this life of its data directory runs for a group, the system
-    /// group included.
+    /// Returns the ID of a node's replica in a Raft group, for the given incarnation of the node.
+    /// The group may be the system group.
     ///
-    /// None while the state knows the node under another incarnation: its earlier replicas have
-    /// voted in ways that the node has forgotten, so they must not be started again.
-    pub fn own_replica(
+    /// Returns `None` as long as the state records another incarnation of the node. The recorded
+    /// replica IDs then belong to a lost data directory, and their Raft votes were lost with it.
+    /// The node must therefore not start replicas with those IDs.
+    pub fn local_replica(
         &self,
         group: GroupId,
         node: NodeId,
         incarnation: Incarnation,
     ) -> Option<ReplicaId> {
-        let known = self.members.get(&node)?;
-        self.replica_on(node, group).filter(|_| known.member.incarnation == incarnation)
+        let entry = self.members.get(&node)?;
+        self.replica_on(node, group).filter(|_| entry.member.incarnation == incarnation)
     }
 
-    /// The replica of a group that a node is to have, in whatever life.
+    /// Returns the replica of a group that is assigned to the node, regardless of its incarnation.
     fn replica_on(&self, node: NodeId, group: GroupId) -> Option<ReplicaId> {
         match group {
-            GroupId::SYSTEM => self.members.get(&node).map(|known| known.system_replica),
+            GroupId::SYSTEM => self.members.get(&node).map(|entry| entry.system_replica),
             group => self.groups.get(&group)?.replica_on(node),
         }
     }
 
-    /// Whether a node that is up still has this replica of a group. One that was given another has
-    /// let go of it; one that was given none keeps it until the group lets it go.
-    pub(crate) fn may_have(&self, group: GroupId, node: NodeId, replica: ReplicaId) -> bool {
-        self.replica_on(node, group).is_none_or(|present| present == replica)
+    /// Returns whether `node` may still be running the given replica of a Raft group.
+    ///
+    /// This is false if the node has been assigned a different replica ID in that group, because it
+    /// then discards the old replica. It is true if the node has no assignment, because a node
+    /// keeps its replica until the group's Raft membership removes it.
+    pub(crate) fn may_have_replica(
+        &self,
+        group: GroupId,
+        node: NodeId,
+        replica: ReplicaId,
+    ) -> bool {
+        self.replica_on(node, group).is_none_or(|current| current == replica)
     }
 
-    /// The system group as it is on the day of its founding: the founder, alone. `None` from the
-    /// second member on.
-    pub fn founding_target(&self) -> Option<Target> {
+    /// Returns the initial membership of the system group, with the bootstrap node as its only
+    /// voter. Returns `None` if the cluster has more than one member.
+    pub fn bootstrap_membership(&self) -> Option<TargetMembership> {
         let mut members = self.members.iter();
-        let (founder, known) = members.next()?;
-        let voters = BTreeMap::from([(known.system_replica, *founder)]);
-        members.next().is_none().then(|| Target { voters, learners: BTreeMap::new() })
+        let (bootstrap_node, entry) = members.next()?;
+        let voters = BTreeMap::from([(entry.system_replica, *bootstrap_node)]);
+        members.next().is_none().then(|| TargetMembership { voters, learners: BTreeMap::new() })
     }
 
     pub(super) fn default_replication(&self) -> Replication {
@@ -354,33 +400,40 @@ impl SystemState {
         default.expect("invariant: the default keyspace cannot be dropped").replication
     }
 
-    /// The ring by which all partitions are to lie, at the state's epoch, for keyspaces of a
+    /// Builds the ring that applies once all partition moves are complete, for the given
     /// replication factor.
-    pub fn ring(&self, factor: u32) -> Ring {
-        Ring::new(self.epoch, self.partitions(), factor, self.placing.target_layout())
-            .expect("invariant: members and factor were checked when they came in")
+    pub fn build_target_ring(&self, factor: u32) -> Ring {
+        Ring::new(self.epoch, self.partitions(), factor, self.partition_map.target_layout())
+            .expect("invariant: members and factor were validated when they were added")
     }
 
-    /// The layout that the ring is to have: all active members.
-    pub(super) fn wanted_layout(&self) -> Layout {
+    /// Returns all members whose ring state is active. The target ring is built from this list.
+    pub(super) fn active_layout(&self) -> Layout {
         let members = self.members.iter();
-        let active = members.filter(|(_, known)| known.standing == Standing::Active);
-        active.map(|(node, known)| known.ring_member(*node)).collect()
+        let active = members.filter(|(_, entry)| entry.ring_state == RingState::Active);
+        active.map(|(node, entry)| entry.to_ring_member(*node)).collect()
     }
 
-    /// N, R and W of the leaderless keyspaces, each once.
-    pub(super) fn spreads(&self) -> BTreeSet<Spread> {
+    /// Returns the distinct replication settings of the quorum keyspaces.
+    pub(super) fn quorum_keyspace_replication_settings(&self) -> BTreeSet<ReplicationByLayout> {
         let quorum = self.keyspaces().filter(|keyspace| keyspace.mode == Mode::Quorum);
-        quorum.map(Keyspace::spread).collect()
+        quorum.map(Keyspace::replication_by_layout).collect()
     }
 
-    /// The replication factors by which rows of leaderless keyspaces lie.
-    pub(super) fn factors(&self) -> BTreeSet<Factors> {
-        self.spreads().iter().map(Spread::factors).collect()
+    /// Returns the distinct replication factors of the quorum keyspaces.
+    pub(super) fn quorum_replication_factors(&self) -> BTreeSet<FactorByLayout> {
+        self.quorum_keyspace_replication_settings()
+            .iter()
+            .map(ReplicationByLayout::factors)
+            .collect()
     }
 
-    /// The rings of all layouts in use.
-    pub(crate) fn rings(&self) -> Rings {
-        Rings::new(&self.placing, self.partitions(), &self.factors())
+    /// Builds a ring for each ring layout (member list) and replication factor in use.
+    pub(crate) fn build_rings(&self) -> RingsByFactor {
+        RingsByFactor::new(
+            &self.partition_map,
+            self.partitions(),
+            &self.quorum_replication_factors(),
+        )
     }
 }

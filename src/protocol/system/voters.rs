@@ -1,168 +1,158 @@
-//! The voters of the system group: 1, 3 or 5 members, spread over zones; the others are learners.
+//! Chooses the voters of the system group.
 //!
-//! Five voters survive two failures. More voters would make every change wait for more disks and
-//! gain little. An even number survives no more failures than the odd number below it.
+//! The system group has 1, 3 or 5 voters, spread across zones. All other members are learners. Five
+//! voters tolerate two failures. More voters would make every commit wait for more disks for little
+//! gain, and an even number tolerates no more failures than the odd number below it.
 //!
-//! Invariants:
-//! * The number of voters is odd and at most that of the members.
-//! * As long as the present voters have a live majority, so have the chosen ones.
-//! * Choosing again, with the same members up, changes nothing.
+//! # Invariants
 //!
-//! Caveat: the caller judges which nodes are up. Of members that do not vote yet, it must count
-//! only those that have caught up as learners. It should take a node for down only after a good
-//! while, because the node's place then goes to another voter. The node gets its place back only if
-//! that spreads the voters better over the zones.
+//! * The number of voters is odd and at most the number of members.
+//! * If the current voters have a live majority, so do the chosen voters.
+//! * Choosing again with the same members up changes nothing.
 //!
-//! The replicas of the partitions' groups: those that the system group has decided on, and the
-//! moves that it still has to decide on to bring the groups to where the ring wants them.
+//! # Caveats
+//!
+//! The caller decides which nodes are up. A non-voter must count as up only once it has caught up
+//! as a learner. A voter should count as down only after a long delay, because it is then replaced.
+//! It becomes a voter again only if that improves the spread across zones.
 
-#[cfg(test)]
-mod orders_tests;
 #[cfg(test)]
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::protocol::planted::{Planted, planted};
-use crate::protocol::raft::membership::{Membership, Target};
-use crate::protocol::system::placement::Placement;
-use crate::protocol::system::state::{Standing, SystemState};
-use crate::types::{GroupId, NodeId, ReplicaId};
+use crate::protocol::planted::{PlantedBug, planted};
+use crate::protocol::raft::membership::{Membership, TargetMembership};
+use crate::protocol::system::state::{RingState, SystemState};
+use crate::types::{NodeId, ReplicaId};
 
-/// The most voters.
-pub const VOTERS_MAX: usize = 5;
+/// The maximum number of voters in the system group.
+pub const MAX_VOTERS: usize = 5;
 
-/// A member that may be chosen.
+/// A member that is eligible to be a voter.
 #[derive(Clone, Debug)]
-struct Candidate {
+struct VoterCandidate {
     node: NodeId,
     replica: ReplicaId,
-    /// Its failure domain. A node without one is a domain of its own.
+    /// The failure domain: the node's zone, or the node itself if it has no zone.
     zone: Result<String, NodeId>,
     is_up: bool,
     is_voter: bool,
-    /// Whether it leaves, and nothing keeps it.
-    goes: bool,
+    /// Whether the node is leaving and no longer holds any needed data.
+    is_retiring: bool,
 }
 
-/// The voters and learners that the system group is to have, given who is up and who votes now.
+/// Returns the target voters and learners of the system group, given the live nodes and the current
+/// membership.
 ///
-/// As few voters change as the zones allow. Only living members replace dead voters, and the number
-/// of voters grows only if living learners can fill it. While the present voters have no live
-/// majority, nothing can change, and the present voters are returned. A joint membership counts as
-/// the one that it changes to; that change must be over before another one is ordered.
-///
-/// A member that leaves and has nothing that others need votes no more, so that it can go without
-/// taking a vote along. Such members vote only if no other member is up.
+/// * As few voters change as an even spread across zones allows.
+/// * Only live members replace dead voters, and the number of voters grows only if there are enough
+///   live learners.
+/// * Without a live majority, no change can commit, so the current voters are returned.
+/// * If `current` is a joint configuration, its new voter set is used. The caller must let that
+///   change finish before it starts another.
+/// * A leaving member that holds no needed data is demoted to learner, so that its removal does not
+///   remove a voter. It can vote only if no other member is up.
 pub(crate) fn choose_voters(
     state: &SystemState,
     up: &BTreeSet<NodeId>,
     current: &Membership,
-) -> Target {
-    let all = candidates(state, up, current);
-    let staying: Vec<Candidate> = all.iter().filter(|it| !it.goes).cloned().collect();
-    let candidates = if count(&staying).is_some() { staying } else { all };
-    let voters = match count(&candidates) {
-        Some(count) if can_decide(state, up, current) => choose(candidates, count),
-        _ => present_voters(current),
+) -> TargetMembership {
+    let all = voter_candidates(state, up, current);
+    let staying: Vec<VoterCandidate> =
+        all.iter().filter(|candidate| !candidate.is_retiring).cloned().collect();
+    let candidates = if target_voter_count(&staying).is_some() { staying } else { all };
+    let voters = match target_voter_count(&candidates) {
+        Some(count) if has_live_majority(state, up, current) => {
+            pick_voters_across_zones(candidates, count)
+        }
+        _ => current_voters(current),
     };
-    let members = state.members().iter().map(|(node, known)| (known.system_replica, *node));
+    let members = state.members().iter().map(|(node, entry)| (entry.system_replica, *node));
     let learners = members.filter(|(replica, _)| !voters.contains_key(replica)).collect();
-    Target { voters, learners }
+    TargetMembership { voters, learners }
 }
 
-fn candidates(state: &SystemState, up: &BTreeSet<NodeId>, current: &Membership) -> Vec<Candidate> {
+/// Returns the members that may vote in the system group: those that are up or are already voters.
+fn voter_candidates(
+    state: &SystemState,
+    up: &BTreeSet<NodeId>,
+    current: &Membership,
+) -> Vec<VoterCandidate> {
     let members = state.members().iter();
-    let all = members.map(|(node, known)| Candidate {
+    let all = members.map(|(node, entry)| VoterCandidate {
         node: *node,
-        replica: known.system_replica,
-        zone: match known.member.zone.as_str() {
+        replica: entry.system_replica,
+        zone: match entry.member.zone.as_str() {
             "" => Err(*node),
             zone => Ok(zone.to_owned()),
         },
         is_up: up.contains(node),
-        is_voter: current.voters.contains(&known.system_replica),
-        goes: known.standing == Standing::Leaving
-            && state.needs(*node).is_none()
-            && !planted(Planted::LeavesVoting),
+        is_voter: current.voters.contains(&entry.system_replica),
+        is_retiring: entry.ring_state == RingState::Leaving
+            && state.reason_cannot_retire(*node).is_none()
+            && !planted(PlantedBug::LeavesAsVoter),
     });
-    // Nobody becomes a voter while down.
+    // A node that is down can remain a voter, but cannot become one.
     all.filter(|candidate| candidate.is_up || candidate.is_voter).collect()
 }
 
-/// The largest odd number of voters that can be filled and has a live majority; `None` if nobody
-/// is up.
-fn count(candidates: &[Candidate]) -> Option<usize> {
+/// Returns how many voters the system group should have: the largest odd number, up to
+/// `MAX_VOTERS`, for which there are enough candidates and a majority of them is up. Returns `None`
+/// if no candidate is up.
+fn target_voter_count(candidates: &[VoterCandidate]) -> Option<usize> {
     let up = candidates.iter().filter(|candidate| candidate.is_up).count();
-    let most = candidates.len().min(VOTERS_MAX).min((2 * up).checked_sub(1)?);
-    Some(if most % 2 == 1 { most } else { most - 1 })
+    let max_count = candidates.len().min(MAX_VOTERS).min((2 * up).checked_sub(1)?);
+    Some(if max_count % 2 == 1 { max_count } else { max_count - 1 })
 }
 
-/// Whether a majority of the present voters is there to agree to a change. A voter whose node has
-/// begun a new life is not; one that was removed from the cluster still is, if it is up.
-fn can_decide(state: &SystemState, up: &BTreeSet<NodeId>, current: &Membership) -> bool {
+/// Returns whether a majority of the current voters is available to commit a change.
+///
+/// A voter is unavailable if its node is down or has lost its Raft state (the node has a new
+/// incarnation). If a node was removed from the cluster, its voter still counts as long as the node
+/// is up.
+fn has_live_majority(state: &SystemState, up: &BTreeSet<NodeId>, current: &Membership) -> bool {
     let is_live = |replica: &&ReplicaId| {
         let node = current.nodes.get(replica);
         node.is_some_and(|node| {
-            let known = state.members().get(node);
-            up.contains(node) && known.is_none_or(|known| known.system_replica == **replica)
+            let entry = state.members().get(node);
+            up.contains(node) && entry.is_none_or(|entry| entry.system_replica == **replica)
         })
     };
     2 * current.voters.iter().filter(is_live).count() > current.voters.len()
 }
 
-fn present_voters(current: &Membership) -> BTreeMap<ReplicaId, NodeId> {
+fn current_voters(current: &Membership) -> BTreeMap<ReplicaId, NodeId> {
     let nodes = current.nodes.iter().filter(|(replica, _)| current.voters.contains(replica));
     nodes.map(|(replica, node)| (*replica, *node)).collect()
 }
 
-/// Takes `count` of the candidates, one by one: always from a zone that has fewest so far; there,
-/// one that votes already if possible. Those that are down are taken only when no others are left.
+/// Greedily picks `count` voters, spread as evenly as possible across zones.
 ///
-/// That makes the zones as even as can be, and among all even choices keeps the most voters: up
-/// to the last round every zone gives its next one anyway, and the last round prefers zones that
-/// still have a voter to give.
-fn choose(candidates: Vec<Candidate>, count: usize) -> BTreeMap<ReplicaId, NodeId> {
-    let mut left = candidates;
-    let mut taken: BTreeMap<Result<String, NodeId>, usize> = BTreeMap::new();
+/// Each pick comes from a zone with the fewest voters so far, and prefers a node that is already a
+/// voter. Nodes that are down are picked only when no others remain.
+///
+/// Among all equally even choices, the result retains as many existing voters as possible. Each
+/// full pass over the zones picks one voter from every zone, so only the last, partial pass has a
+/// choice of zones. That pass prefers zones that still have an unpicked existing voter.
+fn pick_voters_across_zones(
+    candidates: Vec<VoterCandidate>,
+    count: usize,
+) -> BTreeMap<ReplicaId, NodeId> {
+    let mut remaining = candidates;
+    let mut voters_per_zone: BTreeMap<Result<String, NodeId>, usize> = BTreeMap::new();
     let mut voters = BTreeMap::new();
     while voters.len() < count {
-        let rank = |candidate: &Candidate| {
-            let in_zone = taken.get(&candidate.zone).copied().unwrap_or(0);
+        let rank = |candidate: &VoterCandidate| {
+            let in_zone = voters_per_zone.get(&candidate.zone).copied().unwrap_or(0);
             (!candidate.is_up, in_zone, !candidate.is_voter, candidate.node)
         };
-        let Some(best) = (0..left.len()).min_by_key(|at| rank(&left[*at])) else { break };
-        let best = left.swap_remove(best);
-        *taken.entry(best.zone).or_default() += 1;
+        let Some(best) = (0..remaining.len()).min_by_key(|index| rank(&remaining[*index])) else {
+            break;
+        };
+        let best = remaining.swap_remove(best);
+        *voters_per_zone.entry(best.zone).or_default() += 1;
         voters.insert(best.replica, best.node);
     }
     voters
-}
-
-/// A group that is not where the ring wants it: what to send as
-/// [`PlaceGroup`](crate::protocol::system::SystemCommand::PlaceGroup).
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Move {
-    pub(crate) group: GroupId,
-    /// The generation that this was decided on.
-    pub(crate) expected_generation: u64,
-    /// All nodes that are to have a replica.
-    pub(crate) nodes: BTreeSet<NodeId>,
-}
-
-/// Groups that are not where the ring of the present epoch wants them, those that lack a replica
-/// first.
-pub(crate) fn moves_due(state: &SystemState) -> Vec<Move> {
-    let Some(ring) = state.strong_factor().map(|factor| state.ring(factor)) else {
-        return Vec::new();
-    };
-    let wanted = state.groups().iter().map(|(group, placement)| {
-        let nodes = ring.owners(group.partition());
-        let expected_generation = placement.generation;
-        (placement, Move { group: *group, expected_generation, nodes })
-    });
-    let mut due: Vec<(&Placement, Move)> =
-        wanted.filter(|(placement, wanted)| wanted.nodes != placement.nodes()).collect();
-    due.sort_by_key(|(placement, _)| placement.replicas.len());
-    due.into_iter().map(|(_, due_move)| due_move).collect()
 }

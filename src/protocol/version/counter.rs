@@ -1,62 +1,78 @@
-//! Counters that any owner of a key may add to at any time, on rows of siblings.
+//! Counter CRDT, stored as a row of siblings. Any replica of the key can increment it without
+//! coordination.
 //!
-//! Each life of a pen keeps a *tally* in the row, the sum of what it was asked to add, as its one
-//! value: an addition covers the life's old tally and leaves the new one. The counter is the sum of
-//! all tallies. Whoever joins two rows keeps each life's latest tally, so nothing is counted twice,
-//! and nothing is lost that any of the two had (a G-counter per life with a sign: Shapiro,
+//! Each writer (incarnation) stores one value in the row: its *subtotal*, the sum of the increments
+//! that it has applied. An increment replaces the writer's old subtotal with a new one. The
+//! counter's value is the sum of all subtotals. A merge keeps the latest subtotal of each writer,
+//! so no increment is lost or counted twice. This is a G-counter with signed entries (Shapiro,
 //! Preguiça, Baquero, Zawirski, "A comprehensive study of Convergent and Commutative Replicated
 //! Data Types", 2011, section 3.1).
 //!
-//! Caveat: a delete covers the tallies that it has seen. A life that adds at the same time, at an
-//! owner that has not heard of the delete, covers its own old tally as well; its new one, with the
-//! old sum in it, stands beside the delete. So a delete concurrent with additions may not take.
+//! A delete removes only the subtotals that it has seen. If a replica applies an increment before
+//! it receives the delete, it writes a new subtotal that includes its old sum, and that subtotal
+//! survives the delete. A delete that races with increments may therefore have no effect.
 
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-use crate::protocol::planted::{Planted, planted};
+use crate::protocol::planted::{PlantedBug, planted};
 use crate::protocol::version::dvv::Siblings;
 use crate::types::Version;
 
-const TALLY_BYTES: usize = size_of::<i64>();
+const SUBTOTAL_BYTES: usize = size_of::<i64>();
 
+/// The error for an increment that would overflow a signed 64-bit integer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the counter would leave the range of 64-bit numbers")]
-pub(crate) struct OutOfRange;
+#[error("increment would overflow a signed 64-bit integer")]
+pub(crate) struct CounterOverflow;
 
-/// The value of a counter. It may lie outside the range of 64-bit numbers, if several owners added
-/// to it before they heard of each other.
+/// Returns the counter's value. It can exceed the `i64` range after concurrent increments on
+/// several owners.
 pub(crate) fn total(row: &Siblings) -> i128 {
-    row.values().map(|(_, value)| i128::from(tally(value))).sum()
+    row.values().map(|(_, value)| i128::from(decode_subtotal(value))).sum()
 }
 
-/// The row after an addition under a dot.
+/// Returns the counter's row after adding `by` to it. `dot` is the ID of this write. The increment
+/// is added to the subtotal of the writer `dot.incarnation`.
 ///
 /// # Errors
-/// [`OutOfRange`]; nothing is added.
-pub(crate) fn added(row: &Siblings, dot: Version, by: i64) -> Result<Siblings, OutOfRange> {
-    let is_own = |it: Version| it.incarnation == dot.incarnation;
-    let own = row.values().find(|(dot, _)| is_own(**dot)).map_or(0, |(_, value)| tally(value));
-    let tally = own.checked_add(by).ok_or(OutOfRange)?;
-    let value = Bytes::copy_from_slice(&tally.to_be_bytes());
-    let after =
-        row.replaced([(dot, Some(value))], |it, _| is_own(it) && !planted(Planted::TallyStays));
+/// Returns [`CounterOverflow`] if the subtotal or the total would overflow an `i64`.
+pub(crate) fn apply_increment(
+    row: &Siblings,
+    dot: Version,
+    by: i64,
+) -> Result<Siblings, CounterOverflow> {
+    let is_local = |other: Version| other.incarnation == dot.incarnation;
+    let previous = row
+        .values()
+        .find(|(dot, _)| is_local(**dot))
+        .map_or(0, |(_, value)| decode_subtotal(value));
+    let subtotal = previous.checked_add(by).ok_or(CounterOverflow)?;
+    let value = Bytes::copy_from_slice(&subtotal.to_be_bytes());
+    let after = row.with_replaced_values([(dot, Some(value))], |other, _| {
+        is_local(other) && !planted(PlantedBug::OldTallyKept)
+    });
     let before = total(row);
     let total = total(&after);
-    let is_within = i64::try_from(total).is_ok() || total.abs() < before.abs();
-    is_within.then_some(after).ok_or(OutOfRange)
+    // Concurrent increments may already have pushed the total outside the `i64` range. Allow an
+    // increment that moves such a total toward zero.
+    let is_allowed = i64::try_from(total).is_ok() || total.abs() < before.abs();
+    is_allowed.then_some(after).ok_or(CounterOverflow)
 }
 
-/// Whether each value is the one tally of its life.
-pub(crate) fn is_sound(row: &Siblings) -> bool {
-    let mut lives = BTreeSet::new();
-    row.values().all(|(dot, value)| value.len() == TALLY_BYTES && lives.insert(dot.incarnation))
+/// Returns whether `row` is a valid counter: every value is an 8-byte subtotal (one incarnation's
+/// sum of increments), and no incarnation has more than one.
+pub(crate) fn is_valid_counter_row(row: &Siblings) -> bool {
+    let mut incarnations = BTreeSet::new();
+    row.values()
+        .all(|(dot, value)| value.len() == SUBTOTAL_BYTES && incarnations.insert(dot.incarnation))
 }
 
-/// Decodes a tally. A value that is too short, which no node writes, counts as 0.
-fn tally(value: &Bytes) -> i64 {
-    value.first_chunk::<TALLY_BYTES>().map_or(0, |bytes| i64::from_be_bytes(*bytes))
+/// Decodes one incarnation's subtotal of a counter. No node writes a value shorter than 8 bytes,
+/// but such a value would count as 0.
+fn decode_subtotal(value: &Bytes) -> i64 {
+    value.first_chunk::<SUBTOTAL_BYTES>().map_or(0, |bytes| i64::from_be_bytes(*bytes))
 }
 
 #[cfg(test)]
@@ -66,67 +82,83 @@ mod tests {
     use super::*;
     use crate::types::{Incarnation, Timestamp};
 
-    fn dot(stamp: u64, life: u64) -> Version {
-        Version { timestamp: Timestamp(stamp), incarnation: Incarnation(life) }
+    fn dot(timestamp: u64, incarnation: u64) -> Version {
+        Version { timestamp: Timestamp(timestamp), incarnation: Incarnation(incarnation) }
     }
 
-    fn add(row: &Siblings, at: (u64, u64), by: i64) -> Siblings {
-        added(row, dot(at.0, at.1), by).expect("within the range")
+    fn increment_or_panic(row: &Siblings, timestamp: u64, incarnation: u64, by: i64) -> Siblings {
+        apply_increment(row, dot(timestamp, incarnation), by).expect("increment is in range")
     }
 
     #[test]
-    fn additions_of_all_lives_are_summed_once_each() {
-        let one = add(&add(&Siblings::default(), (1, 1), 5), (2, 1), -2);
-        let two = add(&one, (3, 2), 10);
+    fn increments_of_all_incarnations_are_summed_once() {
+        let one = increment_or_panic(&increment_or_panic(&Siblings::default(), 1, 1, 5), 2, 1, -2);
+        let two = increment_or_panic(&one, 3, 2, 10);
         assert_eq!([total(&one), total(&two)], [3, 13]);
-        let more = add(&one, (4, 1), 1);
-        assert_eq!(total(&two.joined(&more)), 14);
-        assert_eq!(total(&two.joined(&more).joined(&one)), 14);
-        assert_eq!(more.len(), 1, "one tally a life");
+        let more = increment_or_panic(&one, 4, 1, 1);
+        assert_eq!(total(&two.merged_with(&more)), 14);
+        assert_eq!(total(&two.merged_with(&more).merged_with(&one)), 14);
+        assert_eq!(more.len(), 1, "one subtotal per incarnation");
     }
 
     #[test]
-    fn a_delete_takes_what_it_has_seen() {
-        let row = add(&add(&Siblings::default(), (1, 1), 5), (2, 2), 7);
-        let gone = row.written(dot(3, 1), None, &row.context()).expect("a delete");
-        assert_eq!((total(&gone), gone.len()), (0, 0));
-        assert_eq!(total(&gone.joined(&row)), 0);
-        let again = add(&gone, (4, 1), 2);
-        assert_eq!(total(&again.joined(&row)), 2, "counting begins anew");
-        assert_eq!(total(&add(&row, (4, 2), 1).joined(&gone)), 8, "an addition was on its way");
+    fn delete_removes_observed_increments() {
+        let row = increment_or_panic(&increment_or_panic(&Siblings::default(), 1, 1, 5), 2, 2, 7);
+        let deleted = row.with_write(dot(3, 1), None, &row.context()).expect("a delete");
+        assert_eq!((total(&deleted), deleted.len()), (0, 0));
+        assert_eq!(total(&deleted.merged_with(&row)), 0);
+        let again = increment_or_panic(&deleted, 4, 1, 2);
+        assert_eq!(total(&again.merged_with(&row)), 2, "the counter restarts from zero");
+        assert_eq!(
+            total(&increment_or_panic(&row, 4, 2, 1).merged_with(&deleted)),
+            8,
+            "a concurrent increment preserves its old subtotal"
+        );
     }
 
     #[test]
-    fn a_counter_does_not_leave_its_range() {
-        let most = add(&Siblings::default(), (1, 1), i64::MAX);
-        assert_eq!(added(&most, dot(2, 1), 1), Err(OutOfRange));
-        assert_eq!(added(&most, dot(2, 2), 1), Err(OutOfRange), "nor by another life");
-        assert_eq!(total(&add(&most, (2, 2), i64::MIN)), -1);
-        let other = add(&Siblings::default(), (1, 2), 1);
-        let beyond = most.joined(&add(&other, (2, 2), 5));
-        assert_eq!(total(&beyond), i128::from(i64::MAX) + 6, "each counted within the range");
-        assert_eq!(added(&beyond, dot(3, 1), 0), Err(OutOfRange));
-        assert_eq!(total(&add(&beyond, (3, 1), -1)), i128::from(i64::MAX) + 5, "it may come back");
+    fn overflowing_increment_is_rejected() {
+        let max = increment_or_panic(&Siblings::default(), 1, 1, i64::MAX);
+        assert_eq!(apply_increment(&max, dot(2, 1), 1), Err(CounterOverflow));
+        assert_eq!(
+            apply_increment(&max, dot(2, 2), 1),
+            Err(CounterOverflow),
+            "another incarnation cannot overflow it either"
+        );
+        assert_eq!(total(&increment_or_panic(&max, 2, 2, i64::MIN)), -1);
+        let other = increment_or_panic(&Siblings::default(), 1, 2, 1);
+        let overflowed = max.merged_with(&increment_or_panic(&other, 2, 2, 5));
+        assert_eq!(
+            total(&overflowed),
+            i128::from(i64::MAX) + 6,
+            "concurrent increments can exceed the range"
+        );
+        assert_eq!(apply_increment(&overflowed, dot(3, 1), 0), Err(CounterOverflow));
+        assert_eq!(
+            total(&increment_or_panic(&overflowed, 3, 1, -1)),
+            i128::from(i64::MAX) + 5,
+            "decrements toward the range are allowed"
+        );
     }
 
     proptest! {
-        /// Whatever was added at three replicas that hear of each other now and then is counted.
+        /// Three replicas that merge at random times count every increment exactly once.
         #[test]
-        fn everything_added_is_counted_once(
+        fn every_increment_is_counted_once(
             steps in prop::collection::vec((0usize..3, 0usize..4, -100i64..100), 0..60),
         ) {
             let mut rows = vec![Siblings::default(); 3];
             let mut expected = 0_i128;
-            for (stamp, (at, from, by)) in (1..).zip(steps) {
+            for (timestamp, (at, from, by)) in (1..).zip(steps) {
                 match rows.get(from) {
-                    Some(row) => rows[at] = rows[at].joined(row),
+                    Some(row) => rows[at] = rows[at].merged_with(row),
                     None => {
-                        rows[at] = add(&rows[at], (stamp, at as u64 + 1), by);
+                        rows[at] = increment_or_panic(&rows[at], timestamp, at as u64 + 1, by);
                         expected += i128::from(by);
                     }
                 }
             }
-            let all = rows[0].joined(&rows[1]).joined(&rows[2]);
+            let all = rows[0].merged_with(&rows[1]).merged_with(&rows[2]);
             prop_assert_eq!(total(&all), expected);
         }
     }

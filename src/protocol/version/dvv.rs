@@ -1,34 +1,49 @@
-//! Dotted version vectors: the siblings of one key, and what its writers had seen.
+//! Dotted version vectors, which track the concurrent values (siblings) of a key and their causal
+//! history.
 //!
-//! Every write is an *event*: a dot `(life of a pen, stamp)`, which the replica that takes the
-//! write mints. [`Siblings`] hold, for each life, the latest stamp that is known and those of its
-//! values that no later write has covered (Almeida, Baquero, Gonçalves, Preguiça et al., "Scalable
-//! and Accurate Causality Tracking for Eventually Consistent Stores", 2014, section 5: `dvvset`).
-//! A [`Context`] is the vector of these stamps: what a reader has seen. A write with a context
-//! covers exactly the values whose dots lie within it; all others become its siblings. A delete
-//! is an event without a value: it covers, and leaves nothing. What was written concurrently stays.
+//! Each write has a unique ID called a *dot*, `(incarnation, timestamp)`, which the accepting
+//! replica assigns. The *incarnation* identifies that replica as a writer, like the actor ID in a
+//! vector clock. A key's row, [`Siblings`], stores a version vector (the latest known timestamp of
+//! each incarnation) and the values that no later write has replaced. See Almeida, Baquero,
+//! Gonçalves, Preguiça et al., "Scalable and Accurate Causality Tracking for Eventually Consistent
+//! Stores", 2014, section 5: `dvvset`.
 //!
-//! Where this differs from the paper: stamps of the hybrid logical clock take the place of
-//! counters. A life never uses one twice, also after [`Siblings::pruned`] has forgotten the life,
-//! so no dot ever names two events.
+//! A read returns the version vector as a [`Context`], which describes the writes that the reader
+//! has seen. A write with a context replaces, or *covers*, exactly the values whose dots are in the
+//! context. All other values become its siblings. A delete is a write without a value, so
+//! concurrent writes survive it.
 //!
-//! Invariant: whoever knows the dot `(life, stamp)` of a key knows all earlier ones of that life,
-//! or knows that they are covered. It holds because a replica mints into its own joined row, one
-//! write after the other, sends the whole, and begins a new life whenever its rows may no longer
-//! have all that the old one wrote.
+//! Unlike in the paper, dots use hybrid logical clock timestamps instead of counters. An
+//! incarnation never reuses a timestamp, even after [`Siblings::with_pruned_version_vector`] has
+//! removed its entry from a row's version vector, so a dot always identifies one write.
 //!
-//! **Order.** [`Siblings::version`] makes a [`Version`] of the whole: the latest stamp, then the
-//! row's *height*, then a digest. A write is above all that it was made of by its stamp, and begins
-//! at height 0; a join is as high as it takes to be above its parts, but for one that it equals.
-//! This is what lets stores, hash trees and transfers that keep the greater of two versions carry
-//! rows of siblings unchanged, as long as a replica joins what arrives with what it holds. Replicas
-//! that join the same parts in different order may come to different heights over the same content;
-//! the join of these is the higher one, so they still end with the same row. Nothing of the order
-//! comes from clients: contexts carry no heights.
+//! Invariant: a row that contains the dot `(incarnation, timestamp)` also contains or covers all
+//! earlier dots of that incarnation for the key. This holds because a replica applies updates to
+//! its own merged row one at a time, replicates the complete row, and starts a new incarnation
+//! whenever its rows may have lost writes of the old one.
 //!
-//! Caveat: forgetting a life (`pruned`) may bring a covered value back as a sibling, where a
-//! replica that still holds it meets one that has forgotten that it was covered. No value is ever
-//! lost by it.
+//! # Ordering
+//!
+//! Storage, Merkle trees and partition transfers compare rows by a single [`Version`]. So that they
+//! can handle sibling rows too, [`Siblings::version`] derives such a version from three values,
+//! compared in this order: the row's latest timestamp, a tie-breaking counter called its *height*,
+//! and a hash of its content. Replicas must still merge an incoming row with the stored one.
+//!
+//! * A write has a higher timestamp than the row that it was applied to, and resets the height to
+//!   0.
+//! * A merge adds no new timestamp. Its result gets the smallest height that makes its version
+//!   higher than both inputs, or equal to an input that has the same content.
+//!
+//! Replicas that merge the same rows in a different order may compute different heights for the
+//! same content. Merging those results gives the greater height, so they still converge. Clients
+//! cannot affect the order, because contexts contain no heights.
+//!
+//! # Pruning
+//!
+//! To bound its size, old incarnations are pruned from a row's version vector. The pruned row no
+//! longer shows that it has replaced the values of those incarnations. If it is merged with a
+//! replica that still has such a value, the value reappears as a sibling. Pruning never loses a
+//! value.
 
 mod codec;
 #[cfg(test)]
@@ -40,109 +55,128 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use crate::protocol::digest::hash_of;
+use crate::protocol::digest::murmur3_64;
 use crate::types::{Expiry, Incarnation, Record, Timestamp, Version};
-pub(crate) use codec::SiblingsError;
+pub(crate) use codec::SiblingsDecodeError;
 
-/// From this many siblings on a key is warned about.
-pub(crate) const SIBLINGS_WARN: usize = 10;
+/// The sibling count at which a key triggers a warning.
+pub(crate) const SIBLINGS_WARN_THRESHOLD: usize = 10;
 
-/// A write that would leave more siblings than this is refused.
-pub(crate) const SIBLINGS_MAX: usize = 50;
+/// The maximum number of siblings that a write may produce.
+pub(crate) const MAX_SIBLINGS: usize = 50;
 
-/// A write that would leave several siblings of more bytes than this is refused: they are one row.
-pub(crate) const SIBLINGS_BYTES_MAX: usize = 4 << 20;
+/// The maximum total size of a key's siblings after a write. They are limited because they are all
+/// stored in one row. The limit does not apply if the key has only one value.
+pub(crate) const MAX_SIBLINGS_BYTES: usize = 4 << 20;
 
-/// A row that is written to keeps the clocks of so many lives; of more, those are forgotten that
-/// wrote none of its values, the longest silent ones first.
-pub(crate) const LIVES_MAX: usize = 32;
+/// The size limit of a row's version vector, which has one entry per writer (incarnation). A write
+/// prunes entries beyond this limit, least recently active first. The entry of a writer that still
+/// has a value in the row is never pruned.
+pub(crate) const MAX_INCARNATIONS: usize = 32;
 
-/// So many bits of a version's incarnation are the digest; the height takes those above.
+/// The number of bits of the content hash in a sibling row's `Version`. That version has no single
+/// writer, so its 64-bit `incarnation` field is reused: the low bits hold the hash, and the
+/// remaining high bits hold the row's `height` tie-breaker.
 const DIGEST_BITS: u32 = 48;
 
-/// The writes of a key that a reader has seen: of each life, the latest stamp.
+/// A causal context: a version vector that describes which writes to a key a reader has seen. For
+/// each writer (incarnation), it holds the timestamp of the latest write that the reader has seen.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Context(BTreeMap<Incarnation, Timestamp>);
 
-/// All siblings of a key, and what is known to be covered.
+/// The concurrent values of a key, and the version vector of all writes known to the row.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Siblings {
     clock: Context,
-    /// By dot; each lies within the clock.
+    /// The concurrent values, each keyed by the dot (unique ID) of the write that created it. Every
+    /// one of these dots is included in `clock`.
     values: BTreeMap<Version, Bytes>,
-    /// How many joins it is above the write of its latest stamp, at least.
+    /// A counter that orders rows with the same latest timestamp. A write resets the counter to 0.
+    /// A merge raises it if necessary, so that the merged row has a higher version than the input
+    /// rows.
     height: u16,
 }
 
-/// A write that would leave more siblings, or more bytes of them, than a row may be written to.
+/// The error for a write that would exceed the limit on the number or total size of siblings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("there would be too many siblings, or too many bytes of them")]
+#[error("write would exceed the limit on the number or total size of siblings")]
 pub(crate) struct TooManySiblings;
 
 impl Context {
-    /// Whether an event lies within what was seen.
+    /// Returns true if this context has seen the write whose ID is `dot`.
     pub(crate) fn covers(&self, dot: Version) -> bool {
         self.0.get(&dot.incarnation).is_some_and(|seen| dot.timestamp <= *seen)
     }
 
-    /// The latest stamp in it: a write is stamped above.
-    pub(crate) fn latest(&self) -> Option<Timestamp> {
+    /// Returns the highest timestamp in the context. A write that uses this context must be
+    /// assigned a higher timestamp.
+    pub(crate) fn latest_timestamp(&self) -> Option<Timestamp> {
         self.0.values().copied().max()
     }
 
-    pub(crate) fn is_nothing(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// About how many bytes it takes.
+    /// Returns the approximate size in bytes.
     pub(crate) fn size_bytes(&self) -> usize {
         self.0.len() * size_of::<(Incarnation, Timestamp)>()
     }
 
-    /// The part of this context that a row has heard of.
+    /// Returns the intersection of this context and the version vector of `row`: the writes that
+    /// both have seen.
     #[must_use]
-    pub(crate) fn within(&self, row: &Siblings) -> Context {
-        let common = |(life, seen): (&Incarnation, &Timestamp)| {
-            row.clock.0.get(life).map(|known| (*life, *known.min(seen)))
+    pub(crate) fn intersect_with_row(&self, row: &Siblings) -> Context {
+        let common = |(incarnation, seen): (&Incarnation, &Timestamp)| {
+            row.clock.0.get(incarnation).map(|known| (*incarnation, *known.min(seen)))
         };
         Context(self.0.iter().filter_map(common).collect())
     }
 
-    /// Whether a row has itself heard of all that was seen, not merely forgotten.
-    pub(crate) fn is_within(&self, row: &Siblings) -> bool {
-        self.within(row) == *self
+    /// Returns true if the version vector of `row` includes every write in this context.
+    ///
+    /// This is stricter than [`Context::is_seen_by_allowing_pruned`]: if `row` has no entry for a
+    /// writer in the context, the result is false even if that entry may have been pruned.
+    pub(crate) fn is_seen_by(&self, row: &Siblings) -> bool {
+        self.intersect_with_row(row) == *self
     }
 
-    /// Keeps only the lives whose latest stamp in this context is above `stamp`.
+    /// Returns the context without the version vector entries whose timestamp is at or before
+    /// `timestamp`.
     #[must_use]
-    pub(crate) fn above(mut self, stamp: Timestamp) -> Context {
-        self.0.retain(|_, seen| *seen > stamp);
+    pub(crate) fn retain_entries_later_than(mut self, timestamp: Timestamp) -> Context {
+        self.0.retain(|_, seen| *seen > timestamp);
         self
     }
 
-    /// Whether a row has heard of all that was seen. Of a life that the row does not know it may
-    /// have [forgotten](Siblings::pruned) it, if it knows so many that it may have been pruned.
-    pub(crate) fn is_reached_by(&self, row: &Siblings) -> bool {
-        let may_forget = row.clock.0.len() >= LIVES_MAX;
-        let heard = |(life, seen): (&Incarnation, &Timestamp)| {
-            row.clock.0.get(life).map_or(may_forget, |known| known >= seen)
+    /// Returns true if `row` has seen every write in this context, allowing for pruning.
+    ///
+    /// If the row's version vector has reached its size limit, entries may have been
+    /// [pruned](Siblings::pruned) from it. The row is then assumed to have seen the writes of any
+    /// writer for which it has no entry.
+    pub(crate) fn is_seen_by_allowing_pruned(&self, row: &Siblings) -> bool {
+        let may_be_pruned = row.clock.0.len() >= MAX_INCARNATIONS;
+        let is_seen = |(incarnation, seen): (&Incarnation, &Timestamp)| {
+            row.clock.0.get(incarnation).map_or(may_be_pruned, |known| known >= seen)
         };
-        self.0.iter().all(heard)
+        self.0.iter().all(is_seen)
     }
 
-    /// Adds an event, and with it all earlier ones of its life.
-    fn add(&mut self, life: Incarnation, stamp: Timestamp) {
-        let known = self.0.entry(life).or_insert(stamp);
-        *known = stamp.max(*known);
+    /// Adds the write with the given incarnation and timestamp to the context. This implicitly
+    /// includes all earlier writes of that incarnation.
+    fn add(&mut self, incarnation: Incarnation, timestamp: Timestamp) {
+        let known = self.0.entry(incarnation).or_insert(timestamp);
+        *known = timestamp.max(*known);
     }
 
     fn add_all(&mut self, other: &Context) {
-        other.0.iter().for_each(|(life, seen)| self.add(*life, *seen));
+        other.0.iter().for_each(|(incarnation, seen)| self.add(*incarnation, *seen));
     }
 }
 
 impl Siblings {
-    /// The values that nobody has covered, with the events that wrote them, by their stamps.
+    /// Returns the key's current values (siblings), each with the dot of the write that created it,
+    /// in timestamp order.
     pub(crate) fn values(&self) -> impl Iterator<Item = (&Version, &Bytes)> {
         self.values.iter()
     }
@@ -151,43 +185,56 @@ impl Siblings {
         self.values.len()
     }
 
-    /// The context of a reader that has seen this whole row.
+    /// Returns the row's version vector as a causal context. A write with this context replaces all
+    /// values that are currently in the row.
     pub(crate) fn context(&self) -> Context {
         self.clock.clone()
     }
 
-    /// How far this row has heard of a life.
-    pub(crate) fn heard_of(&self, life: Incarnation) -> Option<Timestamp> {
-        self.clock.0.get(&life).copied()
+    /// Returns the timestamp of the latest write by the writer `incarnation` that this row has
+    /// seen.
+    pub(crate) fn latest_timestamp_from(&self, incarnation: Incarnation) -> Option<Timestamp> {
+        self.clock.0.get(&incarnation).copied()
     }
 
-    /// This with a write, or a delete: what its context covers is replaced, everything else becomes
-    /// its sibling. The dot must be newly minted by the replica whose row this is, above all stamps
-    /// of the row and of the context.
+    /// Returns the row after a put, or after a delete if `value` is `None`.
+    ///
+    /// The write replaces the values that its client had seen, according to `context`. All other
+    /// values remain as siblings. `dot` is the ID of the write. It must have just been assigned by
+    /// the replica that stores this row, with a timestamp higher than every timestamp in the row
+    /// and in `context`.
     ///
     /// # Errors
-    /// [`TooManySiblings`], of a put that leaves more of them than there were.
-    pub(crate) fn written(
+    /// Returns [`TooManySiblings`] if the number or size of the siblings grows and exceeds its
+    /// limit.
+    pub(crate) fn with_write(
         &self,
         dot: Version,
         value: Option<Bytes>,
         context: &Context,
     ) -> Result<Siblings, TooManySiblings> {
-        let mut after = self.replaced([(dot, value)], |it, _| context.covers(it));
+        let mut after =
+            self.with_replaced_values([(dot, value)], |existing, _| context.covers(existing));
         after.clock.add_all(context);
         let count = after.len();
-        let bytes = after.value_bytes();
-        let is_beyond = |now: usize, max: usize, before: usize| now > max && now > before;
-        let too_many = is_beyond(count, SIBLINGS_MAX, self.len())
-            || (count > 1 && is_beyond(bytes, SIBLINGS_BYTES_MAX, self.value_bytes()));
+        let bytes = after.total_value_bytes();
+        // Merges can push a row over the limits. Writes that do not grow such a row are allowed, so
+        // that clients can shrink it.
+        let grows_past =
+            |current: usize, max: usize, before: usize| current > max && current > before;
+        let too_many = grows_past(count, MAX_SIBLINGS, self.len())
+            || (count > 1 && grows_past(bytes, MAX_SIBLINGS_BYTES, self.total_value_bytes()));
         if too_many { Err(TooManySiblings) } else { Ok(after) }
     }
 
-    /// This with events that cover some of its values and may leave values of their own: how the
-    /// mergeable types are written. The dots must be minted as for [`Siblings::written`], each
-    /// above the one before.
+    /// Returns a copy of the row in which some values are replaced by new writes. This is the basis
+    /// of puts, deletes, counter increments and set updates.
+    ///
+    /// Every existing value for which `covers` returns true is removed. Then each item of `events`
+    /// is applied: it holds the ID (dot) of a write, and the value to add, if any. The dots must be
+    /// increasing, and assigned as for [`Siblings::with_write`].
     #[must_use]
-    pub(crate) fn replaced(
+    pub(crate) fn with_replaced_values(
         &self,
         events: impl IntoIterator<Item = (Version, Option<Bytes>)>,
         covers: impl Fn(Version, &Bytes) -> bool,
@@ -195,107 +242,136 @@ impl Siblings {
         let mut after = Siblings { height: 0, ..self.clone() };
         after.values.retain(|dot, value| !covers(*dot, value));
         for (dot, value) in events {
-            let latest = after.clock.latest();
-            debug_assert!(latest < Some(dot.timestamp), "a dot is minted above its row");
+            let latest = after.clock.latest_timestamp();
+            debug_assert!(
+                latest < Some(dot.timestamp),
+                "a new dot must be later than every dot in the row"
+            );
             after.clock.add(dot.incarnation, dot.timestamp);
             after.values.extend(value.map(|value| (dot, value)));
         }
         after
     }
 
-    /// Joins two rows. A value stays if both rows have it, or if the row without it has not heard
-    /// of its write.
+    /// Merges two rows of the same key.
+    ///
+    /// If both rows have a value, the value is kept. If only one row has it, the other row's
+    /// version vector decides. If that vector includes the value's write, the other row has
+    /// replaced or deleted the value, so the value is dropped. Otherwise the value is kept.
     #[must_use]
-    pub(crate) fn joined(&self, other: &Siblings) -> Siblings {
+    pub(crate) fn merged_with(&self, other: &Siblings) -> Siblings {
         let mut clock = self.clock.clone();
         clock.add_all(&other.clock);
-        let survives = |dot: &Version, elsewhere: &Siblings| {
-            !elsewhere.clock.covers(*dot) || elsewhere.values.contains_key(dot)
+        let survives = |dot: &Version, other_row: &Siblings| {
+            !other_row.clock.covers(*dot) || other_row.values.contains_key(dot)
         };
-        let ours = self.values.iter().filter(|(dot, _)| survives(dot, other));
-        let theirs = other.values.iter().filter(|(dot, _)| survives(dot, self));
-        let values = ours.chain(theirs).map(|(dot, value)| (*dot, value.clone())).collect();
-        let joined = Siblings { clock, values, height: 0 };
-        let height = joined.height_above(self).max(joined.height_above(other));
-        Siblings { height, ..joined }
+        let own_values = self.values.iter().filter(|(dot, _)| survives(dot, other));
+        let other_values = other.values.iter().filter(|(dot, _)| survives(dot, self));
+        let values =
+            own_values.chain(other_values).map(|(dot, value)| (*dot, value.clone())).collect();
+        let merged = Siblings { clock, values, height: 0 };
+        let height = merged
+            .min_tie_breaker_to_supersede(self)
+            .max(merged.min_tie_breaker_to_supersede(other));
+        Siblings { height, ..merged }
     }
 
-    /// Returns this row without its values. They count as covered, by no event that is known.
+    /// Returns a copy of this row with all values removed. The version vector is unchanged, so a
+    /// later merge treats those values as deleted, although no new write was recorded.
     #[must_use]
-    pub(crate) fn emptied(&self) -> Siblings {
-        let left = Siblings { clock: self.clock.clone(), ..Siblings::default() };
-        Siblings { height: left.height_above(self), ..left }
+    pub(crate) fn without_values(&self) -> Siblings {
+        let empty = Siblings { clock: self.clock.clone(), ..Siblings::default() };
+        Siblings { height: empty.min_tie_breaker_to_supersede(self), ..empty }
     }
 
-    /// How high this must be to be above a part of it, or equal to it.
-    fn height_above(&self, part: &Siblings) -> u16 {
-        match (self.clock.latest() > part.clock.latest(), self.says_the_same_as(part)) {
+    /// Returns the smallest `height` (the tie-breaker for equal timestamps) that gives this row a
+    /// higher version than `input`. If both rows have the same content, returns the height of
+    /// `input`, so that their versions are equal.
+    fn min_tie_breaker_to_supersede(&self, input: &Siblings) -> u16 {
+        match (
+            self.clock.latest_timestamp() > input.clock.latest_timestamp(),
+            self.has_same_content(input),
+        ) {
             (true, _) => 0,
-            (false, true) => part.height,
-            (false, false) => part.height.saturating_add(1),
+            (false, true) => input.height,
+            (false, false) => input.height.saturating_add(1),
         }
     }
 
-    /// Whether both rows have the same writes, whatever their heights.
-    pub(crate) fn says_the_same_as(&self, other: &Siblings) -> bool {
+    /// Returns true if both rows have the same version vector and the same values, identified by
+    /// their dots. The `height` tie-breaker is ignored.
+    pub(crate) fn has_same_content(&self, other: &Siblings) -> bool {
         self.clock == other.clock && self.values.keys().eq(other.values.keys())
     }
 
-    pub(crate) fn value_bytes(&self) -> usize {
+    pub(crate) fn total_value_bytes(&self) -> usize {
         self.values.values().map(Bytes::len).sum()
     }
 
-    /// Forgets the lives that have been silent the longest, until at most `lives_max` are left.
-    /// Lives that wrote a value of this row or of `before` always stay, and so does the life of the
-    /// latest stamp.
+    /// Shrinks the row's version vector to `max_incarnations` entries where possible, by removing
+    /// the least recently active writers (incarnations). `before` is the row as it was before the
+    /// latest write.
     ///
-    /// Only for a row that has just been written to: its new stamp puts it above the rows that
-    /// still know the forgotten lives. Lives with values in `before` stay because the write may
-    /// have covered these values: other replicas could not hear of that without the life.
+    /// Pruning never removes the entry with the latest timestamp. It also keeps a writer's entry if
+    /// the writer has a sibling in this row or in `before`. Writers in `before` matter because the
+    /// latest write may have replaced their siblings, and their entries record the replacement.
+    /// Without those entries, a merge with another replica would resurrect the replaced siblings.
+    ///
+    /// Call this only directly after a write. The write's new timestamp gives the pruned row a
+    /// higher version than the unpruned rows on other replicas.
     #[must_use]
-    pub(crate) fn pruned(mut self, before: &Siblings, lives_max: usize) -> Siblings {
+    pub(crate) fn with_pruned_version_vector(
+        mut self,
+        before: &Siblings,
+        max_incarnations: usize,
+    ) -> Siblings {
         let values = self.values.keys().chain(before.values.keys());
-        let speaking: BTreeSet<Incarnation> = values.map(|dot| dot.incarnation).collect();
-        let latest = self.clock.latest();
-        let may_go = |(life, seen): &(&Incarnation, &Timestamp)| {
-            !speaking.contains(life) && Some(**seen) < latest
+        let with_values: BTreeSet<Incarnation> = values.map(|dot| dot.incarnation).collect();
+        let latest = self.clock.latest_timestamp();
+        let is_prunable = |(incarnation, seen): &(&Incarnation, &Timestamp)| {
+            !with_values.contains(incarnation) && Some(**seen) < latest
         };
-        let silent = self.clock.0.iter().filter(may_go);
-        let mut silent: Vec<(Timestamp, Incarnation)> =
-            silent.map(|(life, seen)| (*seen, *life)).collect();
-        silent.sort_unstable();
-        let too_many = self.clock.0.len().saturating_sub(lives_max);
-        for (_, life) in silent.into_iter().take(too_many) {
-            self.clock.0.remove(&life);
+        let prunable = self.clock.0.iter().filter(is_prunable);
+        let mut prunable: Vec<(Timestamp, Incarnation)> =
+            prunable.map(|(incarnation, seen)| (*seen, *incarnation)).collect();
+        prunable.sort_unstable();
+        let excess = self.clock.0.len().saturating_sub(max_incarnations);
+        for (_, incarnation) in prunable.into_iter().take(excess) {
+            self.clock.0.remove(&incarnation);
         }
         self
     }
 
-    /// This as a row. One without values ends at its latest stamp, so that it reads as absent and
-    /// is reaped like any other value that has ended. `None` when nothing was ever written.
+    /// Encodes the row as a storage [`Record`], or returns `None` if nothing was ever written.
+    ///
+    /// If all values were deleted, the record is given an expiry time equal to its latest write. It
+    /// therefore reads as absent, and is garbage collected like any other expired record.
     pub(crate) fn to_record(&self) -> Option<Record> {
         let version = self.version()?;
-        let ended = self.values.is_empty().then(|| Expiry(version.timestamp.wall_ms()));
-        Some(Record::new(version, Some(self.encode())).expiring(ended))
+        let expiry = self.values.is_empty().then(|| Expiry(version.timestamp.wall_ms()));
+        Some(Record::new(version, Some(self.encode())).with_expiry(expiry))
     }
 
-    pub(crate) fn of_record(record: &Record) -> Result<Siblings, SiblingsError> {
-        Siblings::decode(record.value.clone().ok_or(SiblingsError::Malformed)?)
+    pub(crate) fn from_record(record: &Record) -> Result<Siblings, SiblingsDecodeError> {
+        Siblings::decode(record.value.clone().ok_or(SiblingsDecodeError::Malformed)?)
     }
 
-    /// The version that orders this row among all states of the key, as the module's text explains.
-    /// `None` when nothing was written.
+    /// Returns a single version for comparing this row with other copies of the key, or `None` if
+    /// nothing was ever written. The version consists of the latest timestamp, the `height`
+    /// tie-breaker and a content hash. See "Ordering" in the module documentation.
     pub(crate) fn version(&self) -> Option<Version> {
-        let timestamp = self.clock.latest()?;
+        let timestamp = self.clock.latest_timestamp()?;
         let height = u64::from(self.height) << DIGEST_BITS;
         Some(Version { timestamp, incarnation: Incarnation(height | self.digest()) })
     }
 
-    /// Tells apart states of one latest stamp and one height.
+    /// Returns a hash of the row's version vector and dots. It gives different rows different
+    /// versions even if their latest timestamp and `height` are equal.
     fn digest(&self) -> u64 {
-        let lives = self.clock.0.iter().flat_map(|(life, seen)| [1, life.0, seen.0]);
+        let incarnations =
+            self.clock.0.iter().flat_map(|(incarnation, seen)| [1, incarnation.0, seen.0]);
         let dots = self.values.keys().flat_map(|dot| [2, dot.incarnation.0, dot.timestamp.0]);
-        let bytes: Vec<u8> = lives.chain(dots).flat_map(u64::to_be_bytes).collect();
-        hash_of(&bytes) >> (u64::BITS - DIGEST_BITS)
+        let bytes: Vec<u8> = incarnations.chain(dots).flat_map(u64::to_be_bytes).collect();
+        murmur3_64(&bytes) >> (u64::BITS - DIGEST_BITS)
     }
 }

@@ -1,57 +1,63 @@
-//! Last writer wins: of two records of a key, the one with the higher version stands.
+//! Last-write-wins merging: of two records of a key, the one with the higher version is kept.
 //!
-//! Versions are unique, because a stamp is unique to a clock and an incarnation to a life of a data
-//! directory. Should one appear twice all the same (a data directory copied by hand), a tombstone
-//! beats a value, then the one that ends earlier wins, and then the greater bytes, so that replicas
-//! still agree.
+//! Versions are unique, because a clock never repeats a timestamp and each data directory has its
+//! own incarnation. If a version is duplicated anyway (for example, by copying a data directory),
+//! ties are broken so that replicas still agree: a tombstone wins over a value, then the earlier
+//! expiry wins, then the greater value.
 //!
-//! A record that has expired is one like any other: it beats what is older, or what it replaced
-//! would come back when it ends. Merging knows no time.
+//! Merging ignores the current time. An expired record still wins over older records, which would
+//! otherwise reappear when it expires.
 //!
-//! Invariant: records of a key are totally ordered and [`merge`] takes the greater, so it is
-//! commutative, associative and idempotent: replicas converge in whatever order, and however
-//! often, records reach them.
+//! Invariant: the records of a key are totally ordered and [`merge`] returns the greater one, so it
+//! is commutative, associative and idempotent. Replicas converge regardless of reordering and
+//! duplication.
 //!
-//! Concurrent versions of last-write-wins keyspaces: what a write met that its writer had not seen.
+//! # Conflict detection
 //!
-//! A writer that gives a context says which version of the key it has seen, and by that, that it
-//! knows what this one replaced. Where its write comes to a replica that holds a *later* version,
-//! the two are concurrent, and one of them is discarded: the earlier of the two, although nobody
-//! decided so. A writer that gives no context says nothing, and nothing can be told of its write.
+//! A write may include the version that its client last read. If the replica stores a *later*
+//! version than that, the two writes are concurrent and the older one is silently discarded.
+//! Conflicts cannot be detected for writes without a context.
 
 use std::cmp::Reverse;
 
 use crate::types::{Expiry, Record, Version};
 
-/// Whether `new` replaces `old`; false when they are equal.
+/// Returns true if `new` wins over `old`. Returns false if they are equal.
 pub(crate) fn supersedes(new: &Record, old: &Record) -> bool {
-    rank(new) > rank(old)
+    merge_sort_key(new) > merge_sort_key(old)
 }
 
 pub(crate) fn merge(a: Record, b: Record) -> Record {
     if supersedes(&b, &a) { b } else { a }
 }
 
-/// The record that stands of two that need not exist.
-pub(crate) fn merge_options(a: Option<Record>, b: Option<Record>) -> Option<Record> {
+/// Merges two optional records.
+pub(crate) fn merge_optional_records(a: Option<Record>, b: Option<Record>) -> Option<Record> {
     match (a, b) {
         (Some(a), Some(b)) => Some(merge(a, b)),
         (a, b) => a.or(b),
     }
 }
 
-/// The rank that orders records: the version, then absence above presence (a tombstone, an earlier
-/// end), then the value's bytes.
-fn rank(record: &Record) -> (Version, bool, Option<Reverse<Expiry>>, Option<&[u8]>) {
-    let end = record.expires_at.map(Reverse);
-    (record.version, record.value.is_none(), end, record.value.as_deref())
+/// Returns the sort key that decides which of two records wins. Records are compared by version
+/// first. For equal versions, a tombstone wins over a value, then the earlier expiry wins, and then
+/// the greater value.
+fn merge_sort_key(record: &Record) -> (Version, bool, Option<Reverse<Expiry>>, Option<&[u8]>) {
+    let expiry = record.expires_at.map(Reverse);
+    (record.version, record.value.is_none(), expiry, record.value.as_deref())
 }
 
-/// The version that a replica holds at the moment in which a write comes to it, if the write's
-/// writer, who had seen `seen`, had not seen that. A repetition of the write meets itself, which is
-/// nothing new.
-pub(crate) fn unseen(written: Version, seen: Version, held: Option<Version>) -> Option<Version> {
-    held.filter(|held| *held > seen && *held != written)
+/// Detects a write conflict. `written` is the version of a new write, `seen` is the version that
+/// its client last read, and `stored` is the version on this replica.
+///
+/// Returns `stored` if it is newer than `seen`, because the client then did not know about it. If
+/// `stored` equals `written`, the write is a retry and there is no conflict.
+pub(crate) fn find_conflicting_version(
+    written: Version,
+    seen: Version,
+    stored: Option<Version>,
+) -> Option<Version> {
+    stored.filter(|stored| *stored > seen && *stored != written)
 }
 
 #[cfg(test)]
@@ -62,31 +68,32 @@ mod tests {
     use super::*;
     use crate::types::{Incarnation, Timestamp};
 
-    fn record(stamp: u64, life: u64, value: Option<&'static str>) -> Record {
-        let version = Version { timestamp: Timestamp(stamp), incarnation: Incarnation(life) };
+    fn record_at(timestamp: u64, incarnation: u64, value: Option<&'static str>) -> Record {
+        let version =
+            Version { timestamp: Timestamp(timestamp), incarnation: Incarnation(incarnation) };
         Record::new(version, value.map(|text| Bytes::from_static(text.as_bytes())))
     }
 
-    fn until(end: u64, record: Record) -> Record {
-        record.expiring(Some(Expiry(end)))
+    fn record_expiring_at(expiry: u64, record: Record) -> Record {
+        record.with_expiry(Some(Expiry(expiry)))
     }
 
     #[test]
-    fn the_greater_record_stands() {
+    fn merge_keeps_record_with_greater_sort_key() {
         let ascending = [
-            record(1, 1, Some("z")),
-            until(u64::MAX, record(1, 1, Some("z"))),
-            until(9, record(1, 1, Some("a"))),
-            until(9, record(1, 1, Some("b"))),
-            until(8, record(1, 1, Some("a"))),
-            record(1, 1, None),
-            until(7, record(1, 1, None)),
-            until(3, record(1, 2, Some("z"))),
-            record(1, 3, Some("a")),
-            record(1, 3, Some("b")),
-            record(2, 0, Some("")),
-            record(2, 0, None),
-            record(3, 0, Some("a")),
+            record_at(1, 1, Some("z")),
+            record_expiring_at(u64::MAX, record_at(1, 1, Some("z"))),
+            record_expiring_at(9, record_at(1, 1, Some("a"))),
+            record_expiring_at(9, record_at(1, 1, Some("b"))),
+            record_expiring_at(8, record_at(1, 1, Some("a"))),
+            record_at(1, 1, None),
+            record_expiring_at(7, record_at(1, 1, None)),
+            record_expiring_at(3, record_at(1, 2, Some("z"))),
+            record_at(1, 3, Some("a")),
+            record_at(1, 3, Some("b")),
+            record_at(2, 0, Some("")),
+            record_at(2, 0, None),
+            record_at(3, 0, Some("a")),
         ];
         for (low, lower) in ascending.iter().enumerate() {
             assert!(!supersedes(lower, lower));
@@ -98,37 +105,40 @@ mod tests {
     }
 
     #[test]
-    fn nothing_yields_to_anything() {
-        let one = Some(record(1, 1, None));
-        assert_eq!(merge_options(None, one.clone()), one);
-        assert_eq!(merge_options(one.clone(), None), one);
-        assert_eq!(merge_options(None, None), None);
+    fn merge_prefers_any_record_to_a_missing_one() {
+        let one = Some(record_at(1, 1, None));
+        assert_eq!(merge_optional_records(None, one.clone()), one);
+        assert_eq!(merge_optional_records(one.clone(), None), one);
+        assert_eq!(merge_optional_records(None, None), None);
     }
 
-    /// Few distinct stamps, lives, ends and values, so that versions collide often.
+    /// Generates records from small ranges, so that versions often collide.
     fn any_record() -> impl Strategy<Value = Option<Record>> {
         let value = proptest::option::of(proptest::sample::select(vec!["", "a", "b"]));
-        let end = proptest::option::of((0u64..3).prop_map(Expiry));
-        let some = (0u64..3, 0u64..3, value, end)
-            .prop_map(|(at, life, value, end)| record(at, life, value).expiring(end));
+        let expiry = proptest::option::of((0u64..3).prop_map(Expiry));
+        let some = (0u64..3, 0u64..3, value, expiry).prop_map(
+            |(timestamp, incarnation, value, expiry)| {
+                record_at(timestamp, incarnation, value).with_expiry(expiry)
+            },
+        );
         proptest::option::weighted(0.9, some)
     }
 
     proptest! {
         #[test]
-        fn merge_is_a_lattice(a in any_record(), b in any_record(), c in any_record()) {
-            let join = |a: &Option<Record>, b: &Option<Record>| merge_options(a.clone(), b.clone());
+        fn merge_is_commutative_associative_and_idempotent(a in any_record(), b in any_record(), c in any_record()) {
+            let join = |a: &Option<Record>, b: &Option<Record>| merge_optional_records(a.clone(), b.clone());
             prop_assert_eq!(join(&a, &b), join(&b, &a));
             prop_assert_eq!(join(&join(&a, &b), &c), join(&a, &join(&b, &c)));
             prop_assert_eq!(join(&a, &a), a.clone());
-            let joined = join(&a, &b);
-            prop_assert!(joined == a || joined == b);
-            prop_assert_eq!(join(&joined, &a), joined);
+            let merged = join(&a, &b);
+            prop_assert!(merged == a || merged == b);
+            prop_assert_eq!(join(&merged, &a), merged);
         }
 
-        /// A record that was deleted or has expired stays absent, unless a newer one comes.
+        /// A deleted or expired key stays absent unless it is merged with a newer record.
         #[test]
-        fn merging_never_lengthens_a_life(a in any_record(), b in any_record(), now in 0u64..4) {
+        fn merge_with_older_record_does_not_resurrect_key(a in any_record(), b in any_record(), now in 0u64..4) {
             let is_absent = |record: &Record| record.value.is_none() || record.is_expired(now);
             if let (Some(a), Some(b)) = (a, b)
                 && b.version <= a.version
@@ -141,16 +151,16 @@ mod tests {
 }
 
 #[cfg(test)]
-mod unseen_tests {
+mod conflict_tests {
     use super::*;
     use crate::types::{Incarnation, Timestamp};
 
-    fn version(stamp: u64, life: u64) -> Version {
-        Version { timestamp: Timestamp(stamp), incarnation: Incarnation(life) }
+    fn version(timestamp: u64, incarnation: u64) -> Version {
+        Version { timestamp: Timestamp(timestamp), incarnation: Incarnation(incarnation) }
     }
 
     #[test]
-    fn a_later_version_than_was_seen_was_not_seen() {
+    fn stored_version_newer_than_client_has_seen_is_a_conflict() {
         let written = version(9, 1);
         let seen = version(5, 1);
         let cases = [
@@ -163,8 +173,12 @@ mod unseen_tests {
             (Some(version(9, 2)), true),
             (Some(version(12, 1)), true),
         ];
-        for (held, expected) in cases {
-            assert_eq!(unseen(written, seen, held), held.filter(|_| expected), "{held:?}");
+        for (stored, expected) in cases {
+            assert_eq!(
+                find_conflicting_version(written, seen, stored),
+                stored.filter(|_| expected),
+                "{stored:?}"
+            );
         }
     }
 }

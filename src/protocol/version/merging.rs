@@ -1,8 +1,9 @@
-//! How copies of a key become one, by the keyspace's way of merging.
+//! Merges two copies of a key's record according to the keyspace's merge strategy.
 //!
-//! Whatever the way, a join is commutative, associative and idempotent, and its version is that of
-//! one of the two or higher than both: replicas converge in whatever order, and however often,
-//! copies reach them, and "the greater version" is a safe choice wherever a join can follow.
+//! Under every strategy, merging is commutative, associative and idempotent, so replicas converge
+//! regardless of reordering and duplication. A merged record either equals one of its inputs or has
+//! a higher version than both. Code that only compares versions therefore never prefers an input to
+//! the merged record.
 
 use std::collections::BTreeSet;
 
@@ -10,123 +11,137 @@ use bytes::Bytes;
 
 use crate::protocol::version::dvv::Siblings;
 use crate::protocol::version::{counter, lww, set};
-use crate::types::{Merge, Record};
+use crate::types::{MergeStrategy, Record};
 
-/// A client's change to a key whose copies are joined.
+/// A client's update to a key in a siblings, counter or set keyspace.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Change {
-    /// A value among the siblings.
+pub enum CrdtChange {
+    /// Writes a value in a siblings keyspace. Existing values that the client has not seen are kept
+    /// as siblings.
     Put(Bytes),
-    /// Removes all that the client has seen of the key, whatever its type.
+    /// Removes all of the key's content that the client has seen. Valid in siblings, counter and
+    /// set keyspaces.
     Delete,
-    /// So much more on a counter.
+    /// Increments a counter by this amount.
     Add(i64),
-    /// Elements of a set that come and go; of one that is among both, the addition stands.
+    /// Adds and removes set elements. An element that is in both lists is added.
     Elements {
-        /// These are there afterwards.
+        /// The elements to add.
         added: BTreeSet<Bytes>,
-        /// These go, as far as they had been seen.
+        /// The elements to remove. Only additions that the client has seen are removed.
         removed: BTreeSet<Bytes>,
     },
 }
 
-impl Change {
-    /// Whether it can be done in a keyspace that merges so.
-    pub(crate) fn fits(&self, merge: Merge) -> bool {
+impl CrdtChange {
+    /// Returns true if this change is valid under the merge policy.
+    pub(crate) fn is_valid_for(&self, merge: MergeStrategy) -> bool {
         match self {
-            Change::Put(_) => merge == Merge::Siblings,
-            Change::Delete => merge.joins(),
-            Change::Add(_) => merge == Merge::Counter,
-            Change::Elements { added, .. } => merge == Merge::Set && added.iter().all(is_text),
+            CrdtChange::Put(_) => merge == MergeStrategy::Siblings,
+            CrdtChange::Delete => merge.is_crdt(),
+            CrdtChange::Add(_) => merge == MergeStrategy::Counter,
+            CrdtChange::Elements { added, .. } => {
+                merge == MergeStrategy::Set && added.iter().all(is_utf8)
+            }
         }
     }
 
-    /// Whether the key must be read first, for a client that told what it had seen, or did not:
-    /// without that it means all that is there, and elements are taken out of what is there.
-    pub(crate) fn reads_first(&self, told: bool) -> bool {
+    /// Returns true if the coordinator must read the key before applying this change.
+    ///
+    /// A delete or a removal of set elements only affects the writes in its causal context. The
+    /// coordinator obtains that context by reading the key. It does so for a delete if the client
+    /// did not supply a context, and for every removal of set elements.
+    pub(crate) fn requires_prior_read(&self, has_context: bool) -> bool {
         match self {
-            Change::Put(_) | Change::Add(_) => false,
-            Change::Delete => !told,
-            Change::Elements { removed, .. } => !removed.is_empty(),
+            CrdtChange::Put(_) | CrdtChange::Add(_) => false,
+            CrdtChange::Delete => !has_context,
+            CrdtChange::Elements { removed, .. } => !removed.is_empty(),
         }
     }
 
     pub(crate) fn size_bytes(&self) -> usize {
         match self {
-            Change::Put(value) => value.len(),
-            Change::Delete => 0,
-            Change::Add(_) => size_of::<i64>(),
-            Change::Elements { added, removed } => {
+            CrdtChange::Put(value) => value.len(),
+            CrdtChange::Delete => 0,
+            CrdtChange::Add(_) => size_of::<i64>(),
+            CrdtChange::Elements { added, removed } => {
                 added.iter().chain(removed).map(Bytes::len).sum()
             }
         }
     }
 }
 
-/// The content of a joined row, as its reader gets it.
+/// The content of a CRDT row as it is returned to a client.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Reading {
-    /// The key's content as one value, if it has any: the sibling that was written last, a
-    /// counter's number in decimal digits, or a set's elements as an array in JSON.
+pub(crate) struct CrdtContent {
+    /// The content as a single value, if any: the latest sibling, a counter in decimal, or a set as
+    /// a JSON array.
     pub(crate) value: Option<Bytes>,
-    /// All siblings, by the time of their writing.
+    /// All siblings, oldest first.
     pub(crate) siblings: Vec<Bytes>,
 }
 
-impl Reading {
-    pub(crate) fn of(row: &Siblings, merge: Merge) -> Reading {
+impl CrdtContent {
+    pub(crate) fn from_row(row: &Siblings, merge: MergeStrategy) -> CrdtContent {
         match merge {
-            // Nobody has such a row there.
-            Merge::Lww => Reading::default(),
-            Merge::Siblings => {
+            // Last-write-wins keyspaces have no CRDT rows.
+            MergeStrategy::Lww => CrdtContent::default(),
+            MergeStrategy::Siblings => {
                 let siblings: Vec<Bytes> = row.values().map(|(_, value)| value.clone()).collect();
                 let value = siblings.last().cloned();
-                Reading { value, siblings }
+                CrdtContent { value, siblings }
             }
-            Merge::Counter => {
-                let is_there = row.values().next().is_some();
-                let value = is_there.then(|| Bytes::from(counter::total(row).to_string()));
-                Reading { value, ..Reading::default() }
+            MergeStrategy::Counter => {
+                let exists = row.values().next().is_some();
+                let value = exists.then(|| Bytes::from(counter::total(row).to_string()));
+                CrdtContent { value, ..CrdtContent::default() }
             }
-            Merge::Set => {
+            MergeStrategy::Set => {
                 let elements = set::elements(row);
-                let text = |it: Bytes| String::from_utf8_lossy(&it).into_owned();
+                let text = |value: Bytes| String::from_utf8_lossy(&value).into_owned();
                 let elements: Vec<String> = elements.into_iter().map(text).collect();
                 let json = serde_json::Value::from(elements.as_slice()).to_string();
                 let value = (!elements.is_empty()).then(|| Bytes::from(json));
-                Reading { value, ..Reading::default() }
+                CrdtContent { value, ..CrdtContent::default() }
             }
         }
     }
 }
 
-/// Whether a node makes such a record where keys are merged so. Any other is refused, whichever way
-/// it comes: stored, it would hide what others add to the key.
-pub(crate) fn is_sound(merge: Merge, record: &Record) -> bool {
-    let holds = |row: &Siblings| match merge {
-        Merge::Counter => counter::is_sound(row),
-        Merge::Set => row.values().all(|(_, value)| is_text(value)),
-        Merge::Siblings | Merge::Lww => true,
+/// Returns true if `record` is well-formed for the keyspace's merge strategy.
+///
+/// Every code path that stores a record from outside this node must check this. If an invalid
+/// record were stored, it could hide valid updates to the key.
+pub(crate) fn is_valid_record(merge: MergeStrategy, record: &Record) -> bool {
+    let has_valid_values = |row: &Siblings| match merge {
+        MergeStrategy::Counter => counter::is_valid_counter_row(row),
+        MergeStrategy::Set => row.values().all(|(_, value)| is_utf8(value)),
+        MergeStrategy::Siblings | MergeStrategy::Lww => true,
     };
-    let makes = |row: Siblings| holds(&row) && row.to_record().as_ref() == Some(record);
-    !merge.joins() || Siblings::of_record(record).is_ok_and(makes)
+    // Convert the decoded row back to a record and compare it with the original. This also checks
+    // that the record's version and expiry match its content.
+    let is_canonical =
+        |row: Siblings| has_valid_values(&row) && row.to_record().as_ref() == Some(record);
+    !merge.is_crdt() || Siblings::from_record(record).is_ok_and(is_canonical)
 }
 
-/// Whether bytes can be an element of a set.
-fn is_text(element: &Bytes) -> bool {
+/// Returns true if `element` is valid UTF-8, as set elements must be.
+fn is_utf8(element: &Bytes) -> bool {
     std::str::from_utf8(element).is_ok()
 }
 
-/// Joins two copies of a key by the keyspace's way of merging. Copies that are no siblings where
-/// there should be some, which no node makes, give way to those that are.
-pub(crate) fn joined(merge: Merge, a: Record, b: Record) -> Record {
-    if !merge.joins() || a == b {
+/// Merges two records of a key according to the merge policy.
+///
+/// In a CRDT keyspace, a decodable record wins over an undecodable one. Nodes never write
+/// undecodable records.
+pub(crate) fn merge_records(merge: MergeStrategy, a: Record, b: Record) -> Record {
+    if !merge.is_crdt() || a == b {
         return lww::merge(a, b);
     }
-    match (Siblings::of_record(&a), Siblings::of_record(&b)) {
-        (Ok(ours), Ok(theirs)) => {
-            let joined = ours.joined(&theirs).to_record();
-            joined.unwrap_or_else(|| lww::merge(a, b))
+    match (Siblings::from_record(&a), Siblings::from_record(&b)) {
+        (Ok(first), Ok(second)) => {
+            let merged = first.merged_with(&second).to_record();
+            merged.unwrap_or_else(|| lww::merge(a, b))
         }
         (Ok(_), Err(_)) => a,
         (Err(_), Ok(_)) => b,
@@ -140,105 +155,145 @@ mod tests {
     use crate::protocol::version::dvv::Context;
     use crate::types::{Incarnation, Timestamp, Version};
 
-    fn row(stamp: u64, life: u64) -> Record {
-        let dot = Version { timestamp: Timestamp(stamp), incarnation: Incarnation(life) };
-        let value = Some(Bytes::from_static(b"v"));
-        let row = Siblings::default().written(dot, value, &Context::default());
-        row.expect("one sibling").to_record().expect("a row")
-    }
-
-    #[test]
-    fn the_last_writer_wins_or_both_stand() {
-        let old = row(1, 1);
-        let new = row(2, 2);
-        assert_eq!(joined(Merge::Lww, old.clone(), new.clone()), new);
-        let both = joined(Merge::Siblings, old.clone(), new.clone());
-        assert_eq!(Siblings::of_record(&both).expect("siblings").len(), 2);
-        assert!(both.version > new.version);
-        assert_eq!(joined(Merge::Siblings, new, old), both);
-        assert_eq!(joined(Merge::Siblings, both.clone(), row(1, 1)), both);
-    }
-
-    #[test]
-    fn what_is_no_row_of_siblings_gives_way() {
-        let odd = row(1, 1);
-        let even = Record::new(row(9, 1).version, None);
-        assert_eq!(joined(Merge::Siblings, odd.clone(), even.clone()), odd);
-        assert_eq!(joined(Merge::Siblings, even.clone(), odd.clone()), odd);
-        assert_eq!(joined(Merge::Siblings, even.clone(), even.clone()), even);
-    }
-
-    #[test]
-    fn what_no_node_makes_is_told_from_what_one_does() {
+    fn siblings_record_at(timestamp: u64, incarnation: u64) -> Record {
         let dot =
-            |stamp, life| Version { timestamp: Timestamp(stamp), incarnation: Incarnation(life) };
-        let counted = counter::added(&Siblings::default(), dot(5, 1), 7).expect("in range");
-        let counted = counter::added(&counted, dot(6, 2), 7).expect("in range");
-        let counter = counted.to_record().expect("a row");
-        let text = row(1, 1);
-        let gone = counted.emptied().to_record().expect("a row");
-        for merge in [Merge::Siblings, Merge::Counter, Merge::Set] {
-            assert!(is_sound(merge, &gone), "{merge:?}");
-            assert!(!is_sound(merge, &Record::new(dot(9, 9), None)), "{merge:?}: a bare tombstone");
-            let bytes = Some(Bytes::from_static(b"nonsense"));
-            assert!(!is_sound(merge, &Record::new(dot(9, 9), bytes)), "{merge:?}");
-            let ahead = Record { version: dot(u64::MAX, 1), ..gone.clone() };
+            Version { timestamp: Timestamp(timestamp), incarnation: Incarnation(incarnation) };
+        let value = Some(Bytes::from_static(b"v"));
+        let row = Siblings::default().with_write(dot, value, &Context::default());
+        row.expect("within the sibling limits").to_record().expect("row is not empty")
+    }
+
+    #[test]
+    fn last_write_wins_keeps_newest_value_and_sibling_merge_keeps_both() {
+        let old = siblings_record_at(1, 1);
+        let new = siblings_record_at(2, 2);
+        assert_eq!(merge_records(MergeStrategy::Lww, old.clone(), new.clone()), new);
+        let both = merge_records(MergeStrategy::Siblings, old.clone(), new.clone());
+        assert_eq!(Siblings::from_record(&both).expect("valid sibling row").len(), 2);
+        assert!(both.version > new.version);
+        assert_eq!(merge_records(MergeStrategy::Siblings, new, old), both);
+        assert_eq!(
+            merge_records(MergeStrategy::Siblings, both.clone(), siblings_record_at(1, 1)),
+            both
+        );
+    }
+
+    #[test]
+    fn merge_prefers_valid_row_to_invalid_row() {
+        let valid = siblings_record_at(1, 1);
+        let invalid = Record::new(siblings_record_at(9, 1).version, None);
+        assert_eq!(merge_records(MergeStrategy::Siblings, valid.clone(), invalid.clone()), valid);
+        assert_eq!(merge_records(MergeStrategy::Siblings, invalid.clone(), valid.clone()), valid);
+        assert_eq!(
+            merge_records(MergeStrategy::Siblings, invalid.clone(), invalid.clone()),
+            invalid
+        );
+    }
+
+    #[test]
+    fn malformed_records_are_invalid() {
+        let dot = |timestamp, incarnation| Version {
+            timestamp: Timestamp(timestamp),
+            incarnation: Incarnation(incarnation),
+        };
+        let counted =
+            counter::apply_increment(&Siblings::default(), dot(5, 1), 7).expect("in range");
+        let counted = counter::apply_increment(&counted, dot(6, 2), 7).expect("in range");
+        let counter = counted.to_record().expect("row is not empty");
+        let text = siblings_record_at(1, 1);
+        let deleted = counted.without_values().to_record().expect("row is not empty");
+        for merge in [MergeStrategy::Siblings, MergeStrategy::Counter, MergeStrategy::Set] {
+            assert!(is_valid_record(merge, &deleted), "{merge:?}");
             assert!(
-                !is_sound(merge, &ahead),
-                "{merge:?}: a version that its content does not have"
+                !is_valid_record(merge, &Record::new(dot(9, 9), None)),
+                "{merge:?}: a bare tombstone"
             );
-            let living = Record { expires_at: None, ..gone.clone() };
-            assert!(!is_sound(merge, &living), "{merge:?}: nothing that does not end");
+            let bytes = Some(Bytes::from_static(b"nonsense"));
+            assert!(!is_valid_record(merge, &Record::new(dot(9, 9), bytes)), "{merge:?}");
+            let ahead = Record { version: dot(u64::MAX, 1), ..deleted.clone() };
+            assert!(
+                !is_valid_record(merge, &ahead),
+                "{merge:?}: the version does not match the content"
+            );
+            let non_expiring = Record { expires_at: None, ..deleted.clone() };
+            assert!(
+                !is_valid_record(merge, &non_expiring),
+                "{merge:?}: an empty row must have an expiry"
+            );
         }
-        assert!(is_sound(Merge::Siblings, &text) && is_sound(Merge::Set, &text));
-        assert!(is_sound(Merge::Counter, &counter), "tallies of two lives");
-        assert!(!is_sound(Merge::Counter, &text), "a tally has eight bytes");
-        assert!(is_sound(Merge::Lww, &Record::new(dot(9, 9), None)));
+        assert!(
+            is_valid_record(MergeStrategy::Siblings, &text)
+                && is_valid_record(MergeStrategy::Set, &text)
+        );
+        assert!(
+            is_valid_record(MergeStrategy::Counter, &counter),
+            "one subtotal for each of two incarnations"
+        );
+        assert!(!is_valid_record(MergeStrategy::Counter, &text), "a subtotal must be 8 bytes");
+        assert!(is_valid_record(MergeStrategy::Lww, &Record::new(dot(9, 9), None)));
         let element = |value: &'static [u8]| {
             let row = Siblings::default();
-            let row = row.written(dot(1, 1), Some(Bytes::from_static(value)), &Context::default());
-            row.expect("one").to_record().expect("a row")
+            let row =
+                row.with_write(dot(1, 1), Some(Bytes::from_static(value)), &Context::default());
+            row.expect("within the sibling limits").to_record().expect("row is not empty")
         };
-        assert!(!is_sound(Merge::Set, &element(b"\xff")), "elements are text");
-        let twice = row_of_two_tallies(dot(1, 1), dot(2, 1));
-        assert!(!is_sound(Merge::Counter, &twice), "a life has one tally");
+        assert!(!is_valid_record(MergeStrategy::Set, &element(b"\xff")), "elements must be UTF-8");
+        let twice = row_with_two_subtotals(dot(1, 1), dot(2, 1));
+        assert!(
+            !is_valid_record(MergeStrategy::Counter, &twice),
+            "an incarnation may have only one subtotal"
+        );
     }
 
-    fn row_of_two_tallies(one: Version, two: Version) -> Record {
-        let tally = || Some(Bytes::from_static(&[0; 8]));
-        let row = Siblings::default().replaced([(one, tally()), (two, tally())], |_, _| false);
-        row.to_record().expect("a row")
+    fn row_with_two_subtotals(one: Version, two: Version) -> Record {
+        let subtotal = || Some(Bytes::from_static(&[0; 8]));
+        let row = Siblings::default()
+            .with_replaced_values([(one, subtotal()), (two, subtotal())], |_, _| false);
+        row.to_record().expect("row is not empty")
     }
 
     #[test]
-    fn a_row_is_read_as_its_keyspace_merges() {
-        let dot = |stamp| Version { timestamp: Timestamp(stamp), incarnation: Incarnation(1) };
-        let text = |it: &'static str| Bytes::from_static(it.as_bytes());
+    fn value_returned_to_client_depends_on_merge_strategy() {
+        let dot =
+            |timestamp| Version { timestamp: Timestamp(timestamp), incarnation: Incarnation(1) };
+        let text = |value: &'static str| Bytes::from_static(value.as_bytes());
         let several = Siblings::default();
-        let several = several.written(dot(1), Some(text("b")), &Context::default()).expect("few");
-        let several = several.written(dot(2), Some(text("a")), &Context::default()).expect("few");
-        let siblings = Reading::of(&several, Merge::Siblings);
+        let several = several
+            .with_write(dot(1), Some(text("b")), &Context::default())
+            .expect("within the limits");
+        let several = several
+            .with_write(dot(2), Some(text("a")), &Context::default())
+            .expect("within the limits");
+        let siblings = CrdtContent::from_row(&several, MergeStrategy::Siblings);
         assert_eq!((siblings.value, siblings.siblings.len()), (Some(text("a")), 2));
-        let set = Reading::of(&several, Merge::Set);
+        let set = CrdtContent::from_row(&several, MergeStrategy::Set);
         assert_eq!(set.value, Some(text(r#"["a","b"]"#)));
-        let counted = counter::added(&Siblings::default(), dot(1), -7).expect("in range");
-        assert_eq!(Reading::of(&counted, Merge::Counter).value, Some(text("-7")));
-        for merge in Merge::ALL {
-            assert_eq!(Reading::of(&several.emptied(), merge).value, None, "{merge:?}");
+        let counted = counter::apply_increment(&Siblings::default(), dot(1), -7).expect("in range");
+        assert_eq!(CrdtContent::from_row(&counted, MergeStrategy::Counter).value, Some(text("-7")));
+        for merge in MergeStrategy::ALL {
+            assert_eq!(
+                CrdtContent::from_row(&several.without_values(), merge).value,
+                None,
+                "{merge:?}"
+            );
         }
     }
 
     #[test]
-    fn each_way_of_merging_has_its_changes() {
-        let elements = || Change::Elements { added: BTreeSet::new(), removed: BTreeSet::new() };
-        let changes = [Change::Put(Bytes::new()), Change::Delete, Change::Add(1), elements()];
-        let fitting = |merge| changes.clone().map(|change| change.fits(merge));
-        assert_eq!(fitting(Merge::Lww), [false; 4]);
-        assert_eq!(fitting(Merge::Siblings), [true, true, false, false]);
-        assert_eq!(fitting(Merge::Counter), [false, true, true, false]);
-        assert_eq!(fitting(Merge::Set), [false, true, false, true]);
+    fn each_merge_policy_accepts_only_its_changes() {
+        let elements = || CrdtChange::Elements { added: BTreeSet::new(), removed: BTreeSet::new() };
+        let changes =
+            [CrdtChange::Put(Bytes::new()), CrdtChange::Delete, CrdtChange::Add(1), elements()];
+        let validity = |merge| changes.clone().map(|change| change.is_valid_for(merge));
+        assert_eq!(validity(MergeStrategy::Lww), [false; 4]);
+        assert_eq!(validity(MergeStrategy::Siblings), [true, true, false, false]);
+        assert_eq!(validity(MergeStrategy::Counter), [false, true, true, false]);
+        assert_eq!(validity(MergeStrategy::Set), [false, true, false, true]);
         let added = BTreeSet::from([Bytes::from_static(b"\xff")]);
         let removed = BTreeSet::new();
-        assert!(!Change::Elements { added, removed }.fits(Merge::Set), "elements are text");
+        assert!(
+            !CrdtChange::Elements { added, removed }.is_valid_for(MergeStrategy::Set),
+            "elements must be UTF-8"
+        );
     }
 }

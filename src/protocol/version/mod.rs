@@ -1,4 +1,4 @@
-//! Versions: how writes are stamped, and which of two records stands.
+//! Versioning and conflict resolution: last-write-wins records, siblings, counters and sets.
 
 pub(crate) mod counter;
 pub(crate) mod dvv;

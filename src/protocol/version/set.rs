@@ -1,57 +1,67 @@
-//! Sets that any owner of a key may change at any time, on rows of siblings.
+//! Add-wins set CRDT, stored as a row of siblings. Any replica of the key can update it without
+//! coordination.
 //!
-//! Each element is a value, under the dot of the event that added it. An addition covers what the
-//! row has of the same element; a removal covers that and leaves nothing. Whoever removes an
-//! element removes what it has seen of it, and an addition that it had not seen stands: additions
-//! win (Bieniusa, Zawirski, Preguiça, Shapiro, Baquero, Balegas, Duarte, "An optimized
-//! conflict-free replicated set", 2012).
+//! Each element is stored as a sibling value, tagged with the ID (dot) of the write that added it.
+//! Adding an element replaces any copies of it that are already in the row. A removal deletes only
+//! the copies that it has seen, so a concurrent addition wins (Bieniusa, Zawirski, Preguiça,
+//! Shapiro, Baquero, Balegas, Duarte, "An optimized conflict-free replicated set", 2012).
 //!
-//! An element that several owners added before they heard of each other stands in the row once for
-//! each of them, until it is added again or goes. It is one element, and takes the room of several.
+//! If several replicas add the same element concurrently, the row holds one copy per replica until
+//! the element is added again or removed. It counts as one element, but each copy takes space.
 
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-use crate::protocol::version::dvv::{Context, SIBLINGS_BYTES_MAX, Siblings};
+use crate::protocol::version::dvv::{Context, MAX_SIBLINGS_BYTES, Siblings};
 use crate::types::Version;
 
-/// A change that would leave more elements than this is refused: they are one row.
-pub(crate) const SET_ELEMENTS_MAX: usize = 10_000;
+/// The maximum number of elements in a set after an update. It is limited because all elements are
+/// stored in one row.
+pub(crate) const MAX_SET_ELEMENTS: usize = 10_000;
 
-/// A change that would leave elements of more bytes than this is refused. They are counted as they
-/// lie in the row: an element that several owners added counts once for each.
-pub(crate) const SET_BYTES_MAX: usize = SIBLINGS_BYTES_MAX;
+/// The maximum total size of a set's elements after an update. An element that several replicas
+/// added concurrently is stored once per replica, and every copy counts.
+pub(crate) const MAX_SET_BYTES: usize = MAX_SIBLINGS_BYTES;
 
-/// Whether a change has left more than may be in a set, and more than was there.
-pub(crate) fn is_beyond_limits(after: &Siblings, before: &Siblings) -> bool {
-    let is_beyond =
+/// Returns true if an update grew the set and left it over a limit.
+pub(crate) fn update_exceeds_set_limits(after: &Siblings, before: &Siblings) -> bool {
+    let grows_past =
         |size: fn(&Siblings) -> usize, max: usize| size(after) > max && size(after) > size(before);
-    // There are at least as many values as elements, and they cost less to count.
-    (after.len() > SET_ELEMENTS_MAX && is_beyond(count, SET_ELEMENTS_MAX))
-        || is_beyond(Siblings::value_bytes, SET_BYTES_MAX)
+    // Check the number of stored values first. It is an upper bound on the number of distinct
+    // elements, and is cheaper to compute.
+    (after.len() > MAX_SET_ELEMENTS && grows_past(element_count, MAX_SET_ELEMENTS))
+        || grows_past(Siblings::total_value_bytes, MAX_SET_BYTES)
 }
 
-pub(crate) fn count(row: &Siblings) -> usize {
+pub(crate) fn element_count(row: &Siblings) -> usize {
     elements(row).len()
 }
 
+/// Returns the distinct elements of the set that `row` stores.
 pub(crate) fn elements(row: &Siblings) -> BTreeSet<Bytes> {
     row.values().map(|(_, value)| value.clone()).collect()
 }
 
-/// The row after elements were removed, as far as they had been seen, and others added; what is
-/// among both is there afterwards. `dots` are minted one above the other, one more than there are
-/// elements to be added. A removal of what was seen elsewhere, and the row has not heard of, does
-/// nothing: it is for the row's owner to hear of it first.
-pub(crate) fn changed(
+/// Returns the set's row after removing the `removed` elements and adding the `added` ones.
+///
+/// An element is removed only if the causal context `seen` includes the write that added it. An
+/// element that is both removed and added stays in the set.
+///
+/// `dots` supplies the write IDs in increasing order: one for the removal as a whole, then one per
+/// added element.
+///
+/// Only elements that are present in `row` can be removed. If `seen` includes an addition that this
+/// replica has not received, the caller must merge it into `row` first.
+pub(crate) fn apply_set_update(
     row: &Siblings,
     dots: impl IntoIterator<Item = Version>,
-    (added, removed): (&BTreeSet<Bytes>, &BTreeSet<Bytes>),
+    added: &BTreeSet<Bytes>,
+    removed: &BTreeSet<Bytes>,
     seen: &Context,
 ) -> Siblings {
     let values = std::iter::once(None).chain(added.iter().cloned().map(Some));
-    row.replaced(dots.into_iter().zip(values), |dot, value| {
+    row.with_replaced_values(dots.into_iter().zip(values), |dot, value| {
         added.contains(value) || (removed.contains(value) && seen.covers(dot))
     })
 }
@@ -63,130 +73,166 @@ mod tests {
     use super::*;
     use crate::types::{Incarnation, Timestamp};
 
-    fn dot(stamp: u64, life: u64) -> Version {
-        Version { timestamp: Timestamp(stamp), incarnation: Incarnation(life) }
+    /// Returns a dot: the unique ID of a write, made of a timestamp and a writer ID.
+    fn dot(timestamp: u64, incarnation: u64) -> Version {
+        Version { timestamp: Timestamp(timestamp), incarnation: Incarnation(incarnation) }
     }
 
     fn bytes(text: &'static str) -> Bytes {
         Bytes::from_static(text.as_bytes())
     }
 
-    fn with(row: &Siblings, (stamp, life): (u64, u64), element: &Bytes) -> Siblings {
-        let dots = [dot(2 * stamp, life), dot(2 * stamp + 1, life)];
+    fn add_element(row: &Siblings, timestamp: u64, incarnation: u64, element: &Bytes) -> Siblings {
+        let dots = [dot(2 * timestamp, incarnation), dot(2 * timestamp + 1, incarnation)];
         let added = BTreeSet::from([element.clone()]);
-        changed(row, dots, (&added, &BTreeSet::new()), &Context::default())
+        apply_set_update(row, dots, &added, &BTreeSet::new(), &Context::default())
     }
 
-    fn without(
+    fn remove_elements(
         row: &Siblings,
-        (stamp, life): (u64, u64),
+        timestamp: u64,
+        incarnation: u64,
         removed: &BTreeSet<Bytes>,
         seen: &Context,
     ) -> Siblings {
-        changed(row, [dot(2 * stamp, life)], (&BTreeSet::new(), removed), seen)
+        apply_set_update(row, [dot(2 * timestamp, incarnation)], &BTreeSet::new(), removed, seen)
     }
 
-    fn texts(row: &Siblings) -> Vec<String> {
-        elements(row).iter().map(|it| String::from_utf8_lossy(it).into_owned()).collect()
+    fn element_texts(row: &Siblings) -> Vec<String> {
+        elements(row).iter().map(|element| String::from_utf8_lossy(element).into_owned()).collect()
     }
 
     #[test]
-    fn elements_come_and_go_and_additions_win() {
-        let one = with(&with(&Siblings::default(), (1, 1), &bytes("b")), (2, 1), &bytes("a"));
-        assert_eq!(texts(&one), ["a", "b"]);
+    fn concurrent_addition_wins_over_removal() {
+        let one =
+            add_element(&add_element(&Siblings::default(), 1, 1, &bytes("b")), 2, 1, &bytes("a"));
+        assert_eq!(element_texts(&one), ["a", "b"]);
         let removed =
-            without(&one, (3, 1), &BTreeSet::from([bytes("a"), bytes("x")]), &one.context());
-        assert_eq!(texts(&removed), ["b"]);
-        assert_eq!(texts(&removed.joined(&one)), ["b"], "it does not come back");
-        let again = with(&one, (4, 2), &bytes("a"));
-        assert_eq!((texts(&again).len(), again.len()), (2, 2), "an element is in it once");
-        assert_eq!(texts(&again.joined(&removed)), ["a", "b"], "the removal had not seen it");
+            remove_elements(&one, 3, 1, &BTreeSet::from([bytes("a"), bytes("x")]), &one.context());
+        assert_eq!(element_texts(&removed), ["b"]);
+        assert_eq!(
+            element_texts(&removed.merged_with(&one)),
+            ["b"],
+            "a merge must not resurrect a removed element"
+        );
+        let again = add_element(&one, 4, 2, &bytes("a"));
+        assert_eq!(
+            (element_texts(&again).len(), again.len()),
+            (2, 2),
+            "adding an element again replaces it"
+        );
+        assert_eq!(
+            element_texts(&again.merged_with(&removed)),
+            ["a", "b"],
+            "a concurrent addition wins over a removal"
+        );
     }
 
     #[test]
-    fn a_removal_with_a_context_takes_what_was_seen_then() {
-        let one = with(&Siblings::default(), (1, 1), &bytes("a"));
-        let two = with(&one, (2, 2), &bytes("a"));
+    fn removal_affects_only_additions_in_its_context() {
+        let one = add_element(&Siblings::default(), 1, 1, &bytes("a"));
+        let two = add_element(&one, 2, 2, &bytes("a"));
         let removed = BTreeSet::from([bytes("a")]);
-        let old = without(&two, (3, 2), &removed, &one.context());
-        assert_eq!(texts(&old), ["a"], "it was added anew since");
-        assert!(texts(&without(&two, (3, 2), &removed, &two.context())).is_empty());
+        let old = remove_elements(&two, 3, 2, &removed, &one.context());
+        assert_eq!(
+            element_texts(&old),
+            ["a"],
+            "the element was added again after the context was read"
+        );
+        assert!(element_texts(&remove_elements(&two, 3, 2, &removed, &two.context())).is_empty());
     }
 
-    fn with_all(row: &Siblings, (stamp, life): (u64, u64), added: &BTreeSet<Bytes>) -> Siblings {
-        let dots = (stamp..).map(|stamp| dot(stamp, life));
-        changed(row, dots, (added, &BTreeSet::new()), &Context::default())
+    fn add_elements(
+        row: &Siblings,
+        timestamp: u64,
+        incarnation: u64,
+        added: &BTreeSet<Bytes>,
+    ) -> Siblings {
+        let dots = (timestamp..).map(|timestamp| dot(timestamp, incarnation));
+        apply_set_update(row, dots, added, &BTreeSet::new(), &Context::default())
     }
 
-    fn numbered(numbers: std::ops::Range<usize>) -> BTreeSet<Bytes> {
+    fn numbered_elements(numbers: std::ops::Range<usize>) -> BTreeSet<Bytes> {
         numbers.map(|number| Bytes::from(format!("{number:05}"))).collect()
     }
 
     #[test]
-    fn elements_are_counted_and_not_how_often_they_were_added() {
-        let stamp = 1_000_000;
-        let most = numbered(0..SET_ELEMENTS_MAX - 1);
-        let apart = |life| with_all(&Siblings::default(), (life, life), &most);
-        let row = apart(1).joined(&apart(2)).joined(&apart(3));
-        assert_eq!((row.len(), count(&row)), (3 * most.len(), most.len()));
-        let full = with(&row, (stamp, 1), &bytes("one more"));
-        assert_eq!(count(&full), SET_ELEMENTS_MAX);
-        assert!(!is_beyond_limits(&full, &row), "it has as many elements as it may");
-        let fuller = with(&full, (2 * stamp, 1), &bytes("too many"));
-        assert!(is_beyond_limits(&fuller, &full));
-        let again = with(&fuller, (3 * stamp, 1), &bytes("too many"));
-        assert!(!is_beyond_limits(&again, &fuller), "it does not grow");
+    fn element_limit_counts_distinct_elements() {
+        let timestamp = 1_000_000;
+        let almost_full = numbered_elements(0..MAX_SET_ELEMENTS - 1);
+        let added_by = |incarnation| {
+            add_elements(&Siblings::default(), incarnation, incarnation, &almost_full)
+        };
+        let row = added_by(1).merged_with(&added_by(2)).merged_with(&added_by(3));
+        assert_eq!((row.len(), element_count(&row)), (3 * almost_full.len(), almost_full.len()));
+        let full = add_element(&row, timestamp, 1, &bytes("one more"));
+        assert_eq!(element_count(&full), MAX_SET_ELEMENTS);
+        assert!(!update_exceeds_set_limits(&full, &row), "a set at the element limit is allowed");
+        let overfull = add_element(&full, 2 * timestamp, 1, &bytes("too many"));
+        assert!(update_exceeds_set_limits(&overfull, &full));
+        let again = add_element(&overfull, 3 * timestamp, 1, &bytes("too many"));
+        assert!(
+            !update_exceeds_set_limits(&again, &overfull),
+            "an update that does not grow the set is allowed"
+        );
     }
 
     #[test]
-    fn bytes_are_counted_as_often_as_they_are_stored() {
-        let large = |fill: u8| Bytes::from(vec![fill; SET_BYTES_MAX / 4]);
+    fn set_size_limit_counts_every_stored_copy_of_an_element() {
+        let large = |fill: u8| Bytes::from(vec![fill; MAX_SET_BYTES / 4]);
         let both = BTreeSet::from([large(1), large(2)]);
-        let apart = |life| with_all(&Siblings::default(), (life, life), &both);
-        let row = apart(1).joined(&apart(2));
-        assert_eq!(row.value_bytes(), SET_BYTES_MAX);
-        let more = with(&row, (1_000_000, 1), &bytes("x"));
-        assert!(is_beyond_limits(&more, &row), "half of it is elements, but all of it is stored");
-        let whole = with_all(&row, (1_000_000, 1), &both);
-        assert!(!is_beyond_limits(&with(&whole, (2_000_000, 1), &bytes("x")), &whole));
+        let added_by =
+            |incarnation| add_elements(&Siblings::default(), incarnation, incarnation, &both);
+        let row = added_by(1).merged_with(&added_by(2));
+        assert_eq!(row.total_value_bytes(), MAX_SET_BYTES);
+        let more = add_element(&row, 1_000_000, 1, &bytes("x"));
+        assert!(
+            update_exceeds_set_limits(&more, &row),
+            "duplicate copies count toward the size limit"
+        );
+        let deduplicated = add_elements(&row, 1_000_000, 1, &both);
+        assert!(!update_exceeds_set_limits(
+            &add_element(&deduplicated, 2_000_000, 1, &bytes("x")),
+            &deduplicated
+        ));
     }
 
     proptest! {
-        /// Replicas that heard all of each other agree, and have what was added and not removed by
-        /// someone who had seen it.
+        /// After merging all replicas, the set contains exactly the additions that no removal had
+        /// seen.
         #[test]
-        fn what_nobody_removed_who_had_seen_it_is_there(
+        fn set_contains_additions_that_no_removal_observed(
             steps in prop::collection::vec((0usize..3, 0usize..5, 0u8..4), 0..60),
         ) {
             let mut rows = vec![Siblings::default(); 3];
             let mut known: Vec<BTreeSet<(u8, u64)>> = vec![BTreeSet::new(); 3];
             let mut removed: BTreeSet<(u8, u64)> = BTreeSet::new();
-            for (stamp, (at, what, element)) in (1u64..).zip(steps) {
-                let dot = (stamp, at as u64 + 1);
+            for (timestamp, (at, action, element)) in (1u64..).zip(steps) {
+                let incarnation = at as u64 + 1;
                 let value = Bytes::from(vec![element]);
-                match what {
+                match action {
                     3 => {
-                        rows[at] = with(&rows[at], dot, &value);
+                        rows[at] = add_element(&rows[at], timestamp, incarnation, &value);
                         let old: Vec<_> =
-                            known[at].iter().filter(|it| it.0 == element).copied().collect();
+                            known[at].iter().filter(|entry| entry.0 == element).copied().collect();
                         removed.extend(old);
-                        known[at].insert((element, stamp));
+                        known[at].insert((element, timestamp));
                     }
                     4 => {
                         let seen = rows[at].context();
-                        rows[at] = without(&rows[at], dot, &BTreeSet::from([value]), &seen);
-                        removed.extend(known[at].iter().filter(|it| it.0 == element));
+                        rows[at] = remove_elements(&rows[at], timestamp, incarnation, &BTreeSet::from([value]), &seen);
+                        removed.extend(known[at].iter().filter(|entry| entry.0 == element));
                     }
                     from => {
-                        rows[at] = rows[at].joined(&rows[from]);
+                        rows[at] = rows[at].merged_with(&rows[from]);
                         let theirs = known[from].clone();
                         known[at].extend(theirs);
                     }
                 }
             }
-            let all = rows[0].joined(&rows[1]).joined(&rows[2]);
-            let added = known.into_iter().flatten().filter(|it| !removed.contains(it));
-            let expected: BTreeSet<Bytes> = added.map(|it| Bytes::from(vec![it.0])).collect();
+            let all = rows[0].merged_with(&rows[1]).merged_with(&rows[2]);
+            let added = known.into_iter().flatten().filter(|entry| !removed.contains(entry));
+            let expected: BTreeSet<Bytes> = added.map(|entry| Bytes::from(vec![entry.0])).collect();
             prop_assert_eq!(elements(&all), expected);
         }
     }

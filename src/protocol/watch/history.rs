@@ -1,17 +1,19 @@
-//! The latest log entries that a node's replicas have applied, kept for clients that watch keys.
+//! An in-memory history of recently applied Raft log entries, from which watches are served.
 //!
-//! The history is in memory, with one limit for all groups of a driver together: the entry that was
-//! applied first goes first, whichever group it belongs to. For each group, the history knows the
-//! entry after which it is complete, and promises nothing about earlier ones.
+//! All Raft groups that use the same history share one size limit. The oldest applied entry is
+//! evicted first, regardless of its group. For each group, the history has every key change after a
+//! start index. A watch whose position is before that index cannot be served.
 //!
-//! When a replica starts or has taken over a snapshot, its history begins after the last entry that
-//! may have changed anything. The entries after that one are no commands, but changes of leaders
-//! or members, so a watch misses nothing.
+//! When a replica starts or installs a snapshot, its history is empty. Its start index is then the
+//! last log entry that may have changed a key. Any later applied entries were only leader or
+//! membership changes, so a watch that resumes from there misses nothing.
 //!
-//! # Duties of the driver
-//! 1. Before a group applies anything, call [`History::follow`] with the last entry that it has
-//!    applied. If the history ends at another entry, it has missed some, and begins anew.
-//! 2. Call [`History::note`] for every entry that was applied, in order; then [`History::advance`].
+//! # Caller contract
+//!
+//! 1. Before a group applies entries, call [`WatchHistory::track_group`] with its last applied
+//!    index. If the history ends at a different index, it has a gap and is reset.
+//! 2. Call [`WatchHistory::record_applied_entry`] for every applied entry, in order, and then
+//!    [`WatchHistory::advance_applied_index`].
 
 #[cfg(test)]
 mod properties;
@@ -20,178 +22,203 @@ mod tests;
 
 use std::collections::{BTreeMap, VecDeque};
 
-use crate::protocol::planted::{Planted, planted};
-use crate::protocol::watch::{WatchEntry, WatchEvent, WatchPage, Watched};
+use crate::protocol::planted::{PlantedBug, planted};
+use crate::protocol::watch::{WatchEntry, WatchEvent, WatchPage, WatchTarget};
 use crate::types::{GroupId, KeyspaceId, LogIndex, Revision, Row};
 
-/// How much is kept.
+/// The size limits of the history. The most recent entry is kept even if it exceeds them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HistoryLimits {
-    /// Changes of keys. The entry applied last is kept whatever it has.
-    pub events_max: usize,
-    /// Bytes of their keys and values, with some for each.
-    pub bytes_max: usize,
+    /// The maximum number of events (key changes).
+    pub max_events: usize,
+    /// The maximum total size of the events' keys and values, including a fixed overhead per event.
+    pub max_bytes: usize,
 }
 
-/// The kept entries of all groups.
+/// An in-memory history of the key changes that recently applied Raft log entries made, for all
+/// groups. Watches are served from it.
 #[derive(Clone, Debug)]
-pub struct History {
+pub struct WatchHistory {
     limits: HistoryLimits,
-    groups: BTreeMap<GroupId, Stretch>,
-    /// The group of every entry that is kept, in the order in which they were applied.
-    order: VecDeque<GroupId>,
+    groups: BTreeMap<GroupId, GroupHistory>,
+    /// The Raft group of each retained log entry, in the order in which the entries were applied.
+    /// The front of the queue identifies the group whose oldest entry is evicted next.
+    eviction_queue: VecDeque<GroupId>,
     events: usize,
     bytes: usize,
 }
 
-/// The kept entries of one group: all after `start`, up to `through`.
+/// The recent key changes of one Raft group. It contains all changes for the log indexes after
+/// `start`, up to and including `through`.
 #[derive(Clone, Debug)]
-struct Stretch {
+struct GroupHistory {
     start: LogIndex,
     through: LogIndex,
-    /// Entries that changed anything of a user.
-    entries: VecDeque<Kept>,
+    /// The entries that changed user keys.
+    entries: VecDeque<HistoryEntry>,
 }
 
+/// The events of one applied log entry.
 #[derive(Clone, Debug)]
-struct Kept {
+struct HistoryEntry {
     index: LogIndex,
     revision: Revision,
     events: Vec<(KeyspaceId, WatchEvent)>,
     cost_bytes: usize,
 }
 
-impl History {
-    /// Nothing yet.
-    pub fn new(limits: HistoryLimits) -> History {
-        History { limits, groups: BTreeMap::new(), order: VecDeque::new(), events: 0, bytes: 0 }
+impl WatchHistory {
+    /// Creates an empty history.
+    pub fn new(limits: HistoryLimits) -> WatchHistory {
+        WatchHistory {
+            limits,
+            groups: BTreeMap::new(),
+            eviction_queue: VecDeque::new(),
+            events: 0,
+            bytes: 0,
+        }
     }
 
-    /// A group is about to apply what comes behind this entry. Where that is not what the history
-    /// has come to it begins anew, behind the last entry that may have changed anything.
-    pub fn follow(
+    /// Prepares a group's history before the group applies the log entries after index `applied`.
+    ///
+    /// Starts an empty history if the group has none yet, or if its history does not end at
+    /// `applied` (for example, after a snapshot was installed). The new history can serve watches
+    /// from the index that `last_change` returns. That index identifies the last log entry that may
+    /// have changed a key.
+    pub fn track_group(
         &mut self,
         group: GroupId,
         applied: LogIndex,
         last_change: impl FnOnce() -> LogIndex,
     ) {
-        if self.through(group) != Some(applied) {
-            self.forget(group);
+        if self.last_applied_index(group) != Some(applied) {
+            self.remove_group(group);
             let start = last_change().min(applied);
             let entries = VecDeque::new();
-            self.groups.insert(group, Stretch { start, through: applied, entries });
+            self.groups.insert(group, GroupHistory { start, through: applied, entries });
         }
     }
 
-    /// A group that is followed has applied an entry, which changed these rows.
-    pub fn note(&mut self, group: GroupId, index: LogIndex, rows: &[Row]) {
-        let Some(stretch) = self.groups.get_mut(&group) else { return };
-        debug_assert!(index > stretch.through, "invariant: entries are applied in order");
-        stretch.through = stretch.through.max(index);
+    /// Records an applied entry and the rows that it changed. Does nothing if the group is not
+    /// tracked.
+    pub fn record_applied_entry(&mut self, group: GroupId, index: LogIndex, rows: &[Row]) {
+        let Some(group_history) = self.groups.get_mut(&group) else { return };
+        debug_assert!(index > group_history.through, "invariant: entries are applied in order");
+        group_history.through = group_history.through.max(index);
         let mut revision = Revision::default();
         let mut events = Vec::new();
-        for (keyspace, modified, event) in rows.iter().filter_map(WatchEvent::of) {
-            // All rows of an entry bear its revision.
+        for (keyspace, modified, event) in rows.iter().filter_map(WatchEvent::from_row) {
+            // All rows of an entry have the same revision.
             revision = modified;
             events.push((keyspace, event));
         }
         if events.is_empty() {
             return;
         }
-        let cost_bytes = events.iter().map(|(_, event)| event.cost_bytes()).sum();
+        let cost_bytes = events.iter().map(|(_, event)| event.estimated_size_bytes()).sum();
         self.events += events.len();
         self.bytes += cost_bytes;
-        stretch.entries.push_back(Kept { index, revision, events, cost_bytes });
-        self.order.push_back(group);
-        self.shrink();
+        group_history.entries.push_back(HistoryEntry { index, revision, events, cost_bytes });
+        self.eviction_queue.push_back(group);
+        self.evict_oldest_entries();
     }
 
-    /// A group that is followed has applied everything up to here.
-    pub fn advance(&mut self, group: GroupId, through: LogIndex) {
-        if let Some(stretch) = self.groups.get_mut(&group) {
-            stretch.through = stretch.through.max(through);
+    /// Records that a tracked group has applied all entries up to `through`.
+    pub fn advance_applied_index(&mut self, group: GroupId, through: LogIndex) {
+        if let Some(group_history) = self.groups.get_mut(&group) {
+            group_history.through = group_history.through.max(through);
         }
     }
 
-    /// A group is gone from here.
-    pub fn forget(&mut self, group: GroupId) {
-        let Some(stretch) = self.groups.remove(&group) else { return };
-        for kept in &stretch.entries {
-            self.events -= kept.events.len();
-            self.bytes -= kept.cost_bytes;
+    /// Discards the history of a group.
+    pub fn remove_group(&mut self, group: GroupId) {
+        let Some(group_history) = self.groups.remove(&group) else { return };
+        for retained in &group_history.entries {
+            self.events -= retained.events.len();
+            self.bytes -= retained.cost_bytes;
         }
-        if !stretch.entries.is_empty() {
-            self.order.retain(|of| *of != group);
+        if !group_history.entries.is_empty() {
+            self.eviction_queue.retain(|id| *id != group);
         }
     }
 
-    /// The entries that concern a watch and come after its position. The page ends with the entry
-    /// that brings it to `bytes_max` bytes. `None` for a group that is not followed.
-    pub fn page(
+    /// Returns a page of the group's changes after log index `after` that match `target`, or `None`
+    /// if the group is not tracked.
+    ///
+    /// The page ends with the first entry that brings its size to `max_bytes` or more.
+    pub fn changes_after(
         &self,
         group: GroupId,
         after: LogIndex,
-        watched: &Watched,
-        bytes_max: usize,
+        target: &WatchTarget,
+        max_bytes: usize,
     ) -> Option<WatchPage> {
-        let stretch = self.groups.get(&group)?;
-        if after < stretch.start && !planted(Planted::WatchGapOverlooked) {
-            return Some(WatchPage::Gone { oldest: stretch.start });
+        let group_history = self.groups.get(&group)?;
+        if after < group_history.start && !planted(PlantedBug::WatchGapIgnored) {
+            return Some(WatchPage::Gone { oldest: group_history.start });
         }
-        let first = stretch.entries.partition_point(|kept| kept.index <= after);
+        let first = group_history.entries.partition_point(|retained| retained.index <= after);
         let mut entries = Vec::new();
         let mut bytes = 0;
-        for entry in stretch.entries.range(first..).filter_map(|kept| kept.of(watched)) {
-            bytes += entry.cost_bytes();
+        for entry in group_history
+            .entries
+            .range(first..)
+            .filter_map(|retained| retained.events_matching(target))
+        {
+            bytes += entry.estimated_size_bytes();
             let through = entry.index;
             entries.push(entry);
-            if bytes >= bytes_max {
+            if bytes >= max_bytes {
                 return Some(WatchPage::Changed { entries, through });
             }
         }
-        // A replica that is behind the watch has nothing to add to what it has seen.
-        Some(WatchPage::Changed { entries, through: stretch.through.max(after) })
+        // This replica may have applied fewer entries than the watch has already seen elsewhere.
+        // Return at least `after`, so that the watch's position never moves backward.
+        Some(WatchPage::Changed { entries, through: group_history.through.max(after) })
     }
 
-    /// How far a group is known to have come; `None` for one that is not followed.
-    pub fn through(&self, group: GroupId) -> Option<LogIndex> {
-        self.groups.get(&group).map(|stretch| stretch.through)
+    /// Returns the last applied index of a group, or `None` if it is not tracked.
+    pub fn last_applied_index(&self, group: GroupId) -> Option<LogIndex> {
+        self.groups.get(&group).map(|group_history| group_history.through)
     }
 
-    /// How many changes are kept.
-    pub fn events(&self) -> usize {
+    /// Returns the number of retained events.
+    pub fn event_count(&self) -> usize {
         self.events
     }
 
-    /// How many bytes they are taken to have.
-    pub fn bytes(&self) -> usize {
+    /// Returns the estimated size of the retained events, in bytes.
+    pub fn size_bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Lets go of what was applied first, but for the last entry.
-    fn shrink(&mut self) {
-        let HistoryLimits { events_max, bytes_max } = self.limits;
-        while (self.events > events_max || self.bytes > bytes_max) && self.order.len() > 1 {
-            let Some(group) = self.order.pop_front() else { return };
-            let stretch = self.groups.get_mut(&group);
-            let stretch = stretch.expect("invariant: the order names groups that are followed");
-            let kept = stretch.entries.pop_front();
-            let kept = kept.expect("invariant: the order names a group once for each entry");
-            stretch.start = kept.index;
-            self.events -= kept.events.len();
-            self.bytes -= kept.cost_bytes;
+    /// Evicts the oldest entries until the limits are met. Never evicts the most recent entry.
+    fn evict_oldest_entries(&mut self) {
+        let HistoryLimits { max_events, max_bytes } = self.limits;
+        while (self.events > max_events || self.bytes > max_bytes) && self.eviction_queue.len() > 1
+        {
+            let Some(group) = self.eviction_queue.pop_front() else { return };
+            let group_history = self.groups.get_mut(&group);
+            let group_history =
+                group_history.expect("invariant: the eviction queue contains only tracked groups");
+            let retained = group_history.entries.pop_front();
+            let retained =
+                retained.expect("invariant: the eviction queue has one item per retained entry");
+            group_history.start = retained.index;
+            self.events -= retained.events.len();
+            self.bytes -= retained.cost_bytes;
         }
     }
 }
 
-impl Kept {
-    /// The part of this entry that concerns a watch, if there is one.
-    fn of(&self, watched: &Watched) -> Option<WatchEntry> {
-        let Watched { keyspace, selection } = watched;
-        let concerns = |(of, event): &&(KeyspaceId, WatchEvent)| {
-            of == keyspace && selection.contains(&event.key)
+impl HistoryEntry {
+    /// Returns the events of this entry that match a watch, if there are any.
+    fn events_matching(&self, target: &WatchTarget) -> Option<WatchEntry> {
+        let WatchTarget { keyspace, selection } = target;
+        let is_match = |(event_keyspace, event): &&(KeyspaceId, WatchEvent)| {
+            event_keyspace == keyspace && selection.contains(&event.key)
         };
-        let events = self.events.iter().filter(concerns).map(|(_, event)| event.clone());
+        let events = self.events.iter().filter(is_match).map(|(_, event)| event.clone());
         let events: Vec<WatchEvent> = events.collect();
         let index = self.index;
         let revision = self.revision;

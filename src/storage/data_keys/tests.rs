@@ -5,13 +5,13 @@ use std::path::PathBuf;
 use tempfile::TempDir;
 
 use super::*;
-use crate::storage::encryption::tests::random;
+use crate::storage::encryption::tests::counting_random_source;
 use crate::storage::files::testing::MemoryFiles;
 
-const FIRST: &str = "00112233445566778899aabbccddeeff00112233445566778899AABBCCDDEEFF\n";
-const SECOND: &str = "ffeeddccbbaa99887766554433221100ffeeddccbbaa99887766554433221100\n";
+const FIRST_KEY: &str = "00112233445566778899aabbccddeeff00112233445566778899AABBCCDDEEFF\n";
+const SECOND_KEY: &str = "ffeeddccbbaa99887766554433221100ffeeddccbbaa99887766554433221100\n";
 
-fn key_file(text: &str, mode: u32) -> (TempDir, PathBuf) {
+fn create_key_file(text: &str, mode: u32) -> (TempDir, PathBuf) {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("key");
     fs::write(&path, text).unwrap();
@@ -19,212 +19,233 @@ fn key_file(text: &str, mode: u32) -> (TempDir, PathBuf) {
     (dir, path)
 }
 
-fn open_with(files: &MemoryFiles, text: &str) -> Result<Arc<Cipher>, String> {
-    let (_dir, path) = key_file(text, 0o600);
-    open(files, Some(&path), &random()).map(|cipher| cipher.expect("there is a key"))
+fn open_with_key_file(files: &MemoryFiles, text: &str) -> Result<Arc<Cipher>, String> {
+    let (_dir, path) = create_key_file(text, 0o600);
+    load_cipher(files, Some(&path), &counting_random_source())
+        .map(|cipher| cipher.expect("a key file was given"))
 }
 
-/// A directory that was opened with a key, and a piece that was encrypted there.
-fn begun() -> (MemoryFiles, Vec<u8>) {
+/// Returns a directory initialized with a key, and a ciphertext that was encrypted with it.
+fn encrypted_directory() -> (MemoryFiles, Vec<u8>) {
     let files = MemoryFiles::default();
-    let bytes = piece(&open_with(&files, FIRST).unwrap());
+    let bytes = encrypt_sample_text(&open_with_key_file(&files, FIRST_KEY).unwrap());
     (files, bytes)
 }
 
-fn piece(cipher: &Cipher) -> Vec<u8> {
+fn encrypt_sample_text(cipher: &Cipher) -> Vec<u8> {
     let mut bytes = b"text".to_vec();
     cipher.encrypt(b"", &mut bytes, 0);
     bytes
 }
 
-/// The directory of a node that runs, and what the node looks after.
-struct Running {
+/// The data directory and key rotation state of a running node.
+struct KeyRotationFixture {
     files: MemoryFiles,
     key_file: (TempDir, PathBuf),
-    upkeep: Upkeep,
+    rotation: KeyRotation,
     now: Moment,
-    /// Pieces that were encrypted on the way.
-    pieces: Vec<Vec<u8>>,
+    /// The ciphertexts produced so far, one per poll.
+    ciphertexts: Vec<Vec<u8>>,
 }
 
-impl Running {
-    fn start() -> Running {
+impl KeyRotationFixture {
+    fn start() -> KeyRotationFixture {
         let files = MemoryFiles::default();
-        let key_file = key_file(FIRST, 0o600);
-        let cipher = open(&files, Some(&key_file.1), &random()).unwrap();
-        let upkeep = Upkeep::default();
+        let key_file = create_key_file(FIRST_KEY, 0o600);
+        let cipher = load_cipher(&files, Some(&key_file.1), &counting_random_source()).unwrap();
+        let rotation = KeyRotation::default();
         let now = Moment::default();
-        let pieces = Vec::new();
-        let files = files.encrypted_by(cipher);
-        let mut running = Running { files, key_file, upkeep, now, pieces };
-        assert_eq!(running.look(), (1, None), "the key file may have changed since the start");
-        running
+        let ciphertexts = Vec::new();
+        let files = files.with_cipher(cipher);
+        let mut node = KeyRotationFixture { files, key_file, rotation, now, ciphertexts };
+        assert_eq!(node.poll_key_rotation(), (1, None), "the first poll must rotate the key");
+        node
     }
 
-    /// Looks after the keys; the number of the present one, and why there is no newer one.
-    fn look(&mut self) -> (u32, Option<String>) {
-        self.upkeep.look(&self.files, &self.key_file.1, self.now);
-        let piece = piece(self.files.cipher().unwrap());
-        let number = u32::from_le_bytes(*piece.last_chunk().unwrap());
-        self.pieces.push(piece);
-        (number, self.upkeep.failure.clone())
+    /// Polls key rotation. Returns the index of the current data key and the rotation error, if
+    /// any.
+    fn poll_key_rotation(&mut self) -> (u32, Option<String>) {
+        self.rotation.rotate_if_due(&self.files, &self.key_file.1, self.now);
+        let ciphertext = encrypt_sample_text(self.files.cipher().unwrap());
+        let key_index = u32::from_le_bytes(*ciphertext.last_chunk().unwrap());
+        self.ciphertexts.push(ciphertext);
+        (key_index, self.rotation.failure.clone())
     }
 
-    fn write(&self, text: &str) {
+    fn write_key_file(&self, text: &str) {
         fs::write(&self.key_file.1, text).unwrap();
     }
 
-    /// Checks that a node which starts with this key file reads all pieces.
-    fn check(&self, files: &MemoryFiles, text: &str) {
-        let after = open_with(files, text).unwrap();
-        assert!(self.pieces.iter().all(|piece| decrypts(&after, piece)));
+    /// Asserts that a node started with this key file can decrypt every ciphertext.
+    fn assert_decrypts_all(&self, files: &MemoryFiles, text: &str) {
+        let after = open_with_key_file(files, text).unwrap();
+        assert!(
+            self.ciphertexts.iter().all(|ciphertext| decrypts_to_sample_text(&after, ciphertext))
+        );
     }
 }
 
-fn decrypts(cipher: &Cipher, bytes: &[u8]) -> bool {
+fn decrypts_to_sample_text(cipher: &Cipher, bytes: &[u8]) -> bool {
     cipher.decrypt(b"", bytes).as_deref() == Some(b"text")
 }
 
 #[test]
-fn each_start_has_a_key_of_its_own_and_all_earlier_ones() {
-    let (files, first) = begun();
-    let second = open_with(&files, FIRST).unwrap();
-    assert!(decrypts(&second, &first));
-    let bytes = piece(&second);
+fn each_start_adds_a_key_and_keeps_older_keys() {
+    let (files, first) = encrypted_directory();
+    let second = open_with_key_file(&files, FIRST_KEY).unwrap();
+    assert!(decrypts_to_sample_text(&second, &first));
+    let bytes = encrypt_sample_text(&second);
     assert_ne!(bytes.last_chunk::<4>(), first.last_chunk::<4>());
-    let third = open_with(&files, FIRST).unwrap();
-    assert!(decrypts(&third, &first) && decrypts(&third, &bytes));
+    let third = open_with_key_file(&files, FIRST_KEY).unwrap();
+    assert!(decrypts_to_sample_text(&third, &first) && decrypts_to_sample_text(&third, &bytes));
 }
 
 #[test]
-fn a_wrong_or_missing_key_is_told_from_damage_and_changes_nothing() {
-    let (files, _) = begun();
-    let before = files.bytes(NAME);
-    let wrong = open_with(&files, SECOND).unwrap_err();
-    assert!(wrong.contains("encrypted with another key"), "{wrong}");
-    let missing = open(&files, None, &random()).unwrap_err();
-    assert!(missing.contains("give the key by --encryption-key-file"), "{missing}");
-    assert_eq!((files.names(), files.bytes(NAME)), (vec![NAME.to_owned()], before));
-    for bit in 0..files.bytes(NAME).len() * 8 {
-        let damaged = files.copy();
-        damaged.edit(NAME, |bytes| bytes[bit / 8] ^= 1 << (bit % 8));
-        let error = open_with(&damaged, FIRST).unwrap_err();
-        assert!(error.contains("is damaged"), "bit {bit}: {error}");
+fn wrong_or_missing_key_is_distinguished_from_corruption() {
+    let (files, _) = encrypted_directory();
+    let before = files.file_contents(FILE_NAME);
+    let wrong = open_with_key_file(&files, SECOND_KEY).unwrap_err();
+    assert!(wrong.contains("encrypted with a different key"), "{wrong}");
+    let missing = load_cipher(&files, None, &counting_random_source()).unwrap_err();
+    assert!(missing.contains("pass its key with --encryption-key-file"), "{missing}");
+    assert_eq!(
+        (files.file_names(), files.file_contents(FILE_NAME)),
+        (vec![FILE_NAME.to_owned()], before)
+    );
+    for bit in 0..files.file_contents(FILE_NAME).len() * 8 {
+        let corrupt = files.copy();
+        corrupt.edit_file(FILE_NAME, |bytes| bytes[bit / 8] ^= 1 << (bit % 8));
+        let error = open_with_key_file(&corrupt, FIRST_KEY).unwrap_err();
+        assert!(error.contains("is corrupt"), "bit {bit}: {error}");
     }
 }
 
 #[test]
-fn a_directory_in_clear_stays_so_without_a_key() {
+fn plaintext_directory_stays_plaintext_without_key() {
     let files = MemoryFiles::default();
-    assert!(open(&files, None, &random()).unwrap().is_none());
-    assert!(files.names().is_empty());
+    assert!(load_cipher(&files, None, &counting_random_source()).unwrap().is_none());
+    assert!(files.file_names().is_empty());
 }
 
 #[test]
-fn a_key_file_is_replaced_in_one_start() {
-    let (files, first) = begun();
-    let both = open_with(&files, &format!("{SECOND}{FIRST}")).unwrap();
-    assert!(decrypts(&both, &first));
-    assert!(open_with(&files, FIRST).is_err());
-    assert!(decrypts(&open_with(&files, SECOND).unwrap(), &first));
+fn one_restart_completes_key_file_rotation() {
+    let (files, first) = encrypted_directory();
+    let both = open_with_key_file(&files, &format!("{SECOND_KEY}{FIRST_KEY}")).unwrap();
+    assert!(decrypts_to_sample_text(&both, &first));
+    assert!(open_with_key_file(&files, FIRST_KEY).is_err());
+    assert!(decrypts_to_sample_text(&open_with_key_file(&files, SECOND_KEY).unwrap(), &first));
 }
 
 #[test]
-fn a_crash_while_a_key_is_added_loses_none() {
+fn crash_while_adding_key_loses_no_keys() {
     for operations in 0..6 {
         for seed in 0..16 {
-            let (files, first) = begun();
-            files.crash_after(operations);
-            let added = open_with(&files, FIRST).ok().map(|cipher| piece(&cipher));
-            let after = open_with(&files.power_loss(seed), FIRST).unwrap();
-            assert!(decrypts(&after, &first), "{operations} {seed}");
-            assert!(added.is_none_or(|added| decrypts(&after, &added)), "{operations} {seed}");
+            let (files, first) = encrypted_directory();
+            files.crash_after_operations(operations);
+            let added = open_with_key_file(&files, FIRST_KEY)
+                .ok()
+                .map(|cipher| encrypt_sample_text(&cipher));
+            let after = open_with_key_file(&files.after_power_loss(seed), FIRST_KEY).unwrap();
+            assert!(decrypts_to_sample_text(&after, &first), "{operations} {seed}");
+            assert!(
+                added.is_none_or(|added| decrypts_to_sample_text(&after, &added)),
+                "{operations} {seed}"
+            );
         }
     }
 }
 
 #[test]
-fn a_node_that_runs_takes_another_key_once_a_day() {
-    let mut running = Running::start();
-    let day = DATA_KEY_TIME;
+fn running_node_rotates_data_key_daily() {
+    let mut node = KeyRotationFixture::start();
+    let day = ROTATION_INTERVAL;
     let second = Duration::from_secs(1);
     let times = [second, day - second, day, day + second, day * 2 - second, day * 2];
-    let numbers = times.map(|time| {
-        running.now = Moment::default() + time;
-        running.look()
+    let key_indexes = times.map(|time| {
+        node.now = Moment::default() + time;
+        node.poll_key_rotation()
     });
-    assert_eq!(numbers, [1, 1, 2, 2, 2, 3].map(|number| (number, None)));
-    running.check(&running.files, FIRST);
+    assert_eq!(key_indexes, [1, 1, 2, 2, 2, 3].map(|key_index| (key_index, None)));
+    node.assert_decrypts_all(&node.files, FIRST_KEY);
 }
 
 #[test]
-fn a_key_file_is_replaced_while_the_node_runs() {
-    let mut running = Running::start();
-    let before = running.files.bytes(NAME);
-    let both = format!("{SECOND}{FIRST}");
-    let allow = |running: &Running, mode| {
-        fs::set_permissions(&running.key_file.1, Permissions::from_mode(mode)).unwrap();
+fn key_file_is_rotated_without_restart() {
+    let mut node = KeyRotationFixture::start();
+    let before = node.files.file_contents(FILE_NAME);
+    let both = format!("{SECOND_KEY}{FIRST_KEY}");
+    let chmod = |node: &KeyRotationFixture, mode| {
+        fs::set_permissions(&node.key_file.1, Permissions::from_mode(mode)).unwrap();
     };
-    running.write(&format!("{SECOND}\n"));
-    let (number, why) = running.look();
-    assert!(number == 1 && why.unwrap().contains("encrypted with another key"));
-    running.write(&both);
-    allow(&running, 0o604);
-    let (number, why) = running.look();
-    assert!(number == 1 && why.unwrap().contains("others may read"));
-    assert_eq!(running.files.bytes(NAME), before, "a file that cannot be used changes nothing");
-    // Neither its time nor its length tells that it can be used now.
-    allow(&running, 0o600);
-    assert_eq!(running.look(), (2, None));
-    assert!(open_with(&running.files.copy(), FIRST).is_err());
-    running.write(SECOND);
-    assert_eq!(running.look(), (3, None));
-    running.check(&running.files, SECOND);
+    node.write_key_file(&format!("{SECOND_KEY}\n"));
+    let (key_index, error) = node.poll_key_rotation();
+    assert!(key_index == 1 && error.unwrap().contains("encrypted with a different key"));
+    node.write_key_file(&both);
+    chmod(&node, 0o604);
+    let (key_index, error) = node.poll_key_rotation();
+    assert!(key_index == 1 && error.unwrap().contains("accessible to other users"));
+    assert_eq!(
+        node.files.file_contents(FILE_NAME),
+        before,
+        "an unusable key file must not change the data keys"
+    );
+    // Fixing the permissions changes neither the key file's mtime nor its size. The next poll
+    // rotates the key anyway, because the previous attempt failed.
+    chmod(&node, 0o600);
+    assert_eq!(node.poll_key_rotation(), (2, None));
+    assert!(open_with_key_file(&node.files.copy(), FIRST_KEY).is_err());
+    node.write_key_file(SECOND_KEY);
+    assert_eq!(node.poll_key_rotation(), (3, None));
+    node.assert_decrypts_all(&node.files, SECOND_KEY);
 }
 
 #[test]
-fn a_crash_while_the_key_file_is_replaced_loses_no_key() {
-    let both = format!("{SECOND}{FIRST}");
+fn crash_during_key_file_rotation_loses_no_keys() {
+    let both = format!("{SECOND_KEY}{FIRST_KEY}");
     for operations in 0..7 {
         for seed in 0..16 {
-            let mut running = Running::start();
-            running.write(&both);
-            running.files.crash_after(operations);
-            let is_done = running.look() == (2, None);
-            assert_eq!(is_done, operations == 6, "{:?}", running.upkeep.failure);
-            running.check(&running.files.power_loss(seed), &both);
+            let mut node = KeyRotationFixture::start();
+            node.write_key_file(&both);
+            node.files.crash_after_operations(operations);
+            let is_done = node.poll_key_rotation() == (2, None);
+            assert_eq!(is_done, operations == 6, "{:?}", node.rotation.failure);
+            node.assert_decrypts_all(&node.files.after_power_loss(seed), &both);
         }
     }
 }
 
 #[test]
-fn keys_that_were_lost_from_the_disk_come_back_from_memory() {
-    let mut running = Running::start();
-    running.files.remove(NAME).unwrap();
-    running.now = running.now + DATA_KEY_TIME;
-    assert_eq!(running.look(), (2, None));
-    running.check(&running.files, FIRST);
+fn deleted_data_keys_are_restored_from_memory() {
+    let mut node = KeyRotationFixture::start();
+    node.files.remove(FILE_NAME).unwrap();
+    node.now = node.now + ROTATION_INTERVAL;
+    assert_eq!(node.poll_key_rotation(), (2, None));
+    node.assert_decrypts_all(&node.files, FIRST_KEY);
 }
 
 #[test]
-fn unusable_key_files_are_refused_without_showing_what_they_hold() {
-    let signs = FIRST.replace('7', "+");
-    let more = format!("{FIRST}secret");
+fn invalid_key_file_is_rejected_without_leaking_contents() {
+    let non_hex = FIRST_KEY.replace('7', "+");
+    let trailing_text = format!("{FIRST_KEY}secret");
     let cases = [
         ("", 0o600, "64 hexadecimal digits"),
-        (&FIRST[1..], 0o600, "64 hexadecimal digits"),
-        (signs.as_str(), 0o600, "64 hexadecimal digits"),
-        (more.as_str(), 0o600, "64 hexadecimal digits"),
-        (FIRST, 0o604, "others may read"),
-        (FIRST, 0o620, "others may read"),
+        (&FIRST_KEY[1..], 0o600, "64 hexadecimal digits"),
+        (non_hex.as_str(), 0o600, "64 hexadecimal digits"),
+        (trailing_text.as_str(), 0o600, "64 hexadecimal digits"),
+        (FIRST_KEY, 0o604, "accessible to other users"),
+        (FIRST_KEY, 0o620, "accessible to other users"),
     ];
     for (text, mode, reason) in cases {
-        let (_dir, path) = key_file(text, mode);
+        let (_dir, path) = create_key_file(text, mode);
         let files = MemoryFiles::default();
-        let error = open(&files, Some(&path), &random()).unwrap_err();
+        let error = load_cipher(&files, Some(&path), &counting_random_source()).unwrap_err();
         assert!(error.contains(reason) && !error.contains("secret"), "{text:?}: {error}");
-        assert!(error.contains("--encryption-key-file") && files.names().is_empty(), "{error}");
+        assert!(
+            error.contains("--encryption-key-file") && files.file_names().is_empty(),
+            "{error}"
+        );
     }
-    let absent = open(&MemoryFiles::default(), Some(Path::new("/absent")), &random());
+    let absent =
+        load_cipher(&MemoryFiles::default(), Some(Path::new("/absent")), &counting_random_source());
     assert!(absent.unwrap_err().contains("--encryption-key-file /absent: No such file"));
 }

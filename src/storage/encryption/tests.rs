@@ -9,155 +9,165 @@ use crate::storage::record_codec::{self, CorruptRecord};
 use crate::storage::store::Store;
 use crate::types::{Incarnation, Moment, PartitionId, Record, Row, Timestamp, Version};
 
-/// Numbers that never come twice.
-pub(crate) fn random() -> Random {
+/// Returns a deterministic `RandomSource` for tests. It counts upward, so that nonces never repeat.
+pub(crate) fn counting_random_source() -> RandomSource {
     static NEXT: AtomicU64 = AtomicU64::new(1);
     Arc::new(|| NEXT.fetch_add(1, Ordering::Relaxed))
 }
 
-/// A cipher with the key that all tests share.
-pub(crate) fn cipher() -> Arc<Cipher> {
-    Arc::new(Cipher::new(&[[7; KEY_BYTES]], &random()))
+/// Returns a cipher with the fixed key that all tests share.
+pub(crate) fn fixed_key_cipher() -> Arc<Cipher> {
+    Arc::new(Cipher::new(&[[7; KEY_BYTES]], &counting_random_source()))
 }
 
-fn encrypted(cipher: &Cipher, place: &[u8], text: &[u8]) -> Vec<u8> {
-    let mut bytes = text.to_vec();
-    cipher.encrypt(place, &mut bytes, 0);
+fn encrypt_to_vec(cipher: &Cipher, aad: &[u8], plaintext: &[u8]) -> Vec<u8> {
+    let mut bytes = plaintext.to_vec();
+    cipher.encrypt(aad, &mut bytes, 0);
     bytes
 }
 
 proptest! {
     #[test]
-    fn bytes_come_back_at_their_place_and_with_their_key_only(
-        before in proptest::collection::vec(any::<u8>(), 0..30),
-        text in proptest::collection::vec(any::<u8>(), 0..300),
-        place in any::<[u8; 5]>(),
-        elsewhere in any::<[u8; 5]>(),
+    fn decryption_requires_same_aad_and_key(
+        prefix in proptest::collection::vec(any::<u8>(), 0..30),
+        plaintext in proptest::collection::vec(any::<u8>(), 0..300),
+        aad in any::<[u8; 5]>(),
+        other_aad in any::<[u8; 5]>(),
     ) {
-        let mut bytes = [&before[..], &text].concat();
-        cipher().encrypt(&place, &mut bytes, before.len());
-        prop_assert_eq!(&bytes[..before.len()], &before[..]);
-        let encrypted = &bytes[before.len()..];
-        prop_assert_eq!(encrypted.len(), text.len() + ADDED_BYTES);
-        prop_assert_eq!(cipher().decrypt(&place, encrypted), Some(text));
-        prop_assert!(place == elsewhere || cipher().decrypt(&elsewhere, encrypted).is_none());
-        let other = Cipher::new(&[[8; KEY_BYTES]], &random());
-        prop_assert_eq!(other.decrypt(&place, encrypted), None);
+        let mut bytes = [&prefix[..], &plaintext].concat();
+        fixed_key_cipher().encrypt(&aad, &mut bytes, prefix.len());
+        prop_assert_eq!(&bytes[..prefix.len()], &prefix[..]);
+        let encrypted = &bytes[prefix.len()..];
+        prop_assert_eq!(encrypted.len(), plaintext.len() + ENCRYPTION_OVERHEAD_BYTES);
+        prop_assert_eq!(fixed_key_cipher().decrypt(&aad, encrypted), Some(plaintext));
+        prop_assert!(aad == other_aad || fixed_key_cipher().decrypt(&other_aad, encrypted).is_none());
+        let other = Cipher::new(&[[8; KEY_BYTES]], &counting_random_source());
+        prop_assert_eq!(other.decrypt(&aad, encrypted), None);
     }
 }
 
 #[test]
-fn every_flipped_bit_and_every_cut_is_refused() {
-    let sound = encrypted(&cipher(), b"here", b"some text");
-    for bit in 0..sound.len() * 8 {
-        let mut bytes = sound.clone();
+fn every_bit_flip_and_truncation_is_rejected() {
+    let intact = encrypt_to_vec(&fixed_key_cipher(), b"here", b"some text");
+    for bit in 0..intact.len() * 8 {
+        let mut bytes = intact.clone();
         bytes[bit / 8] ^= 1 << (bit % 8);
-        assert_eq!(cipher().decrypt(b"here", &bytes), None, "bit {bit}");
+        assert_eq!(fixed_key_cipher().decrypt(b"here", &bytes), None, "bit {bit}");
     }
-    for len in 0..sound.len() {
-        assert_eq!(cipher().decrypt(b"here", &sound[..len]), None, "{len} bytes");
+    for len in 0..intact.len() {
+        assert_eq!(fixed_key_cipher().decrypt(b"here", &intact[..len]), None, "{len} bytes");
     }
 }
 
 #[test]
-fn the_last_key_encrypts_and_earlier_ones_still_decrypt() {
+fn newest_key_encrypts_and_older_keys_still_decrypt() {
     let keys = [[7; KEY_BYTES], [8; KEY_BYTES]];
-    let old = cipher();
-    let new = Cipher::new(&keys, &random());
-    assert_eq!(new.decrypt(b"", &encrypted(&old, b"", b"old")), Some(b"old".to_vec()));
-    assert_eq!(old.decrypt(b"", &encrypted(&new, b"", b"new")), None);
-    let before = encrypted(&old, b"", b"old");
+    let old = fixed_key_cipher();
+    let new = Cipher::new(&keys, &counting_random_source());
+    assert_eq!(new.decrypt(b"", &encrypt_to_vec(&old, b"", b"old")), Some(b"old".to_vec()));
+    assert_eq!(old.decrypt(b"", &encrypt_to_vec(&new, b"", b"new")), None);
+    let before = encrypt_to_vec(&old, b"", b"old");
     old.keys.write().push(keys[1]);
-    assert_eq!(new.decrypt(b"", &encrypted(&old, b"", b"new")), Some(b"new".to_vec()));
-    assert_eq!(cipher().decrypt(b"", &encrypted(&old, b"", b"new")), None);
+    assert_eq!(new.decrypt(b"", &encrypt_to_vec(&old, b"", b"new")), Some(b"new".to_vec()));
+    assert_eq!(fixed_key_cipher().decrypt(b"", &encrypt_to_vec(&old, b"", b"new")), None);
     assert_eq!(old.decrypt(b"", &before), Some(b"old".to_vec()));
 }
 
 #[test]
-fn equal_texts_look_different() {
-    let cipher = cipher();
-    assert_ne!(encrypted(&cipher, b"", &[0; 40])[..40], encrypted(&cipher, b"", &[0; 40])[..40]);
+fn equal_plaintexts_have_different_ciphertexts() {
+    let cipher = fixed_key_cipher();
+    assert_ne!(
+        encrypt_to_vec(&cipher, b"", &[0; 40])[..40],
+        encrypt_to_vec(&cipher, b"", &[0; 40])[..40]
+    );
 }
 
-struct Encrypted {
+struct EncryptedEngineHarness {
     disk: Arc<MemoryDisk>,
     engine: EncryptedEngine,
 }
 
-fn over(engine: MemoryEngine) -> EncryptedEngine {
-    EncryptedEngine { engine: Arc::new(engine), cipher: cipher() }
+fn encrypted_engine(engine: MemoryEngine) -> EncryptedEngine {
+    EncryptedEngine { engine: Arc::new(engine), cipher: fixed_key_cipher() }
 }
 
-impl Harness for Encrypted {
+impl Harness for EncryptedEngineHarness {
     fn start() -> Self {
         let disk = MemoryDisk::new();
-        Encrypted { engine: over(MemoryEngine::open(Arc::clone(&disk))), disk }
+        EncryptedEngineHarness {
+            engine: encrypted_engine(MemoryEngine::open(Arc::clone(&disk))),
+            disk,
+        }
     }
 
     fn engine(&self) -> &dyn Engine {
         &self.engine
     }
 
-    fn crash(&mut self) {
-        self.engine = over(MemoryEngine::open(Arc::clone(&self.disk)));
+    fn crash_and_reopen(&mut self) {
+        self.engine = encrypted_engine(MemoryEngine::open(Arc::clone(&self.disk)));
     }
 }
 
-conformance_tests!(Encrypted);
+conformance_tests!(EncryptedEngineHarness);
 
 #[test]
-fn a_record_is_found_damaged_after_every_flipped_bit_and_under_another_key() {
-    let place = (KeyspaceId(1), PartitionId(2));
+fn record_with_flipped_bit_or_moved_to_another_key_is_reported_corrupt() {
+    let location = (KeyspaceId(1), PartitionId(2));
     let key = Key::from("k");
     let version = Version { timestamp: Timestamp(5), incarnation: Incarnation(6) };
     let record = Record::new(version, Some(Bytes::from_static(b"value")));
     let change = |key: &Key, value: Bytes| {
-        let (keyspace, partition) = place;
-        [Change { keyspace, partition, key: key.clone(), value: Some(value) }]
+        let (keyspace, partition) = location;
+        [RowChange { keyspace, partition, key: key.clone(), value: Some(value) }]
     };
-    let Encrypted { engine, .. } = Encrypted::start();
-    engine.create_keyspace(place.0).unwrap();
-    let clear = record_codec::encode(&key, &record);
-    let read = |key: &Key| record_codec::decode(key, &engine.get(place, key).unwrap().unwrap());
-    engine.engine.apply(&change(&key, clear.clone()), Lsn(1)).unwrap();
-    assert_eq!(read(&key), Ok(record.clone()), "stored in clear");
-    engine.apply(&change(&key, clear), Lsn(2)).unwrap();
+    let EncryptedEngineHarness { engine, .. } = EncryptedEngineHarness::start();
+    engine.create_keyspace(location.0).unwrap();
+    let unencrypted = record_codec::encode(&key, &record);
+    let read = |key: &Key| record_codec::decode(key, &engine.get(location, key).unwrap().unwrap());
+    engine.engine.apply(&change(&key, unencrypted.clone()), Lsn(1)).unwrap();
+    assert_eq!(read(&key), Ok(record.clone()), "a plaintext row must be readable");
+    engine.apply(&change(&key, unencrypted), Lsn(2)).unwrap();
     assert_eq!(read(&key), Ok(record));
-    let sound = engine.engine.get(place, &key).unwrap().unwrap();
-    for bit in 0..sound.len() * 8 {
-        let mut bytes = sound.to_vec();
+    let intact = engine.engine.get(location, &key).unwrap().unwrap();
+    for bit in 0..intact.len() * 8 {
+        let mut bytes = intact.to_vec();
         bytes[bit / 8] ^= 1 << (bit % 8);
         engine.engine.apply(&change(&key, bytes.into()), Lsn(3)).unwrap();
         assert!(read(&key).is_err(), "bit {bit}");
     }
     let other = Key::from("other");
-    engine.engine.apply(&change(&other, sound), Lsn(4)).unwrap();
+    engine.engine.apply(&change(&other, intact), Lsn(4)).unwrap();
     assert_eq!(read(&other), Err(CorruptRecord::Encrypted));
 }
 
 #[test]
-fn old_rows_are_encrypted_when_they_are_written_anew() {
-    let place = (KeyspaceId(1), PartitionId(2));
+fn rewriting_plaintext_rows_encrypts_them() {
+    let location = (KeyspaceId(1), PartitionId(2));
     let engine = Arc::new(MemoryEngine::open(MemoryDisk::new()));
     let version = Version { timestamp: Timestamp(5), incarnation: Incarnation(6) };
     let record = Record::new(version, Some(Bytes::from_static(b"value")));
     let keys = ["a", "b", "c"].map(Key::from);
-    let clear = Store::new(engine.clone()).unwrap();
-    let rows =
-        keys.clone().map(|key| (place.1, Row { keyspace: place.0, key, record: record.clone() }));
-    clear.publish(Lsn(3), rows.into_iter(), Moment(0));
-    clear.freeze();
-    while !clear.feed(10).unwrap().done {}
-    let store =
-        Store::new(Arc::new(EncryptedEngine { engine: engine.clone(), cipher: cipher() })).unwrap();
-    let formats = || keys.clone().map(|key| engine.get(place, &key).unwrap().unwrap()[0]);
+    let unencrypted = Store::new(engine.clone()).unwrap();
+    let rows = keys
+        .clone()
+        .map(|key| (location.1, Row { keyspace: location.0, key, record: record.clone() }));
+    unencrypted.publish_rows(Lsn(3), rows.into_iter(), Moment(0));
+    unencrypted.freeze_memtable();
+    while !unencrypted.flush_batch(10).unwrap().done {}
+    let store = Store::new(Arc::new(EncryptedEngine {
+        engine: engine.clone(),
+        cipher: fixed_key_cipher(),
+    }))
+    .unwrap();
+    let formats = || keys.clone().map(|key| engine.get(location, &key).unwrap().unwrap()[0]);
     assert_eq!(formats(), [1, 1, 1]);
-    assert_eq!(store.rewrite(place, None, 2).unwrap().as_ref(), Some(&keys[1]));
+    assert_eq!(store.rewrite_rows(location, None, 2).unwrap().as_ref(), Some(&keys[1]));
     assert_eq!(formats(), [FORMAT_ENCRYPTED, FORMAT_ENCRYPTED, 1]);
-    assert_eq!(store.rewrite(place, Some(&keys[1]), 2).unwrap(), None);
+    assert_eq!(store.rewrite_rows(location, Some(&keys[1]), 2).unwrap(), None);
     assert_eq!(formats(), [FORMAT_ENCRYPTED; 3]);
     assert_eq!(
-        keys.map(|key| store.read(place, &key).unwrap()),
+        keys.map(|key| store.read(location, &key).unwrap()),
         [(); 3].map(|()| Some(record.clone()))
     );
     assert_eq!(store.applied_lsn(), Lsn(3));

@@ -1,10 +1,12 @@
-//! Care that every engine on files takes, whatever library keeps its rows.
+//! Failure handling shared by all on-disk storage engines.
 //!
-//! * A panic of the library becomes an error of the one call that met it.
-//! * After one failed change, all later ones are refused.
-//! * Damage is noted for the next opening, which sets the directory aside.
-//! * Changes are counted, to tell whether all of them are durable.
-//! * Reads of single rows are timed, to tell whether they wait for the disk.
+//! * A panic in the storage library (such as sled) becomes an error returned from the call that
+//!   triggered it.
+//! * After one write fails, all later writes are rejected.
+//! * Corruption is recorded in a marker file, so that the next startup moves the engine directory
+//!   aside (quarantines it).
+//! * Modifications are counted, to track whether a checkpoint has made all of them durable.
+//! * Point reads are timed to estimate whether reads are blocking on disk I/O.
 
 use std::any::Any;
 use std::io;
@@ -14,237 +16,273 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use super::notes::Notes;
-use super::{EngineError, Quarantine};
-use crate::storage::disk::sync_parent;
+use super::markers::EngineMarkerFiles;
+use super::{EngineError, QuarantinedEngineDir};
+use crate::storage::disk::sync_parent_dir;
 use crate::types::Lsn;
 
-/// A read of one row that takes longer than this has most likely waited for the disk.
-const SLOW_READ: Duration = Duration::from_micros(150);
+/// A point read that takes longer than this has most likely blocked on disk I/O.
+const SLOW_READ_THRESHOLD: Duration = Duration::from_micros(150);
 
-/// A slow read adds this much to the score of slowness, and a fast one takes 1 off. So the score
-/// rises where more than a fifth of the reads are slow, and a thread that was preempted once does
-/// not count.
-const SLOW_SCORE: u64 = 4;
+/// The amount that a slow point read adds to the score. The score tracks whether reads are blocking
+/// on disk, and a fast read subtracts 1 from it. The score therefore rises only when more than a
+/// fifth of reads are slow. A single read delayed by thread preemption does not matter.
+const SLOW_READ_PENALTY: u64 = 4;
 
-/// From half of this score on, reads are expected to wait.
-const SLOW_SCORE_MAX: u64 = 128;
+/// The maximum of the score that tracks slow point reads. Once the score reaches half of this
+/// value, reads are assumed to block on disk I/O.
+const MAX_SLOW_SCORE: u64 = 128;
 
-/// Stands between an engine and the calls of its library.
+/// Wraps a storage engine's reads and writes with failure handling: it catches panics, records
+/// corruption, and rejects writes after one has failed. It also tracks changes that are not durable
+/// yet, and read latency.
 #[derive(Debug)]
-pub(crate) struct Guard {
-    notes: Notes,
-    /// The first failure of a change. Nothing written since is known to be on disk, or whole.
+pub(crate) struct EngineGuard {
+    markers: EngineMarkerFiles,
+    /// The error message of the first failed write, if any. Once it is set, all further writes are
+    /// rejected, because the engine's files may be inconsistent.
     failure: OnceLock<String>,
-    /// Counts beginnings and ends of changes.
+    /// A counter that is incremented both when a modification of the engine starts and when it
+    /// ends. It is compared with `checkpointed_changes` to detect changes that are not durable yet.
     changes: AtomicU64,
-    /// How many had been counted when the last checkpoint that has ended began. A change that went
-    /// on then is counted once more at its end.
-    changes_settled: AtomicU64,
+    /// The value of `changes` when the last completed checkpoint started. If a modification was in
+    /// progress at that time, it increments `changes` again when it ends, so the engine still
+    /// counts as dirty.
+    checkpointed_changes: AtomicU64,
     checkpoints: AtomicU64,
     slow_score: AtomicU64,
 }
 
-impl Guard {
-    /// Begins to guard a directory, which need not exist yet.
+impl EngineGuard {
+    /// Creates a guard for `dir`, which need not exist yet.
     ///
     /// # Errors
-    /// [`EngineError::Damaged`] if damage was noted there.
-    pub(crate) fn of(dir: &Path) -> Result<Self, EngineError> {
-        let notes = Notes::in_dir(dir);
-        if let Some(noted) = notes.damage().during("looked for a note of damage")? {
-            return Err(EngineError::Damaged { detail: format!("found while it ran: {noted}") });
+    /// Returns [`EngineError::Corrupt`] if the directory has a corruption marker.
+    pub(crate) fn new(dir: &Path) -> Result<Self, EngineError> {
+        let markers = EngineMarkerFiles::in_dir(dir);
+        if let Some(recorded) = markers
+            .read_corruption_marker()
+            .with_operation_context("reading the corruption marker")?
+        {
+            return Err(EngineError::Corrupt {
+                detail: format!("the corruption was detected during a previous run: {recorded}"),
+            });
         }
-        let (changes, changes_settled, checkpoints, slow_score, failure) = Default::default();
-        Ok(Guard { notes, failure, changes, changes_settled, checkpoints, slow_score })
+        let (changes, checkpointed_changes, checkpoints, slow_score, failure) = Default::default();
+        Ok(EngineGuard { markers, failure, changes, checkpointed_changes, checkpoints, slow_score })
     }
 
-    /// Refuses an engine that has opened with less than a checkpoint had made durable.
-    pub(crate) fn check_whole(&self, applied: Lsn) -> Result<(), EngineError> {
-        let durable = self.notes.checkpoint().during("read its checkpoint mark")?;
-        let held = applied.0;
+    /// Fails if the engine has lost data, that is, if it opened with an applied LSN below its last
+    /// checkpoint.
+    pub(crate) fn check_no_data_loss(&self, applied: Lsn) -> Result<(), EngineError> {
+        let durable = self
+            .markers
+            .read_checkpoint_lsn()
+            .with_operation_context("reading the checkpoint marker")?;
+        let applied_lsn = applied.0;
         let durable = durable.unwrap_or_default().0;
-        if held >= durable {
+        if applied_lsn >= durable {
             return Ok(());
         }
-        let detail = format!("it holds rows up to LSN {held}, but {durable} had been made durable");
-        Err(EngineError::Damaged { detail })
+        let detail = format!(
+            "the engine has lost data: it contains changes up to LSN {applied_lsn}, but its last \
+             checkpoint covered LSN {durable}"
+        );
+        Err(EngineError::Corrupt { detail })
     }
 
-    /// Notes that everything up to an LSN is durable.
-    pub(crate) fn note_durable(&self, lsn: Lsn) -> Result<(), EngineError> {
-        self.notes.note_checkpoint(lsn).during("wrote its checkpoint mark")
+    /// Writes the checkpoint marker file, which records that all changes up to `lsn` are durable in
+    /// the engine.
+    pub(crate) fn record_durable_lsn(&self, lsn: Lsn) -> Result<(), EngineError> {
+        self.markers.record_checkpoint(lsn).with_operation_context("writing the checkpoint marker")
     }
 
-    /// Does work that only reads. Damage that it meets is noted for the next opening.
-    pub(crate) fn reading<T>(
+    /// Runs a read-only operation, converting a panic into an error. If it finds corruption, writes
+    /// the corruption marker file, so that the engine is quarantined at the next startup.
+    pub(crate) fn run_read_operation<T>(
         &self,
         during: &'static str,
-        work: impl FnOnce() -> Result<T, EngineError>,
+        operation: impl FnOnce() -> Result<T, EngineError>,
     ) -> Result<T, EngineError> {
-        let outcome = guarded(during, work);
-        if let Err(EngineError::Damaged { detail }) = &outcome {
-            self.notes.note_damage(detail);
+        let result = catch_panic(during, operation);
+        if let Err(EngineError::Corrupt { detail }) = &result {
+            self.markers.record_corruption(detail);
         }
-        outcome
+        result
     }
 
-    /// As [`Guard::reading`], of a read of one row.
-    #[allow(clippy::disallowed_methods, reason = "times a disk that no simulation has")]
-    pub(crate) fn reading_a_row<T>(
+    /// Like [`EngineGuard::run_read_operation`], but also times the operation as a point read.
+    #[allow(
+        clippy::disallowed_methods,
+        reason = "this function measures real disk latency, which is not simulated"
+    )]
+    pub(crate) fn run_point_read<T>(
         &self,
-        work: impl FnOnce() -> Result<T, EngineError>,
+        operation: impl FnOnce() -> Result<T, EngineError>,
     ) -> Result<T, EngineError> {
-        let began = Instant::now();
-        let outcome = self.reading("read a row", work);
-        self.note_read(began.elapsed());
-        outcome
+        let started = Instant::now();
+        let result = self.run_read_operation("reading a row", operation);
+        self.record_read_latency(started.elapsed());
+        result
     }
 
-    /// Notes how long a read of one row took.
-    pub(crate) fn note_read(&self, took: Duration) {
-        // Readers may undo each other's notes, which the next reads make up for.
+    /// Updates the score that tracks slow reads with the duration of one point read.
+    pub(crate) fn record_read_latency(&self, elapsed: Duration) {
+        // The score is not updated atomically, so concurrent readers may overwrite each other's
+        // updates. That is acceptable, because later reads correct the score.
         let score = self.slow_score.load(Ordering::Relaxed);
-        if took > SLOW_READ {
-            self.slow_score.store((score + SLOW_SCORE).min(SLOW_SCORE_MAX), Ordering::Relaxed);
+        if elapsed > SLOW_READ_THRESHOLD {
+            self.slow_score
+                .store((score + SLOW_READ_PENALTY).min(MAX_SLOW_SCORE), Ordering::Relaxed);
         } else if score > 0 {
             self.slow_score.store(score - 1, Ordering::Relaxed);
         }
     }
 
-    /// Whether many of the latest reads have waited for the disk.
+    /// Returns whether many recent reads have blocked on disk I/O.
     pub(crate) fn are_reads_slow(&self) -> bool {
-        self.slow_score.load(Ordering::Relaxed) >= SLOW_SCORE_MAX / 2
+        self.slow_score.load(Ordering::Relaxed) >= MAX_SLOW_SCORE / 2
     }
 
-    /// Does work that writes files; after one failure all further such work is refused.
-    pub(crate) fn writing<T>(
+    /// Runs an operation that writes files. After one failure, all further writes are rejected.
+    pub(crate) fn run_write_operation<T>(
         &self,
         during: &'static str,
-        work: impl FnOnce() -> Result<T, EngineError>,
+        operation: impl FnOnce() -> Result<T, EngineError>,
     ) -> Result<T, EngineError> {
         if let Some(failure) = self.failure.get() {
             let detail = format!("an earlier write or checkpoint failed: {failure}");
             return Err(EngineError::Failed { during, detail });
         }
-        let outcome = self.reading(during, work);
-        match &outcome {
+        let result = self.run_read_operation(during, operation);
+        // An unknown keyspace is the caller's mistake and leaves the files intact. Any other error
+        // is recorded, so that all later writes are rejected.
+        match &result {
             Ok(_) | Err(EngineError::UnknownKeyspace { .. }) => {}
             Err(error) => drop(self.failure.set(error.to_string())),
         }
-        outcome
+        result
     }
 
-    /// As [`Guard::writing`], of work that only a later checkpoint makes durable.
-    pub(crate) fn changing<T>(
+    /// Like [`EngineGuard::run_write_operation`], for a change that becomes durable only at the
+    /// next checkpoint.
+    pub(crate) fn write_and_mark_dirty<T>(
         &self,
         during: &'static str,
-        work: impl FnOnce() -> Result<T, EngineError>,
+        operation: impl FnOnce() -> Result<T, EngineError>,
     ) -> Result<T, EngineError> {
         self.changes.fetch_add(1, Ordering::AcqRel);
-        let outcome = self.writing(during, work);
+        let result = self.run_write_operation(during, operation);
         self.changes.fetch_add(1, Ordering::AcqRel);
-        outcome
+        result
     }
 
-    /// Makes a checkpoint. `flush` makes all earlier changes durable, which reach up to `covered`.
+    /// Performs a checkpoint. `flush` must make all earlier changes durable, up to the LSN
+    /// `covered`.
     pub(crate) fn checkpoint(
         &self,
         covered: Lsn,
         flush: impl FnOnce() -> Result<(), EngineError>,
     ) -> Result<(), EngineError> {
+        // Read the counter before flushing, so that changes made during the flush leave the engine
+        // dirty.
         let changes = self.changes.load(Ordering::Acquire);
-        self.writing("made a checkpoint", || {
+        self.run_write_operation("writing a checkpoint", || {
             flush()?;
-            self.changes_settled.store(changes, Ordering::Release);
-            // The mark may only follow what it vouches for.
-            self.note_durable(covered)?;
+            self.checkpointed_changes.store(changes, Ordering::Release);
+            // Write the checkpoint marker file only after the data is durable. If the marker came
+            // first, a crash between the two steps would be mistaken for data loss at the next
+            // startup.
+            self.record_durable_lsn(covered)?;
             self.checkpoints.fetch_add(1, Ordering::Relaxed);
             Ok(())
         })
     }
 
-    /// Whether there are changes that no checkpoint has made durable.
-    pub(crate) fn is_unsettled(&self) -> bool {
-        self.changes_settled.load(Ordering::Acquire) != self.changes.load(Ordering::Acquire)
+    /// Returns whether there are changes that no checkpoint has made durable yet.
+    pub(crate) fn is_dirty(&self) -> bool {
+        self.checkpointed_changes.load(Ordering::Acquire) != self.changes.load(Ordering::Acquire)
     }
 
-    /// Whether a change has failed.
+    /// Returns whether a write has failed.
     pub(crate) fn is_failed(&self) -> bool {
         self.failure.get().is_some()
     }
 
-    /// Checkpoints since the opening.
-    pub(crate) fn checkpoints(&self) -> u64 {
+    /// Returns the number of checkpoints since the engine was opened.
+    pub(crate) fn checkpoint_count(&self) -> u64 {
         self.checkpoints.load(Ordering::Relaxed)
     }
 }
 
-/// Opens a directory by `open`. If that finds damage, the directory is set aside and made anew.
-pub(crate) fn open_or_set_aside<E>(
+/// Opens an engine with `open`. If it is corrupt, quarantines the directory and opens an empty
+/// engine.
+pub(crate) fn open_or_quarantine<E>(
     dir: &Path,
     open: impl Fn() -> Result<E, EngineError>,
-) -> Result<(E, Option<Quarantine>), EngineError> {
+) -> Result<(E, Option<QuarantinedEngineDir>), EngineError> {
     let reason = match open() {
-        Err(EngineError::Damaged { detail }) => detail,
+        Err(EngineError::Corrupt { detail }) => detail,
         opened => return Ok((opened?, None)),
     };
-    let path = set_aside(dir).during("set its damaged directory aside")?;
+    let path = quarantine_dir(dir).with_operation_context("quarantining the corrupt directory")?;
     tracing::error!(
         dir = %dir.display(), quarantine = %path.display(), reason,
-        "engine is damaged and was set aside; starting with an empty one",
+        "storage engine is corrupt and was quarantined; starting with an empty engine",
     );
-    Ok((open()?, Some(Quarantine { path, reason })))
+    Ok((open()?, Some(QuarantinedEngineDir { path, reason })))
 }
 
-/// Renames a directory to `<dir>.quarantined-<n>`, with the first number that is free.
-fn set_aside(dir: &Path) -> io::Result<PathBuf> {
-    let named = |number: u32| dir.with_extension(format!("quarantined-{number}"));
+/// Renames `dir` to `<dir>.quarantined-<n>`, using the lowest unused number.
+fn quarantine_dir(dir: &Path) -> io::Result<PathBuf> {
+    let quarantine_path = |number: u32| dir.with_extension(format!("quarantined-{number}"));
     let mut number = 1;
-    while named(number).exists() {
+    while quarantine_path(number).exists() {
         number += 1;
     }
-    std::fs::rename(dir, named(number))?;
-    sync_parent(dir)?;
-    Ok(named(number))
+    std::fs::rename(dir, quarantine_path(number))?;
+    sync_parent_dir(dir)?;
+    Ok(quarantine_path(number))
 }
 
-/// Does `work`, and turns a panic in it into [`EngineError::Damaged`]: libraries panic on much of
-/// what they find damaged. The panic's message is printed as always.
-pub(crate) fn guarded<T>(
+/// Runs `operation` and converts a panic into [`EngineError::Corrupt`], because the storage engine
+/// libraries often panic on corrupt data. The panic hook still prints the message.
+pub(crate) fn catch_panic<T>(
     during: &'static str,
-    work: impl FnOnce() -> Result<T, EngineError>,
+    operation: impl FnOnce() -> Result<T, EngineError>,
 ) -> Result<T, EngineError> {
-    catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(|panic| {
-        let detail = format!("it panicked while it {during}: {}", words_of(&*panic));
-        Err(EngineError::Damaged { detail })
+    catch_unwind(AssertUnwindSafe(operation)).unwrap_or_else(|panic| {
+        let detail = format!("the engine panicked while {during}: {}", panic_message(&*panic));
+        Err(EngineError::Corrupt { detail })
     })
 }
 
-fn words_of(panic: &(dyn Any + Send)) -> &str {
+fn panic_message(panic: &(dyn Any + Send)) -> &str {
     let text = panic.downcast_ref::<&str>().copied();
     text.or_else(|| panic.downcast_ref::<String>().map(String::as_str)).unwrap_or("no message")
 }
 
-/// Gives an operation's errors a name and the right kind.
-pub(crate) trait During<T> {
-    /// `during` is what was being done, as a verb in the past tense.
+/// Converts a library error into an [`EngineError`] that names the failed operation.
+pub(crate) trait ErrorContext<T> {
+    /// Attaches the operation, given as a gerund phrase such as "reading a row".
     ///
     /// # Errors
-    /// [`EngineError::Damaged`] when what is on disk contradicts itself, otherwise
-    /// [`EngineError::Failed`].
-    fn during(self, during: &'static str) -> Result<T, EngineError>;
+    /// Returns [`EngineError::Corrupt`] if the data on disk is inconsistent, and
+    /// [`EngineError::Failed`] otherwise.
+    fn with_operation_context(self, during: &'static str) -> Result<T, EngineError>;
 }
 
-impl<T> During<T> for io::Result<T> {
-    fn during(self, during: &'static str) -> Result<T, EngineError> {
+impl<T> ErrorContext<T> for io::Result<T> {
+    fn with_operation_context(self, during: &'static str) -> Result<T, EngineError> {
         self.map_err(|error| EngineError::Failed { during, detail: error.to_string() })
     }
 }
 
-/// A lock held by another process, a full disk or missing rights say nothing of the data. Files
-/// that are missing or too short are damage.
-pub(crate) fn says_damage(error: &io::Error) -> bool {
+/// Returns whether an I/O error indicates corruption.
+///
+/// Missing, truncated and invalid files do. A lock held by another process, a full disk or missing
+/// permissions do not.
+pub(crate) fn is_corruption(error: &io::Error) -> bool {
     matches!(
         error.kind(),
         io::ErrorKind::UnexpectedEof | io::ErrorKind::InvalidData | io::ErrorKind::NotFound
@@ -256,30 +294,35 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_panic_becomes_damage_with_its_words() {
-        let outcome: Result<(), _> = guarded("read a row", || panic!("page {} is gone", 7));
-        let error = outcome.unwrap_err();
-        assert!(matches!(error, EngineError::Damaged { .. }));
-        assert!(error.to_string().contains("read a row: page 7 is gone"), "{error}");
+    fn panic_becomes_corruption_error_with_message() {
+        let result: Result<(), _> = catch_panic("reading a row", || panic!("page {} is gone", 7));
+        let error = result.unwrap_err();
+        assert!(matches!(error, EngineError::Corrupt { .. }));
+        assert!(error.to_string().contains("reading a row: page 7 is gone"), "{error}");
     }
 
     #[test]
-    fn later_changes_are_refused_with_the_words_of_the_first_failure() {
+    fn later_writes_are_rejected_with_first_error() {
         let dir = tempfile::tempdir().unwrap();
-        let guard = Guard::of(dir.path()).unwrap();
-        let full = || Err::<(), _>(io::Error::other("no room")).during("merged tables");
-        assert!(guard.writing("merged tables", full).is_err());
-        let refusal = guard.checkpoint(Lsn(1), || Ok(())).unwrap_err().to_string();
-        assert!(refusal.contains("merged tables: no room"), "{refusal}");
+        let guard = EngineGuard::new(dir.path()).unwrap();
+        let full =
+            || Err::<(), _>(io::Error::other("disk full")).with_operation_context("compacting");
+        assert!(guard.run_write_operation("compacting", full).is_err());
+        let error = guard.checkpoint(Lsn(1), || Ok(())).unwrap_err().to_string();
+        assert!(error.contains("compacting: disk full"), "{error}");
     }
 
     #[test]
-    fn reads_count_as_slow_while_many_of_them_are() {
+    fn reads_count_as_slow_only_if_enough_of_them_block() {
         let dir = tempfile::tempdir().unwrap();
-        let guard = Guard::of(dir.path()).unwrap();
+        let guard = EngineGuard::new(dir.path()).unwrap();
         for (one_in, is_slow) in [(10, false), (3, true), (1, true), (100, false)] {
             for read in 1..=1000 {
-                guard.note_read(if read % one_in == 0 { 100 * SLOW_READ } else { SLOW_READ / 10 });
+                guard.record_read_latency(if read % one_in == 0 {
+                    100 * SLOW_READ_THRESHOLD
+                } else {
+                    SLOW_READ_THRESHOLD / 10
+                });
             }
             assert_eq!(guard.are_reads_slow(), is_slow, "one in {one_in}");
         }

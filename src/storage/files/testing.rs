@@ -1,7 +1,7 @@
-//! A disk in memory for tests: counts and fails operations, runs full, loses power.
+//! An in-memory disk for tests that can inject faults, run out of space and simulate power loss.
 //!
-//! After a power loss each page of a file is either as last synced or as last written, at random;
-//! the names are either as last synced or as they were.
+//! After a power loss, each page of a file randomly has either its last synced or its last written
+//! contents. The directory entries are either all as last synced or all current.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
@@ -12,41 +12,43 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use crate::storage::encryption::Cipher;
-use crate::storage::encryption::tests::cipher;
+use crate::storage::encryption::tests::fixed_key_cipher;
 use crate::storage::files::{FileHandle, Files};
 
-/// Small, so that a few small frames span several pages.
+/// The size of the pages that a simulated power loss keeps or reverts independently. It is small,
+/// so that even a few small WAL records span several pages.
 const PAGE_BYTES: usize = 64;
 
-/// Something that changes the disk, and so can be made to fail.
+/// A mutating disk operation into which a fault can be injected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Op {
+pub(crate) enum DiskOperation {
     Create,
     Write,
     Sync,
     SetLen,
     Remove,
     Rename,
-    SyncFolder,
+    SyncDir,
 }
 
-/// A disk in memory. Clones share it.
+/// An in-memory disk. Clones share the same state.
 #[derive(Clone, Default)]
 pub(crate) struct MemoryFiles {
-    disk: Arc<Mutex<Disk>>,
+    disk: Arc<Mutex<MemoryDiskState>>,
     cipher: Option<Arc<Cipher>>,
 }
 
+/// The files of a simulated disk, both as they are now and as they would survive a power loss.
 #[derive(Default)]
-struct Disk {
+struct MemoryDiskState {
     names: BTreeMap<String, FileId>,
     durable_names: BTreeMap<String, FileId>,
-    contents: BTreeMap<FileId, Content>,
+    contents: BTreeMap<FileId, FileContent>,
     next_file: u64,
-    bytes_max: Option<usize>,
-    fault: Option<Fault>,
+    max_bytes: Option<usize>,
+    fault: Option<InjectedFault>,
     operations: u64,
-    /// After this many operations none succeeds any more.
+    /// The value of `operations` at which the simulated crash occurs. All later operations fail.
     crash_after: Option<u64>,
 }
 
@@ -54,104 +56,109 @@ struct Disk {
 struct FileId(u64);
 
 #[derive(Clone, Default)]
-struct Content {
+struct FileContent {
     bytes: Vec<u8>,
     durable: Vec<u8>,
 }
 
 #[derive(Clone, Copy)]
-struct Fault {
-    op: Op,
-    /// How many of the kind still succeed.
+struct InjectedFault {
+    op: DiskOperation,
+    /// The number of matching operations that succeed before the fault fires.
     passes: u64,
-    /// `None` when the process has too many files open, for which there is no kind.
+    /// The error to return. `None` means EMFILE, which has no `ErrorKind`.
     kind: Option<ErrorKind>,
 }
 
 impl MemoryFiles {
-    /// An empty disk on which what clients wrote is encrypted, or not.
+    /// Creates an empty disk, with or without encryption.
     pub(crate) fn new(encrypted: bool) -> MemoryFiles {
-        MemoryFiles::default().encrypted_by(encrypted.then(cipher))
+        MemoryFiles::default().with_cipher(encrypted.then(fixed_key_cipher))
     }
 
-    /// This disk, as it is opened with a cipher or without.
-    pub(crate) fn encrypted_by(&self, cipher: Option<Arc<Cipher>>) -> MemoryFiles {
+    /// Returns a handle to the same disk that uses `cipher`.
+    pub(crate) fn with_cipher(&self, cipher: Option<Arc<Cipher>>) -> MemoryFiles {
         MemoryFiles { disk: Arc::clone(&self.disk), cipher }
     }
 
-    /// Lets `passes` operations of a kind succeed and fails the one after, once.
-    pub(crate) fn fail(&self, op: Op, passes: u64, kind: ErrorKind) {
-        self.disk.lock().fault = Some(Fault { op, passes, kind: Some(kind) });
+    /// Injects one failure: the next `passes` operations of type `op` succeed, and the one after
+    /// them fails with `kind`.
+    pub(crate) fn inject_failure(&self, op: DiskOperation, passes: u64, kind: ErrorKind) {
+        self.disk.lock().fault = Some(InjectedFault { op, passes, kind: Some(kind) });
     }
 
-    /// Fails the next operation of a kind for want of a file descriptor, once.
-    pub(crate) fn run_out_of_files(&self, op: Op) {
-        self.disk.lock().fault = Some(Fault { op, passes: 0, kind: None });
+    /// Makes the next `op` fail once with EMFILE.
+    pub(crate) fn fail_with_emfile(&self, op: DiskOperation) {
+        self.disk.lock().fault = Some(InjectedFault { op, passes: 0, kind: None });
     }
 
-    /// Bounds the bytes of all files together; `None` lifts the bound.
-    pub(crate) fn limit_bytes(&self, bytes_max: Option<usize>) {
-        self.disk.lock().bytes_max = bytes_max;
+    /// Limits the total size of all files. `None` removes the limit.
+    pub(crate) fn set_capacity_bytes(&self, max_bytes: Option<usize>) {
+        self.disk.lock().max_bytes = max_bytes;
     }
 
-    /// Lets `operations` more succeed; the next one is done by half and from then on all fail.
-    pub(crate) fn crash_after(&self, operations: u64) {
+    /// Schedules a simulated crash. The next `operations` disk operations succeed, and all later
+    /// ones fail. If the first operation that fails is a write, half of its bytes are written.
+    pub(crate) fn crash_after_operations(&self, operations: u64) {
         let mut disk = self.disk.lock();
         disk.crash_after = Some(disk.operations + operations);
     }
 
-    /// Ends the crash without a loss of power: the process was killed and its writes are all there.
+    /// Ends the simulated crash, so that operations succeed again. Unsynced writes are kept, as
+    /// they are when a process is killed but the machine keeps running.
     pub(crate) fn restart(&self) {
         self.disk.lock().crash_after = None;
     }
 
-    /// The disk as it may be found after the power went.
-    pub(crate) fn power_loss(&self, seed: u64) -> MemoryFiles {
+    /// Returns one possible state of the disk after a power loss.
+    pub(crate) fn after_power_loss(&self, seed: u64) -> MemoryFiles {
         let disk = self.disk.lock();
         let mut rng = StdRng::seed_from_u64(seed);
         let names = if rng.random_bool(0.5) { &disk.names } else { &disk.durable_names };
-        let after = MemoryFiles::default().encrypted_by(self.cipher.clone());
+        let after = MemoryFiles::default().with_cipher(self.cipher.clone());
         for (name, id) in names {
-            after.put(name, disk.contents[id].after_power_loss(&mut rng));
+            after.set_file_contents(name, disk.contents[id].after_power_loss(&mut rng));
         }
         after
     }
 
-    /// A disk with the same files that shares nothing with this one.
+    /// Returns an independent copy of the disk.
     pub(crate) fn copy(&self) -> MemoryFiles {
-        let after = MemoryFiles::default().encrypted_by(self.cipher.clone());
-        for name in self.names() {
-            after.put(&name, self.bytes(&name));
+        let after = MemoryFiles::default().with_cipher(self.cipher.clone());
+        for name in self.file_names() {
+            after.set_file_contents(&name, self.file_contents(&name));
         }
         after
     }
 
-    pub(crate) fn names(&self) -> Vec<String> {
+    pub(crate) fn file_names(&self) -> Vec<String> {
         self.disk.lock().names.keys().cloned().collect()
     }
 
-    pub(crate) fn bytes(&self, name: &str) -> Vec<u8> {
+    pub(crate) fn file_contents(&self, name: &str) -> Vec<u8> {
         let disk = self.disk.lock();
         disk.contents[&disk.names[name]].bytes.clone()
     }
 
-    /// Sets a file's bytes, durably.
-    pub(crate) fn put(&self, name: &str, bytes: Vec<u8>) {
+    /// Durably sets the contents of a file.
+    pub(crate) fn set_file_contents(&self, name: &str, bytes: Vec<u8>) {
         let mut disk = self.disk.lock();
-        let id = disk.add(name);
+        let id = disk.add_empty_file(name);
         disk.durable_names.insert(name.to_owned(), id);
-        disk.contents.insert(id, Content { durable: bytes.clone(), bytes });
+        disk.contents.insert(id, FileContent { durable: bytes.clone(), bytes });
     }
 
-    /// Changes a file's bytes, durably.
-    pub(crate) fn edit(&self, name: &str, change: impl FnOnce(&mut Vec<u8>)) {
-        let mut bytes = self.bytes(name);
+    /// Durably modifies the contents of a file.
+    pub(crate) fn edit_file(&self, name: &str, change: impl FnOnce(&mut Vec<u8>)) {
+        let mut bytes = self.file_contents(name);
         change(&mut bytes);
-        self.put(name, bytes);
+        self.set_file_contents(name, bytes);
     }
 }
 
-impl Content {
+impl FileContent {
+    /// Returns one possible content of the file after a power loss, in which unsynced writes may be
+    /// lost.
     fn after_power_loss(&self, rng: &mut StdRng) -> Vec<u8> {
         let len = if rng.random_bool(0.5) { self.bytes.len() } else { self.durable.len() };
         let mut after = self.bytes.clone();
@@ -175,20 +182,20 @@ impl Content {
     }
 }
 
-impl Disk {
-    fn add(&mut self, name: &str) -> FileId {
+impl MemoryDiskState {
+    fn add_empty_file(&mut self, name: &str) -> FileId {
         self.next_file += 1;
         let id = FileId(self.next_file);
         self.names.insert(name.to_owned(), id);
-        self.contents.insert(id, Content::default());
+        self.contents.insert(id, FileContent::default());
         id
     }
 
-    /// Counts an operation; fails it if it was to fail.
-    fn enter(&mut self, op: Op) -> io::Result<()> {
+    /// Counts an operation and fails it if a crash or fault is scheduled.
+    fn start_operation(&mut self, op: DiskOperation) -> io::Result<()> {
         self.operations += 1;
         if self.crash_after.is_some_and(|last| self.operations > last) {
-            return Err(io::Error::other("the machine is off"));
+            return Err(io::Error::other("simulated crash"));
         }
         match &mut self.fault {
             Some(fault) if fault.op == op && fault.passes == 0 => {
@@ -205,8 +212,8 @@ impl Disk {
         }
     }
 
-    /// True when the machine has just gone off and the last operation may be half done.
-    fn just_crashed(&self) -> bool {
+    /// Returns whether the current operation is the one that the crash interrupts.
+    fn is_crashing_operation(&self) -> bool {
         self.crash_after.is_some_and(|last| self.operations == last + 1)
     }
 
@@ -214,9 +221,9 @@ impl Disk {
         self.names.values().map(|id| self.contents[id].bytes.len()).sum()
     }
 
-    fn refuse_growth(&self, id: FileId, end: usize) -> io::Result<()> {
+    fn check_capacity(&self, id: FileId, end: usize) -> io::Result<()> {
         let growth = end.saturating_sub(self.contents[&id].bytes.len());
-        match self.bytes_max {
+        match self.max_bytes {
             Some(max) if growth > 0 && self.used_bytes() + growth > max => {
                 Err(ErrorKind::StorageFull.into())
             }
@@ -224,26 +231,26 @@ impl Disk {
         }
     }
 
-    fn id(&self, name: &str) -> io::Result<FileId> {
+    fn file_id(&self, name: &str) -> io::Result<FileId> {
         self.names.get(name).copied().ok_or_else(|| ErrorKind::NotFound.into())
     }
 }
 
 struct MemoryFile {
-    disk: Arc<Mutex<Disk>>,
+    disk: Arc<Mutex<MemoryDiskState>>,
     id: FileId,
 }
 
 impl MemoryFile {
-    fn with<T>(&self, work: impl FnOnce(&mut Content) -> T) -> T {
-        work(self.disk.lock().contents.get_mut(&self.id).unwrap())
+    fn with_content<T>(&self, action: impl FnOnce(&mut FileContent) -> T) -> T {
+        action(self.disk.lock().contents.get_mut(&self.id).unwrap())
     }
 }
 
 impl FileHandle for MemoryFile {
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<usize> {
         let offset = usize::try_from(offset).unwrap();
-        self.with(|content| {
+        self.with_content(|content| {
             let rest = content.bytes.get(offset..).unwrap_or_default();
             let len = rest.len().min(buffer.len());
             buffer[..len].copy_from_slice(&rest[..len]);
@@ -254,92 +261,93 @@ impl FileHandle for MemoryFile {
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         let offset = usize::try_from(offset).unwrap();
         let mut disk = self.disk.lock();
-        disk.refuse_growth(self.id, offset + bytes.len())?;
-        let result = disk.enter(Op::Write);
-        // A write that fails may have been done in part.
-        let done = match &result {
+        disk.check_capacity(self.id, offset + bytes.len())?;
+        let result = disk.start_operation(DiskOperation::Write);
+        // Simulate a torn write: a write that hits an injected fault or the crash stores only its
+        // first half. Writes after the crash store nothing.
+        let written = match &result {
             Ok(()) => bytes.len(),
-            Err(_) if disk.crash_after.is_none() || disk.just_crashed() => bytes.len() / 2,
+            Err(_) if disk.crash_after.is_none() || disk.is_crashing_operation() => bytes.len() / 2,
             Err(_) => 0,
         };
-        disk.contents.get_mut(&self.id).unwrap().write(offset, &bytes[..done]);
+        disk.contents.get_mut(&self.id).unwrap().write(offset, &bytes[..written]);
         result
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        self.disk.lock().enter(Op::Sync)?;
-        self.with(|content| content.durable = content.bytes.clone());
+        self.disk.lock().start_operation(DiskOperation::Sync)?;
+        self.with_content(|content| content.durable = content.bytes.clone());
         Ok(())
     }
 
     fn size_bytes(&self) -> io::Result<u64> {
-        Ok(self.with(|content| content.bytes.len() as u64))
+        Ok(self.with_content(|content| content.bytes.len() as u64))
     }
 
     fn set_len(&self, bytes: u64) -> io::Result<()> {
         let bytes = usize::try_from(bytes).unwrap();
         let mut disk = self.disk.lock();
-        disk.enter(Op::SetLen)?;
+        disk.start_operation(DiskOperation::SetLen)?;
         disk.contents.get_mut(&self.id).unwrap().bytes.resize(bytes, 0);
         Ok(())
     }
 }
 
-fn folder_of(name: &str) -> &str {
-    name.split_once('/').map_or("", |(folder, _)| folder)
+fn parent_dir(name: &str) -> &str {
+    name.split_once('/').map_or("", |(dir, _)| dir)
 }
 
 impl Files for MemoryFiles {
-    fn list(&self, folder: &str) -> io::Result<Vec<String>> {
-        let names = self.names().into_iter().filter(|name| folder_of(name) == folder);
+    fn list(&self, dir: &str) -> io::Result<Vec<String>> {
+        let names = self.file_names().into_iter().filter(|name| parent_dir(name) == dir);
         Ok(names.map(|name| name.rsplit('/').next().unwrap().to_owned()).collect())
     }
 
     fn open(&self, name: &str) -> io::Result<Box<dyn FileHandle>> {
-        let id = self.disk.lock().id(name)?;
+        let id = self.disk.lock().file_id(name)?;
         Ok(Box::new(MemoryFile { disk: Arc::clone(&self.disk), id }))
     }
 
     fn create(&self, name: &str) -> io::Result<Box<dyn FileHandle>> {
         let mut disk = self.disk.lock();
-        disk.enter(Op::Create)?;
-        if disk.id(name).is_ok() {
+        disk.start_operation(DiskOperation::Create)?;
+        if disk.file_id(name).is_ok() {
             return Err(ErrorKind::AlreadyExists.into());
         }
-        let id = disk.add(name);
+        let id = disk.add_empty_file(name);
         Ok(Box::new(MemoryFile { disk: Arc::clone(&self.disk), id }))
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
         let mut disk = self.disk.lock();
-        disk.enter(Op::Remove)?;
-        disk.id(name)?;
+        disk.start_operation(DiskOperation::Remove)?;
+        disk.file_id(name)?;
         disk.names.remove(name);
         Ok(())
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         let mut disk = self.disk.lock();
-        disk.enter(Op::Rename)?;
-        let id = disk.id(from)?;
+        disk.start_operation(DiskOperation::Rename)?;
+        let id = disk.file_id(from)?;
         disk.names.remove(from);
         disk.names.insert(to.to_owned(), id);
         Ok(())
     }
 
-    fn sync_folder(&self, folder: &str) -> io::Result<()> {
+    fn sync_dir(&self, dir: &str) -> io::Result<()> {
         let mut disk = self.disk.lock();
-        disk.enter(Op::SyncFolder)?;
-        disk.durable_names.retain(|name, _| folder_of(name) != folder);
+        disk.start_operation(DiskOperation::SyncDir)?;
+        disk.durable_names.retain(|name, _| parent_dir(name) != dir);
         let current = disk.names.clone();
-        let durable = current.into_iter().filter(|(name, _)| folder_of(name) == folder);
+        let durable = current.into_iter().filter(|(name, _)| parent_dir(name) == dir);
         disk.durable_names.extend(durable);
         Ok(())
     }
 
     fn free_bytes(&self) -> io::Result<u64> {
         let disk = self.disk.lock();
-        let max = disk.bytes_max.unwrap_or(usize::MAX);
+        let max = disk.max_bytes.unwrap_or(usize::MAX);
         Ok(max.saturating_sub(disk.used_bytes()) as u64)
     }
 
@@ -348,20 +356,20 @@ impl Files for MemoryFiles {
     }
 }
 
-/// Runs a test for many seeds; a failure names the seed and how to run it alone.
-pub(crate) fn for_seeds(test: &str, count: u64, run: impl Fn(u64)) {
-    struct Named<'a>(&'a str, u64);
-    impl Drop for Named<'_> {
+/// Runs a test with `count` seeds. On failure, prints the command that replays the failing seed.
+pub(crate) fn run_with_seeds(test: &str, count: u64, run: impl Fn(u64)) {
+    struct ReplayOnPanic<'a>(&'a str, u64);
+    impl Drop for ReplayOnPanic<'_> {
         fn drop(&mut self) {
             if std::thread::panicking() {
                 eprintln!("replay: COTERIE_SEED={} cargo test --lib {}", self.1, self.0);
             }
         }
     }
-    let only = std::env::var("COTERIE_SEED").ok().and_then(|seed| seed.parse().ok());
-    let seeds = only.map_or(0..count, |seed: u64| seed..seed + 1);
+    let fixed_seed = std::env::var("COTERIE_SEED").ok().and_then(|seed| seed.parse().ok());
+    let seeds = fixed_seed.map_or(0..count, |seed: u64| seed..seed + 1);
     for seed in seeds {
-        let _named = Named(test, seed);
+        let _guard = ReplayOnPanic(test, seed);
         run(seed);
     }
 }

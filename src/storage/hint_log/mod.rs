@@ -1,14 +1,16 @@
-//! Hints on disk: rows kept for nodes that are away, one queue per target (Dynamo, section 4.6).
+//! On-disk storage for hinted handoff, with one queue per target node (Dynamo, section 4.6).
 //!
-//! A hint is appended in memory, written by [`HintLog::flush`], read in order, and gone once
-//! acknowledged; a segment's file goes when all of it is. Hints make absent nodes whole sooner and
-//! are not what durability rests on. So damage does not stop a node: what can be read of a segment
-//! is kept, the rest is given up, logged and reported. Acknowledgements are not kept: after a
-//! restart, hints of a segment that was delivered in part are delivered again: harmless.
+//! A hint is appended in memory, written by [`HintLog::flush`], read in order, and discarded once
+//! it is acknowledged. A segment file is deleted when all its hints are acknowledged.
 //!
-//! Appending and the figures never wait for the disk; all else may and belongs on a thread that
-//! may block. The memory that waits for a flush is bounded by the caller, who stops appending when
-//! [`HintLog::buffered_bytes`] says so, as when the disk is full.
+//! Hints only help a returning node catch up sooner, and durability does not depend on them.
+//! Corruption therefore does not stop the node. The readable part of a segment is kept, and the
+//! rest is discarded, logged and reported. Acknowledgments are not persisted, so a partly delivered
+//! segment is delivered again after a restart, which is harmless.
+//!
+//! Appending and reading statistics never block on disk I/O. All other operations may, and must run
+//! on a thread that can block. The caller bounds the memory of unflushed hints, for example on a
+//! full disk, by checking [`HintLog::buffered_bytes`] before it appends.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,164 +28,187 @@ mod target;
 mod tests;
 
 pub(crate) use entry::HintLogError;
-use entry::{DAMAGED, FOLDER};
-use target::TargetLog;
+use entry::{HINTS_DIR, QUARANTINE_SUFFIX};
+use target::TargetHintQueue;
 
-/// A write kept for a node that should have had it.
+/// A write stored on behalf of a replica that missed it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hint {
-    /// Its place in the target's queue. Grows by one from hint to hint, from 1; may begin anew
-    /// after a restart that found none.
+    /// The hint's position in the queue for its target node. Sequence numbers are consecutive and
+    /// start at 1. They may start again from 1 if the node restarts while the queue is empty.
     pub sequence: u64,
     /// The row to deliver.
     pub row: Row,
-    /// When it was kept, in Unix milliseconds.
+    /// When the hint was created, in Unix milliseconds.
     pub created_wall_ms: u64,
 }
 
-/// The amount of the hints that are kept for one target.
+/// The number and size of the hints stored for one target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct TargetHints {
-    /// The node.
+pub struct TargetHintStats {
+    /// The node that the hints are for.
     pub target: NodeId,
-    /// Bytes of its files and of what waits for a flush.
+    /// The size of the segment files plus the unflushed hints.
     pub bytes: u64,
-    /// Hints not yet acknowledged.
+    /// The number of unacknowledged hints.
     pub hints: u64,
 }
 
-/// A report of the damage that was found when the log was opened.
+/// The corruption found while opening the hint log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct HintRecovery {
-    /// Bytes of unfinished writes that were cut off.
-    pub tail_cut_bytes: u64,
-    /// Files that lost hints to damage. Those of which nothing can be read were renamed to
-    /// `*.damaged`.
-    pub damaged_segments: Vec<String>,
+pub struct HintRecoveryReport {
+    /// The number of bytes truncated because of torn writes.
+    pub truncated_bytes: u64,
+    /// The names of the segments that lost hints to corruption. Segments without any readable hint
+    /// were renamed to `*.damaged`.
+    pub corrupt_segments: Vec<String>,
 }
 
-/// All hints that a node keeps.
+/// The hints that a node stores for all targets.
 pub struct HintLog {
-    shared: Arc<Shared>,
-    targets: RwLock<BTreeMap<NodeId, Arc<TargetLog>>>,
+    shared: Arc<HintLogSharedState>,
+    targets: RwLock<BTreeMap<NodeId, Arc<TargetHintQueue>>>,
 }
 
 impl HintLog {
-    /// Opens the hints of a directory. New segments get at most `segment_bytes_max` bytes, or one
-    /// hint, besides what encryption adds.
+    /// Opens the hint log in a data directory.
+    ///
+    /// A new segment holds at most `max_segment_bytes`, excluding encryption overhead, but always
+    /// at least one hint.
     ///
     /// # Errors
-    /// `HintLogError::UnknownFormat`, `HintLogError::Io`; damage is none, but reported.
+    /// Returns `HintLogError::UnknownFormat` or `HintLogError::Io`. Corruption is reported in the
+    /// [`HintRecoveryReport`] instead.
     pub fn open(
         files: Arc<dyn Files>,
-        segment_bytes_max: u64,
-    ) -> Result<(HintLog, HintRecovery), HintLogError> {
-        let shared =
-            Arc::new(Shared { files, segment_bytes_max, buffered_bytes: AtomicUsize::new(0) });
-        let (segments, report) = recovery::recover(shared.files.as_ref())?;
-        let targets = segments.into_iter().map(|(target, found)| {
-            (target, Arc::new(TargetLog::new(target, Arc::clone(&shared), found)))
+        max_segment_bytes: u64,
+    ) -> Result<(HintLog, HintRecoveryReport), HintLogError> {
+        let shared = Arc::new(HintLogSharedState {
+            files,
+            max_segment_bytes,
+            buffered_bytes: AtomicUsize::new(0),
+        });
+        let (segments, report) = recovery::recover_all_segments(shared.files.as_ref())?;
+        let targets = segments.into_iter().map(|(target, recovered)| {
+            (target, Arc::new(TargetHintQueue::new(target, Arc::clone(&shared), recovered)))
         });
         let targets = RwLock::new(targets.collect());
         Ok((HintLog { shared, targets }, report))
     }
 
-    /// Queues a row in memory, kept at that time, and returns its sequence. It is lost with the
-    /// process until a [`HintLog::flush`] has succeeded.
+    /// Queues a hint in memory and returns its sequence number. The hint is not durable until
+    /// [`HintLog::flush`] succeeds.
     pub fn append(&self, target: NodeId, row: Row, created_wall_ms: u64) -> u64 {
-        if let Some(log) = self.target(target) {
+        if let Some(log) = self.queue_for_target(target) {
             return log.append(row, created_wall_ms);
         }
         let mut targets = self.targets.write();
-        let new = || Arc::new(TargetLog::new(target, Arc::clone(&self.shared), Vec::new()));
+        let new = || Arc::new(TargetHintQueue::new(target, Arc::clone(&self.shared), Vec::new()));
         targets.entry(target).or_insert_with(new).append(row, created_wall_ms)
     }
 
-    /// Writes what was appended: all of it survives a power loss on return, unless an earlier flush
-    /// since it was appended has failed.
+    /// Writes and syncs all buffered hints.
+    ///
+    /// On success, every appended hint is durable, unless another flush has failed since that hint
+    /// was appended.
     ///
     /// # Errors
-    /// The first error met; the other targets were flushed all the same. What could not be
-    /// written stays in memory for the next flush.
+    /// If the hints for one target node cannot be written, the hints for the other nodes are still
+    /// flushed, and then the first error is returned. Hints that could not be written stay in
+    /// memory for the next flush.
     pub fn flush(&self) -> Result<(), HintLogError> {
         let mut result = Ok(());
-        for log in self.all() {
+        for log in self.target_queues() {
             result = result.and(log.flush());
         }
         result
     }
 
-    /// Bytes appended and not yet written, of all targets.
+    /// Returns the total size of the unflushed hints of all targets.
     pub fn buffered_bytes(&self) -> usize {
         self.shared.buffered_bytes.load(Ordering::Relaxed)
     }
 
-    /// The oldest hints above a sequence that are not acknowledged, written or not, in order: as
-    /// many as take `bytes_max` in a segment, and at least one if there is one.
+    /// Returns the oldest unacknowledged hints with a sequence number greater than `after`, in
+    /// order.
+    ///
+    /// Unflushed hints are included. The batch has an encoded size of at most `max_bytes`, but
+    /// contains at least one hint if there is any.
     ///
     /// # Errors
-    /// `HintLogError::Io`. Damage is logged and what it took is passed over.
+    /// Returns `HintLogError::Io`. Corrupt hints are logged and skipped.
     pub fn read(
         &self,
         target: NodeId,
-        above: u64,
-        bytes_max: usize,
+        after: u64,
+        max_bytes: usize,
     ) -> Result<Vec<Hint>, HintLogError> {
-        self.target(target).map_or(Ok(Vec::new()), |log| log.read(above, bytes_max))
+        self.queue_for_target(target).map_or(Ok(Vec::new()), |log| log.read(after, max_bytes))
     }
 
-    /// Lets go of the hints up to a sequence, or of all; segments without any other are removed.
+    /// Discards the hints up to and including `through`, and deletes segments that have no hints
+    /// left.
     ///
     /// # Errors
-    /// `HintLogError::Io`: a file was not removed; its hints come back after a restart.
+    /// Returns `HintLogError::Io` if a file could not be deleted. Its hints reappear after a
+    /// restart.
     pub fn acknowledge(&self, target: NodeId, through: u64) -> Result<(), HintLogError> {
-        self.target(target).map_or(Ok(()), |log| log.acknowledge(through))
+        self.queue_for_target(target).map_or(Ok(()), |log| log.acknowledge(through))
     }
 
-    /// The targets that hints are kept for.
-    pub fn targets(&self) -> Vec<TargetHints> {
-        self.all().iter().map(|log| log.summary()).filter(|it| it.hints > 0).collect()
+    /// Returns the number and size of the stored hints for each node that has unacknowledged hints.
+    pub fn stats_by_target(&self) -> Vec<TargetHintStats> {
+        self.target_queues()
+            .iter()
+            .map(|log| log.stats())
+            .filter(|summary| summary.hints > 0)
+            .collect()
     }
 
-    /// Bytes kept for a target.
-    pub fn bytes(&self, target: NodeId) -> u64 {
-        self.target(target).map_or(0, |log| log.summary().bytes)
+    /// Returns the total size of the hints stored for `target`.
+    pub fn bytes_for_target(&self, target: NodeId) -> u64 {
+        self.queue_for_target(target).map_or(0, |log| log.stats().bytes)
     }
 
-    /// Whether any hint lies on disk in clear.
-    pub fn is_partly_clear(&self) -> bool {
-        self.all().iter().any(|log| log.is_partly_clear())
+    /// Returns whether any hint is stored on disk in plaintext.
+    pub fn has_plaintext(&self) -> bool {
+        self.target_queues().iter().any(|log| log.has_plaintext())
     }
 
-    /// Removes the files of which nothing could be read: they may have hints in clear. Blocks.
+    /// Deletes the corrupt segments that were set aside (quarantined) for inspection, because they
+    /// may contain plaintext hints. Blocks on disk I/O.
     ///
     /// # Errors
-    /// `HintLogError::Io`: some of them are left.
-    pub fn remove_damaged(&self) -> Result<(), HintLogError> {
+    /// Returns `HintLogError::Io` if some of them could not be deleted.
+    pub fn remove_quarantined(&self) -> Result<(), HintLogError> {
         let files = &self.shared.files;
-        let list = HintLogError::io("list the folder of", FOLDER.to_owned());
-        for name in files.list(FOLDER).map_err(list)? {
-            if name.ends_with(DAMAGED) {
-                tracing::warn!(name, "removes damaged hints, which may lie in clear");
-                let removed = files.remove(&format!("{FOLDER}/{name}"));
-                let removed = removed.and_then(|()| files.sync_folder(FOLDER));
-                removed.map_err(HintLogError::io("remove", name))?;
+        let list_error = HintLogError::map_io_error("list the directory of", HINTS_DIR.to_owned());
+        for name in files.list(HINTS_DIR).map_err(list_error)? {
+            if name.ends_with(QUARANTINE_SUFFIX) {
+                tracing::warn!(
+                    name,
+                    "deleting a quarantined hint segment that may contain plaintext"
+                );
+                let removed = files.remove(&format!("{HINTS_DIR}/{name}"));
+                let removed = removed.and_then(|()| files.sync_dir(HINTS_DIR));
+                removed.map_err(HintLogError::map_io_error("remove", name))?;
             }
         }
         Ok(())
     }
 
-    fn target(&self, target: NodeId) -> Option<Arc<TargetLog>> {
+    fn queue_for_target(&self, target: NodeId) -> Option<Arc<TargetHintQueue>> {
         self.targets.read().get(&target).cloned()
     }
 
-    fn all(&self) -> Vec<Arc<TargetLog>> {
+    fn target_queues(&self) -> Vec<Arc<TargetHintQueue>> {
         self.targets.read().values().cloned().collect()
     }
 }
 
-struct Shared {
+/// State shared by the hint queues of all target nodes.
+struct HintLogSharedState {
     files: Arc<dyn Files>,
-    segment_bytes_max: u64,
+    max_segment_bytes: u64,
     buffered_bytes: AtomicUsize,
 }

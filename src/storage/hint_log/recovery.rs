@@ -1,9 +1,11 @@
-//! Finds the hints that a former run left, and what of them can be read.
+//! Recovers the hints left by a previous run.
 //!
-//! The last segment of a target may end in an unfinished write, which is cut. Anything else that
-//! cannot be read or is missing is damage: the hints before it are kept, the rest is given up and
-//! reported. Caveat: whole hints that are missing at the very end of a target's last segment look
-//! like hints that were never written.
+//! The last segment of a target may end in a torn write, which is truncated. Any other unreadable
+//! or missing data is corruption: the hints before it are kept, and the rest of the segment is
+//! discarded and reported.
+//!
+//! Limitation: complete hints missing from the very end of a target's last segment cannot be
+//! distinguished from hints that were never written.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,111 +14,127 @@ use tracing::{error, warn};
 
 use crate::storage::encryption::Cipher;
 use crate::storage::files::{FileHandle, Files};
-use crate::storage::hint_log::entry::{FOLDER, HintLogError, SegmentId};
+use crate::storage::hint_log::entry::{HINTS_DIR, HintLogError, SegmentId};
 use crate::storage::hint_log::target::HintSegment;
-use crate::storage::hint_log::{Hint, HintRecovery};
+use crate::storage::hint_log::{Hint, HintRecoveryReport};
 use crate::storage::wal::encoding::SEGMENT_HEADER_BYTES;
 use crate::types::NodeId;
 
-/// The segments of each target, in order.
-pub(super) type Found = BTreeMap<NodeId, Vec<HintSegment>>;
+/// The recovered hint segments for each target node, oldest first.
+pub(super) type SegmentsByTarget = BTreeMap<NodeId, Vec<HintSegment>>;
 
-pub(super) fn recover(files: &dyn Files) -> Result<(Found, HintRecovery), HintLogError> {
-    let mut ids = segment_ids(files)?;
+/// Reads all segment files, and returns the readable segments of each target node with a report of
+/// any corruption.
+pub(super) fn recover_all_segments(
+    files: &dyn Files,
+) -> Result<(SegmentsByTarget, HintRecoveryReport), HintLogError> {
+    let mut ids = list_segment_ids(files)?;
+    // Sort by target and then by segment number, so that each queue is read in order.
     ids.sort_unstable();
-    let mut found = Found::new();
-    let mut report = HintRecovery::default();
+    let mut recovered = SegmentsByTarget::new();
+    let mut report = HintRecoveryReport::default();
     for (index, id) in ids.iter().enumerate() {
         let is_last = ids.get(index + 1).is_none_or(|next| next.target != id.target);
-        let image = Image::load(files, *id)?;
-        let before = found.get(&id.target).and_then(|segments| segments.last());
-        image.check_preceding(before, &mut report)?;
-        if let Some(segment) = image.recover(files, is_last, &mut report)? {
-            found.entry(id.target).or_default().push(segment);
+        let loaded = LoadedSegment::load(files, *id)?;
+        let previous = recovered.get(&id.target).and_then(|segments| segments.last());
+        loaded.check_no_gap_after_previous_segment(previous, &mut report)?;
+        if let Some(segment) = loaded.recover_hints(files, is_last, &mut report)? {
+            recovered.entry(id.target).or_default().push(segment);
         }
     }
-    Ok((found, report))
+    Ok((recovered, report))
 }
 
-fn segment_ids(files: &dyn Files) -> Result<Vec<SegmentId>, HintLogError> {
-    let list = HintLogError::io("list the folder of", FOLDER.to_owned());
-    let names = files.list(FOLDER).map_err(list)?;
+fn list_segment_ids(files: &dyn Files) -> Result<Vec<SegmentId>, HintLogError> {
+    let list_error = HintLogError::map_io_error("list the directory of", HINTS_DIR.to_owned());
+    let names = files.list(HINTS_DIR).map_err(list_error)?;
     let mut ids = Vec::with_capacity(names.len());
     for name in names {
-        match SegmentId::parse(&name) {
+        match SegmentId::parse_file_name(&name) {
             Some(id) => ids.push(id),
-            None => warn!(name, "ignored a file that is no hint segment"),
+            None => {
+                warn!(name, "ignoring a file in the hints directory that is not a hint segment")
+            }
         }
     }
     Ok(ids)
 }
 
-struct Image<'a> {
+/// A segment file that has been read into memory.
+struct LoadedSegment<'a> {
     id: SegmentId,
     file: Box<dyn FileHandle>,
     bytes: Vec<u8>,
     cipher: Option<&'a Arc<Cipher>>,
 }
 
-impl Image<'_> {
-    fn load(files: &dyn Files, id: SegmentId) -> Result<Image<'_>, HintLogError> {
-        let io = || HintLogError::io("read", id.name());
+impl LoadedSegment<'_> {
+    fn load(files: &dyn Files, id: SegmentId) -> Result<LoadedSegment<'_>, HintLogError> {
+        let io = || HintLogError::map_io_error("read", id.file_name());
         let file = files.open(&id.path()).map_err(io())?;
         let bytes = file.read_all().map_err(io())?;
-        Ok(Image { id, file, bytes, cipher: files.cipher() })
+        Ok(LoadedSegment { id, file, bytes, cipher: files.cipher() })
     }
 
-    /// Reports the segment before this one if it lacks hints that were written before this one's.
-    fn check_preceding(
+    /// Checks that no hints are missing between the previous segment and this one. This segment's
+    /// header records the sequence number of the last hint written before it. If the previous
+    /// segment ends earlier than that, it is reported as corrupt.
+    fn check_no_gap_after_previous_segment(
         &self,
-        before: Option<&HintSegment>,
-        report: &mut HintRecovery,
+        previous: Option<&HintSegment>,
+        report: &mut HintRecoveryReport,
     ) -> Result<(), HintLogError> {
         let preceding = self.id.read_header(&self.bytes)?;
-        if let (Some(preceding), Some(before)) = (preceding, before)
-            && before.last < preceding
+        if let (Some(preceding), Some(previous)) = (preceding, previous)
+            && previous.last < preceding
         {
-            report_damage(before.id, before.bytes, report);
+            report_corruption(previous.id, previous.bytes, report);
         }
         Ok(())
     }
 
-    /// Recovers the part of the segment that can be read; `None` if nothing can. A damaged header
-    /// alone loses nothing: each entry has a checksum of its own.
-    fn recover(
+    /// Recovers the readable hints of the segment, or returns `None` if there are none. If only the
+    /// segment header is corrupt, no hints are lost, because each entry has its own checksum.
+    fn recover_hints(
         &self,
         files: &dyn Files,
         is_last: bool,
-        report: &mut HintRecovery,
+        report: &mut HintRecoveryReport,
     ) -> Result<Option<HintSegment>, HintLogError> {
-        let (segment, end) = self.entries();
-        let rest = (self.bytes.len() - end) as u64;
-        let is_sound = rest == 0 && segment.is_some();
-        let is_torn = is_last && self.is_torn(end);
-        if !is_sound && !is_torn {
-            report_damage(self.id, end as u64, report);
+        let (segment, end) = self.parse_valid_entries();
+        let trailing_bytes = (self.bytes.len() - end) as u64;
+        let is_intact = trailing_bytes == 0 && segment.is_some();
+        let is_torn = is_last && self.has_torn_tail(end);
+        // The segment is corrupt, not just torn at the end. Keep the valid hints before the
+        // corruption, or quarantine the file if there are none.
+        if !is_intact && !is_torn {
+            report_corruption(self.id, end as u64, report);
             if segment.is_none() {
-                self.id.set_aside(files)?;
+                self.id.quarantine(files)?;
             }
             return Ok(segment);
         }
-        report.tail_cut_bytes += rest;
+        // The segment is intact or ends in a torn write. Truncate the tail, or delete the file if
+        // it has no complete hint.
+        report.truncated_bytes += trailing_bytes;
         if segment.is_none() {
             let removed = files.remove(&self.id.path());
-            removed.map_err(HintLogError::io("remove", self.id.name()))?;
-        } else if rest > 0 {
-            self.cut(end)?;
+            removed.map_err(HintLogError::map_io_error("remove", self.id.file_name()))?;
+        } else if trailing_bytes > 0 {
+            self.truncate(end)?;
         }
         Ok(segment)
     }
 
-    /// The sound entries from the beginning on, and where they end.
-    fn entries(&self) -> (Option<HintSegment>, usize) {
+    /// Parses the segment's entries up to the first invalid one. Returns the segment metadata for
+    /// the valid entries (`None` if there are none) and the file offset at which they end.
+    fn parse_valid_entries(&self) -> (Option<HintSegment>, usize) {
         let encrypted = SegmentId::is_encrypted(&self.bytes);
         let mut segment: Option<HintSegment> = None;
         let mut end = SEGMENT_HEADER_BYTES.min(self.bytes.len());
         while let Some((hint, bytes)) = self.parse_entry(end) {
             let last = hint.sequence;
+            // Sequence numbers within a segment must be nonzero and consecutive.
             if last != segment.map_or(last.max(1), |segment| segment.last + 1) {
                 break;
             }
@@ -127,27 +145,37 @@ impl Image<'_> {
         (segment, end)
     }
 
-    /// True if no sound entry follows: an unfinished write looks like this.
-    fn is_torn(&self, end: usize) -> bool {
-        !(end..self.bytes.len()).any(|at| self.parse_entry(at).is_some())
+    /// Returns whether the bytes after `end` look like a torn write, that is, contain no valid
+    /// entry.
+    fn has_torn_tail(&self, end: usize) -> bool {
+        !(end..self.bytes.len()).any(|offset| self.parse_entry(offset).is_some())
     }
 
-    fn parse_entry(&self, at: usize) -> Option<(Hint, usize)> {
-        self.id.parse_entry(&self.bytes[at..], self.cipher)
+    fn parse_entry(&self, offset: usize) -> Option<(Hint, usize)> {
+        self.id.parse_entry(&self.bytes[offset..], self.cipher)
     }
 
-    fn cut(&self, end: usize) -> Result<(), HintLogError> {
-        let io = |during| HintLogError::io(during, self.id.name());
-        warn!(segment = self.id.name(), offset = end, "cut an unfinished write of hints");
-        self.file.set_len(end as u64).map_err(io("cut the tail of"))?;
+    fn truncate(&self, end: usize) -> Result<(), HintLogError> {
+        let io = |operation| HintLogError::map_io_error(operation, self.id.file_name());
+        warn!(
+            segment = self.id.file_name(),
+            offset = end,
+            "discarding an incomplete write at the end of a hint segment, probably left by a crash"
+        );
+        self.file.set_len(end as u64).map_err(io("truncate"))?;
         self.file.sync_data().map_err(io("sync"))
     }
 }
 
-fn report_damage(id: SegmentId, offset: u64, report: &mut HintRecovery) {
-    let segment = id.name();
-    if !report.damaged_segments.contains(&segment) {
-        error!(segment, offset, "a hint segment is damaged: some of its hints are lost");
-        report.damaged_segments.push(segment);
+fn report_corruption(id: SegmentId, offset: u64, report: &mut HintRecoveryReport) {
+    let segment = id.file_name();
+    if !report.corrupt_segments.contains(&segment) {
+        error!(
+            segment,
+            offset,
+            "hint segment is corrupt and some hints were lost; anti-entropy will repair the \
+             replica that they were for"
+        );
+        report.corrupt_segments.push(segment);
     }
 }

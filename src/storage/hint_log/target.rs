@@ -1,13 +1,14 @@
-//! The hints of one target: a buffer in memory, and segments on disk before it.
+//! The queue of hints for one target node: segments on disk, followed by a buffer in memory.
 //!
-//! Two locks: `queue` for what is known, held briefly; `disk` for the files, held while they are
-//! read, written and removed, and always taken first. Appending takes only `queue`.
+//! There are two locks. `queue` protects the metadata and the buffer, and is held briefly. `disk`
+//! is held while files are read, written or deleted, and is always acquired first. Appending needs
+//! only `queue`.
 //!
-//! Hints are written from the buffer to the active segment. One that a write or sync failed on is
-//! given up: the next hints go to a new one. They are read from where the last read ended, a window
-//! at a time.
+//! Hints are flushed from the buffer to the active segment. If a write or sync fails, that segment
+//! is abandoned and later hints go to a new one. Reads resume where the previous read ended and
+//! load only a small part of a segment at a time.
 //!
-//! Invariant: the sequences of a segment follow each other without gaps.
+//! Invariant: the sequence numbers within a segment are consecutive.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -17,50 +18,53 @@ use parking_lot::Mutex;
 use tracing::error;
 
 use crate::storage::files::FileHandle;
-use crate::storage::hint_log::entry::{FOLDER, HintLogError, SegmentId, entry_bytes};
-use crate::storage::hint_log::{Hint, Shared, TargetHints};
+use crate::storage::hint_log::entry::{HINTS_DIR, HintLogError, SegmentId, encoded_entry_size};
+use crate::storage::hint_log::{Hint, HintLogSharedState, TargetHintStats};
 use crate::storage::wal::encoding::SEGMENT_HEADER_BYTES;
 use crate::types::{NodeId, Row};
 
+/// The metadata of a segment file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct HintSegment {
     pub(super) id: SegmentId,
-    /// Sequence of its first hint.
+    /// The sequence number of the first hint.
     pub(super) first: u64,
-    /// Sequence of its last hint.
+    /// The sequence number of the last hint.
     pub(super) last: u64,
-    /// Bytes up to the end of its last hint.
+    /// The offset of the end of the last hint.
     pub(super) bytes: u64,
     pub(super) encrypted: bool,
 }
 
-pub(super) struct TargetLog {
+/// The hints stored for one target node: its segment files and its unflushed hints.
+pub(super) struct TargetHintQueue {
     target: NodeId,
-    shared: Arc<Shared>,
-    disk: Mutex<Disk>,
-    queue: Mutex<Queue>,
+    shared: Arc<HintLogSharedState>,
+    disk: Mutex<SegmentFileState>,
+    queue: Mutex<HintQueueState>,
 }
 
-/// The files that are being written and read.
-struct Disk {
+/// The state of the segment files that one target node's hints are written to and read from.
+struct SegmentFileState {
     next_number: u64,
-    /// Sequence of the last hint that was ever written.
-    written: u64,
-    /// The segment that takes the next hints, with its file.
+    /// The sequence number of the last hint written.
+    last_written: u64,
+    /// The segment that new hints are written to, and its file.
     active: Option<(HintSegment, Box<dyn FileHandle>)>,
-    /// Where the last read ended, for the next one to go on.
-    cursor: Option<Cursor>,
+    /// Where the previous read ended, so that the next one can resume there.
+    cursor: Option<ReadCursor>,
 }
 
+/// The position in a segment file at which the next read continues.
 #[derive(Clone, Copy)]
-struct Cursor {
+struct ReadCursor {
     number: u64,
-    /// The hints up to this sequence lie before `offset`.
+    /// The sequence number of the last hint before `offset`.
     sequence: u64,
     offset: u64,
 }
 
-struct Queue {
+struct HintQueueState {
     next_sequence: u64,
     acknowledged: u64,
     segments: VecDeque<HintSegment>,
@@ -68,24 +72,33 @@ struct Queue {
     buffered_bytes: usize,
 }
 
-impl TargetLog {
-    /// A log of these segments, in the order of their numbers.
-    pub(super) fn new(target: NodeId, shared: Arc<Shared>, segments: Vec<HintSegment>) -> Self {
+impl TargetHintQueue {
+    /// Creates a queue from recovered segments, which must be sorted by number.
+    pub(super) fn new(
+        target: NodeId,
+        shared: Arc<HintLogSharedState>,
+        segments: Vec<HintSegment>,
+    ) -> Self {
         let last = segments.iter().map(|segment| segment.last).max();
         let next_number = segments.last().map_or(1, |segment| segment.id.number + 1);
-        let queue = Queue {
+        let queue = HintQueueState {
             next_sequence: last.map_or(1, |last| last + 1),
             acknowledged: 0,
             segments: segments.into(),
             buffer: VecDeque::new(),
             buffered_bytes: 0,
         };
-        let disk = Disk { next_number, written: last.unwrap_or(0), active: None, cursor: None };
-        TargetLog { target, shared, disk: Mutex::new(disk), queue: Mutex::new(queue) }
+        let disk = SegmentFileState {
+            next_number,
+            last_written: last.unwrap_or(0),
+            active: None,
+            cursor: None,
+        };
+        TargetHintQueue { target, shared, disk: Mutex::new(disk), queue: Mutex::new(queue) }
     }
 
     pub(super) fn append(&self, row: Row, created_wall_ms: u64) -> u64 {
-        let bytes = entry_bytes(&row);
+        let bytes = encoded_entry_size(&row);
         let mut queue = self.queue.lock();
         let sequence = queue.next_sequence;
         queue.next_sequence += 1;
@@ -97,59 +110,67 @@ impl TargetLog {
 
     pub(super) fn acknowledge(&self, through: u64) -> Result<(), HintLogError> {
         let mut disk = self.disk.lock();
-        let gone = self.forget(through);
+        let obsolete = self.mark_acknowledged(through);
         let mut result = Ok(());
-        for segment in &gone {
+        for segment in &obsolete {
             disk.active.take_if(|(active, _)| active.id == segment.id);
             let removed = self.shared.files.remove(&segment.id.path());
-            result = result.and(removed.map_err(HintLogError::io("remove", segment.id.name())));
+            result = result
+                .and(removed.map_err(HintLogError::map_io_error("remove", segment.id.file_name())));
         }
-        if gone.is_empty() {
+        if obsolete.is_empty() {
             return result;
         }
-        // Else a power loss would bring delivered hints back: harmless, but work done twice.
-        result.and(self.sync_folder())
+        // Sync the directory to make the deletions durable. Otherwise the segments could reappear
+        // after a power loss, and their hints would be delivered again, which is harmless but
+        // wasteful.
+        result.and(self.sync_dir())
     }
 
-    pub(super) fn is_partly_clear(&self) -> bool {
+    pub(super) fn has_plaintext(&self) -> bool {
         self.queue.lock().segments.iter().any(|segment| !segment.encrypted)
     }
 
-    pub(super) fn summary(&self) -> TargetHints {
+    pub(super) fn stats(&self) -> TargetHintStats {
         let queue = self.queue.lock();
-        let pending =
-            |it: &HintSegment| it.last.saturating_sub(queue.acknowledged.max(it.first - 1));
+        let pending = |segment: &HintSegment| {
+            segment.last.saturating_sub(queue.acknowledged.max(segment.first - 1))
+        };
         let segments = queue.segments.iter();
-        TargetHints {
+        TargetHintStats {
             target: self.target,
-            bytes: segments.clone().map(|it| it.bytes).sum::<u64>() + queue.buffered_bytes as u64,
+            bytes: segments.clone().map(|segment| segment.bytes).sum::<u64>()
+                + queue.buffered_bytes as u64,
             hints: segments.map(pending).sum::<u64>() + queue.buffer.len() as u64,
         }
     }
 }
 
-impl TargetLog {
-    /// Takes out what is acknowledged up to a sequence; returns the segments that are to go.
-    fn forget(&self, through: u64) -> Vec<HintSegment> {
+impl TargetHintQueue {
+    /// Marks the hints up to `through` as acknowledged and returns the segments to delete.
+    fn mark_acknowledged(&self, through: u64) -> Vec<HintSegment> {
         let mut queue = self.queue.lock();
+        // Limit `through` to the last assigned sequence number. Otherwise, acknowledging `u64::MAX`
+        // would also mark hints that are appended later as acknowledged.
         let through = through.min(queue.next_sequence - 1);
         queue.acknowledged = queue.acknowledged.max(through);
-        self.drop_buffered(&mut queue, through);
-        let (gone, kept) = queue.segments.iter().partition(|segment| segment.last <= through);
-        queue.segments = kept;
-        gone.into()
+        self.drop_buffered_hints_through(&mut queue, through);
+        let (obsolete, remaining) =
+            queue.segments.iter().partition(|segment| segment.last <= through);
+        queue.segments = remaining;
+        obsolete.into()
     }
 
-    fn sync_folder(&self) -> Result<(), HintLogError> {
-        let synced = self.shared.files.sync_folder(FOLDER);
-        synced.map_err(HintLogError::io("sync the folder of", FOLDER.to_owned()))
+    fn sync_dir(&self) -> Result<(), HintLogError> {
+        let synced = self.shared.files.sync_dir(HINTS_DIR);
+        synced.map_err(HintLogError::map_io_error("sync the directory of", HINTS_DIR.to_owned()))
     }
 
-    fn drop_buffered(&self, queue: &mut Queue, through: u64) {
+    fn drop_buffered_hints_through(&self, queue: &mut HintQueueState, through: u64) {
         while let Some(front) = queue.buffer.front()
             && front.sequence <= through
         {
-            let bytes = entry_bytes(&front.row);
+            let bytes = encoded_entry_size(&front.row);
             queue.buffered_bytes -= bytes;
             self.shared.buffered_bytes.fetch_sub(bytes, Ordering::Relaxed);
             queue.buffer.pop_front();
@@ -159,28 +180,36 @@ impl TargetLog {
     pub(super) fn flush(&self) -> Result<(), HintLogError> {
         let mut disk = self.disk.lock();
         loop {
-            let batch = self.next_batch(&mut disk);
+            let batch = self.next_batch_to_write(&mut disk);
             if batch.is_empty() {
                 return Ok(());
             }
-            self.write(&mut disk, &batch)?;
+            self.write_batch(&mut disk, &batch)?;
         }
     }
 
-    /// The next hints to write: as many as the active segment has room for, or else a new one.
-    fn next_batch(&self, disk: &mut Disk) -> Vec<Hint> {
+    /// Returns as many queued hints as fit in the active segment. If not even the first hint fits,
+    /// returns as many as fit in a new segment.
+    fn next_batch_to_write(&self, disk: &mut SegmentFileState) -> Vec<Hint> {
         let queue = self.queue.lock();
-        let max = self.shared.segment_bytes_max;
+        let max = self.shared.max_segment_bytes;
         let mut batch = Vec::new();
         let Some(front) = queue.buffer.front() else { return batch };
-        let first_bytes = entry_bytes(&front.row) as u64;
+        let first_bytes = encoded_entry_size(&front.row) as u64;
+        // Close the active segment if even the first hint does not fit.
         disk.active.take_if(|(active, _)| active.bytes + first_bytes > max);
         let active = disk.active.as_ref().map(|(active, _)| active);
-        // Hints go from the front only: once a buffered one has gone, so has the active segment.
-        debug_assert!(active.is_none_or(|active| active.last + 1 == front.sequence), "a gap");
+        // The first buffered hint must directly follow the active segment's last hint. A gap could
+        // arise only if a buffered hint were acknowledged. But hints are acknowledged in order, so
+        // all hints in the segment would then be acknowledged too, and the segment would no longer
+        // be active.
+        debug_assert!(
+            active.is_none_or(|active| active.last + 1 == front.sequence),
+            "sequence gap between the active segment and the buffer"
+        );
         let mut end = active.map_or(SEGMENT_HEADER_BYTES as u64, |active| active.bytes);
         for hint in &queue.buffer {
-            end += entry_bytes(&hint.row) as u64;
+            end += encoded_entry_size(&hint.row) as u64;
             if end > max && !batch.is_empty() {
                 break;
             }
@@ -189,84 +218,91 @@ impl TargetLog {
         batch
     }
 
-    /// Creates the next segment; its header is written with its first hints.
-    fn begin_segment(
+    /// Creates the next segment file. Its header is written together with its first hints.
+    fn create_segment(
         &self,
-        disk: &mut Disk,
+        disk: &mut SegmentFileState,
         first: u64,
     ) -> Result<(HintSegment, Box<dyn FileHandle>), HintLogError> {
         let id = SegmentId { target: self.target, number: disk.next_number };
         disk.next_number += 1;
         let created = self.shared.files.create(&id.path());
-        let file = created.map_err(HintLogError::io("create", id.name()))?;
+        let file = created.map_err(HintLogError::map_io_error("create", id.file_name()))?;
         let encrypted = self.shared.files.cipher().is_some();
         Ok((HintSegment { id, first, last: first - 1, bytes: 0, encrypted }, file))
     }
 
-    /// Writes hints to the active segment, moves them there from the buffer, and makes them
-    /// durable.
-    fn write(&self, disk: &mut Disk, batch: &[Hint]) -> Result<(), HintLogError> {
-        // It comes back only if all goes well. A second sync would prove nothing, so that the next
-        // hints go to a file that is sound.
+    /// Writes `batch` to the active segment, removes it from the buffer, and syncs the file.
+    fn write_batch(&self, disk: &mut SegmentFileState, batch: &[Hint]) -> Result<(), HintLogError> {
+        // Take the active segment out of `disk`, and put it back only if the write and sync
+        // succeed. After an error, later hints therefore go to a new file. The old file cannot be
+        // reused: once a sync has failed, a later successful sync does not guarantee that the data
+        // is on disk.
         let (mut segment, file) = match disk.active.take() {
             Some(active) => active,
-            None => self.begin_segment(disk, batch[0].sequence)?,
+            None => self.create_segment(disk, batch[0].sequence)?,
         };
         let id = segment.id;
-        let begin = segment.bytes;
-        let mut bytes = match begin {
-            0 => id.encode_header(disk.written, segment.encrypted),
+        let start = segment.bytes;
+        let mut bytes = match start {
+            0 => id.encode_header(disk.last_written, segment.encrypted),
             _ => Vec::new(),
         };
         for hint in batch {
             id.encode_entry(hint, self.shared.files.cipher(), &mut bytes);
             segment.last = hint.sequence;
         }
-        segment.bytes = begin + bytes.len() as u64;
-        if let Err(error) = file.write_at(begin, &bytes) {
-            // Best effort: what is left behind the last hint would be reported as damage later.
-            let _ = match begin {
+        segment.bytes = start + bytes.len() as u64;
+        if let Err(error) = file.write_at(start, &bytes) {
+            // Best effort: remove the partial write, which recovery would report as corruption.
+            let _ = match start {
                 0 => self.shared.files.remove(&id.path()),
                 end => file.set_len(end),
             };
-            return Err(HintLogError::io("write", id.name())(error));
+            return Err(HintLogError::map_io_error("write", id.file_name())(error));
         }
-        disk.written = segment.last;
+        disk.last_written = segment.last;
+        // Move the hints from the buffer to the segment under one lock. Release the lock before the
+        // sync, so that appends do not block.
         let mut queue = self.queue.lock();
         match queue.segments.back_mut() {
-            Some(held) if held.id == id => *held = segment,
+            Some(last) if last.id == id => *last = segment,
             _ => queue.segments.push_back(segment),
         }
-        self.drop_buffered(&mut queue, segment.last);
+        self.drop_buffered_hints_through(&mut queue, segment.last);
         drop(queue);
-        file.sync_data().map_err(HintLogError::io("sync", id.name()))?;
-        if begin == 0 {
-            self.sync_folder()?;
+        file.sync_data().map_err(HintLogError::map_io_error("sync", id.file_name()))?;
+        // A new file is durable only once its directory entry is.
+        if start == 0 {
+            self.sync_dir()?;
         }
         disk.active = Some((segment, file));
         Ok(())
     }
 }
 
-/// Bytes read at once: large against a hint, small against a segment.
-const READ_BYTES: usize = 64 << 10;
+/// The number of bytes that are read from a hint segment at a time. This is much larger than a
+/// typical hint and much smaller than a segment. The size is doubled if a hint does not fit.
+const READ_WINDOW_BYTES: usize = 64 << 10;
 
-impl TargetLog {
-    pub(super) fn read(&self, above: u64, bytes_max: usize) -> Result<Vec<Hint>, HintLogError> {
+impl TargetHintQueue {
+    pub(super) fn read(&self, after: u64, max_bytes: usize) -> Result<Vec<Hint>, HintLogError> {
         let mut disk = self.disk.lock();
         let (segments, acknowledged) = {
             let queue = self.queue.lock();
             (queue.segments.clone(), queue.acknowledged)
         };
-        let above = above.max(acknowledged);
-        let mut batch = Batch { hints: Vec::new(), above, bytes: 0, bytes_max, full: false };
+        let after = after.max(acknowledged);
+        let mut batch =
+            HintReadBatch { hints: Vec::new(), after, bytes: 0, max_bytes, full: false };
+        // Read the segments first, because they hold the older hints, and then the buffer.
         for segment in &segments {
-            if segment.last > batch.above && !batch.full {
+            if segment.last > batch.after && !batch.full {
                 self.read_segment(&mut disk, segment, &mut batch)?;
             }
         }
         for hint in &self.queue.lock().buffer {
-            if !batch.offer(hint) {
+            if !batch.try_push(hint) {
                 break;
             }
         }
@@ -275,88 +311,110 @@ impl TargetLog {
 
     fn read_segment(
         &self,
-        disk: &mut Disk,
+        disk: &mut SegmentFileState,
         segment: &HintSegment,
-        batch: &mut Batch,
+        batch: &mut HintReadBatch,
     ) -> Result<(), HintLogError> {
         let id = segment.id;
         let cipher = self.shared.files.cipher();
-        let io = || HintLogError::io("read", id.name());
+        let io = || HintLogError::map_io_error("read", id.file_name());
         let file = self.shared.files.open(&id.path()).map_err(io())?;
         let offset = SEGMENT_HEADER_BYTES as u64;
-        let beginning = Cursor { number: id.number, sequence: segment.first - 1, offset };
-        let usable = |at: &Cursor| at.number == id.number && at.sequence <= batch.above;
-        let mut at = disk.cursor.filter(usable).unwrap_or(beginning);
-        let mut read_bytes = READ_BYTES;
-        while at.offset < segment.bytes && !batch.full {
-            let rest = usize::try_from(segment.bytes - at.offset).unwrap_or(usize::MAX);
-            let mut window = vec![0; read_bytes.min(rest)];
-            let read = file.read_at(at.offset, &mut window).map_err(io())?;
+        let segment_start = ReadCursor { number: id.number, sequence: segment.first - 1, offset };
+        // Resume where the previous read ended if that position is in this segment and not past the
+        // first hint to return. Otherwise, read from the start of the segment.
+        let usable =
+            |cursor: &ReadCursor| cursor.number == id.number && cursor.sequence <= batch.after;
+        let mut cursor = disk.cursor.filter(usable).unwrap_or(segment_start);
+        let mut window_bytes = READ_WINDOW_BYTES;
+        while cursor.offset < segment.bytes && !batch.full {
+            let remaining = usize::try_from(segment.bytes - cursor.offset).unwrap_or(usize::MAX);
+            let mut window = vec![0; window_bytes.min(remaining)];
+            let read = file.read_at(cursor.offset, &mut window).map_err(io())?;
             let mut bytes = &window[..read];
-            let begin = at.offset;
+            let start = cursor.offset;
             while let Some((hint, entry_bytes)) = id.parse_entry(bytes, cipher)
-                && hint.sequence == at.sequence + 1
-                && batch.offer(&hint)
+                && hint.sequence == cursor.sequence + 1
+                && batch.try_push(&hint)
             {
-                (at.sequence, at.offset) = (hint.sequence, at.offset + entry_bytes as u64);
+                cursor.sequence = hint.sequence;
+                cursor.offset += entry_bytes as u64;
                 bytes = &bytes[entry_bytes..];
             }
-            if at.offset == begin && !batch.full {
-                if read < window.len() || read == rest {
-                    return self.cut_short(disk, segment, at);
+            // No hint could be parsed from the bytes just read. If they reach the end of the
+            // segment or file, the entry at the cursor is corrupt.
+            if cursor.offset == start && !batch.full {
+                if read < window.len() || read == remaining {
+                    return self.discard_corrupt_tail(disk, segment, cursor);
                 }
-                // The hint may be larger than the window.
-                read_bytes *= 2;
+                // The next hint may be larger than the read buffer, so retry with a buffer of twice
+                // the size.
+                window_bytes *= 2;
             }
         }
-        disk.cursor = Some(at);
+        disk.cursor = Some(cursor);
         Ok(())
     }
 
-    /// Gives up what follows a place in a segment, because it cannot be read.
-    fn cut_short(
+    /// Discards the rest of a segment from `cursor` on, because it is unreadable.
+    fn discard_corrupt_tail(
         &self,
-        disk: &mut Disk,
+        disk: &mut SegmentFileState,
         segment: &HintSegment,
-        at: Cursor,
+        cursor: ReadCursor,
     ) -> Result<(), HintLogError> {
         let id = segment.id;
-        let lost = segment.last - at.sequence;
-        error!(segment = id.name(), offset = at.offset, lost, "a hint segment is damaged");
+        let lost = segment.last - cursor.sequence;
+        error!(
+            segment = id.file_name(),
+            offset = cursor.offset,
+            lost,
+            "hint segment is corrupt and its remaining hints were lost; anti-entropy will repair \
+             the replica that they were for"
+        );
         disk.active.take_if(|(active, _)| active.id == id);
         disk.cursor = None;
-        let readable = at.sequence >= segment.first;
-        // The queue forgets it only then: once no segment is in clear, those set aside are removed.
-        let set_aside = if readable { Ok(()) } else { id.set_aside(self.shared.files.as_ref()) };
+        let readable = cursor.sequence >= segment.first;
+        // If the segment has no readable hints, quarantine (rename) its file before removing it
+        // from the queue.
+        //
+        // The order matters when encryption is being enabled. As soon as no queue has a plaintext
+        // segment, the node deletes all quarantined files, because they may contain plaintext. If
+        // this file were renamed after that cleanup, its plaintext would stay on disk.
+        let quarantined = if readable { Ok(()) } else { id.quarantine(self.shared.files.as_ref()) };
         let mut queue = self.queue.lock();
-        queue.segments.retain(|it| it.id != id || readable);
-        if let Some(kept) = queue.segments.iter_mut().find(|it| it.id == id) {
-            (kept.last, kept.bytes) = (at.sequence, at.offset);
+        queue.segments.retain(|segment| segment.id != id || readable);
+        if let Some(truncated) = queue.segments.iter_mut().find(|segment| segment.id == id) {
+            truncated.last = cursor.sequence;
+            truncated.bytes = cursor.offset;
         }
-        set_aside
+        quarantined
     }
 }
 
-struct Batch {
+/// Accumulates the hints for one read, up to a size limit.
+struct HintReadBatch {
     hints: Vec<Hint>,
-    /// Sequence of the last hint taken or asked to be passed over.
-    above: u64,
+    /// The batch accepts only hints with a sequence number above this one. It advances as hints are
+    /// added.
+    after: u64,
     bytes: usize,
-    bytes_max: usize,
+    max_bytes: usize,
     full: bool,
 }
 
-impl Batch {
-    /// Takes the hint, or passes over one that is not wanted; false if there is no room for it.
-    fn offer(&mut self, hint: &Hint) -> bool {
-        if hint.sequence <= self.above {
+impl HintReadBatch {
+    /// Adds `hint` to the batch, unless its sequence number is at or below `self.after`, in which
+    /// case it is skipped. Returns `false` if the batch is full.
+    fn try_push(&mut self, hint: &Hint) -> bool {
+        if hint.sequence <= self.after {
             return true;
         }
-        let bytes = entry_bytes(&hint.row);
-        self.full |= !self.hints.is_empty() && self.bytes + bytes > self.bytes_max;
+        let bytes = encoded_entry_size(&hint.row);
+        self.full |= !self.hints.is_empty() && self.bytes + bytes > self.max_bytes;
         if !self.full {
             self.bytes += bytes;
-            self.above = hint.sequence;
+            self.after = hint.sequence;
             self.hints.push(hint.clone());
         }
         !self.full

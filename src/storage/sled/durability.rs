@@ -1,77 +1,84 @@
-//! Makes sled's flush survive a power loss.
+//! Makes sled's flush durable across a power loss.
 //!
-//! On Linux sled 0.34.7 ends every write of its log with `sync_file_range`, which neither writes
-//! the file's size nor empties the disk's cache: with power loss modelled, it lost thousands of
-//! rows that a flush had covered. This module defines that very symbol, so that the linker binds
-//! sled's call to it instead of to the C library's, and performs `fdatasync`. Calls are counted,
-//! and [`require_calls_since`] refuses an engine whose first flush made none: a binary in which
-//! another definition won must not start.
+//! On Linux, sled 0.34.7 ends each log write with `sync_file_range`, which neither persists the
+//! file size nor flushes the disk cache. Under simulated power loss, it lost thousands of flushed
+//! rows. This module defines that symbol itself, so that the linker binds sled's call to it instead
+//! of to libc, and calls `fdatasync`. Calls are counted, and [`check_sync_override_called_since`]
+//! rejects an engine whose first flush made none. A binary in which the override is not in effect
+//! therefore fails to start.
 //!
-//! Elsewhere sled calls `File::sync_all` itself and nothing is overridden.
+//! On other platforms, sled calls `File::sync_all` and nothing is overridden.
 //!
-//! Neither sled nor the file system makes new directory entries durable; [`sync_created`] does.
+//! sled does not sync new directory entries either. [`sync_dir_and_entries`] does that.
 
 use std::fs::File;
 use std::io;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::storage::disk::{sync_dir, sync_parent};
+use crate::storage::disk::{sync_dir, sync_parent_dir};
 use crate::storage::engine::EngineError;
 
-static CALLS: AtomicU64 = AtomicU64::new(0);
+static OVERRIDE_CALLS: AtomicU64 = AtomicU64::new(0);
 
-pub(super) fn calls() -> u64 {
-    CALLS.load(Ordering::Relaxed)
+/// Returns how often the `sync_file_range` override has been called in this process.
+pub(super) fn sync_override_call_count() -> u64 {
+    OVERRIDE_CALLS.load(Ordering::Relaxed)
 }
 
-pub(super) fn require_calls_since(calls_before: u64) -> Result<(), EngineError> {
-    if cfg!(target_os = "linux") && calls() == calls_before {
+/// Checks that sled has called the `sync_file_range` override since the call count was
+/// `calls_before`. If it has not, its flushes are not durable, and this returns an error. Always
+/// succeeds on platforms other than Linux.
+pub(super) fn check_sync_override_called_since(calls_before: u64) -> Result<(), EngineError> {
+    if cfg!(target_os = "linux") && sync_override_call_count() == calls_before {
         return Err(EngineError::Failed {
-            during: "proved that its flush is durable",
-            detail: "the flush did not reach this program's sync_file_range; \
-                     this binary was linked so that its data would not survive a power loss"
-                .to_owned(),
+            during: "verifying that flushes are durable",
+            detail:
+                "this binary is linked incorrectly and would lose data on power loss (sled's flush \
+                 bypassed Coterie's replacement for sync_file_range); use the lsm engine or a \
+                 different build"
+                    .to_owned(),
         });
     }
     Ok(())
 }
 
-pub(super) fn sync_created(dir: &Path) -> io::Result<()> {
+/// Syncs every entry in `dir`, the directory itself and its parent.
+pub(super) fn sync_dir_and_entries(dir: &Path) -> io::Result<()> {
     for entry in std::fs::read_dir(dir)? {
         File::open(entry?.path())?.sync_all()?;
     }
     sync_dir(dir)?;
-    sync_parent(dir)
+    sync_parent_dir(dir)
 }
 
-/// The number of an open file whose syncs fail.
+/// Fault injection for tests: syncs of this file descriptor fail.
 #[cfg(all(test, target_os = "linux"))]
-pub(super) static FAILING: std::sync::atomic::AtomicI32 = std::sync::atomic::AtomicI32::new(-1);
+pub(super) static FAILING_FD: std::sync::atomic::AtomicI32 = std::sync::atomic::AtomicI32::new(-1);
 
 #[cfg(target_os = "linux")]
-#[allow(unsafe_code, reason = "a C symbol is replaced, and fdatasync is called through C")]
+#[allow(unsafe_code, reason = "this module overrides a C symbol and calls fdatasync")]
 mod linux {
     use std::sync::atomic::Ordering;
 
     use libc::{c_int, c_uint, off64_t};
 
-    /// Has the C library's name and signature and does more than it: the whole file is synced,
-    /// whatever range and flags are given. Sets `errno` as `fdatasync` does.
-    // SAFETY: no other object of the program defines this symbol; the C library's own definition
-    // is in a shared library and yields to it, and has the same signature.
+    /// Overrides libc's `sync_file_range` with `fdatasync` of the whole file, ignoring the range
+    /// and flags. Sets `errno` as `fdatasync` does.
+    // SAFETY: no other object file in the binary defines this symbol. libc's definition is in a
+    // shared library, so this one takes precedence, and the signatures match.
     #[unsafe(no_mangle)]
     extern "C" fn sync_file_range(
-        file: c_int,
+        fd: c_int,
         _offset: off64_t,
         _bytes: off64_t,
         _flags: c_uint,
     ) -> c_int {
-        super::CALLS.fetch_add(1, Ordering::Relaxed);
+        super::OVERRIDE_CALLS.fetch_add(1, Ordering::Relaxed);
         #[cfg(test)]
-        let file = if super::FAILING.load(Ordering::Relaxed) == file { -1 } else { file };
-        // SAFETY: fdatasync takes any number and answers EBADF to one that is no open file.
-        unsafe { libc::fdatasync(file) }
+        let fd = if super::FAILING_FD.load(Ordering::Relaxed) == fd { -1 } else { fd };
+        // SAFETY: `fdatasync` accepts any integer and returns EBADF for an invalid descriptor.
+        unsafe { libc::fdatasync(fd) }
     }
 }
 
@@ -82,32 +89,38 @@ mod tests {
     use super::*;
 
     #[test]
-    #[allow(unsafe_code, reason = "calls the C symbol as sled does")]
-    fn the_symbol_that_sled_calls_is_ours() {
+    #[allow(unsafe_code, reason = "the test calls the C symbol as sled does")]
+    fn sync_file_range_is_overridden() {
         let file = tempfile::tempfile().unwrap();
-        let before = calls();
+        let before = sync_override_call_count();
         // SAFETY: the file is open, and the range and flags are those that sled passes.
-        let outcome = unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 4096, 7) };
-        assert_eq!(outcome, 0);
-        assert!(calls() > before, "the C library's sync_file_range was called");
+        let result = unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 4096, 7) };
+        assert_eq!(result, 0);
+        assert!(
+            sync_override_call_count() > before,
+            "libc's sync_file_range was called instead of the override"
+        );
     }
 
     #[test]
-    fn errors_pass_through() {
-        let before = calls();
-        // SAFETY: -1 is never an open file, which is what is tested.
-        #[allow(unsafe_code, reason = "calls the C symbol as sled does")]
-        let outcome = unsafe { libc::sync_file_range(-1, 0, 0, 0) };
-        assert_eq!(outcome, -1);
+    fn sync_file_range_override_propagates_fdatasync_errors() {
+        let before = sync_override_call_count();
+        // SAFETY: -1 is never a valid descriptor, so the call only returns an error.
+        #[allow(unsafe_code, reason = "the test calls the C symbol as sled does")]
+        let result = unsafe { libc::sync_file_range(-1, 0, 0, 0) };
+        assert_eq!(result, -1);
         assert_eq!(io::Error::last_os_error().raw_os_error(), Some(libc::EBADF));
-        assert!(require_calls_since(before).is_ok());
+        assert!(check_sync_override_called_since(before).is_ok());
     }
 
-    /// Tests run side by side and the count is the process's, so the question is asked until no
-    /// other test happened to flush between the two readings.
+    /// `check_sync_override_called_since` must fail if the `sync_file_range` override was not
+    /// called. The call counter is process-wide, so a concurrent test that flushes can make the
+    /// check pass by accident. The test therefore retries until the check fails.
     #[test]
-    fn a_flush_that_never_came_here_is_refused() {
-        let refusal = (0..1000).find_map(|_| require_calls_since(calls()).err()).unwrap();
-        assert!(refusal.to_string().contains("proved that its flush is durable"), "{refusal}");
+    fn flush_that_bypasses_sync_file_range_override_is_rejected() {
+        let error = (0..1000)
+            .find_map(|_| check_sync_override_called_since(sync_override_call_count()).err())
+            .unwrap();
+        assert!(error.to_string().contains("verifying that flushes are durable"), "{error}");
     }
 }

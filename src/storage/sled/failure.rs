@@ -1,37 +1,41 @@
-//! sled's errors as errors of an engine.
+//! Converts sled errors into engine errors.
 
 use crate::storage::engine::EngineError;
-use crate::storage::engine::guard::{During, says_damage};
+use crate::storage::engine::guard::{ErrorContext, is_corruption};
 
-impl<T> During<T> for ::sled::Result<T> {
-    fn during(self, during: &'static str) -> Result<T, EngineError> {
-        self.map_err(|error| explain(error, during))
+impl<T> ErrorContext<T> for ::sled::Result<T> {
+    fn with_operation_context(self, during: &'static str) -> Result<T, EngineError> {
+        self.map_err(|error| classify_error(error, during))
     }
 }
 
-/// For `map_err`: names errors as [`During::during`] does, while nothing has been written yet. A
-/// disk's error then means that existing data cannot be read: damage. Later it may come from a
-/// failed write.
-pub(super) fn on_opening(during: &'static str) -> impl FnOnce(::sled::Error) -> EngineError {
+/// Returns a `map_err` adapter for sled errors that occur during the opening of the engine.
+///
+/// Unlike [`ErrorContext::with_operation_context`], the adapter treats EIO as corruption. Nothing
+/// has been written at that point, so EIO means that existing data is unreadable. Once the engine
+/// is open, EIO may instead come from a failed write.
+pub(super) fn classify_open_error(
+    during: &'static str,
+) -> impl FnOnce(::sled::Error) -> EngineError {
     move |error| match &error {
-        ::sled::Error::Io(unreadable) if unreadable.raw_os_error() == Some(libc::EIO) => {
-            EngineError::Damaged { detail: format!("sled, while it {during}: {error}") }
+        ::sled::Error::Io(io_error) if io_error.raw_os_error() == Some(libc::EIO) => {
+            EngineError::Corrupt { detail: format!("sled: error while {during}: {error}") }
         }
-        _ => explain(error, during),
+        _ => classify_error(error, during),
     }
 }
 
-fn explain(error: ::sled::Error, during: &'static str) -> EngineError {
-    let detail = format!("sled, while it {during}: {error}");
+fn classify_error(error: ::sled::Error, during: &'static str) -> EngineError {
+    let detail = format!("sled: error while {during}: {error}");
     match error {
-        // Its own words show its inner types.
+        // Omit sled's message, which exposes its internal types.
         ::sled::Error::Corruption { .. } => {
-            EngineError::Damaged { detail: format!("sled read damaged bytes while it {during}") }
+            EngineError::Corrupt { detail: format!("sled: read corrupt data while {during}") }
         }
-        ::sled::Error::Io(error) if !says_damage(&error) => {
+        ::sled::Error::Io(error) if !is_corruption(&error) => {
             EngineError::Failed { during, detail: error.to_string() }
         }
-        _ => EngineError::Damaged { detail },
+        _ => EngineError::Corrupt { detail },
     }
 }
 
@@ -42,18 +46,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_the_data_is_guilty_of_is_damage() {
-        let is_damage = |error: io::Error, opening: bool| {
+    fn only_data_errors_count_as_corruption() {
+        let is_corruption = |error: io::Error, opening: bool| {
             let error = ::sled::Error::Io(error);
-            let told = if opening { on_opening("opened")(error) } else { explain(error, "opened") };
-            matches!(told, EngineError::Damaged { .. })
+            let classified = if opening {
+                classify_open_error("opening")(error)
+            } else {
+                classify_error(error, "opening")
+            };
+            matches!(classified, EngineError::Corrupt { .. })
         };
         for opening in [true, false] {
-            assert!(is_damage(io::Error::from(io::ErrorKind::UnexpectedEof), opening));
-            assert!(!is_damage(io::Error::from_raw_os_error(libc::ENOSPC), opening));
-            assert!(!is_damage(io::Error::from(io::ErrorKind::PermissionDenied), opening));
-            assert!(!is_damage(io::Error::other("could not acquire lock"), opening));
-            assert_eq!(is_damage(io::Error::from_raw_os_error(libc::EIO), opening), opening);
+            assert!(is_corruption(io::Error::from(io::ErrorKind::UnexpectedEof), opening));
+            assert!(!is_corruption(io::Error::from_raw_os_error(libc::ENOSPC), opening));
+            assert!(!is_corruption(io::Error::from(io::ErrorKind::PermissionDenied), opening));
+            assert!(!is_corruption(io::Error::other("could not acquire lock"), opening));
+            assert_eq!(is_corruption(io::Error::from_raw_os_error(libc::EIO), opening), opening);
         }
     }
 }

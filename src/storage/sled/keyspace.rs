@@ -1,10 +1,10 @@
-//! One keyspace's two trees: its rows, and the chunks of values too large for a row.
+//! The two sled trees of a keyspace: one for rows, and one for the chunks of large values.
 //!
-//! A large value is written chunks first, then the manifest that names them, then the old chunks
-//! go. sled recovers a prefix of its log, so a crash between leaves the old value or the new one,
-//! and at most one value's chunks that no manifest names; these go when the key is next given or
-//! loses a large value, or with its partition. A reader that loses the race against an overwrite
-//! finds a chunk missing and starts again from the row.
+//! A large value is written in three steps: write the chunks, write the manifest that refers to
+//! them, and delete the old chunks. sled recovers a prefix of its log, so a crash leaves either the
+//! old or the new value, plus the orphaned chunks of at most one value. Orphans are deleted when a
+//! large value is next written to or removed from the key, or when the partition is deleted. A
+//! reader that races with an overwrite finds a chunk missing and retries from the row.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
@@ -12,165 +12,202 @@ use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use ::sled::{IVec, Tree};
 use bytes::{Bytes, BytesMut};
 
-use super::layout::{self, CHUNK_BYTES, Manifest, Stored};
+use super::layout::{self, CHUNK_BYTES, ChunkManifest, StoredValue};
 use crate::protocol::message::Page;
-use crate::storage::engine::guard::During;
-use crate::storage::engine::{Change, EngineError, PAGE_BYTES_MAX};
+use crate::storage::engine::guard::ErrorContext;
+use crate::storage::engine::{EngineError, MAX_PAGE_BYTES, RowChange};
 use crate::types::{Key, PartitionId};
 
-/// Each so many bytes of a value count as one access of sled's cache.
-const ACCESS_BYTES: usize = 1024;
+/// To make sled's cache evict large values sooner, reading or writing a value is counted as one
+/// cache access per this many bytes. See `accelerate_eviction`.
+const BYTES_PER_ACCESS: usize = 1024;
 
+/// The two sled trees that store one keyspace: one for rows and one for the chunks of large values.
 #[derive(Clone)]
-pub(super) struct Keyspace {
-    /// Row key to tagged value or manifest.
+pub(super) struct KeyspaceTrees {
+    /// Maps a row key to its value or, for a large value, to a `ChunkManifest` that refers to the
+    /// value's chunks.
     pub(super) rows: Tree,
-    /// Chunk key to a piece of a value.
+    /// Maps a chunk key to one chunk of a large value.
     pub(super) chunks: Tree,
-    /// Bytes of the keys and values of both. A crash may leave it a little wrong.
-    pub(super) held_bytes: Arc<AtomicI64>,
+    /// The total size of the keys and values in both trees. May be slightly off after a crash.
+    pub(super) stored_bytes: Arc<AtomicI64>,
 }
 
-impl Keyspace {
-    pub(super) fn held_bytes(&self) -> u64 {
-        u64::try_from(self.held_bytes.load(Ordering::Relaxed)).unwrap_or(0)
+impl KeyspaceTrees {
+    pub(super) fn stored_bytes(&self) -> u64 {
+        u64::try_from(self.stored_bytes.load(Ordering::Relaxed)).unwrap_or(0)
     }
 
-    pub(super) fn write(
+    /// Writes or removes one row, splitting a large value into chunks.
+    pub(super) fn write_row(
         &self,
-        change: &Change,
+        change: &RowChange,
         next_generation: &AtomicU64,
     ) -> Result<(), EngineError> {
         let row_key = layout::row_key(change.partition, &change.key);
-        let Some(value) = &change.value else { return self.replace(&row_key, None, None) };
+        let Some(value) = &change.value else { return self.replace_row(&row_key, None, None) };
         if value.len() <= CHUNK_BYTES {
-            return self.replace(&row_key, Some(&layout::inline(value)), None);
+            return self.replace_row(&row_key, Some(&layout::encode_inline_value(value)), None);
         }
+        // Write the chunks under a new generation number, which is part of their keys. The old
+        // value's chunks are thus not overwritten, and stay readable until the row points to the
+        // new ones.
         let generation = next_generation.fetch_add(1, Ordering::Relaxed);
         let prefix = layout::chunk_prefix(&row_key);
         for (index, chunk) in (0..).zip(value.chunks(CHUNK_BYTES)) {
             let key = layout::chunk_key(&prefix, generation, index);
-            self.set(&self.chunks, &key, Some(chunk)).during("stored a chunk")?;
+            self.put_or_remove(&self.chunks, &key, Some(chunk))
+                .with_operation_context("writing a chunk")?;
         }
-        let manifest = Manifest { generation, len: value.len() as u64 };
-        self.replace(&row_key, Some(&manifest.stored()), Some(generation))
+        let manifest = ChunkManifest { generation, len: value.len() as u64 };
+        self.replace_row(&row_key, Some(&manifest.encode()), Some(generation))
     }
 
     pub(super) fn get(&self, row_key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         let mut missing = None;
-        while let Some(stored) = read(&self.rows, row_key).during("read a row")? {
-            let manifest = match layout::read_stored(stored, row_key)? {
-                Stored::Inline(value) => return Ok(Some(value)),
-                Stored::Chunked(manifest) => manifest,
+        while let Some(stored) =
+            read_from_tree(&self.rows, row_key).with_operation_context("reading a row")?
+        {
+            let manifest = match layout::decode_stored_value(stored, row_key)? {
+                StoredValue::Inline(value) => return Ok(Some(value)),
+                StoredValue::Chunked(manifest) => manifest,
             };
-            if let Some(value) = self.assemble(row_key, manifest)? {
+            if let Some(value) = self.assemble_chunks(row_key, manifest)? {
                 return Ok(Some(value));
             }
-            // The same manifest twice: its chunks were not replaced, they are gone.
+            // A chunk is missing, possibly because the value was overwritten concurrently, so read
+            // the row again. If the row still refers to the same chunks, the chunk is really lost.
             if missing.replace(manifest.generation) == Some(manifest.generation) {
-                let detail = format!("row {row_key:02x?} lacks chunks of {manifest:?}");
-                return Err(EngineError::Damaged { detail });
+                let detail = format!(
+                    "row {row_key:02x?} has a large value that is stored in chunks, but some of \
+                     them are missing ({manifest:?})"
+                );
+                return Err(EngineError::Corrupt { detail });
             }
         }
         Ok(None)
     }
 
-    /// Rows of a partition above `after`; ends early once their values reach a limit.
+    /// Returns the rows of a partition after the key `after`. The page ends early if it reaches
+    /// `MAX_PAGE_BYTES`.
     pub(super) fn scan(
         &self,
         partition: PartitionId,
         after: Option<&Key>,
-        rows_max: usize,
+        max_rows: usize,
     ) -> Result<Page<Bytes>, EngineError> {
         let mut page = Page::default();
         let mut bytes = 0;
-        for row in self.rows.range(layout::range(partition, after)) {
-            if page.rows.len() >= rows_max.max(1) || bytes >= PAGE_BYTES_MAX {
+        for row in self.rows.range(layout::partition_key_range(partition, after)) {
+            if page.rows.len() >= max_rows.max(1) || bytes >= MAX_PAGE_BYTES {
                 page.reached = page.rows.last().map(|(key, _)| key.clone());
                 return Ok(page);
             }
-            let (row_key, stored) = row.during("scanned a partition")?;
-            hasten_eviction(&self.rows, &row_key, stored.len()).during("scanned a partition")?;
-            let value = match layout::read_stored(stored, &row_key)? {
-                Stored::Inline(value) => Some(value),
-                Stored::Chunked(_) => self.get(&row_key)?,
+            let (row_key, stored) = row.with_operation_context("scanning a partition")?;
+            accelerate_eviction(&self.rows, &row_key, stored.len())
+                .with_operation_context("scanning a partition")?;
+            let value = match layout::decode_stored_value(stored, &row_key)? {
+                StoredValue::Inline(value) => Some(value),
+                StoredValue::Chunked(_) => self.get(&row_key)?,
             };
             if let Some(value) = value {
                 bytes += value.len();
-                page.rows.push((layout::user_key(&row_key), value));
+                page.rows.push((layout::user_key_from_row_key(&row_key), value));
             }
         }
         Ok(page)
     }
 
-    /// Removes up to `rows_max` rows of a partition, then as many chunks that no row names.
+    /// Removes up to `max_rows` rows of a partition. Once no rows remain, also removes up to
+    /// `max_rows` chunks that no row refers to. Returns `true` if the partition has no rows or
+    /// chunks left.
     pub(super) fn delete_partition(
         &self,
         partition: PartitionId,
-        rows_max: usize,
+        max_rows: usize,
     ) -> Result<bool, EngineError> {
-        for row in self.rows.range(layout::range(partition, None)).keys().take(rows_max) {
-            self.replace(&row.during("scanned a partition")?, None, None)?;
+        for row in
+            self.rows.range(layout::partition_key_range(partition, None)).keys().take(max_rows)
+        {
+            self.replace_row(&row.with_operation_context("scanning a partition")?, None, None)?;
         }
         if !self.is_partition_empty(&self.rows, partition)? {
             return Ok(false);
         }
-        for chunk in self.chunks.range(layout::range(partition, None)).keys().take(rows_max) {
-            let chunk = chunk.during("scanned chunks")?;
-            self.set(&self.chunks, &chunk, None).during("removed a chunk")?;
+        for chunk in
+            self.chunks.range(layout::partition_key_range(partition, None)).keys().take(max_rows)
+        {
+            let chunk = chunk.with_operation_context("scanning chunks")?;
+            self.put_or_remove(&self.chunks, &chunk, None)
+                .with_operation_context("removing a chunk")?;
         }
         self.is_partition_empty(&self.chunks, partition)
     }
 
-    /// Stores a value, or removes it, and counts what is held; returns the former one.
-    fn set(&self, tree: &Tree, key: &[u8], value: Option<&[u8]>) -> ::sled::Result<Option<IVec>> {
+    /// Writes or removes a value, updates `stored_bytes`, and returns the previous value.
+    fn put_or_remove(
+        &self,
+        tree: &Tree,
+        key: &[u8],
+        value: Option<&[u8]>,
+    ) -> ::sled::Result<Option<IVec>> {
         let old = match value {
             Some(value) => tree.insert(key, value)?,
             None => tree.remove(key)?,
         };
         let bytes = |value: &[u8]| (key.len() + value.len()) as i64;
-        let change = value.map_or(0, bytes) - old.as_deref().map_or(0, bytes);
-        self.held_bytes.fetch_add(change, Ordering::Relaxed);
-        hasten_eviction(tree, key, value.or(old.as_deref()).map_or(0, <[u8]>::len))?;
+        let delta = value.map_or(0, bytes) - old.as_deref().map_or(0, bytes);
+        self.stored_bytes.fetch_add(delta, Ordering::Relaxed);
+        accelerate_eviction(tree, key, value.or(old.as_deref()).map_or(0, <[u8]>::len))?;
         Ok(old)
     }
 
-    fn is_partition_empty(&self, tree: &Tree, part: PartitionId) -> Result<bool, EngineError> {
-        let first = tree.range(layout::range(part, None)).next().transpose();
-        Ok(first.during("scanned a partition")?.is_none())
+    fn is_partition_empty(&self, tree: &Tree, partition: PartitionId) -> Result<bool, EngineError> {
+        let first = tree.range(layout::partition_key_range(partition, None)).next().transpose();
+        Ok(first.with_operation_context("scanning a partition")?.is_none())
     }
 
-    /// Stores a row, or removes it. Then the chunks of the key's earlier values go: all but those
-    /// of the generation that the row names.
-    fn replace(
+    /// Writes or removes a row, then deletes the chunks of the key's previous large values.
+    /// `generation` identifies the chunks of the new value, which are kept. It is `None` if the new
+    /// value is not chunked.
+    fn replace_row(
         &self,
         row_key: &[u8],
         stored: Option<&[u8]>,
         generation: Option<u64>,
     ) -> Result<(), EngineError> {
-        let during = if stored.is_some() { "stored a row" } else { "removed a row" };
-        let old = self.set(&self.rows, row_key, stored).during(during)?;
-        if generation.is_none() && old.as_deref().and_then(Manifest::read).is_none() {
+        let during = if stored.is_some() { "writing a row" } else { "removing a row" };
+        let old = self.put_or_remove(&self.rows, row_key, stored).with_operation_context(during)?;
+        // Fast path: neither the old nor the new value is chunked.
+        if generation.is_none() && old.as_deref().and_then(ChunkManifest::decode).is_none() {
             return Ok(());
         }
         let prefix = layout::chunk_prefix(row_key);
         for chunk in self.chunks.scan_prefix(&prefix).keys() {
-            let chunk = chunk.during("scanned chunks")?;
-            if generation.is_none() || layout::generation_of(&prefix, &chunk) != generation {
-                self.set(&self.chunks, &chunk, None).during("removed a chunk")?;
+            let chunk = chunk.with_operation_context("scanning chunks")?;
+            if generation.is_none()
+                || layout::generation_from_chunk_key(&prefix, &chunk) != generation
+            {
+                self.put_or_remove(&self.chunks, &chunk, None)
+                    .with_operation_context("removing a chunk")?;
             }
         }
         Ok(())
     }
 
-    /// A chunked value; `None` when a chunk is missing.
-    fn assemble(&self, row_key: &[u8], manifest: Manifest) -> Result<Option<Bytes>, EngineError> {
+    /// Reassembles a chunked value. Returns `None` if a chunk is missing.
+    fn assemble_chunks(
+        &self,
+        row_key: &[u8],
+        manifest: ChunkManifest,
+    ) -> Result<Option<Bytes>, EngineError> {
         let prefix = layout::chunk_prefix(row_key);
         let mut value = BytesMut::new();
         let mut index = 0;
         while (value.len() as u64) < manifest.len {
             let key = layout::chunk_key(&prefix, manifest.generation, index);
-            match read(&self.chunks, &key).during("read a chunk")? {
+            match read_from_tree(&self.chunks, &key).with_operation_context("reading a chunk")? {
                 Some(chunk) if !chunk.is_empty() => value.extend_from_slice(&chunk),
                 _ => return Ok(None),
             }
@@ -180,19 +217,20 @@ impl Keyspace {
     }
 }
 
-fn read(tree: &Tree, key: &[u8]) -> ::sled::Result<Option<IVec>> {
+fn read_from_tree(tree: &Tree, key: &[u8]) -> ::sled::Result<Option<IVec>> {
     let value = tree.get(key)?;
-    hasten_eviction(tree, key, value.as_deref().map_or(0, <[u8]>::len))?;
+    accelerate_eviction(tree, key, value.as_deref().map_or(0, <[u8]>::len))?;
     Ok(value)
 }
 
-/// Keeps sled's cache near its size after a large value was read or written.
+/// Keeps sled's cache close to its configured size after a large value is read or written.
 ///
-/// Each of the cache's 256 shards evicts only after 64 accesses, however large the leaves are. And
-/// an evicted leaf is freed only with 63 other pieces of garbage. So a large value counts as
-/// several accesses, and its garbage is handed in at once.
-fn hasten_eviction(tree: &Tree, key: &[u8], value_bytes: usize) -> ::sled::Result<()> {
-    let accesses = value_bytes / ACCESS_BYTES;
+/// Each of the cache's 256 shards evicts entries only once per 64 accesses, no matter how large the
+/// cached B-tree leaves are. In addition, sled frees evicted leaves only in batches of 64. Large
+/// values would therefore pile up in memory. To prevent that, this function accesses the key once
+/// per KiB of the value, and then makes sled free the evicted leaves immediately.
+fn accelerate_eviction(tree: &Tree, key: &[u8], value_bytes: usize) -> ::sled::Result<()> {
+    let accesses = value_bytes / BYTES_PER_ACCESS;
     if accesses > 1 {
         (1..accesses).try_for_each(|_| tree.contains_key(key).map(drop))?;
         ::sled::pin().flush();

@@ -1,10 +1,11 @@
-//! How rows lie in sled: names of trees, keys, and the byte before every stored value.
+//! The layout of rows in sled: tree names, keys and value tags.
 //!
-//! A row's key is `partition (u16, big-endian) ‖ user key`, so that a partition is one range. A
-//! stored value begins with a tag: 0, and the value follows; or 1, and a [`Manifest`] follows that
-//! says which rows of the chunk tree hold the value. A chunk's key is `partition ‖ length of the
-//! user key (u32) ‖ user key ‖ generation (u64) ‖ index (u32)`, all big-endian: with the length
-//! ahead, one key's chunks are a range that no other key's fall into.
+//! A row key is `partition (u16, big-endian) ‖ user key`, so each partition is a contiguous range.
+//! A stored value starts with a tag. Tag 0 is followed by the value itself, and tag 1 by a
+//! [`ChunkManifest`] that refers to chunks in the chunk tree.
+//!
+//! A chunk key is `partition ‖ user key length (u32) ‖ user key ‖ generation (u64) ‖ index (u32)`,
+//! all big-endian. The length prefix keeps the chunks of different keys in disjoint ranges.
 
 use std::ops::Bound;
 
@@ -14,48 +15,51 @@ use bytes::Bytes;
 use crate::storage::engine::EngineError;
 use crate::types::{Key, KeyspaceId, PartitionId};
 
-/// The tree of what concerns the engine as a whole.
+/// The tree that holds engine-wide metadata.
 pub(super) const META_TREE: &str = "meta";
-/// Key in the meta tree: the layout's format, u16.
+/// The metadata key for the format version (u16).
 pub(super) const FORMAT_KEY: &str = "format";
-/// Key in the meta tree: the highest applied LSN, u64.
+/// The metadata key for the highest applied LSN (u64).
 pub(super) const APPLIED_KEY: &str = "applied";
-/// Key in the meta tree: how often the engine was opened, u64.
-pub(super) const LIVES_KEY: &str = "lives";
+/// The metadata key for the number of times the engine has been opened (u64).
+pub(super) const OPEN_COUNT_KEY: &str = "lives";
 pub(super) const FORMAT: u16 = 1;
 
-/// Key in the meta tree: how many bytes of keys and values a keyspace holds, u64.
-pub(super) fn held_key(keyspace: KeyspaceId) -> String {
+/// Returns the metadata key for the total size of a keyspace's keys and values (u64).
+pub(super) fn stored_bytes_key(keyspace: KeyspaceId) -> String {
     format!("held-{:08x}", keyspace.0)
 }
 
-/// Values above this many bytes are stored in chunks of as many. A leaf of sled holds up to 16
-/// rows, and its cache keeps at least 256 leaves: 68 MiB. A value of 16 KiB fits with its version.
-/// Chunks of any other size can be read.
+/// Values larger than this are split into chunks of this size.
+///
+/// Small rows keep sled's memory use low. Its cache always keeps at least 256 B-tree leaves of up
+/// to 16 rows each, which comes to 68 MiB at this size. The limit is 17 KiB so that a 16 KiB value
+/// and its record header fit in one row. Values that were written with a different chunk size can
+/// still be read.
 pub(super) const CHUNK_BYTES: usize = 17 * 1024;
 
-/// A row's value as it lies in the tree of rows.
-pub(super) enum Stored {
+/// A value as it is stored in the row tree.
+pub(super) enum StoredValue {
     Inline(Bytes),
-    Chunked(Manifest),
+    Chunked(ChunkManifest),
 }
 
-/// Says which chunks make up a value.
+/// Identifies the chunks that make up a large value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Manifest {
-    /// Tells this value's chunks from those of every other value that the key ever had.
+pub(super) struct ChunkManifest {
+    /// Distinguishes this value's chunks from those of every other value that the key has had.
     pub(super) generation: u64,
     pub(super) len: u64,
 }
 
-pub(super) const ROWS: &str = "rows.";
-pub(super) const CHUNKS: &str = "chunks.";
+pub(super) const ROWS_PREFIX: &str = "rows.";
+pub(super) const CHUNKS_PREFIX: &str = "chunks.";
 
 pub(super) fn tree_name(prefix: &str, keyspace: KeyspaceId) -> String {
     format!("{prefix}{:08x}", keyspace.0)
 }
 
-pub(super) fn keyspace_of(tree: &[u8], prefix: &str) -> Option<KeyspaceId> {
+pub(super) fn keyspace_from_tree_name(tree: &[u8], prefix: &str) -> Option<KeyspaceId> {
     let digits = std::str::from_utf8(tree).ok()?.strip_prefix(prefix)?;
     u32::from_str_radix(digits, 16).ok().map(KeyspaceId)
 }
@@ -64,12 +68,16 @@ pub(super) fn row_key(partition: PartitionId, key: &Key) -> Vec<u8> {
     [&partition.0.to_be_bytes()[..], key.as_bytes()].concat()
 }
 
-pub(super) fn user_key(row_key: &IVec) -> Key {
+pub(super) fn user_key_from_row_key(row_key: &IVec) -> Key {
     Key(Bytes::copy_from_slice(row_key.get(PARTITION_BYTES..).unwrap_or_default()))
 }
 
-/// The range of a partition's rows above `after`; with `None`, also that of its chunks.
-pub(super) fn range(
+/// Returns the range of row keys in `partition` that come after the key `after`. If `after` is
+/// `None`, the range covers the whole partition.
+///
+/// Large values are split into chunks that are stored in a second sled tree. Chunk keys have the
+/// same partition prefix, so the range of a whole partition also covers its chunks in that tree.
+pub(super) fn partition_key_range(
     partition: PartitionId,
     after: Option<&Key>,
 ) -> (Bound<Vec<u8>>, Bound<Vec<u8>>) {
@@ -92,36 +100,42 @@ pub(super) fn chunk_key(prefix: &[u8], generation: u64, index: u32) -> Vec<u8> {
     [prefix, &generation.to_be_bytes(), &index.to_be_bytes()].concat()
 }
 
-pub(super) fn generation_of(prefix: &[u8], chunk_key: &[u8]) -> Option<u64> {
+pub(super) fn generation_from_chunk_key(prefix: &[u8], chunk_key: &[u8]) -> Option<u64> {
     read_u64(chunk_key.get(prefix.len()..)?)
 }
 
-/// The bytes to store for a value that is not cut up.
-pub(super) fn inline(value: &[u8]) -> Vec<u8> {
+/// Encodes a value that is stored without chunking.
+pub(super) fn encode_inline_value(value: &[u8]) -> Vec<u8> {
     [&[TAG_INLINE][..], value].concat()
 }
 
-pub(super) fn read_stored(stored: IVec, row_key: &[u8]) -> Result<Stored, EngineError> {
+pub(super) fn decode_stored_value(
+    stored: IVec,
+    row_key: &[u8],
+) -> Result<StoredValue, EngineError> {
     if stored.first() == Some(&TAG_INLINE) {
-        return Ok(Stored::Inline(Bytes::from_owner(stored).slice(1..)));
+        return Ok(StoredValue::Inline(Bytes::from_owner(stored).slice(1..)));
     }
-    Manifest::read(&stored).map(Stored::Chunked).ok_or_else(|| EngineError::Damaged {
-        detail: format!("row {row_key:02x?} begins with no known tag"),
+    ChunkManifest::decode(&stored).map(StoredValue::Chunked).ok_or_else(|| EngineError::Corrupt {
+        detail: format!(
+            "row {row_key:02x?} cannot be decoded: it is neither an inline value nor a valid \
+             reference to chunks"
+        ),
     })
 }
 
-impl Manifest {
-    pub(super) fn stored(self) -> Vec<u8> {
+impl ChunkManifest {
+    pub(super) fn encode(self) -> Vec<u8> {
         let generation = self.generation.to_be_bytes();
         let len = self.len.to_be_bytes();
         [&[TAG_CHUNKED][..], &generation, &len].concat()
     }
 
-    pub(super) fn read(stored: &[u8]) -> Option<Self> {
+    pub(super) fn decode(stored: &[u8]) -> Option<Self> {
         let (&tag, rest) = stored.split_first()?;
         let generation = read_u64(rest)?;
         let len = read_u64(rest.get(8..)?)?;
-        (tag == TAG_CHUNKED && rest.len() == 16).then_some(Manifest { generation, len })
+        (tag == TAG_CHUNKED && rest.len() == 16).then_some(ChunkManifest { generation, len })
     }
 }
 
@@ -138,38 +152,41 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tree_names_name_their_keyspace() {
+    fn tree_name_round_trips() {
         for id in [0, 17, u32::MAX] {
             let keyspace = KeyspaceId(id);
-            for prefix in [ROWS, CHUNKS] {
+            for prefix in [ROWS_PREFIX, CHUNKS_PREFIX] {
                 let name = tree_name(prefix, keyspace);
-                assert_eq!(keyspace_of(name.as_bytes(), prefix), Some(keyspace));
+                assert_eq!(keyspace_from_tree_name(name.as_bytes(), prefix), Some(keyspace));
             }
-            assert_eq!(keyspace_of(tree_name(CHUNKS, keyspace).as_bytes(), ROWS), None);
+            assert_eq!(
+                keyspace_from_tree_name(tree_name(CHUNKS_PREFIX, keyspace).as_bytes(), ROWS_PREFIX),
+                None
+            );
         }
-        assert_eq!(keyspace_of(META_TREE.as_bytes(), ROWS), None);
+        assert_eq!(keyspace_from_tree_name(META_TREE.as_bytes(), ROWS_PREFIX), None);
     }
 
     #[test]
-    fn no_keys_chunks_lie_in_anothers_range() {
+    fn chunk_ranges_of_different_keys_are_disjoint() {
         let long = Key(Bytes::from([&b"a"[..], &[0; 12]].concat()));
         let [short, long] =
             [Key::from("a"), long].map(|key| chunk_prefix(&row_key(PartitionId(1), &key)));
         assert!(!chunk_key(&long, 0, 0).starts_with(&short));
-        assert_eq!(generation_of(&short, &chunk_key(&short, 7, 1)), Some(7));
+        assert_eq!(generation_from_chunk_key(&short, &chunk_key(&short, 7, 1)), Some(7));
     }
 
     #[test]
-    fn a_manifest_survives_its_bytes_and_nothing_else_reads_as_one() {
-        let manifest = Manifest { generation: 1 << 40, len: 1 << 20 };
-        assert_eq!(Manifest::read(&manifest.stored()), Some(manifest));
-        assert_eq!(Manifest::read(&inline(&manifest.stored()[1..])), None);
-        assert_eq!(Manifest::read(&manifest.stored()[..16]), None);
+    fn chunk_manifest_round_trips_and_rejects_invalid_bytes() {
+        let manifest = ChunkManifest { generation: 1 << 40, len: 1 << 20 };
+        assert_eq!(ChunkManifest::decode(&manifest.encode()), Some(manifest));
+        assert_eq!(ChunkManifest::decode(&encode_inline_value(&manifest.encode()[1..])), None);
+        assert_eq!(ChunkManifest::decode(&manifest.encode()[..16]), None);
     }
 
     #[test]
-    fn the_last_partition_has_no_upper_bound() {
-        let (_, to) = range(PartitionId(u16::MAX), None);
+    fn key_range_of_last_partition_has_no_upper_bound() {
+        let (_, to) = partition_key_range(PartitionId(u16::MAX), None);
         assert_eq!(to, Bound::Unbounded);
     }
 }

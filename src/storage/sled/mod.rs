@@ -1,29 +1,33 @@
-//! The default engine: sled 0.34.7, held so that it keeps what it promises.
+//! The default storage engine: sled 0.34.7, with workarounds for its durability and robustness
+//! problems.
 //!
-//! As shipped, sled's flush survives no power loss, a flipped bit makes it panic or drop rows in
-//! silence, and large values go to files that it never syncs. What is done about each:
-//! `durability` replaces the system call beneath its flush; `watch` notices calls that never
-//! return; `keyspace` cuts large values up; and `crate::storage::engine::guard` turns its panics
-//! into errors and tells of rows that a shortened log took along. A row that is still wrong fails
-//! the checksum of `crate::storage::record_codec`.
+//! Unmodified, sled's flush does not survive a power loss, a bit flip makes it panic or silently
+//! drop rows, and large values go to files that it never syncs. The workarounds are:
 //!
-//! One tree per keyspace, in the layout that `layout` describes. Rows are inserted one by one in
-//! key order: measured on a million rows in sorted slices of 1,000, that takes 9 CPU-µs a row,
-//! unsorted 14, and sled's own batches 18–21 while they lock all readers out.
+//! * `durability` overrides the system call that sled uses to flush.
+//! * `watchdog` detects calls that never return.
+//! * `keyspace` splits large values into chunks.
+//! * `crate::storage::engine::guard` converts panics into errors and detects rows lost to a
+//!   truncated log.
+//! * `crate::storage::record_codec` catches any remaining corrupt row with a checksum.
 //!
-//! The applied LSN is written after the rows that it covers. sled recovers a prefix of its log, so
-//! it never claims more than is there; being lower than need be only means that rows are applied
-//! again.
+//! Each keyspace has its own trees, as described in `layout`. Rows are inserted one at a time in
+//! key order. With a million rows in sorted batches of 1,000, that takes 9 µs of CPU per row.
+//! Unsorted inserts take 14 µs, and sled's own batches take 18–21 µs and block all readers.
 //!
-//! Caveat: the files keep their high-water mark. What was dropped or deleted is room for new rows,
-//! from the next checkpoints on.
+//! The applied LSN is written after the rows that it covers. After a crash, sled recovers a prefix
+//! of its writes, so the recovered LSN is never too high. If it is too low, some rows are merely
+//! applied again.
+//!
+//! Limitation: the files never shrink. Space freed by drops and deletes is reused for new rows
+//! after later checkpoints.
 
 mod durability;
 mod failure;
 mod keyspace;
 mod layout;
 mod open;
-mod watch;
+mod watchdog;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -34,32 +38,34 @@ use ::sled::{Db, Tree};
 use bytes::Bytes;
 use parking_lot::RwLock;
 
-use self::keyspace::Keyspace;
-use self::watch::Watch;
+use self::keyspace::KeyspaceTrees;
+use self::watchdog::Watchdog;
 use crate::protocol::message::Page;
-use crate::storage::engine::guard::{During, Guard};
-use crate::storage::engine::{Change, Engine, EngineError, EngineStats};
-use crate::types::{Key, KeyspaceId, Lsn, Place};
+use crate::storage::engine::guard::{EngineGuard, ErrorContext};
+use crate::storage::engine::{Engine, EngineError, EngineStats, RowChange};
+use crate::types::{Key, KeyspaceId, KeyspacePartition, Lsn};
 
-/// An `Engine` in a directory of files.
+/// An `Engine` backed by sled.
 pub struct SledEngine {
     db: Db,
     meta: Tree,
-    keyspaces: RwLock<BTreeMap<KeyspaceId, Keyspace>>,
+    keyspaces: RwLock<BTreeMap<KeyspaceId, KeyspaceTrees>>,
     applied: AtomicU64,
     next_generation: AtomicU64,
-    guard: Guard,
+    guard: EngineGuard,
     disk_bytes: AtomicU64,
-    /// Of this thread's clone of the database nothing must be left behind, so it goes last.
-    watch: Watch,
+    /// The watchdog that detects stalled sled calls. This field is declared last so that it is
+    /// dropped last. Dropping the watchdog stops its thread. That thread holds a clone of the
+    /// database, and the clone must not outlive the engine.
+    watchdog: Watchdog,
 }
 
-/// Ends the process, as a call of sled has not returned for so long.
-fn give_up(waited: Duration) {
+/// Aborts the process because a sled call has been stalled for `waited`.
+fn abort_on_stall(waited: Duration) {
     tracing::error!(
         waited_ms = waited.as_millis() as u64,
-        "the storage engine stands still: a call has not returned, and flushing did not help. \
-         This process ends; started again, it replays its log and loses nothing",
+        "aborting the process because the storage engine is stalled and a flush did not unblock \
+         it; restart the node, which replays the WAL and loses no data",
     );
     std::process::abort();
 }
@@ -70,10 +76,10 @@ impl Engine for SledEngine {
         if keyspaces.contains_key(&keyspace) {
             return Ok(());
         }
-        let made = self
-            .guard
-            .changing("made a keyspace", || open::open_keyspace(&self.db, &self.meta, keyspace))?;
-        keyspaces.insert(keyspace, made);
+        let created = self.guard.write_and_mark_dirty("creating a keyspace", || {
+            open::open_keyspace(&self.db, &self.meta, keyspace)
+        })?;
+        keyspaces.insert(keyspace, created);
         Ok(())
     }
 
@@ -82,29 +88,32 @@ impl Engine for SledEngine {
     }
 
     fn drop_keyspace(&self, keyspace: KeyspaceId) -> Result<(), EngineError> {
-        // From here on nobody reaches its trees, and dropping them takes a while: the lock that
-        // everyone else needs is not held meanwhile.
-        let known = self.keyspaces.write().remove(&keyspace);
-        if known.is_none() {
+        // Unregister the keyspace first, so that the lock is not held during the slow drop of its
+        // trees.
+        let removed = self.keyspaces.write().remove(&keyspace);
+        if removed.is_none() {
             return Ok(());
         }
-        drop(known);
-        self.guard.changing("dropped a keyspace", || {
-            for prefix in [layout::ROWS, layout::CHUNKS] {
+        drop(removed);
+        self.guard.write_and_mark_dirty("dropping a keyspace", || {
+            for prefix in [layout::ROWS_PREFIX, layout::CHUNKS_PREFIX] {
                 let tree = layout::tree_name(prefix, keyspace);
-                self.db.drop_tree(tree).during("dropped a keyspace")?;
+                self.db.drop_tree(tree).with_operation_context("dropping a keyspace")?;
             }
-            self.meta.remove(layout::held_key(keyspace)).during("dropped a keyspace")?;
+            self.meta
+                .remove(layout::stored_bytes_key(keyspace))
+                .with_operation_context("dropping a keyspace")?;
             Ok(())
         })
     }
 
-    fn apply(&self, batch: &[Change], last_lsn: Lsn) -> Result<(), EngineError> {
+    fn apply(&self, batch: &[RowChange], last_lsn: Lsn) -> Result<(), EngineError> {
         let keyspaces = self.keyspaces.read();
-        let _call = self.watch.enter();
-        self.guard.changing("applied a batch", || {
+        let _call = self.watchdog.track_call();
+        self.guard.write_and_mark_dirty("applying a batch", || {
+            // Write the rows before the LSN, so that a recovered LSN never covers missing rows.
             self.write_rows(&keyspaces, batch)?;
-            self.note_applied(last_lsn)
+            self.store_applied_lsn(last_lsn)
         })
     }
 
@@ -112,53 +121,67 @@ impl Engine for SledEngine {
         Lsn(self.applied.load(Ordering::Acquire))
     }
 
-    fn get(&self, place: Place, key: &Key) -> Result<Option<Bytes>, EngineError> {
+    fn get(&self, location: KeyspacePartition, key: &Key) -> Result<Option<Bytes>, EngineError> {
         let keyspaces = self.keyspaces.read();
-        let Some(trees) = keyspaces.get(&place.0) else { return Ok(None) };
-        let _call = self.watch.enter();
-        self.guard.reading_a_row(|| trees.get(&layout::row_key(place.1, key)))
+        let Some(trees) = keyspaces.get(&location.0) else { return Ok(None) };
+        let _call = self.watchdog.track_call();
+        self.guard.run_point_read(|| trees.get(&layout::row_key(location.1, key)))
     }
 
-    fn is_unsettled(&self) -> bool {
-        self.guard.is_unsettled()
+    fn is_dirty(&self) -> bool {
+        self.guard.is_dirty()
     }
 
-    /// sled reads a page from its file if it has let go of it, and only once the file has all of
-    /// it for good: the reader itself then flushes what is written so far, up to a whole segment.
-    fn may_wait(&self, _: Place, _: &Key) -> bool {
-        self.guard.is_unsettled() || self.guard.are_reads_slow()
+    /// Returns whether a read may block: when the engine has unflushed changes, or when recent
+    /// reads were slow.
+    ///
+    /// sled can read an evicted page from its file only after that page has been made durable.
+    /// While there are unflushed changes, a reader may therefore have to flush up to a whole
+    /// segment itself.
+    fn lookup_may_block(&self, _: KeyspacePartition, _: &Key) -> bool {
+        self.guard.is_dirty() || self.guard.are_reads_slow()
     }
 
     fn scan(
         &self,
-        place: Place,
+        location: KeyspacePartition,
         after: Option<&Key>,
-        rows_max: usize,
+        max_rows: usize,
     ) -> Result<Page<Bytes>, EngineError> {
         let keyspaces = self.keyspaces.read();
-        let Some(trees) = keyspaces.get(&place.0) else { return Ok(Page::default()) };
-        let _call = self.watch.enter();
-        self.guard.reading("scanned a partition", || trees.scan(place.1, after, rows_max))
+        let Some(trees) = keyspaces.get(&location.0) else { return Ok(Page::default()) };
+        let _call = self.watchdog.track_call();
+        self.guard
+            .run_read_operation("scanning a partition", || trees.scan(location.1, after, max_rows))
     }
 
-    fn delete_partition(&self, place: Place, rows_max: usize) -> Result<bool, EngineError> {
+    fn delete_partition(
+        &self,
+        location: KeyspacePartition,
+        max_rows: usize,
+    ) -> Result<bool, EngineError> {
         let keyspaces = self.keyspaces.read();
-        let Some(trees) = keyspaces.get(&place.0) else { return Ok(true) };
-        let _call = self.watch.enter();
-        self.guard.changing("deleted a partition", || trees.delete_partition(place.1, rows_max))
+        let Some(trees) = keyspaces.get(&location.0) else { return Ok(true) };
+        let _call = self.watchdog.track_call();
+        self.guard.write_and_mark_dirty("deleting a partition", || {
+            trees.delete_partition(location.1, max_rows)
+        })
     }
 
     fn checkpoint(&self) -> Result<(), EngineError> {
+        // Read the applied LSN before flushing, because batches that are applied during the flush
+        // may not be made durable by it.
         let covered = self.applied_lsn();
-        let _call = self.watch.enter();
+        let _call = self.watchdog.track_call();
         self.guard.checkpoint(covered, || {
+            // Persist the size counters in the same flush as the rows.
             for (keyspace, trees) in &*self.keyspaces.read() {
-                let held = trees.held_bytes().to_be_bytes();
-                let noted = self.meta.insert(layout::held_key(*keyspace), &held);
-                noted.during("noted how much it holds")?;
+                let size_bytes = trees.stored_bytes().to_be_bytes();
+                let result = self.meta.insert(layout::stored_bytes_key(*keyspace), &size_bytes);
+                result.with_operation_context("writing the keyspace size")?;
             }
-            self.db.flush().during("flushed")?;
-            let_go_of_garbage();
+            self.db.flush().with_operation_context("flushing")?;
+            collect_garbage();
             self.disk_bytes.store(self.db.size_on_disk().unwrap_or(0), Ordering::Relaxed);
             Ok(())
         })
@@ -166,13 +189,13 @@ impl Engine for SledEngine {
 
     fn stats(&self) -> EngineStats {
         let disk_bytes = self.disk_bytes.load(Ordering::Relaxed);
-        let held_bytes = self.keyspaces.read().values().map(Keyspace::held_bytes).sum();
+        let stored_bytes = self.keyspaces.read().values().map(KeyspaceTrees::stored_bytes).sum();
         EngineStats {
             disk_bytes,
-            reusable_bytes: reusable_bytes(disk_bytes, held_bytes),
-            reserve_bytes_min: RESERVE_BYTES_MIN,
-            checkpoints: self.guard.checkpoints(),
-            nudges: self.watch.nudges(),
+            reusable_bytes: reusable_bytes(disk_bytes, stored_bytes),
+            min_reserve_bytes: MIN_RESERVE_BYTES,
+            checkpoints: self.guard.checkpoint_count(),
+            stalls: self.watchdog.stall_count(),
             ..EngineStats::default()
         }
     }
@@ -181,85 +204,99 @@ impl Engine for SledEngine {
 impl Drop for SledEngine {
     fn drop(&mut self) {
         if self.guard.is_failed() {
-            // Dropping sled flushes it, which may hang or panic after a failure. One reference
-            // that is never dropped prevents that; the process is about to end anyway.
+            // Dropping the sled database flushes it, which may hang or panic after the engine has
+            // failed. Leak a reference so that it is never dropped. The process is about to exit
+            // anyway.
             std::mem::forget(self.db.clone());
         }
     }
 }
 
 impl SledEngine {
-    /// Writes the last change of every key, in the order of the trees. The sort is stable, and
-    /// nearly free for the sorted batches that it is given.
+    /// Writes a batch of row changes in key order. If a key changes more than once, only its last
+    /// change is written.
+    ///
+    /// The sort is stable, which keeps the changes to one key in their original order. It costs
+    /// almost nothing for the batches of a memtable flush, which are already sorted.
     fn write_rows(
         &self,
-        keyspaces: &BTreeMap<KeyspaceId, Keyspace>,
-        batch: &[Change],
+        keyspaces: &BTreeMap<KeyspaceId, KeyspaceTrees>,
+        batch: &[RowChange],
     ) -> Result<(), EngineError> {
-        let mut changes: Vec<&Change> = batch.iter().collect();
-        changes.sort_by(|a, b| slot(a).cmp(&slot(b)));
-        for (at, change) in changes.iter().enumerate() {
-            if changes.get(at + 1).is_none_or(|next| slot(next) != slot(change)) {
+        let mut changes: Vec<&RowChange> = batch.iter().collect();
+        changes.sort_by(|a, b| row_change_sort_key(a).cmp(&row_change_sort_key(b)));
+        for (index, change) in changes.iter().enumerate() {
+            if changes
+                .get(index + 1)
+                .is_none_or(|next| row_change_sort_key(next) != row_change_sort_key(change))
+            {
                 let keyspace = change.keyspace;
                 let trees = keyspaces.get(&keyspace);
                 let trees = trees.ok_or(EngineError::UnknownKeyspace { keyspace })?;
-                trees.write(change, &self.next_generation)?;
+                trees.write_row(change, &self.next_generation)?;
             }
         }
         Ok(())
     }
 
-    fn note_applied(&self, last_lsn: Lsn) -> Result<(), EngineError> {
+    fn store_applied_lsn(&self, last_lsn: Lsn) -> Result<(), EngineError> {
         if last_lsn > self.applied_lsn() {
             let stored = self.meta.insert(layout::APPLIED_KEY, &last_lsn.0.to_be_bytes());
-            stored.during("noted what was applied")?;
+            stored.with_operation_context("writing the applied LSN")?;
             self.applied.store(last_lsn.0, Ordering::Release);
         }
         Ok(())
     }
 }
 
-/// How long a checkpoint frees garbage at most. Each dropped page takes longer the more there are,
-/// and a call of another thread may stand in the way; the next checkpoint goes on.
-const GARBAGE_TIME_MAX: Duration = Duration::from_millis(250);
+/// The maximum time that a checkpoint spends running sled's garbage collection.
+///
+/// A limit is needed because freeing pages gets slower the more there are, and a sled call on
+/// another thread can hold up collection. The next checkpoint continues any remaining work.
+const MAX_GC_TIME: Duration = Duration::from_millis(250);
 
-/// Bytes of the segments that are not used again yet although they may be empty.
+/// A safety margin for the estimate of reusable space in sled's file. This much space is always
+/// counted as in use, because some sled segments are empty but cannot be reused yet.
 const SEGMENTS_IN_USE_BYTES: u64 = 64 << 20;
 
-/// Frees what sled has left to be freed by now, or a part of it.
+/// Runs sled's pending garbage collection, for at most `MAX_GC_TIME`. Every checkpoint calls this.
 ///
-/// sled's file consists of segments, and one whose pages were all replaced or dropped is written
-/// anew. But it learns that a segment is so only behind all the garbage that its calls have left to
-/// be freed, some of it at each later call: after 300 MB of small rows were dropped, and with few
-/// large ones coming, the file grew by 880 MB before any of it was used again. So garbage is freed
-/// at each checkpoint.
-#[allow(clippy::disallowed_methods, reason = "bounds work that no simulation does")]
-fn let_go_of_garbage() {
+/// sled can reuse a segment of its file once all pages in it have been replaced or dropped.
+/// However, it queues such cleanup as deferred tasks, runs them in order, and runs only a few on
+/// each call. Without this function, a long queue delays reuse: after 300 MB of small rows were
+/// dropped, a workload of a few large rows grew the file by 880 MB before any space was reused.
+#[allow(clippy::disallowed_methods, reason = "the clock limits work that is not simulated")]
+fn collect_garbage() {
     let freed = Arc::new(AtomicBool::new(false));
-    let last = Arc::clone(&freed);
+    let sentinel = Arc::clone(&freed);
     let guard = ::sled::pin();
-    // Garbage is freed in the order in which it came.
-    guard.defer(move || last.store(true, Ordering::Release));
+    // Queue a task that sets `freed`. sled runs deferred tasks in order, so the flag is set only
+    // after all earlier garbage has been freed.
+    guard.defer(move || sentinel.store(true, Ordering::Release));
     guard.flush();
     drop(guard);
-    let began = Instant::now();
-    while !freed.load(Ordering::Acquire) && began.elapsed() < GARBAGE_TIME_MAX {
+    let started = Instant::now();
+    while !freed.load(Ordering::Acquire) && started.elapsed() < MAX_GC_TIME {
         ::sled::pin().flush();
     }
 }
 
-/// Feeding stops at half of the disk's reserve. sled may then have two segments of 8 MiB in its
-/// buffers, which the free bytes of the disk do not show yet.
-const RESERVE_BYTES_MIN: u64 = 32 << 20;
+/// The minimum amount of disk space that a node must keep free when it uses sled.
+///
+/// The node stops flushing memtables when free space falls to half of this reserve. The remaining
+/// half must be enough for the two 8 MiB segments that sled may still have buffered in memory.
+const MIN_RESERVE_BYTES: u64 = 32 << 20;
 
-/// How much of a file new rows can take before it grows, at least: sled moves the rest of a segment
-/// elsewhere once half of it is empty, so that its rows take up to twice their bytes.
-fn reusable_bytes(disk_bytes: u64, held_bytes: u64) -> u64 {
-    let in_use = held_bytes.saturating_mul(2) + SEGMENTS_IN_USE_BYTES;
+/// Returns a lower bound on the space in sled's file that new rows can use before the file grows.
+///
+/// sled compacts a segment only once it is half empty, so the estimate assumes that live rows
+/// occupy twice their size.
+fn reusable_bytes(disk_bytes: u64, stored_bytes: u64) -> u64 {
+    let in_use = stored_bytes.saturating_mul(2) + SEGMENTS_IN_USE_BYTES;
     disk_bytes.saturating_sub(in_use)
 }
 
-fn slot(change: &Change) -> (Place, &Key) {
+fn row_change_sort_key(change: &RowChange) -> (KeyspacePartition, &Key) {
     ((change.keyspace, change.partition), &change.key)
 }
 

@@ -1,4 +1,4 @@
-//! Opening sled's directory: prove it whole and durable.
+//! Opens a sled directory. Verifies that the directory is intact and that flushes are durable.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -10,63 +10,79 @@ use std::time::Duration;
 use ::sled::{Db, Tree};
 use parking_lot::RwLock;
 
-use super::failure::on_opening;
-use super::keyspace::Keyspace;
-use super::layout::{self, APPLIED_KEY, CHUNKS, FORMAT, FORMAT_KEY, LIVES_KEY, META_TREE, ROWS};
-use super::watch::{Patience, Watch};
-use super::{SledEngine, durability, give_up};
+use super::failure::classify_open_error;
+use super::keyspace::KeyspaceTrees;
+use super::layout::{
+    self, APPLIED_KEY, CHUNKS_PREFIX, FORMAT, FORMAT_KEY, META_TREE, OPEN_COUNT_KEY, ROWS_PREFIX,
+};
+use super::watchdog::{Watchdog, WatchdogConfig};
+use super::{SledEngine, abort_on_stall, durability};
 use crate::storage::engine::EngineError;
-use crate::storage::engine::guard::{During, Guard, guarded};
+use crate::storage::engine::guard::{EngineGuard, ErrorContext, catch_panic};
 use crate::types::{KeyspaceId, Lsn};
 
 #[cfg(not(test))]
-const PATIENCE: Patience = Patience::USUAL;
+const WATCHDOG_CONFIG: WatchdogConfig = WatchdogConfig::DEFAULT;
 #[cfg(test)]
-const PATIENCE: Patience = super::tests::PATIENCE;
+const WATCHDOG_CONFIG: WatchdogConfig = super::tests::WATCHDOG_CONFIG;
 
-/// Generations of large values are counted up from the number of the engine's life, so that none
-/// is used twice: 2^40 per life, which at a million a second takes twelve days.
-const GENERATIONS_PER_LIFE_BITS: u32 = 40;
+/// The number of low bits in a chunk generation that are used as a counter. A chunk generation is
+/// the unique ID that tags the chunks of one large value.
+///
+/// The high bits hold the number of times the engine has been opened, so no generation is reused
+/// after a restart. At a million large values per second, a 40-bit counter lasts twelve days.
+const GENERATION_COUNTER_BITS: u32 = 40;
 
 impl SledEngine {
-    /// Opens the engine in a directory, which is made if need be. `cache_bytes` bounds the pages
-    /// that sled keeps in memory.
+    /// Opens the engine in `dir`, creating the directory if needed. `cache_bytes` limits sled's
+    /// page cache.
     ///
     /// # Errors
-    /// `EngineError::Damaged` when the files contradict themselves. `EngineError::Failed` when the
-    /// directory cannot be used for another reason (locked by another process, rights, a full disk,
-    /// a later format), or when the flush is not durable.
+    /// Returns `EngineError::Corrupt` if the files are inconsistent. Returns `EngineError::Failed`
+    /// if flushes are not durable, or for other problems such as a lock held by another process,
+    /// missing permissions, a full disk or a newer format.
     pub fn open(dir: &Path, cache_bytes: u64) -> Result<Self, EngineError> {
-        let guard = Guard::of(dir)?;
-        remove_unfinished_snapshots(dir).during("removed an unfinished snapshot")?;
-        let db = guarded("opened", || open_once_unlocked(&config(dir, cache_bytes)))?;
-        // The walk may panic. By then `db` lives out here, so that unwinding does not drop it,
-        // which flushes, in the middle of a panic.
-        guarded("walked its trees", || {
-            let meta = db.open_tree(META_TREE).during("opened its meta tree")?;
-            let applied = Lsn(read_number(&meta, APPLIED_KEY)?.unwrap_or(0));
-            guard.check_whole(applied)?;
+        let guard = EngineGuard::new(dir)?;
+        remove_unfinished_snapshots(dir)
+            .with_operation_context("removing an unfinished snapshot")?;
+        let db = catch_panic("opening the database", || {
+            open_with_lock_retry(&sled_config(dir, cache_bytes))
+        })?;
+        // Verifying the trees may panic. Keep `db` outside the closure so that a panic does not
+        // drop it. Dropping `db` triggers a flush, which must not happen during unwinding.
+        catch_panic("verifying its trees", || {
+            let meta =
+                db.open_tree(META_TREE).with_operation_context("opening the metadata tree")?;
+            let applied = Lsn(read_metadata_u64(&meta, APPLIED_KEY)?.unwrap_or(0));
+            guard.check_no_data_loss(applied)?;
             check_format(&meta, applied)?;
-            walk(&db)?;
-            let keyspaces = RwLock::new(keyspaces(&db, &meta)?);
-            let lives = prove_durable(&db, &meta)?;
-            // That flush synced the whole file, so what was recovered is durable as well.
-            guard.note_durable(applied)?;
-            durability::sync_created(dir).during("synced its directory")?;
-            // A flush meets the failure that others wait behind, and wakes them. What it says
-            // itself is said to whoever writes or flushes next.
-            let flushed = db.clone();
-            let nudge = move || drop(guarded("was nudged", || flushed.flush().during("flushed")));
-            let watch = Watch::begin(PATIENCE, nudge, give_up);
+            probe_trees_for_corruption(&db)?;
+            let keyspaces = RwLock::new(open_all_keyspaces(&db, &meta)?);
+            let open_count = verify_durable_flush(&db, &meta)?;
+            // The flush in `verify_durable_flush` synced the whole file, so the state that sled
+            // recovered is now durable too.
+            guard.record_durable_lsn(applied)?;
+            durability::sync_dir_and_entries(dir)
+                .with_operation_context("syncing the engine directory")?;
+            // The watchdog unblocks a stalled call by flushing. The flush runs into the same I/O
+            // error that caused the stall, which wakes the waiting threads. The flush's own result
+            // can be ignored, because the next write or flush reports the error again.
+            let watchdog_db = db.clone();
+            let unblock = move || {
+                drop(catch_panic("unblocking a stalled call", || {
+                    watchdog_db.flush().with_operation_context("flushing")
+                }))
+            };
+            let watchdog = Watchdog::start(WATCHDOG_CONFIG, unblock, abort_on_stall);
             Ok(SledEngine {
                 db: db.clone(),
                 meta,
                 keyspaces,
                 applied: AtomicU64::new(applied.0),
-                next_generation: AtomicU64::new(lives << GENERATIONS_PER_LIFE_BITS),
+                next_generation: AtomicU64::new(open_count << GENERATION_COUNTER_BITS),
                 guard,
                 disk_bytes: AtomicU64::new(db.size_on_disk().unwrap_or(0)),
-                watch: watch.during("began to watch its calls")?,
+                watchdog: watchdog.with_operation_context("starting the watchdog thread")?,
             })
         })
     }
@@ -76,23 +92,31 @@ pub(super) fn open_keyspace(
     db: &Db,
     meta: &Tree,
     keyspace: KeyspaceId,
-) -> Result<Keyspace, EngineError> {
-    // Chunks first: a crash between leaves chunks without rows, which the next opening drops.
-    let chunks = db.open_tree(layout::tree_name(CHUNKS, keyspace)).during("made a keyspace")?;
-    let rows = db.open_tree(layout::tree_name(ROWS, keyspace)).during("made a keyspace")?;
-    let held = match read_number(meta, &layout::held_key(keyspace))? {
-        Some(held) => held,
+) -> Result<KeyspaceTrees, EngineError> {
+    // Create the chunk tree before the row tree. A crash between the two then leaves only an
+    // orphaned chunk tree, which is dropped when the engine is next opened.
+    let chunks = db
+        .open_tree(layout::tree_name(CHUNKS_PREFIX, keyspace))
+        .with_operation_context("creating a keyspace")?;
+    let rows = db
+        .open_tree(layout::tree_name(ROWS_PREFIX, keyspace))
+        .with_operation_context("creating a keyspace")?;
+    let stored = match read_metadata_u64(meta, &layout::stored_bytes_key(keyspace))? {
+        Some(stored) => stored,
         None if rows.is_empty() => 0,
-        // An earlier program did not count: nothing is taken for free.
-        None => db.size_on_disk().during("looked at its size")?,
+        // Older versions of Coterie did not record a keyspace's size. Use the size of the whole
+        // database, which conservatively treats none of its space as reusable.
+        None => db.size_on_disk().with_operation_context("reading the database size")?,
     };
-    let held_bytes = Arc::new(AtomicI64::new(i64::try_from(held).unwrap_or(i64::MAX)));
-    Ok(Keyspace { rows, chunks, held_bytes })
+    let stored_bytes = Arc::new(AtomicI64::new(i64::try_from(stored).unwrap_or(i64::MAX)));
+    Ok(KeyspaceTrees { rows, chunks, stored_bytes })
 }
 
-/// Opening writes a snapshot of sled's page table under a name of its own, and renames it when it
-/// is durable. sled looks past the wrong ending for what a crash left of one, takes the unfinished
-/// file for the newest snapshot, and calls the whole directory corrupt.
+/// Removes sled snapshot files that a crash left unfinished.
+///
+/// On open, sled writes a snapshot of its page table to a temporary file and renames the file once
+/// it is durable. sled's own cleanup of temporary files checks for the wrong suffix. It therefore
+/// mistakes an unfinished file for the newest snapshot and reports the whole directory as corrupt.
 fn remove_unfinished_snapshots(dir: &Path) -> io::Result<()> {
     let entries = match std::fs::read_dir(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -109,116 +133,139 @@ fn remove_unfinished_snapshots(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Leaves above a quarter of a segment go to files that sled never syncs, so segments are large.
+/// The size of the segments into which sled divides its data file.
 ///
-/// sled allows twice this size, but counts a segment's bytes in 24 bits. A write that fills such a
-/// segment to its last byte carries over into the count of writers. The segment is then never
-/// written, and every flush waits for ever.
+/// It is large because sled stores any B-tree leaf that exceeds a quarter of a segment in a
+/// separate file, which it never syncs.
+///
+/// sled accepts 16 MiB, but that size is unsafe. sled counts a segment's bytes in 24 bits, so a
+/// write that fills a 16 MiB segment exactly overflows into the adjacent count of writers. The
+/// segment is then never written, and every flush hangs.
 const SEGMENT_BYTES: usize = 8 << 20;
 
-/// Earlier programs made directories with that size, and a directory keeps its size.
-pub(super) const FORMER_SEGMENT_BYTES: usize = 16 << 20;
+/// The segment size used by older versions. An existing directory keeps its segment size.
+pub(super) const LEGACY_SEGMENT_BYTES: usize = 16 << 20;
 
-/// An engine that was dropped keeps its files locked until sled's last thread lets go of them,
-/// which was seen to take milliseconds; so may a predecessor that is just being stopped.
-const LOCK_WAIT: Duration = Duration::from_secs(1);
-const LOCK_POLL: Duration = Duration::from_millis(10);
+/// How long to wait for the lock on sled's data file when opening the engine. The lock may still
+/// belong to a recently dropped engine, or to a previous process that is shutting down. It is then
+/// released after a few milliseconds, when sled's last thread exits.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 #[allow(
     clippy::disallowed_methods,
-    reason = "a file lock cannot be awaited; opening blocks anyway"
+    reason = "a file lock cannot be awaited, and opening blocks anyway"
 )]
-fn open_once_unlocked(config: &::sled::Config) -> Result<Db, EngineError> {
+fn open_with_lock_retry(config: &::sled::Config) -> Result<Db, EngineError> {
     let mut waited = Duration::ZERO;
     loop {
         match config.open() {
-            Err(::sled::Error::Io(error)) if says_locked(&error) && waited < LOCK_WAIT => {
-                std::thread::sleep(LOCK_POLL);
-                waited += LOCK_POLL;
+            Err(::sled::Error::Io(error)) if is_lock_conflict(&error) && waited < LOCK_TIMEOUT => {
+                std::thread::sleep(LOCK_POLL_INTERVAL);
+                waited += LOCK_POLL_INTERVAL;
             }
-            outcome => return outcome.during("opened"),
+            result => return result.with_operation_context("opening the database"),
         }
     }
 }
 
-/// sled wraps the operating system's answer in words of its own.
-fn says_locked(error: &io::Error) -> bool {
+/// Returns whether `error` is a lock conflict. sled reports that only in the message text.
+fn is_lock_conflict(error: &io::Error) -> bool {
     error.to_string().starts_with("could not acquire lock")
 }
 
-fn config(dir: &Path, cache_bytes: u64) -> ::sled::Config {
-    // Only checkpoints flush: the log holds what the engine would lose.
+fn sled_config(dir: &Path, cache_bytes: u64) -> ::sled::Config {
+    // Disable sled's periodic flushes. They are not needed, because checkpoints flush explicitly
+    // and the WAL holds every write since the last checkpoint.
     let config = ::sled::Config::new().path(dir).flush_every_ms(None);
     config.segment_size(segment_bytes(dir)).cache_capacity(cache_bytes)
 }
 
-/// The size of a directory's segments. sled itself tells if its settings cannot be read.
+/// Returns the segment size with which to open the sled directory `dir`: the legacy size if the
+/// directory was created with it, and the current size otherwise. An unreadable configuration file
+/// is ignored here, because sled reports it when it opens.
 fn segment_bytes(dir: &Path) -> usize {
     let settings = std::fs::read(dir.join("conf")).unwrap_or_default();
-    if !settings.starts_with(format!("segment_size: {FORMER_SEGMENT_BYTES}\n").as_bytes()) {
+    if !settings.starts_with(format!("segment_size: {LEGACY_SEGMENT_BYTES}\n").as_bytes()) {
         return SEGMENT_BYTES;
     }
     tracing::warn!(
-        "the engine's files have a layout in which sled may stand still under many writes; stop \
-         this node and run `coterie engine compact`",
+        "sled files use a legacy segment size that can stall under heavy writes; stop this node \
+         and run `coterie engine compact`",
     );
-    FORMER_SEGMENT_BYTES
+    LEGACY_SEGMENT_BYTES
 }
 
 fn check_format(meta: &Tree, applied: Lsn) -> Result<(), EngineError> {
-    let stored = meta.get(FORMAT_KEY).during("read its format")?;
+    let stored = meta.get(FORMAT_KEY).with_operation_context("checking the format version")?;
     match stored.as_deref().map(|bytes| bytes.first_chunk().copied().map(u16::from_be_bytes)) {
-        None if applied == Lsn(0) => {
-            meta.insert(FORMAT_KEY, &FORMAT.to_be_bytes()).during("stored its format").map(drop)
-        }
+        None if applied == Lsn(0) => meta
+            .insert(FORMAT_KEY, &FORMAT.to_be_bytes())
+            .with_operation_context("writing the format version")
+            .map(drop),
         Some(Some(FORMAT)) => Ok(()),
         Some(Some(found)) => Err(EngineError::Failed {
-            during: "read its format",
-            detail: format!("format {found} is unknown; this program reads format {FORMAT}"),
+            during: "checking the format version",
+            detail: format!(
+                "the engine's data has unsupported format {found} (this version supports format \
+                 {FORMAT}); run the version that wrote it, or a newer one"
+            ),
         }),
-        None | Some(None) => {
-            Err(EngineError::Damaged { detail: "its format is missing".to_owned() })
-        }
+        None | Some(None) => Err(EngineError::Corrupt {
+            detail: "the format version is missing from the engine's metadata".to_owned(),
+        }),
     }
 }
 
-fn read_number(meta: &Tree, key: &str) -> Result<Option<u64>, EngineError> {
-    let Some(stored) = meta.get(key).during("read its meta tree")? else {
+fn read_metadata_u64(meta: &Tree, key: &str) -> Result<Option<u64>, EngineError> {
+    let Some(stored) = meta.get(key).with_operation_context("reading metadata")? else {
         return Ok(None);
     };
     let number = (stored.len() == 8).then(|| layout::read_u64(&stored)).flatten();
-    let damaged = || EngineError::Damaged { detail: format!("{key:?} is no number") };
-    number.ok_or_else(damaged).map(Some)
+    let corrupt = || EngineError::Corrupt {
+        detail: format!("metadata value {key:?} is not a 64-bit integer"),
+    };
+    number.ok_or_else(corrupt).map(Some)
 }
 
-/// Reads both ends of every tree: sled finds much of its damage only when it loads a page.
-fn walk(db: &Db) -> Result<(), EngineError> {
+/// Reads the first and last row of every tree, because sled detects most corruption only when it
+/// loads a page.
+fn probe_trees_for_corruption(db: &Db) -> Result<(), EngineError> {
     for name in db.tree_names() {
-        let tree = db.open_tree(name).map_err(on_opening("opened a tree"))?;
-        tree.first().map_err(on_opening("read a tree's first row"))?;
-        tree.last().map_err(on_opening("read a tree's last row"))?;
+        let tree = db.open_tree(name).map_err(classify_open_error("opening a tree"))?;
+        tree.first().map_err(classify_open_error("reading the first row of a tree"))?;
+        tree.last().map_err(classify_open_error("reading the last row of a tree"))?;
     }
     Ok(())
 }
 
-fn keyspaces(db: &Db, meta: &Tree) -> Result<BTreeMap<KeyspaceId, Keyspace>, EngineError> {
+/// Opens all keyspaces and drops chunk trees that have no row tree.
+fn open_all_keyspaces(
+    db: &Db,
+    meta: &Tree,
+) -> Result<BTreeMap<KeyspaceId, KeyspaceTrees>, EngineError> {
     let names = db.tree_names();
-    let ids = names.iter().filter_map(|name| layout::keyspace_of(name, ROWS));
+    let ids = names.iter().filter_map(|name| layout::keyspace_from_tree_name(name, ROWS_PREFIX));
     let keyspaces: BTreeMap<_, _> =
         ids.map(|id| Ok((id, open_keyspace(db, meta, id)?))).collect::<Result<_, EngineError>>()?;
-    let chunked = names.iter().filter_map(|name| layout::keyspace_of(name, CHUNKS));
+    let chunked =
+        names.iter().filter_map(|name| layout::keyspace_from_tree_name(name, CHUNKS_PREFIX));
     for orphan in chunked.filter(|id| !keyspaces.contains_key(id)) {
-        db.drop_tree(layout::tree_name(CHUNKS, orphan)).during("dropped chunks without rows")?;
+        db.drop_tree(layout::tree_name(CHUNKS_PREFIX, orphan))
+            .with_operation_context("dropping an orphaned chunk tree")?;
     }
     Ok(keyspaces)
 }
 
-/// Counts this opening in the meta tree, and refuses an engine whose flush of it is not durable.
-fn prove_durable(db: &Db, meta: &Tree) -> Result<u64, EngineError> {
-    let lives = read_number(meta, LIVES_KEY)?.unwrap_or(0) + 1;
-    meta.insert(LIVES_KEY, &lives.to_be_bytes()).during("counted its openings")?;
-    let calls_before = durability::calls();
-    db.flush().during("flushed")?;
-    durability::require_calls_since(calls_before)?;
-    Ok(lives)
+/// Verifies that sled's flushes are durable: writes a value, flushes it, and checks that the flush
+/// called `fdatasync`. The value counts how often the engine has been opened. This function
+/// increments the count and returns it.
+fn verify_durable_flush(db: &Db, meta: &Tree) -> Result<u64, EngineError> {
+    let open_count = read_metadata_u64(meta, OPEN_COUNT_KEY)?.unwrap_or(0) + 1;
+    meta.insert(OPEN_COUNT_KEY, &open_count.to_be_bytes())
+        .with_operation_context("writing the open count")?;
+    let calls_before = durability::sync_override_call_count();
+    db.flush().with_operation_context("flushing")?;
+    durability::check_sync_override_called_since(calls_before)?;
+    Ok(open_count)
 }

@@ -1,13 +1,16 @@
-//! Reap floors, and freeing the room of what they have reaped.
+//! Reaping: hides obsolete tombstones and expired values, and reclaims their space.
 //!
-//! Reaped rows are hidden at once, by comparison alone. So it does not matter when their room is
-//! freed, or whether a crash brings them back: they stay hidden. Freeing needs no log record.
+//! A partition's reap floor is the timestamp up to which such rows may be removed. They are hidden
+//! immediately, by comparing them with the floor at read time. It therefore does not matter when
+//! their space is reclaimed or whether a crash brings them back, and reclaiming needs no WAL
+//! record.
 //!
-//! A row may come after a newer one of its key has gone to the engine. It then lies in memory until
-//! it is fed, and the newer row that hides it must stay as long.
+//! An old row can arrive after a newer row for the same key was flushed to the engine. The old row
+//! stays in a memtable until the next flush, and the newer row that shadows it must be kept until
+//! then.
 //!
-//! Floors rise all the time, and most partitions have nothing to free. [`Dues`] tells which, so
-//! that their rows are not read for it.
+//! Reap floors advance continuously, but most partitions have nothing to reclaim. [`ReapSchedule`]
+//! tracks which ones do, so that the others are not scanned.
 
 use std::collections::BTreeMap;
 
@@ -15,134 +18,166 @@ use bytes::Bytes;
 
 use super::{Store, StoreError};
 use crate::protocol::reaping::ReapFloor;
-use crate::storage::engine::Change;
+use crate::storage::engine::RowChange;
 use crate::storage::record_codec;
-use crate::types::{Key, KeyspaceId, Moment, Place, ROW_OVERHEAD_BYTES, Record, Timestamp};
+use crate::types::{
+    Key, KeyspaceId, KeyspacePartition, Moment, ROW_OVERHEAD_BYTES, Record, Timestamp,
+};
 
-/// The result of one call of [`Store::reap`].
+/// The result of one [`Store::reap`] call.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Reaped {
-    /// Rows that were removed.
+pub struct ReapProgress {
+    /// The number of rows removed.
     pub rows: u64,
-    /// Bytes of the rows that were looked at.
+    /// The total size of the rows scanned.
     pub read_bytes: u64,
-    /// The last row that was looked at; `None` when that was the partition's last.
+    /// The last key scanned, or `None` at the end of the partition.
     pub after: Option<Key>,
 }
 
-/// For each partition, the earliest floor that may reap one of its rows in the engine.
+/// Tracks, for each partition, the earliest timestamp at which one of the partition's engine rows
+/// can be reaped (purged). The partition is not scanned until its reap floor reaches that
+/// timestamp. The reap floor is the timestamp up to which rows may be purged.
 #[derive(Debug)]
-pub(super) struct Dues {
-    places: BTreeMap<Place, Due>,
-    /// Whether the engine had no rows at the start, so that all its rows were noted.
-    began_empty: bool,
+pub(super) struct ReapSchedule {
+    deadlines: BTreeMap<KeyspacePartition, ReapDeadline>,
+    /// Whether the engine was empty at startup. If so, the schedule has seen every row in the
+    /// engine, and no partition needs an initial scan.
+    started_empty: bool,
 }
 
+/// The earliest time at which a tombstone or expired value of one partition can be purged.
 #[derive(Debug)]
-struct Due {
-    /// Milliseconds since 1970.
+struct ReapDeadline {
+    /// The earliest time at which a row of the partition can be reaped, in Unix milliseconds.
     at_ms: u64,
-    /// False until all rows of the partition were noted.
-    is_known: bool,
+    /// Whether `at_ms` accounts for all rows of the partition.
+    is_complete: bool,
 }
 
-impl Dues {
-    pub(super) fn new(began_empty: bool) -> Self {
-        Dues { places: BTreeMap::new(), began_empty }
+impl ReapSchedule {
+    pub(super) fn new(started_empty: bool) -> Self {
+        ReapSchedule { deadlines: BTreeMap::new(), started_empty }
     }
 
-    fn of(&mut self, place: Place) -> &mut Due {
-        self.places.entry(place).or_insert(Due { at_ms: u64::MAX, is_known: self.began_empty })
+    fn deadline_mut(&mut self, location: KeyspacePartition) -> &mut ReapDeadline {
+        self.deadlines
+            .entry(location)
+            .or_insert(ReapDeadline { at_ms: u64::MAX, is_complete: self.started_empty })
     }
 
-    /// Notes a row that the engine gets, or keeps.
-    pub(super) fn note(&mut self, place: Place, record: &Record) {
-        let end_ms =
-            if record.value.is_none() { Some(0) } else { record.expires_at.map(|it| it.0) };
-        if let Some(end_ms) = end_ms {
-            let due = self.of(place);
-            due.at_ms = due.at_ms.min(end_ms.max(record.version.timestamp.wall_ms()));
+    /// Updates the partition's earliest reap (purge) time if `record` can be reaped before that
+    /// time. Call this whenever a row is written to the engine or kept by a reap scan.
+    pub(super) fn track_row(&mut self, location: KeyspacePartition, record: &Record) {
+        // The reap floor is the timestamp up to which tombstones and expired values may be purged.
+        // A tombstone can be purged once the floor passes its timestamp. For a value with a TTL,
+        // the floor must pass both its timestamp and its expiry. Other values are never purged.
+        let expiry_ms =
+            if record.value.is_none() { Some(0) } else { record.expires_at.map(|expiry| expiry.0) };
+        if let Some(expiry_ms) = expiry_ms {
+            let deadline = self.deadline_mut(location);
+            deadline.at_ms = deadline.at_ms.min(expiry_ms.max(record.version.timestamp.wall_ms()));
         }
     }
 
-    pub(super) fn forget(&mut self, keyspace: KeyspaceId) {
-        self.places.retain(|(of, _), _| *of != keyspace);
+    pub(super) fn remove_keyspace(&mut self, keyspace: KeyspaceId) {
+        self.deadlines.retain(|(id, _), _| *id != keyspace);
     }
 }
 
 impl Store {
-    /// Takes over the reap floors that hold from now on; places that are not named have none.
-    pub fn set_floors(&self, floors: BTreeMap<Place, ReapFloor>) {
+    /// Replaces the reap floors: for each partition, the timestamp up to which tombstones and
+    /// expired values may be purged. Nothing is purged from partitions that are not in `floors`.
+    pub fn set_reap_floors(&self, floors: BTreeMap<KeyspacePartition, ReapFloor>) {
         let before = std::mem::replace(&mut *self.floors.write(), floors.clone());
-        let risen = floors.into_iter().filter(|(place, floor)| before.get(place) != Some(floor));
-        // Rows have gone from these without a mark.
-        risen.for_each(|(place, _)| self.trees.forget(place));
+        let changed =
+            floors.into_iter().filter(|(location, floor)| before.get(location) != Some(floor));
+        // Raising a reap floor hides old tombstones from reads without marking their Merkle tree
+        // buckets as stale, so the partition's tree must be rebuilt.
+        changed.for_each(|(location, _)| self.trees.invalidate(location));
     }
 
-    pub(super) fn floor(&self, place: Place) -> ReapFloor {
-        self.floors.read().get(&place).copied().unwrap_or_default()
+    pub(super) fn reap_floor(&self, location: KeyspacePartition) -> ReapFloor {
+        self.floors.read().get(&location).copied().unwrap_or_default()
     }
 
-    /// Whether a record is hidden. Most have a value that stays, and cost nothing.
-    pub(super) fn is_reaped(&self, place: Place, record: &Record) -> bool {
-        let may_go = record.value.is_none() || record.expires_at.is_some();
-        may_go && self.floor(place).reaps(record)
+    /// Returns whether `record` can be purged and must therefore read as absent. This applies to
+    /// tombstones and expired values at or below the partition's reap floor. In the common case, a
+    /// value without an expiry, the floor is not looked up.
+    pub(super) fn is_reaped(&self, location: KeyspacePartition, record: &Record) -> bool {
+        let is_reapable = record.value.is_none() || record.expires_at.is_some();
+        is_reapable && self.reap_floor(location).can_purge_record(record)
     }
 
-    /// Frees the room of what is reaped among the next `rows_max` (at least one) rows of a
-    /// partition that lie in the engine, but for keys of which memory has a row. Blocks.
+    /// Scans the next `max_rows` engine rows of a partition. Deletes a tombstone or expired value
+    /// if it is at or below the partition's reap floor (the timestamp up to which such rows may be
+    /// purged). Keys that also have a row in a memtable are skipped.
     ///
-    /// All rows that were accepted before the floor was known must have been published. `after` is
-    /// `None`, or what the last call for this partition has returned.
+    /// If the node accepted a row before learning the current reap floor, that row must be inserted
+    /// with [`Store::publish_rows`] before this call. `after` is `None` to start a scan, or the
+    /// value returned by the previous call for this partition. A `max_rows` of 0 is treated as 1.
+    /// Blocks on disk I/O.
     pub fn reap(
         &self,
-        place: Place,
+        location: KeyspacePartition,
         after: Option<&Key>,
-        rows_max: usize,
-    ) -> Result<Reaped, StoreError> {
-        let (keyspace, partition) = place;
-        // Nobody else changes the engine meanwhile.
-        let dues = &mut self.feeding.lock().dues;
-        let floor = self.floor(place);
+        max_rows: usize,
+    ) -> Result<ReapProgress, StoreError> {
+        let (keyspace, partition) = location;
+        // Block concurrent flushes. Otherwise a flush could store a newer row for a key between the
+        // scan and the delete below, and the delete would remove it.
+        let schedule = &mut self.flush_state.lock().reap_schedule;
+        let floor = self.reap_floor(location);
+        // At the start of a scan, skip the partition if none of its rows is old enough to be purged
+        // yet. Otherwise reset the partition's earliest purge time, which the scan recomputes from
+        // the rows that it keeps.
         if after.is_none() {
-            let due = dues.of(place);
-            if due.is_known && floor.at.wall_ms() < due.at_ms {
-                return Ok(Reaped::default());
+            let deadline = schedule.deadline_mut(location);
+            if deadline.is_complete && floor.at.wall_ms() < deadline.at_ms {
+                return Ok(ReapProgress::default());
             }
-            *due = Due { at_ms: u64::MAX, is_known: false };
+            *deadline = ReapDeadline { at_ms: u64::MAX, is_complete: false };
         }
-        let page = self.engine.scan(place, after, rows_max)?;
+        let page = self.engine.scan(location, after, max_rows)?;
         let cost = |(key, bytes): &(Key, Bytes)| key.0.len() + bytes.len() + ROW_OVERHEAD_BYTES;
         let read_bytes = page.rows.iter().map(cost).sum::<usize>() as u64;
         let tables = self.tables.read();
         let is_reaped = |(key, bytes): &(Key, Bytes)| {
             let Ok(record) = record_codec::decode(key, bytes) else { return false };
-            let goes = floor.reaps(&record) && tables.look_up(place, key).0.is_none();
-            if !goes {
-                dues.note(place, &record);
+            // Keep the engine's row while a memtable has a row for the same key. The memtable's row
+            // may be older, and it would become visible if the engine's row were removed.
+            let should_remove =
+                floor.can_purge_record(&record) && tables.lookup(location, key).0.is_none();
+            if !should_remove {
+                schedule.track_row(location, &record);
             }
-            goes
+            should_remove
         };
-        let gone: Vec<Change> = page
+        let deletes: Vec<RowChange> = page
             .rows
             .into_iter()
             .filter(is_reaped)
-            .map(|(key, _)| Change { keyspace, partition, key, value: None })
+            .map(|(key, _)| RowChange { keyspace, partition, key, value: None })
             .collect();
         drop(tables);
-        let rows = gone.len() as u64;
+        let rows = deletes.len() as u64;
         if rows > 0 {
-            self.engine.apply(&gone, self.engine.applied_lsn())?;
+            self.engine.apply(&deletes, self.engine.applied_lsn())?;
         }
-        dues.of(place).is_known = page.reached.is_none();
-        Ok(Reaped { rows, read_bytes, after: page.reached })
+        // The partition's earliest purge time is reliable only once the scan has seen all of the
+        // partition's rows.
+        schedule.deadline_mut(location).is_complete = page.reached.is_none();
+        Ok(ReapProgress { rows, read_bytes, after: page.reached })
     }
 
-    /// Drops the rows in memory with stamps up to this one. To be called after the log was
-    /// replayed without the engine that it belongs to: a row that came late lies in the log, and
-    /// the newer one that it lost against does not.
-    pub fn forget_up_to(&self, at: Timestamp, now: Moment) {
-        self.tables.read().active.forget_up_to(at, now);
+    /// Removes the rows with a timestamp at or below `cutoff` from the active memtable.
+    ///
+    /// Call this after replaying the WAL when the engine's previous contents have been lost.
+    /// Suppose that an old version of a key arrived after a newer one. The WAL may still contain
+    /// the old version, while the newer one was only in the lost engine. Unless it is removed, the
+    /// old version would become the key's value again.
+    pub fn remove_memtable_rows_up_to(&self, cutoff: Timestamp, now: Moment) {
+        self.tables.read().active.remove_rows_up_to(cutoff, now);
     }
 }
 
@@ -157,80 +192,86 @@ mod tests {
     use crate::storage::memory::{MemoryDisk, MemoryEngine};
     use crate::types::{Epoch, Expiry, Incarnation, Lsn, PartitionId, Row, Version};
 
-    const PLACE: Place = (KeyspaceId::DEFAULT, PartitionId(3));
+    const LOCATION: KeyspacePartition = (KeyspaceId::DEFAULT, PartitionId(3));
 
-    fn publish(store: &Store, lsn: u64, stamp: u64, value: Option<&'static [u8]>) {
-        let version = Version { timestamp: Timestamp(stamp), incarnation: Incarnation(1) };
+    fn publish_row(store: &Store, lsn: u64, timestamp: u64, value: Option<&'static [u8]>) {
+        let version = Version { timestamp: Timestamp(timestamp), incarnation: Incarnation(1) };
         let record = Record::new(version, value.map(Bytes::from_static));
-        let row = Row { keyspace: PLACE.0, key: Key::from("k"), record };
-        store.publish(Lsn(lsn), std::iter::once((PLACE.1, row)), Moment(0));
+        let row = Row { keyspace: LOCATION.0, key: Key::from("k"), record };
+        store.publish_rows(Lsn(lsn), std::iter::once((LOCATION.1, row)), Moment(0));
     }
 
-    fn feed(store: &Store) {
-        assert!(store.freeze());
-        while !store.feed(10).expect("the engine works").done {}
+    fn flush_memtable(store: &Store) {
+        assert!(store.freeze_memtable());
+        while !store.flush_batch(10).expect("flush failed").done {}
     }
 
-    /// Raises the floor and frees row by row. Tells the rows that went, and whether any were read.
-    fn sweep(store: &Store, floor_ms: u64) -> (u64, bool) {
+    /// Allows tombstones up to `floor_ms` to be purged, and reaps the whole partition, one row per
+    /// call. Returns the number of rows removed, and whether any rows were scanned.
+    fn reap_up_to(store: &Store, floor_ms: u64) -> (u64, bool) {
         let floor = ReapFloor { at: Timestamp::from_wall_ms(floor_ms), epoch: Epoch(1) };
-        store.set_floors(BTreeMap::from([(PLACE, floor)]));
+        store.set_reap_floors(BTreeMap::from([(LOCATION, floor)]));
         let mut rows = 0;
         let mut read_bytes = 0;
         let mut after = None;
         loop {
-            let turn = store.reap(PLACE, after.as_ref(), 1).expect("the engine works");
-            (rows, read_bytes, after) =
-                (rows + turn.rows, read_bytes + turn.read_bytes, turn.after);
+            let progress = store.reap(LOCATION, after.as_ref(), 1).expect("reap failed");
+            rows += progress.rows;
+            read_bytes += progress.read_bytes;
+            after = progress.after;
             if after.is_none() {
                 return (rows, read_bytes > 0);
             }
         }
     }
 
-    /// Each rise of the floor used to read all rows, so a large node read its disk for ever.
+    /// Regression test: every change of the reap floor used to cause a scan of all rows, so a node
+    /// with a lot of data read its disk continuously. The reap floor is the timestamp up to which
+    /// tombstones may be purged.
     #[test]
-    fn rows_are_read_only_when_one_may_be_freed_and_once_after_a_start() {
+    fn tombstone_purge_scans_only_when_needed_and_once_after_restart() {
         let engine: Arc<dyn Engine> = Arc::new(MemoryEngine::open(MemoryDisk::new()));
-        let store = Store::new(Arc::clone(&engine)).expect("the engine works");
-        let write = |store: &Store, key: &str, at_ms, value: Option<Bytes>, end_ms: Option<u64>| {
-            let timestamp = Timestamp::from_wall_ms(at_ms);
-            let record = Record::new(Version { timestamp, incarnation: Incarnation(1) }, value);
-            let record = Record { expires_at: end_ms.map(Expiry), ..record };
-            let row = Row { keyspace: PLACE.0, key: Key::from(key), record };
-            store.publish(Lsn(at_ms), std::iter::once((PLACE.1, row)), Moment(0));
-            feed(store);
-        };
+        let store = Store::new(Arc::clone(&engine)).expect("failed to open the store");
+        let write =
+            |store: &Store, key: &str, at_ms, value: Option<Bytes>, expiry_ms: Option<u64>| {
+                let timestamp = Timestamp::from_wall_ms(at_ms);
+                let record = Record::new(Version { timestamp, incarnation: Incarnation(1) }, value);
+                let record = Record { expires_at: expiry_ms.map(Expiry), ..record };
+                let row = Row { keyspace: LOCATION.0, key: Key::from(key), record };
+                store.publish_rows(Lsn(at_ms), std::iter::once((LOCATION.1, row)), Moment(0));
+                flush_memtable(store);
+            };
         write(&store, "stays", 1, Some("v".into()), None);
-        assert_eq!(sweep(&store, 5), (0, false));
+        assert_eq!(reap_up_to(&store, 5), (0, false));
         write(&store, "ends", 10, Some("v".into()), Some(40));
         write(&store, "deleted", 20, None, None);
         write(&store, "deleted later", 60, None, None);
-        let swept = [19, 20, 39, 40, 50].map(|floor_ms| sweep(&store, floor_ms));
+        let swept = [19, 20, 39, 40, 50].map(|floor_ms| reap_up_to(&store, floor_ms));
         assert_eq!(swept, [(0, false), (1, true), (0, false), (1, true), (0, false)]);
 
-        let store = Store::new(engine).expect("the engine works");
+        let store = Store::new(engine).expect("failed to reopen the store");
         write(&store, "deleted last", 90, None, None);
-        // A sweep that is broken off has not seen all rows.
-        assert!(store.reap(PLACE, None, 1).expect("the engine works").after.is_some());
-        let swept = [51, 59, 60, 90, 100].map(|floor_ms| sweep(&store, floor_ms));
+        // Start a reap scan and abandon it after one row. It has not seen all rows, so the next
+        // reap must scan the partition instead of skipping it.
+        assert!(store.reap(LOCATION, None, 1).expect("reap failed").after.is_some());
+        let swept = [51, 59, 60, 90, 100].map(|floor_ms| reap_up_to(&store, floor_ms));
         assert_eq!(swept, [(0, true), (0, false), (1, true), (1, true), (0, false)]);
     }
 
     #[test]
-    fn a_tombstone_stays_while_memory_has_what_it_hides() {
+    fn tombstone_is_kept_while_it_shadows_a_memtable_row() {
         let engine = Arc::new(MemoryEngine::open(MemoryDisk::new()));
-        let store = Store::new(engine).expect("the engine works");
-        publish(&store, 1, 20, None);
-        feed(&store);
-        publish(&store, 2, 10, Some(b"deleted"));
+        let store = Store::new(engine).expect("failed to open the store");
+        publish_row(&store, 1, 20, None);
+        flush_memtable(&store);
+        publish_row(&store, 2, 10, Some(b"deleted"));
         let floor = ReapFloor { at: Timestamp(30), epoch: Epoch(1) };
-        store.set_floors(BTreeMap::from([(PLACE, floor)]));
+        store.set_reap_floors(BTreeMap::from([(LOCATION, floor)]));
         for freed in [0, 1] {
-            assert_eq!(store.reap(PLACE, None, 10).expect("the engine works").rows, freed);
-            assert_eq!(store.read(PLACE, &Key::from("k")).expect("it is sound"), None);
+            assert_eq!(store.reap(LOCATION, None, 10).expect("reap failed").rows, freed);
+            assert_eq!(store.read(LOCATION, &Key::from("k")).expect("read failed"), None);
             if freed == 0 {
-                feed(&store);
+                flush_memtable(&store);
             }
         }
     }

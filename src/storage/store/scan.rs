@@ -1,10 +1,11 @@
-//! One partition in key order, merged from the tables in memory and the engine.
+//! Scans a partition in key order by merging the memtables and the engine.
 //!
-//! Each source gives a stretch of rows and says up to where it is complete. Merged, they are
-//! complete up to the least of these keys; what lies above it waits for the next stretch.
+//! Each of these sources returns a batch of rows, and the key up to which that batch is complete.
+//! The merged result is complete up to the smallest of those keys, and later rows are left for the
+//! next batch.
 //!
-//! A row that is damaged in the engine is not listed, and its key is named: what a table has of it
-//! may be older.
+//! If a row is corrupt in the engine, its key is reported even if a memtable has a record for it,
+//! because that record may be older than the corrupt one.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::IntoIter;
@@ -12,41 +13,44 @@ use std::sync::Arc;
 
 use super::{Store, StoreError};
 use crate::protocol::message::{ListRange, Page, ScanPage};
-use crate::protocol::version::lww::merge_options;
+use crate::protocol::version::lww::merge_optional_records;
 use crate::storage::memtable::Memtable;
 use crate::storage::record_codec;
-use crate::types::{Key, Place, Record, cost_bytes};
+use crate::types::{Key, KeyspacePartition, Record, cost_bytes};
 
-/// Rows to take from each source at once. A page of the usual 100-byte rows and 64 KiB has 400.
-const STRETCH_ROWS_MAX: usize = 256;
+/// The maximum number of rows that a scan reads from each memtable and from the engine in one
+/// batch. For comparison, a 64 KiB page holds about 400 typical 100-byte rows.
+const MAX_BATCH_ROWS: usize = 256;
 
-/// Rows of the first stretch. Each further stretch has twice as many. Rows may be large, and a page
-/// that is full after a few of them must not read hundreds.
-const STRETCH_ROWS_FIRST: usize = 4;
+/// The number of rows that a scan reads in its first batch. Each further batch is twice as large.
+/// Starting small avoids reading hundreds of rows for a page that is full after a few large ones.
+const INITIAL_BATCH_ROWS: usize = 4;
 
-/// Damaged rows that a page names; where there are more, something else is wrong than a few bits.
-const DAMAGED_MAX: usize = 1024;
+/// The maximum number of corrupt keys that one scan page reports. Beyond this, the scan fails,
+/// because the problem is larger than a few flipped bits.
+const MAX_CORRUPT_KEYS: usize = 1024;
 
 impl Store {
-    /// Rows of a partition above `after`, in key order; the page ends once its rows reach
-    /// `page_bytes_max`, and has at least one row if there are any. Corrupt rows are counted and
-    /// named, not listed.
+    /// Returns the rows of a partition after the key `after`, in key order.
+    ///
+    /// The page ends once it reaches `max_page_bytes`, and has at least one row if any remain.
+    /// Corrupt rows are counted and reported by key only.
     pub fn scan(
         &self,
-        place: Place,
+        location: KeyspacePartition,
         after: Option<&Key>,
-        page_bytes_max: usize,
+        max_page_bytes: usize,
     ) -> Result<ScanPage, StoreError> {
-        let mut walk = self.walk(place, after.cloned());
+        let mut merge_iter = self.iter_merged_rows(location, after.cloned());
         let mut page = ScanPage::default();
-        let mut bytes_left = page_bytes_max;
-        for found in walk.by_ref() {
-            let (key, Found { record, damage }) = found?;
-            if damage.is_some() {
-                if page.damaged.len() == DAMAGED_MAX {
-                    return Err(StoreError::TooManyCorrupt { keyspace: place.0, key });
+        let mut bytes_left = max_page_bytes;
+        for entry in merge_iter.by_ref() {
+            let (key, MergedEntry { record, corruption }) = entry?;
+            if corruption.is_some() {
+                if page.corrupt_keys.len() == MAX_CORRUPT_KEYS {
+                    return Err(StoreError::TooManyCorrupt { keyspace: location.0, key });
                 }
-                page.damaged.push(key.clone());
+                page.corrupt_keys.push(key.clone());
             }
             let Some(record) = record else { continue };
             bytes_left = bytes_left.saturating_sub(cost_bytes(&key, &record));
@@ -55,171 +59,197 @@ impl Store {
                 break;
             }
         }
-        page.done = walk.is_done();
+        page.done = merge_iter.is_done();
         Ok(page)
     }
 
-    /// The sound rows of a partition above `after`, in key order.
-    pub(super) fn sound_rows(
+    /// Returns an iterator over the intact rows of a partition after the key `after`, in key order.
+    pub(super) fn intact_rows(
         &self,
-        place: Place,
+        location: KeyspacePartition,
         after: Option<Key>,
     ) -> impl Iterator<Item = Result<(Key, Record), StoreError>> {
-        let walk = self.walk(place, after);
-        walk.filter_map(|found| found.map(|(key, it)| Some((key, it.record?))).transpose())
+        let merge_iter = self.iter_merged_rows(location, after);
+        merge_iter
+            .filter_map(|entry| entry.map(|(key, merged)| Some((key, merged.record?))).transpose())
     }
 
-    /// One page of a partition's rows as a client wants them listed, deleted rows included. Unlike
-    /// a scan for another node, it fails on a row that is damaged: whoever merges the pages of
-    /// several replicas takes a row that is not in a page for one that the replica lacks.
-    pub fn list(&self, place: Place, range: &ListRange) -> Result<Page<Record>, StoreError> {
-        listed(self, place, range, false)
+    /// Returns one page of a client's list request for a partition, including tombstones.
+    ///
+    /// Unlike [`Store::scan`], this fails on a corrupt row. The coordinator that merges pages from
+    /// several replicas would otherwise assume that this replica does not have the row.
+    pub fn list(
+        &self,
+        location: KeyspacePartition,
+        range: &ListRange,
+    ) -> Result<Page<Record>, StoreError> {
+        list_page(self, location, range, false)
     }
 
-    /// As [`Store::list`], of keys whose versions only rise: see [`Store::read_rising`].
-    pub fn list_rising(&self, place: Place, range: &ListRange) -> Result<Page<Record>, StoreError> {
-        listed(self, place, range, true)
+    /// Like [`Store::list`], for keys whose versions are written in increasing order, as in a Raft
+    /// group. See [`Store::read_monotonic`].
+    pub fn list_monotonic(
+        &self,
+        location: KeyspacePartition,
+        range: &ListRange,
+    ) -> Result<Page<Record>, StoreError> {
+        list_page(self, location, range, true)
     }
 
-    fn walk(&self, place: Place, after: Option<Key>) -> Walk<'_> {
-        let stretch_rows = STRETCH_ROWS_FIRST;
-        let stretch = IntoIter::default();
+    /// Returns an iterator that merges a partition's memtable and engine rows after the key
+    /// `after`.
+    fn iter_merged_rows(&self, location: KeyspacePartition, after: Option<Key>) -> MergeIter<'_> {
+        let batch_rows = INITIAL_BATCH_ROWS;
+        let batch = IntoIter::default();
         let is_last = false;
-        Walk { store: self, place, stretch_rows, stretch, after, is_last }
+        MergeIter { store: self, location, batch_rows, batch, after, is_last }
     }
 }
 
-/// The keys of a partition in order, with what is known of each.
-struct Walk<'s> {
+/// An iterator over the keys of a partition that merges the rows from the memtables and the engine.
+struct MergeIter<'s> {
     store: &'s Store,
-    place: Place,
-    stretch_rows: usize,
-    stretch: IntoIter<Key, Found>,
-    /// Where the next stretch begins.
+    location: KeyspacePartition,
+    batch_rows: usize,
+    batch: IntoIter<Key, MergedEntry>,
+    /// The key after which the next batch starts.
     after: Option<Key>,
-    /// True when there is no further stretch.
+    /// Whether the current batch is the last one.
     is_last: bool,
 }
 
+/// The result of merging the records for one key from the memtables and the engine.
 #[derive(Default)]
-struct Found {
-    /// The newest sound record, unless it is reaped.
+struct MergedEntry {
+    /// The newest intact record, if any. Also `None` if that record is a tombstone or expired value
+    /// and is old enough to be purged.
     record: Option<Record>,
-    /// The fault of the engine's row, for which a table may have a newer one.
-    damage: Option<StoreError>,
+    /// The error for a corrupt engine row. A memtable may still have a newer record.
+    corruption: Option<StoreError>,
 }
 
-impl Found {
-    fn add(&mut self, record: Record) {
-        self.record = merge_options(self.record.take(), Some(record));
+impl MergedEntry {
+    fn merge_record(&mut self, record: Record) {
+        self.record = merge_optional_records(self.record.take(), Some(record));
     }
 }
 
-impl Iterator for Walk<'_> {
-    type Item = Result<(Key, Found), StoreError>;
+impl Iterator for MergeIter<'_> {
+    type Item = Result<(Key, MergedEntry), StoreError>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        while self.stretch.len() == 0 && !self.is_last {
-            if let Err(error) = self.load() {
+        while self.batch.len() == 0 && !self.is_last {
+            if let Err(error) = self.load_batch() {
                 return Some(Err(error));
             }
         }
-        self.stretch.next().map(Ok)
+        self.batch.next().map(Ok)
     }
 }
 
-impl Walk<'_> {
+impl MergeIter<'_> {
     fn is_done(&self) -> bool {
-        self.is_last && self.stretch.len() == 0
+        self.is_last && self.batch.len() == 0
     }
 
-    /// Merges the next stretch of each source, as far as all of them are complete.
-    fn load(&mut self) -> Result<(), StoreError> {
-        let Walk { store, place, stretch_rows, .. } = *self;
+    /// Reads the next batch of rows from each memtable and from the engine, and merges them. The
+    /// batches can end at different keys, so only the keys up to the earliest of those ends are
+    /// kept.
+    fn load_batch(&mut self) -> Result<(), StoreError> {
+        let MergeIter { store, location, batch_rows, .. } = *self;
         let after = self.after.as_ref();
-        let (tables, engine_counts) = sources(store, place);
-        let mut merged = BTreeMap::<Key, Found>::new();
-        let mut ends = Vec::new();
+        let (tables, include_engine) = layers_to_scan(store, location);
+        let mut merged = BTreeMap::<Key, MergedEntry>::new();
+        let mut batch_ends = Vec::new();
         for table in tables {
-            let page = table.page(place, after, stretch_rows);
-            ends.extend(page.reached);
+            let page = table.scan_page(location, after, batch_rows);
+            batch_ends.extend(page.reached);
             for (key, record) in page.rows {
-                merged.entry(key).or_default().add(record);
+                merged.entry(key).or_default().merge_record(record);
             }
         }
-        if engine_counts {
-            let page = store.engine.scan(place, after, stretch_rows)?;
-            ends.extend(page.reached);
+        if include_engine {
+            let page = store.engine.scan(location, after, batch_rows)?;
+            batch_ends.extend(page.reached);
             for (key, bytes) in page.rows {
                 match record_codec::decode(&key, &bytes) {
-                    Ok(record) => merged.entry(key).or_default().add(record),
+                    Ok(record) => merged.entry(key).or_default().merge_record(record),
                     Err(source) => {
-                        let damage = store.corrupt(place.0, &key, source);
-                        merged.entry(key).or_default().damage = Some(damage);
+                        let corruption = store.report_corrupt_record(location.0, &key, source);
+                        merged.entry(key).or_default().corruption = Some(corruption);
                     }
                 }
             }
         }
-        let floor = store.floor(place);
-        let reached = ends.into_iter().min();
-        merged.retain(|key, found| {
-            found.record.take_if(|record| floor.reaps(record));
+        // Discard the keys beyond the point where the shortest batch ended, because that batch's
+        // source may have newer versions of them. The next batch reads them again. Also hide reaped
+        // records.
+        let floor = store.reap_floor(location);
+        let reached = batch_ends.into_iter().min();
+        merged.retain(|key, entry| {
+            entry.record.take_if(|record| floor.can_purge_record(record));
             let is_complete = reached.as_ref().is_none_or(|last| key <= last);
-            is_complete && (found.record.is_some() || found.damage.is_some())
+            is_complete && (entry.record.is_some() || entry.corruption.is_some())
         });
-        (self.is_last, self.after, self.stretch) = (reached.is_none(), reached, merged.into_iter());
-        self.stretch_rows = (2 * stretch_rows).min(STRETCH_ROWS_MAX);
+        self.is_last = reached.is_none();
+        self.after = reached;
+        self.batch = merged.into_iter();
+        self.batch_rows = (2 * batch_rows).min(MAX_BATCH_ROWS);
         Ok(())
     }
 }
 
-/// The tables to look at, and whether the engine's rows count. Taken before the engine is asked:
-/// what moves there meanwhile is seen twice, never missed. Nothing counts that is older than a
-/// table for which it is void, or of a keyspace that was dropped.
-fn sources(store: &Store, place: Place) -> (Vec<Arc<Memtable>>, bool) {
+/// Returns the memtables to scan, and whether to scan the engine.
+///
+/// This must be called before the engine is read, so that a row flushed in the meantime is seen
+/// twice instead of missed. If a memtable has recorded a drop of the partition, older memtables and
+/// the engine are excluded. If the keyspace was dropped, nothing is scanned.
+fn layers_to_scan(store: &Store, location: KeyspacePartition) -> (Vec<Arc<Memtable>>, bool) {
     let tables = store.tables.read();
-    if tables.dropped.contains(&place.0) {
+    if tables.dropped.contains(&location.0) {
         return (Vec::new(), false);
     }
-    let mut looked_at = vec![Arc::clone(&tables.active)];
-    if !tables.active.is_cleared(place) {
-        looked_at.extend(tables.frozen.clone());
+    let mut memtables = vec![Arc::clone(&tables.active)];
+    if !tables.active.is_partition_cleared(location) {
+        memtables.extend(tables.frozen.clone());
     }
-    let counts = !looked_at.iter().any(|table| table.is_cleared(place));
-    (looked_at, counts)
+    let include_engine = !memtables.iter().any(|table| table.is_partition_cleared(location));
+    (memtables, include_engine)
 }
 
-/// A listed page ends once as many bytes were read for it, whether or not they are in it: values
-/// that are left out have to be read all the same.
-const READ_BYTES_MAX: usize = 1 << 20;
+/// A list page ends after this many bytes have been read, including values that a keys-only request
+/// omits.
+const MAX_LIST_READ_BYTES: usize = 1 << 20;
 
-/// Lists a page. Where versions only rise, what a table has is newer than what is damaged.
-fn listed(
+/// Builds one page for a list request. If `monotonic` is set and an engine row is corrupt, a
+/// memtable record for the same key is returned instead of an error.
+fn list_page(
     store: &Store,
-    place: Place,
+    location: KeyspacePartition,
     range: &ListRange,
-    rises: bool,
+    monotonic: bool,
 ) -> Result<Page<Record>, StoreError> {
     let prefix = Key(range.prefix.clone());
     let mut after = range.after.clone().filter(|after| *after >= prefix);
     let mut first = None;
     if after.is_none() && !prefix.0.is_empty() {
-        // What begins with the prefix lies behind it, but for the prefix itself.
-        let read = if rises { Store::read_rising } else { Store::read };
-        let record = read(store, place, &prefix)?;
-        first = Some(Ok((prefix.clone(), Found { record, damage: None })));
+        // The scan starts strictly after its start key, which is the prefix. A key that equals the
+        // prefix must therefore be looked up separately.
+        let read = if monotonic { Store::read_monotonic } else { Store::read };
+        let record = read(store, location, &prefix)?;
+        first = Some(Ok((prefix.clone(), MergedEntry { record, corruption: None })));
         after = Some(prefix);
     }
     let mut page = Page::default();
     let mut bytes = 0;
     let mut read_bytes = 0;
-    // The row behind the last one that is wanted tells that more follow.
-    for found in first.into_iter().chain(store.walk(place, after)) {
-        let (key, Found { record, damage }) = found?;
-        let is_full = page.rows.len() >= range.rows_max as usize
-            || bytes >= range.bytes_max as usize
-            || read_bytes >= READ_BYTES_MAX;
-        // Full only with a row in it, so that the next page begins further on.
+    // Read one row past the end of the page to find out whether more rows follow.
+    for entry in first.into_iter().chain(store.iter_merged_rows(location, after)) {
+        let (key, MergedEntry { record, corruption }) = entry?;
+        let is_full = page.rows.len() >= range.max_rows as usize
+            || bytes >= range.max_bytes as usize
+            || read_bytes >= MAX_LIST_READ_BYTES;
+        // A page must contain at least one row, so that the next page makes progress.
         if is_full && let Some((last, _)) = page.rows.last() {
             page.reached = Some(last.clone());
             break;
@@ -227,12 +257,12 @@ fn listed(
         if !key.0.starts_with(&range.prefix) {
             break;
         }
-        if let Some(error) = damage.filter(|_| !rises || record.is_none()) {
+        if let Some(error) = corruption.filter(|_| !monotonic || record.is_none()) {
             return Err(error);
         }
         let Some(record) = record else { continue };
         read_bytes += record.value_len();
-        let record = range.shown(record);
+        let record = range.strip_value_if_keys_only(record);
         bytes += key.0.len() + record.value_len();
         page.rows.push((key, record));
     }

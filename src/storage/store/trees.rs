@@ -1,9 +1,10 @@
-//! The hash trees of the partitions that somebody compares.
+//! A cache of the Merkle trees that anti-entropy compares.
 //!
-//! A partition gets its tree when it is first asked for. From then on each row that is published
-//! marks its bucket, after the row is visible: see [`crate::protocol::merkle`] for what that
-//! promises. Freezing and feeding tables changes no row, and so no tree. A tree that is dropped, or
-//! was lost with the process, is made again by one pass over the partition's rows.
+//! A partition's tree is built on first request. From then on, each write marks its bucket (leaf)
+//! in the tree as stale. The mark is set after the row becomes visible, so a refresh that clears
+//! the mark always sees the row (see [`crate::protocol::merkle`]). Freezing and flushing a memtable
+//! change no rows and therefore no trees. A tree that was evicted or lost in a restart is rebuilt
+//! by one scan of the partition.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,165 +12,207 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use parking_lot::Mutex;
 
 use super::{Store, StoreError};
-use crate::protocol::merkle::{Buckets, Refresh, Tree, bucket_of};
+use crate::protocol::merkle::{BucketSet, MerkleTree, TreeRefresh, bucket_for_key};
 use crate::protocol::message::Page;
-use crate::protocol::planted::{Planted, planted};
-use crate::types::{Key, KeyspaceId, PartitionId, Place, Record, Row, Version, cost_bytes};
+use crate::protocol::planted::{PlantedBug, planted};
+use crate::types::{
+    Key, KeyspaceId, KeyspacePartition, PartitionId, Record, Row, Version, cost_bytes,
+};
 
-/// Trees that are kept: 32 MiB of them. At the founders' 256 partitions on three nodes, sixteen
-/// keyspaces have theirs at hand; of more, those asked for longest ago are made anew each time.
-const TREES_MAX: usize = 4096;
+/// The maximum number of cached trees (32 MiB in total). With the default of 256 partitions on
+/// three nodes, this covers sixteen keyspaces. Beyond that, the least recently used trees are
+/// evicted.
+const MAX_CACHED_TREES: usize = 4096;
 
-const LIST_ROWS_MAX: usize = 1024;
+const MAX_LIST_ROWS: usize = 1024;
 
-/// Rows that are looked through for one list, so that nobody waits long for it.
-const LIST_LOOKED_AT_MAX: usize = 64 << 10;
+/// The maximum number of rows that `Store::bucket_versions` scans to fill one page. The limit
+/// bounds the latency of a call.
+const MAX_LIST_SCANNED_ROWS: usize = 64 << 10;
 
-/// How much of a tree is hashed anew.
+/// How much of a Merkle tree to rehash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Pass {
-    /// Nothing, unless the tree is new: it stays as its last pass has left it.
-    Kept,
-    /// The buckets that writes have marked.
+pub enum RefreshMode {
+    /// Rehash nothing and return the tree as of its last refresh. A tree that has never been built
+    /// is built first.
+    Cached,
+    /// Rehash only the buckets that writes have marked as stale.
     Stale,
-    /// All of them; what no write has told of comes to light, such as rows that are damaged.
+    /// Rehash all buckets. This also detects rows that changed without a write, for example through
+    /// corruption.
     All,
 }
 
-/// A tree as it is now, and what making it so came to.
+/// A Merkle tree and the statistics of the refresh that produced it.
 #[derive(Clone, Debug)]
-pub struct Hashed {
-    /// The tree.
-    pub tree: Tree,
-    /// Rows that were read for it.
+pub struct MerkleRefreshResult {
+    /// A snapshot of the tree.
+    pub tree: MerkleTree,
+    /// The number of rows scanned.
     pub rows: u64,
-    /// Buckets whose rows had changed although no write had said so.
-    pub wrong_buckets: u32,
+    /// The number of buckets whose hash changed although none of their rows was written, which
+    /// indicates corruption.
+    pub mismatched_buckets: u32,
 }
 
 #[derive(Default)]
-struct Held {
-    tree: Tree,
-    asked: u64,
-    has_had_a_pass: bool,
+struct CachedMerkleTree {
+    tree: MerkleTree,
+    /// The value of the cache's refresh counter when this tree was last requested. It is used to
+    /// find the least recently used tree for eviction.
+    last_used: u64,
+    is_built: bool,
 }
 
+/// The cached Merkle tree of each partition, so that anti-entropy rehashes only the buckets that
+/// changed.
 #[derive(Default)]
-pub(super) struct Trees {
-    held: Mutex<BTreeMap<Place, Held>>,
-    /// One pass at a time, which counts them: peers that ask at once do not void each other's.
-    passes: Mutex<u64>,
+pub(super) struct MerkleTreeCache {
+    cached: Mutex<BTreeMap<KeyspacePartition, CachedMerkleTree>>,
+    /// The number of tree refreshes that have started. The mutex is held for a whole refresh, so
+    /// that concurrent requests from peers do not invalidate each other's refresh.
+    refreshes: Mutex<u64>,
     read_bytes: AtomicU64,
 }
 
-/// The bucket of a row that is about to be published.
-pub(super) fn mark_of(partition: PartitionId, row: &Row) -> Option<(Place, u16)> {
-    let is_missed = row.record.value.is_none() && planted(Planted::TreeMissesDeletes);
-    (!is_missed).then(|| ((row.keyspace, partition), bucket_of(&row.key)))
+/// Returns the partition and the Merkle tree bucket that must be marked as stale when `row` is
+/// inserted into the store.
+pub(super) fn bucket_changed_by_row(
+    partition: PartitionId,
+    row: &Row,
+) -> Option<(KeyspacePartition, u16)> {
+    let is_missed = row.record.value.is_none() && planted(PlantedBug::TreeMissesDeletes);
+    (!is_missed).then(|| ((row.keyspace, partition), bucket_for_key(&row.key)))
 }
 
-impl Trees {
-    /// Marks the buckets of rows that are visible now.
-    pub(super) fn mark(&self, marks: Vec<(Place, u16)>) {
-        let mut held = self.held.lock();
-        if held.is_empty() {
+impl MerkleTreeCache {
+    /// Marks Merkle tree buckets as needing to be rehashed. The rows that changed them must already
+    /// be visible to reads.
+    pub(super) fn mark_stale(&self, marks: Vec<(KeyspacePartition, u16)>) {
+        let mut cached = self.cached.lock();
+        if cached.is_empty() {
             return;
         }
-        for (place, bucket) in marks {
-            if let Some(held) = held.get_mut(&place) {
-                held.tree.mark(bucket);
+        for (location, bucket) in marks {
+            if let Some(cached) = cached.get_mut(&location) {
+                cached.tree.mark_stale(bucket);
             }
         }
     }
 
-    fn note_read(&self, key: &Key, record: &Record) {
+    fn add_to_bytes_read(&self, key: &Key, record: &Record) {
         self.read_bytes.fetch_add(cost_bytes(key, record) as u64, Ordering::Relaxed);
     }
 
-    pub(super) fn forget(&self, place: Place) {
-        self.held.lock().remove(&place);
+    pub(super) fn invalidate(&self, location: KeyspacePartition) {
+        self.cached.lock().remove(&location);
     }
 
-    pub(super) fn forget_keyspace(&self, keyspace: KeyspaceId) {
-        self.held.lock().retain(|(of, _), _| *of != keyspace);
+    pub(super) fn invalidate_keyspace(&self, keyspace: KeyspaceId) {
+        self.cached.lock().retain(|(id, _), _| *id != keyspace);
     }
 
-    /// A tree, and the pass that it takes to make it right, if it is not.
-    fn begin(&self, place: Place, pass: Pass, asked: u64) -> (Tree, Option<Refresh>) {
-        let mut held = self.held.lock();
-        if held.len() >= TREES_MAX && !held.contains_key(&place) {
-            let oldest = held.iter().min_by_key(|(_, held)| held.asked).map(|(place, _)| *place);
+    /// Returns a partition's tree and, if `mode` requires one, the refresh that brings it up to
+    /// date.
+    fn start_refresh(
+        &self,
+        location: KeyspacePartition,
+        mode: RefreshMode,
+        last_used: u64,
+    ) -> (MerkleTree, Option<TreeRefresh>) {
+        let mut cached = self.cached.lock();
+        // Evict the least recently used tree if the cache is full.
+        if cached.len() >= MAX_CACHED_TREES && !cached.contains_key(&location) {
+            let oldest = cached
+                .iter()
+                .min_by_key(|(_, cached)| cached.last_used)
+                .map(|(location, _)| *location);
             if let Some(oldest) = oldest {
-                held.remove(&oldest);
+                cached.remove(&oldest);
             }
         }
-        let one = held.entry(place).or_default();
-        one.asked = asked;
-        let refresh = match pass {
-            Pass::Kept if one.has_had_a_pass => None,
-            Pass::Stale if one.tree.is_fresh() => None,
-            Pass::Kept | Pass::Stale => Some(one.tree.refresh()),
-            Pass::All => Some(one.tree.verify()),
+        let entry = cached.entry(location).or_default();
+        entry.last_used = last_used;
+        let refresh = match mode {
+            RefreshMode::Cached if entry.is_built => None,
+            RefreshMode::Stale if entry.tree.has_no_stale_buckets() => None,
+            RefreshMode::Cached | RefreshMode::Stale => {
+                Some(entry.tree.start_refresh_of_stale_buckets())
+            }
+            RefreshMode::All => Some(entry.tree.start_full_refresh()),
         };
-        (one.tree.clone(), refresh)
+        (entry.tree.clone(), refresh)
     }
 
-    /// `None` when the tree was dropped meanwhile.
-    fn finish(&self, place: Place, refresh: Refresh) -> Option<(Tree, u32)> {
-        let mut held = self.held.lock();
-        let one = held.get_mut(&place)?;
-        let wrong_buckets = one.tree.finish(refresh)?;
-        one.has_had_a_pass = true;
-        Some((one.tree.clone(), wrong_buckets))
+    /// Applies a completed refresh (a rehash of stale buckets) to the cached tree. Returns the tree
+    /// and the number of buckets whose hash changed although none of their rows was written.
+    /// Returns `None` if the tree was invalidated during the refresh.
+    fn finish_refresh(
+        &self,
+        location: KeyspacePartition,
+        refresh: TreeRefresh,
+    ) -> Option<(MerkleTree, u32)> {
+        let mut cached = self.cached.lock();
+        let entry = cached.get_mut(&location)?;
+        let mismatched_buckets = entry.tree.finish_refresh(refresh)?;
+        entry.is_built = true;
+        Some((entry.tree.clone(), mismatched_buckets))
     }
 }
 
 impl Store {
-    /// The hash tree of a partition, right for every row that was visible when its last pass
-    /// began. A pass goes through all rows, however few buckets are hashed anew. Blocks.
-    pub fn hashed(&self, place: Place, pass: Pass) -> Result<Hashed, StoreError> {
-        let mut passes = self.trees.passes.lock();
+    /// Returns the Merkle tree of a partition. It reflects every row that was visible when its last
+    /// refresh started.
+    ///
+    /// A refresh scans all rows, however few buckets are rehashed. Blocks on disk I/O.
+    pub fn merkle_tree(
+        &self,
+        location: KeyspacePartition,
+        mode: RefreshMode,
+    ) -> Result<MerkleRefreshResult, StoreError> {
+        let mut refreshes = self.trees.refreshes.lock();
         let mut rows = 0;
         loop {
-            *passes += 1;
-            let (tree, refresh) = self.trees.begin(place, pass, *passes);
+            *refreshes += 1;
+            let (tree, refresh) = self.trees.start_refresh(location, mode, *refreshes);
             let Some(mut refresh) = refresh else {
-                return Ok(Hashed { tree, rows, wrong_buckets: 0 });
+                return Ok(MerkleRefreshResult { tree, rows, mismatched_buckets: 0 });
             };
-            for row in self.sound_rows(place, None) {
+            for row in self.intact_rows(location, None) {
                 let (key, record) = row?;
-                self.trees.note_read(&key, &record);
-                refresh.add(&key, record.version);
+                self.trees.add_to_bytes_read(&key, &record);
+                refresh.add_row(&key, record.version);
                 rows += 1;
             }
-            // Otherwise the partition was dropped under way, and is looked at as it is now.
-            if let Some((tree, wrong_buckets)) = self.trees.finish(place, refresh) {
-                return Ok(Hashed { tree, rows, wrong_buckets });
+            // If the tree was invalidated during the scan, for example because the partition was
+            // dropped, start over.
+            if let Some((tree, mismatched_buckets)) = self.trees.finish_refresh(location, refresh) {
+                return Ok(MerkleRefreshResult { tree, rows, mismatched_buckets });
             }
         }
     }
 
-    /// Bytes of the rows that were read for trees and for lists of buckets, since the start.
-    pub fn compared_bytes(&self) -> u64 {
+    /// Returns the total size of the rows read for Merkle trees and bucket versions since startup.
+    pub fn anti_entropy_bytes_read(&self) -> u64 {
         self.trees.read_bytes.load(Ordering::Relaxed)
     }
 
-    /// The rows of some buckets of a partition above `after`, by version and in key order; a
-    /// bounded number. Blocks.
-    pub fn rows_of(
+    /// Returns a page of the keys and versions in `buckets` after the key `after`, in key order.
+    /// Blocks on disk I/O.
+    pub fn bucket_versions(
         &self,
-        place: Place,
-        buckets: &Buckets,
+        location: KeyspacePartition,
+        buckets: &BucketSet,
         after: Option<Key>,
     ) -> Result<Page<Version>, StoreError> {
         let mut list = Page::default();
-        for (looked_at, row) in (1..).zip(self.sound_rows(place, after)) {
+        for (scanned, row) in (1..).zip(self.intact_rows(location, after)) {
             let (key, record) = row?;
-            self.trees.note_read(&key, &record);
-            if buckets.contains(bucket_of(&key)) {
+            self.trees.add_to_bytes_read(&key, &record);
+            if buckets.contains(bucket_for_key(&key)) {
                 list.rows.push((key.clone(), record.version));
             }
-            if list.rows.len() == LIST_ROWS_MAX || looked_at == LIST_LOOKED_AT_MAX {
+            if list.rows.len() == MAX_LIST_ROWS || scanned == MAX_LIST_SCANNED_ROWS {
                 list.reached = Some(key);
                 break;
             }

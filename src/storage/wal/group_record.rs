@@ -1,18 +1,18 @@
-//! Records of Raft groups in the log, and their bytes.
+//! WAL records for Raft groups, and their encoding.
 //!
-//! Every record names its replica. Numbers of replicas are never reused, so the records of an
-//! earlier replica of the group can be told from those of the present one.
+//! Every record carries a replica ID. Replica IDs are never reused, so the records of a group's
+//! previous replica can be distinguished from those of the current one.
 
 use bytes::Buf;
 
 use crate::protocol::raft::entry::{Entry, HardState, LogPosition, LogStart, Payload};
 use crate::protocol::raft::membership::Membership;
 use crate::storage::wal::encoding::{
-    RecordError, Sink, counted, put_bytes, put_count, take_bytes, take_list,
+    ByteSink, RecordDecodeError, encoded_len, put_bytes, put_count, take_bytes, take_list,
 };
 use crate::types::{GroupId, LogIndex, NodeId, ReplicaId, Term};
 
-/// One change of what a replica of a group must remember.
+/// A change to the persistent Raft state of one replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupRecord {
     pub group: GroupId,
@@ -20,37 +20,44 @@ pub struct GroupRecord {
     pub change: GroupChange,
 }
 
-/// The changes that there are. Entries are without a gap.
+/// The kinds of change to a replica's persistent Raft state. If a change holds several log entries,
+/// their indexes are consecutive.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum GroupChange {
-    /// The entries replace everything from the index of the first one on.
+    /// Appends these entries to the Raft log, replacing any existing entries from the index of the
+    /// first one onward.
     Entries(Vec<Entry>),
+    /// Replaces the term, vote and commit index.
     HardState(HardState),
-    /// The log begins here from now on: entries up to there go, and all of them if the position is
-    /// not that of one of them.
+    /// Compacts the Raft log: sets the position after which the log starts, and discards the
+    /// entries up to it. If the log does not contain that position, all entries are discarded.
     Start(LogStart),
-    /// The replica is gone, and what it remembered with it.
+    /// Removes the replica and all of its state.
     Removed,
-    /// The log is this as it stands, with the entries that [`GroupChange::Carried`] tells next.
-    /// Without entries it is the first record of a new replica. For a log that is known it says
-    /// nothing new, and lets go of older records.
-    Standing {
+    /// Records the replica's full Raft state, so that older WAL records are no longer needed to
+    /// restore it. The log entries follow in [`GroupChange::BaseEntries`] records.
+    ///
+    /// A new replica starts with a base record that has no entries. For an existing replica, a base
+    /// record does not change the state.
+    Base {
         hard_state: HardState,
         start: LogStart,
-        /// The last entry; that of the start if there is none.
+        /// The index of the last Raft log entry, or the index at which the log starts if it has no
+        /// entries.
         last: LogIndex,
     },
-    /// The next entries of the log that stands so.
-    Carried(Vec<Entry>),
+    /// A batch of the log entries that belong to the preceding [`GroupChange::Base`] record.
+    BaseEntries(Vec<Entry>),
 }
 
-/// The kinds of records that are a group's; never reused.
+/// The kind bytes that identify Raft group records in the WAL. A value must never be reused for a
+/// different kind.
 const KIND_ENTRIES: u8 = 16;
 const KIND_HARD_STATE: u8 = 17;
 const KIND_START: u8 = 18;
 const KIND_REMOVED: u8 = 19;
-const KIND_STANDING: u8 = 20;
-const KIND_CARRIED: u8 = 21;
+const KIND_BASE: u8 = 20;
+const KIND_BASE_ENTRIES: u8 = 21;
 
 const TAG_EMPTY: u8 = 0;
 const TAG_COMMAND: u8 = 1;
@@ -59,104 +66,106 @@ const TAG_MEMBERSHIP: u8 = 2;
 const TAG_NO_VOTE: u8 = 0;
 const TAG_VOTE: u8 = 1;
 
-/// Kind, group, replica, and how many entries there are.
-const ENTRIES_HEAD_BYTES: usize = 1 + 2 + 8 + 4;
+/// The encoded size of the fields that precede the entries in a record of Raft log entries: kind,
+/// group, replica and entry count.
+const ENTRIES_HEADER_BYTES: usize = 1 + 2 + 8 + 4;
 
 impl GroupRecord {
-    /// The first record of a replica that has no entries yet.
-    pub fn founding(
+    /// Returns the first WAL record of a new Raft replica, whose log has no entries yet.
+    pub fn for_new_replica(
         group: GroupId,
         replica: ReplicaId,
         hard_state: HardState,
         start: LogStart,
     ) -> GroupRecord {
         let last = start.position.index;
-        let change = GroupChange::Standing { hard_state, start, last };
+        let change = GroupChange::Base { hard_state, start, last };
         GroupRecord { group, replica, change }
     }
 
-    /// The last record of a replica.
-    pub fn removed(group: GroupId, replica: ReplicaId) -> GroupRecord {
+    /// Returns the record that removes a replica.
+    pub fn for_removed_replica(group: GroupId, replica: ReplicaId) -> GroupRecord {
         GroupRecord { group, replica, change: GroupChange::Removed }
     }
 
-    /// Cuts entries into parts whose records have at most `record_bytes_max` bytes each, unless a
-    /// single entry takes more.
-    pub fn cut(
+    /// Splits `entries` into batches whose records are at most `max_record_bytes` each, unless a
+    /// single entry is larger.
+    pub fn split_entries(
         entries: impl IntoIterator<Item = Entry>,
-        record_bytes_max: usize,
+        max_record_bytes: usize,
     ) -> Vec<Vec<Entry>> {
-        let mut parts: Vec<Vec<Entry>> = Vec::new();
+        let mut batches: Vec<Vec<Entry>> = Vec::new();
         let mut bytes = 0;
         for entry in entries {
-            let entry_bytes = counted(|out| encode_entry(&entry, out));
+            let entry_bytes = encoded_len(|out| encode_entry(&entry, out));
             bytes += entry_bytes;
-            match parts.last_mut() {
-                Some(part) if bytes <= record_bytes_max => part.push(entry),
+            match batches.last_mut() {
+                Some(batch) if bytes <= max_record_bytes => batch.push(entry),
                 _ => {
-                    bytes = ENTRIES_HEAD_BYTES + entry_bytes;
-                    parts.push(vec![entry]);
+                    bytes = ENTRIES_HEADER_BYTES + entry_bytes;
+                    batches.push(vec![entry]);
                 }
             }
         }
-        parts
+        batches
     }
 
-    pub(crate) fn encoded_bytes(&self) -> usize {
-        counted(|out| self.encode(out))
+    /// Returns the size of the encoded record in bytes.
+    pub(crate) fn encoded_len(&self) -> usize {
+        encoded_len(|out| self.encode(out))
     }
 
-    pub(super) fn encode(&self, out: &mut impl Sink) {
+    pub(super) fn encode(&self, out: &mut impl ByteSink) {
         out.put(&[match self.change {
             GroupChange::Entries(_) => KIND_ENTRIES,
             GroupChange::HardState(_) => KIND_HARD_STATE,
             GroupChange::Start(_) => KIND_START,
             GroupChange::Removed => KIND_REMOVED,
-            GroupChange::Standing { .. } => KIND_STANDING,
-            GroupChange::Carried(_) => KIND_CARRIED,
+            GroupChange::Base { .. } => KIND_BASE,
+            GroupChange::BaseEntries(_) => KIND_BASE_ENTRIES,
         }]);
         out.put(&self.group.0.to_le_bytes());
         out.put(&self.replica.0.to_le_bytes());
         match &self.change {
-            GroupChange::Entries(entries) | GroupChange::Carried(entries) => {
+            GroupChange::Entries(entries) | GroupChange::BaseEntries(entries) => {
                 put_count(entries.len(), out);
                 entries.iter().for_each(|entry| encode_entry(entry, out));
             }
             GroupChange::HardState(hard_state) => encode_hard_state(hard_state, out),
-            GroupChange::Start(start) => encode_start(start, out),
+            GroupChange::Start(start) => encode_log_start(start, out),
             GroupChange::Removed => {}
-            GroupChange::Standing { hard_state, start, last } => {
+            GroupChange::Base { hard_state, start, last } => {
                 encode_hard_state(hard_state, out);
-                encode_start(start, out);
+                encode_log_start(start, out);
                 out.put(&last.0.to_le_bytes());
             }
         }
     }
 
-    /// Takes what follows the byte of kind off the front of `bytes`.
-    pub(super) fn decode(kind: u8, bytes: &mut &[u8]) -> Result<GroupRecord, RecordError> {
-        if !(KIND_ENTRIES..=KIND_CARRIED).contains(&kind) {
-            return Err(RecordError::UnknownKind { kind });
+    /// Decodes the body of a record of the given kind and advances `bytes` past it.
+    pub(super) fn decode(kind: u8, bytes: &mut &[u8]) -> Result<GroupRecord, RecordDecodeError> {
+        if !(KIND_ENTRIES..=KIND_BASE_ENTRIES).contains(&kind) {
+            return Err(RecordDecodeError::UnknownKind { kind });
         }
         let group = GroupId(bytes.try_get_u16_le()?);
         let replica = ReplicaId(bytes.try_get_u64_le()?);
         let change = match kind {
             KIND_ENTRIES => GroupChange::Entries(take_list(bytes, decode_entry)?),
             KIND_HARD_STATE => GroupChange::HardState(decode_hard_state(bytes)?),
-            KIND_START => GroupChange::Start(decode_start(bytes)?),
+            KIND_START => GroupChange::Start(decode_log_start(bytes)?),
             KIND_REMOVED => GroupChange::Removed,
-            KIND_STANDING => GroupChange::Standing {
+            KIND_BASE => GroupChange::Base {
                 hard_state: decode_hard_state(bytes)?,
-                start: decode_start(bytes)?,
+                start: decode_log_start(bytes)?,
                 last: LogIndex(bytes.try_get_u64_le()?),
             },
-            _ => GroupChange::Carried(take_list(bytes, decode_entry)?),
+            _ => GroupChange::BaseEntries(take_list(bytes, decode_entry)?),
         };
         Ok(GroupRecord { group, replica, change })
     }
 }
 
-fn encode_entry(entry: &Entry, out: &mut impl Sink) {
+fn encode_entry(entry: &Entry, out: &mut impl ByteSink) {
     out.put(&entry.term.0.to_le_bytes());
     out.put(&entry.index.0.to_le_bytes());
     match &entry.payload {
@@ -172,19 +181,23 @@ fn encode_entry(entry: &Entry, out: &mut impl Sink) {
     }
 }
 
-fn decode_entry(bytes: &mut &[u8]) -> Result<Entry, RecordError> {
+fn decode_entry(bytes: &mut &[u8]) -> Result<Entry, RecordDecodeError> {
     let term = Term(bytes.try_get_u64_le()?);
     let index = LogIndex(bytes.try_get_u64_le()?);
     let payload = match bytes.try_get_u8()? {
         TAG_EMPTY => Payload::Empty,
         TAG_COMMAND => Payload::Command(take_bytes(bytes)?),
         TAG_MEMBERSHIP => Payload::Membership(decode_membership(bytes)?),
-        _ => return Err(RecordError::Malformed { reason: "no payload of an entry" }),
+        _ => {
+            return Err(RecordDecodeError::Malformed {
+                reason: "a Raft log entry has an unknown payload type",
+            });
+        }
     };
     Ok(Entry { term, index, payload })
 }
 
-fn encode_hard_state(hard_state: &HardState, out: &mut impl Sink) {
+fn encode_hard_state(hard_state: &HardState, out: &mut impl ByteSink) {
     out.put(&hard_state.term.0.to_le_bytes());
     out.put(&hard_state.commit.0.to_le_bytes());
     match hard_state.voted_for {
@@ -196,25 +209,29 @@ fn encode_hard_state(hard_state: &HardState, out: &mut impl Sink) {
     }
 }
 
-fn decode_hard_state(bytes: &mut &[u8]) -> Result<HardState, RecordError> {
+fn decode_hard_state(bytes: &mut &[u8]) -> Result<HardState, RecordDecodeError> {
     let term = Term(bytes.try_get_u64_le()?);
     let commit = LogIndex(bytes.try_get_u64_le()?);
     let voted_for = match bytes.try_get_u8()? {
         TAG_NO_VOTE => None,
         TAG_VOTE => Some(ReplicaId(bytes.try_get_u64_le()?)),
-        _ => return Err(RecordError::Malformed { reason: "neither a vote nor none" }),
+        _ => {
+            return Err(RecordDecodeError::Malformed {
+                reason: "the Raft hard state has an invalid tag for its vote",
+            });
+        }
     };
     Ok(HardState { term, voted_for, commit })
 }
 
-fn encode_start(start: &LogStart, out: &mut impl Sink) {
+fn encode_log_start(start: &LogStart, out: &mut impl ByteSink) {
     out.put(&start.position.index.0.to_le_bytes());
     out.put(&start.position.term.0.to_le_bytes());
     out.put(&start.membership_index.0.to_le_bytes());
     encode_membership(&start.membership, out);
 }
 
-fn decode_start(bytes: &mut &[u8]) -> Result<LogStart, RecordError> {
+fn decode_log_start(bytes: &mut &[u8]) -> Result<LogStart, RecordDecodeError> {
     let index = LogIndex(bytes.try_get_u64_le()?);
     let term = Term(bytes.try_get_u64_le()?);
     let membership_index = LogIndex(bytes.try_get_u64_le()?);
@@ -222,7 +239,7 @@ fn decode_start(bytes: &mut &[u8]) -> Result<LogStart, RecordError> {
     Ok(LogStart { position: LogPosition { index, term }, membership, membership_index })
 }
 
-fn encode_membership(membership: &Membership, out: &mut impl Sink) {
+fn encode_membership(membership: &Membership, out: &mut impl ByteSink) {
     for set in [&membership.voters, &membership.outgoing, &membership.learners] {
         put_count(set.len(), out);
         set.iter().for_each(|replica| out.put(&replica.0.to_le_bytes()));
@@ -234,7 +251,7 @@ fn encode_membership(membership: &Membership, out: &mut impl Sink) {
     }
 }
 
-fn decode_membership(bytes: &mut &[u8]) -> Result<Membership, RecordError> {
+fn decode_membership(bytes: &mut &[u8]) -> Result<Membership, RecordDecodeError> {
     let replica = |bytes: &mut &[u8]| Ok(ReplicaId(bytes.try_get_u64_le()?));
     Ok(Membership {
         voters: take_list(bytes, replica)?,
@@ -284,17 +301,19 @@ pub(super) mod tests {
         })
     }
 
-    fn any_start() -> impl Strategy<Value = LogStart> {
-        (any::<[u64; 3]>(), any_membership()).prop_map(|([index, term, at], membership)| LogStart {
-            position: LogPosition { index: LogIndex(index), term: Term(term) },
-            membership,
-            membership_index: LogIndex(at),
-        })
+    fn any_log_start() -> impl Strategy<Value = LogStart> {
+        (any::<[u64; 3]>(), any_membership()).prop_map(
+            |([index, term, membership_index], membership)| LogStart {
+                position: LogPosition { index: LogIndex(index), term: Term(term) },
+                membership,
+                membership_index: LogIndex(membership_index),
+            },
+        )
     }
 
-    /// A record of a group, of any kind.
+    /// Returns a strategy for group records of every kind.
     pub(in super::super) fn any_group_record() -> impl Strategy<Value = GroupRecord> {
-        let parts = (any_entries(), any_hard_state(), any_start(), any::<u64>());
+        let parts = (any_entries(), any_hard_state(), any_log_start(), any::<u64>());
         (0..6, any::<u16>(), any::<u64>(), parts).prop_map(|(kind, group, replica, parts)| {
             let group = GroupId(group);
             let replica = ReplicaId(replica);
@@ -304,8 +323,8 @@ pub(super) mod tests {
                 1 => GroupChange::HardState(hard_state),
                 2 => GroupChange::Start(start),
                 3 => GroupChange::Removed,
-                4 => GroupChange::Standing { hard_state, start, last: LogIndex(last) },
-                _ => GroupChange::Carried(entries),
+                4 => GroupChange::Base { hard_state, start, last: LogIndex(last) },
+                _ => GroupChange::BaseEntries(entries),
             };
             GroupRecord { group, replica, change }
         })
@@ -313,47 +332,47 @@ pub(super) mod tests {
 
     proptest! {
         #[test]
-        fn an_entry_takes_the_bytes_that_are_counted(entries in any_entries()) {
+        fn encoded_len_matches_entry_encoding(entries in any_entries()) {
             for entry in entries {
                 let mut bytes = Vec::new();
                 encode_entry(&entry, &mut bytes);
-                prop_assert_eq!(bytes.len(), counted(|out| encode_entry(&entry, out)));
+                prop_assert_eq!(bytes.len(), encoded_len(|out| encode_entry(&entry, out)));
             }
         }
 
         #[test]
-        fn entries_are_cut_no_finer_than_they_must_be(
+        fn entries_are_split_into_maximal_batches(
             entries in any_entries(),
-            record_bytes_max in 1..400usize,
+            max_record_bytes in 1..400usize,
         ) {
             let group = GroupId(1);
             let replica = ReplicaId(1);
             let bytes = |entries: &[Entry]| {
-                let change = GroupChange::Carried(entries.to_vec());
-                GroupRecord { group, replica, change }.encoded_bytes()
+                let change = GroupChange::BaseEntries(entries.to_vec());
+                GroupRecord { group, replica, change }.encoded_len()
             };
-            let parts = GroupRecord::cut(entries.clone(), record_bytes_max);
-            prop_assert_eq!(parts.concat(), entries);
-            for part in &parts {
-                prop_assert!(part.len() == 1 || bytes(part) <= record_bytes_max);
+            let batches = GroupRecord::split_entries(entries.clone(), max_record_bytes);
+            prop_assert_eq!(batches.concat(), entries);
+            for batch in &batches {
+                prop_assert!(batch.len() == 1 || bytes(batch) <= max_record_bytes);
             }
-            for pair in parts.windows(2) {
-                prop_assert!(bytes(&[&pair[0][..], &pair[1][..1]].concat()) > record_bytes_max);
+            for pair in batches.windows(2) {
+                prop_assert!(bytes(&[&pair[0][..], &pair[1][..1]].concat()) > max_record_bytes);
             }
         }
 
         #[test]
-        fn no_bytes_of_a_group_panic(kind in 16u8..22, bytes in vec(any::<u8>(), 0..64)) {
+        fn decoding_arbitrary_bytes_does_not_panic(kind in 16u8..22, bytes in vec(any::<u8>(), 0..64)) {
             let _ = GroupRecord::decode(kind, &mut &bytes[..]);
         }
     }
 
     #[test]
-    fn counts_beyond_the_bytes_are_malformed_and_take_no_memory() {
-        for kind in [KIND_ENTRIES, KIND_START, KIND_CARRIED] {
+    fn oversized_count_is_rejected_without_allocating() {
+        for kind in [KIND_ENTRIES, KIND_START, KIND_BASE_ENTRIES] {
             let bytes = [0xff; 200];
             let decoded = GroupRecord::decode(kind, &mut &bytes[..]);
-            assert!(matches!(decoded, Err(RecordError::Malformed { .. })), "kind {kind}");
+            assert!(matches!(decoded, Err(RecordDecodeError::Malformed { .. })), "kind {kind}");
         }
     }
 }

@@ -1,26 +1,30 @@
-//! The write-ahead log: what a node has acknowledged, in the order in which it did.
+//! The write-ahead log (WAL): every write that a node has acknowledged, in order.
 //!
-//! One frame, one write and one `fdatasync` per [`Wal::commit`], however many records it carries;
-//! gathering them is the driver's part. Records are numbered from 1 without gaps ([`Lsn`]). They
-//! lie in segments that are filled with zeros ahead of their use, so that a commit neither waits
-//! for space nor can run out of it; whole segments are dropped once the engine holds their records
-//! durably. A record that is larger than a segment gets one of its own size: whatever its node is
-//! set to, the log takes all that its peers' logs do.
+//! Each [`Wal::commit`] writes one frame with one `fdatasync`, however many records it has. The
+//! caller batches records (group commit). Records are numbered consecutively from 1 ([`Lsn`]).
 //!
-//! Invariants: what `commit` returned is durable; a segment is written only once all before it are
-//! sealed; a failed write or sync poisons the log for good, since nothing can then be known of
-//! what the disk holds (PostgreSQL's "fsyncgate", 2018). What a crash may leave behind and what
-//! counts as damage stands in the `recovery` module.
+//! Records are stored in segments that are zero-filled in advance, so a commit never waits for
+//! space allocation or runs out of space. A segment is deleted once the engine holds all its
+//! records durably. A record larger than a segment gets a segment of its own size, so a node can
+//! store anything that its peers can, regardless of its settings.
 //!
-//! Caveat: on file systems that copy on write, a full disk may still fail a commit, which then
-//! poisons.
+//! Invariants:
+//! * A record is durable when `commit` returns.
+//! * A segment is written only after all earlier segments are sealed.
+//! * A failed write or sync poisons the WAL permanently, because the state on disk is then unknown
+//!   (PostgreSQL's "fsyncgate", 2018).
+//!
+//! The `recovery` module describes what a crash can leave behind and what counts as corruption.
+//!
+//! Limitation: on a copy-on-write file system, a full disk can still fail a commit and poison the
+//! WAL.
 
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
 
-use crate::protocol::planted::{Planted, planted};
-use crate::storage::encryption::ADDED_BYTES;
+use crate::protocol::planted::{PlantedBug, planted};
+use crate::storage::encryption::ENCRYPTION_OVERHEAD_BYTES;
 use crate::storage::files::Files;
 use crate::types::Lsn;
 
@@ -38,43 +42,48 @@ mod tests;
 pub(crate) use error::{ReplayError, WalError};
 pub(crate) use group_record::{GroupChange, GroupRecord};
 pub use preparer::SegmentPreparer;
-pub use record::LogRecord;
-pub use recovery::Recovery;
-pub(crate) use segment::FOLDER;
+pub use record::WalRecord;
+pub use recovery::WalRecoveryReport;
+pub(crate) use segment::WAL_DIR;
 
 use encoding::SEGMENT_HEADER_BYTES;
 use frame::{FRAME_HEADER_BYTES, FrameKind};
-use recovery::Scan;
-use segment::{ActiveSegment, SealedSegment, bytes_for, room, started_path};
+use recovery::RecoveryScan;
+use segment::{
+    ActiveSegment, SealedSegment, active_or_sealed_segment_path, max_payload_bytes,
+    segment_size_for,
+};
 
-/// The least and the most bytes of a segment; other wishes are rounded to these. Offsets and
-/// frame lengths have 32 bits, and recovery holds one segment in memory.
-const SEGMENT_BYTES: (u64, u64) = (512, 1 << 30);
-/// The encode buffer gives back what one huge commit made of it.
-const BUFFER_BYTES_KEPT: usize = 4 << 20;
+/// The minimum and maximum segment size. Configured sizes are clamped to this range, because
+/// offsets and frame lengths are 32 bits and recovery loads one segment into memory.
+const SEGMENT_BYTES_RANGE: (u64, u64) = (512, 1 << 30);
+/// The encode buffer shrinks back to this capacity after a large commit.
+const MAX_RETAINED_BUFFER_BYTES: usize = 4 << 20;
 
-/// Sizes and counts that the log reports.
+/// Statistics reported by the WAL.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WalStats {
-    /// Segments in use.
+    /// The number of segments in use.
     pub segments: usize,
-    /// Bytes of headers and frames in the segments in use.
+    /// The total size of the headers and frames in those segments.
     pub bytes: u64,
-    /// Frames of records written since the log was opened.
+    /// The number of data frames written since the WAL was opened.
     pub commits: u64,
-    /// Calls of `fdatasync` by commits and rotations since the log was opened.
+    /// The number of `fdatasync` calls by commits and rotations since the WAL was opened.
     pub syncs: u64,
 }
 
-/// The log of one node, written by one caller.
+/// A node's write-ahead log. It has a single writer.
 pub struct Wal {
     files: Arc<dyn Files>,
-    supply: Arc<SegmentPreparer>,
+    preparer: Arc<SegmentPreparer>,
     sealed: VecDeque<SealedSegment>,
     active: ActiveSegment,
     next_lsn: Lsn,
-    /// True when no record follows the last mark of closing.
+    /// Whether the last frame in the WAL is a clean-shutdown marker.
     closed: bool,
+    /// The message of the write or sync error after which the WAL rejects all further writes (is
+    /// poisoned), if one has occurred.
     poison: Option<String>,
     buffer: Vec<u8>,
     commits: u64,
@@ -82,33 +91,36 @@ pub struct Wal {
 }
 
 impl Wal {
-    /// Opens the log of a directory, or makes one: checks every record that it holds and hands
-    /// out, in order, those that are needed above `replay_above` (what the engine has applied; 0
-    /// for an empty one; see [`LogRecord::is_needed_above`]). A new log's first segment is written
-    /// before this returns. New segments have `segment_bytes`, from 512 to 1 GiB, or more for a
-    /// record that needs it.
+    /// Opens or creates the WAL, verifies every record, and replays the needed ones in order.
+    ///
+    /// `replay_above` is the engine's applied LSN, or 0 for an empty engine. See
+    /// [`WalRecord::needs_replay`]. The first segment of a new WAL is written before this returns.
+    /// New segments have `segment_bytes` bytes, clamped to between 512 bytes and 1 GiB, or more if
+    /// a record needs it.
     ///
     /// # Errors
-    /// Any `WalError`. Records may have been handed out before damage was met: what they made
-    /// must then be thrown away.
+    /// May return any `WalError`. Some records may have been replayed before corruption was found,
+    /// and the caller must then discard their effects.
     pub fn open(
         files: Arc<dyn Files>,
         segment_bytes: u64,
         replay_above: Lsn,
-        replay: &mut dyn FnMut(Lsn, LogRecord) -> Result<(), ReplayError>,
-    ) -> Result<(Wal, Recovery), WalError> {
-        let capacity = segment_bytes.clamp(SEGMENT_BYTES.0, SEGMENT_BYTES.1);
-        let Scan { sealed, active, next_lsn, closed, mut report, .. } =
+        replay: &mut dyn FnMut(Lsn, WalRecord) -> Result<(), ReplayError>,
+    ) -> Result<(Wal, WalRecoveryReport), WalError> {
+        let capacity = segment_bytes.clamp(SEGMENT_BYTES_RANGE.0, SEGMENT_BYTES_RANGE.1);
+        let RecoveryScan { sealed, active, next_lsn, closed, mut report, .. } =
             recovery::recover(files.as_ref(), replay_above, replay)?;
         let last = active.as_ref().map_or(0, |active| active.header.segment);
-        let supply = Arc::new(SegmentPreparer::new(Arc::clone(&files), capacity, last + 1));
+        let preparer = Arc::new(SegmentPreparer::new(Arc::clone(&files), capacity, last + 1));
+        // Continue writing to the unsealed segment that recovery found. Only a new WAL has no such
+        // segment and must start one.
         let active = match active {
             Some(active) => active,
-            None => supply.take()?.start(files.as_ref(), next_lsn)?,
+            None => preparer.take_segment()?.activate(files.as_ref(), next_lsn)?,
         };
         let mut wal = Wal {
             files,
-            supply,
+            preparer,
             sealed,
             active,
             next_lsn,
@@ -118,100 +130,114 @@ impl Wal {
             commits: 0,
             syncs: 0,
         };
+        // A segment is either entirely encrypted or entirely plaintext. If encryption has just been
+        // enabled, start a new segment for the encrypted frames.
         if wal.files.cipher().is_some() && !wal.active.header.encrypted {
-            wal.begin_segment()?;
+            wal.start_next_segment()?;
         }
         report.segments = wal.sealed.len() + 1;
         Ok((wal, report))
     }
 
-    /// Appends records and makes them durable: one frame, one write, one sync, unless the records
-    /// take more than a segment. Returns the position of the last record.
+    /// Appends `records`, makes them durable and returns the LSN of the last one.
+    ///
+    /// This takes one frame, one write and one sync, unless the records exceed a segment.
     ///
     /// # Errors
-    /// `WalError::DiskFull` and `WalError::NoFileLeft`: nothing was written, the log is sound.
-    /// `WalError::Io` while making a segment: likewise. After any other `WalError::Io` the
-    /// records may or may not be found on the next start, and the log is poisoned.
-    pub fn commit(&mut self, records: &[LogRecord]) -> Result<Lsn, WalError> {
-        self.check_sound()?;
-        let frames = self.plan(records);
-        // The segments must be there before the first write: a batch is refused whole.
+    /// After `WalError::DiskFull`, `WalError::TooManyOpenFiles` or a `WalError::Io` from preparing
+    /// a segment, nothing was written and the WAL remains usable. After any other `WalError::Io`,
+    /// the WAL is poisoned and the records may or may not be recovered at the next startup.
+    pub fn commit(&mut self, records: &[WalRecord]) -> Result<Lsn, WalError> {
+        self.check_not_poisoned()?;
+        let frames = self.plan_frames(records);
+        // Allocate all needed segments before the first write, so that a full disk rejects the
+        // whole batch instead of leaving part of it in the WAL.
         let segments: Vec<u64> = frames.iter().filter_map(|frame| frame.segment_bytes).collect();
-        self.supply.reserve(&segments)?;
+        self.preparer.reserve_segments(&segments)?;
+        // Each frame is synced before the next is written, so a crash can tear only the last one.
         for frame in frames {
             if frame.segment_bytes.is_some() {
-                self.begin_segment()?;
+                self.start_next_segment()?;
             }
-            self.append(FrameKind::Data, &records[frame.records])?;
+            self.append_frame(FrameKind::Data, &records[frame.records])?;
             self.closed = false;
             self.commits += 1;
         }
         Ok(self.last_lsn())
     }
 
-    /// Position of the last record; 0 before the first.
+    /// Returns the LSN of the last record, or 0 if there has been none.
     pub fn last_lsn(&self) -> Lsn {
         Lsn(self.next_lsn.0 - 1)
     }
 
-    /// Makes segments ahead, on another thread.
-    pub fn preparer(&self) -> Arc<SegmentPreparer> {
-        Arc::clone(&self.supply)
+    /// Returns a handle with which another thread can preallocate segments.
+    pub fn segment_preparer(&self) -> Arc<SegmentPreparer> {
+        Arc::clone(&self.preparer)
     }
 
-    /// True when no prepared segment waits and none is being made: time for
-    /// [`SegmentPreparer::prepare`]. Without it, a commit that finds its segment full makes one.
-    pub fn wants_segment(&self) -> bool {
-        self.supply.is_wanting()
+    /// Returns `true` if no spare segment is ready or being prepared. The caller should then call
+    /// [`SegmentPreparer::prepare`].
+    ///
+    /// Otherwise, when a commit fills the active segment, that commit is delayed by having to
+    /// prepare the next segment itself.
+    pub fn needs_spare_segment(&self) -> bool {
+        self.preparer.needs_segment()
     }
 
-    /// How far `drop_through(lsn)` would go: the last record of the last segment that it would
-    /// delete; `None` if there is none.
-    pub fn droppable_through(&self, lsn: Lsn) -> Option<Lsn> {
+    /// Returns the last LSN that `truncate_through(lsn)` would delete, or `None` if it would delete
+    /// no segment.
+    pub fn last_truncatable_lsn(&self, lsn: Lsn) -> Option<Lsn> {
         self.sealed.iter().map(|sealed| sealed.last_lsn).take_while(|last| *last <= lsn).last()
     }
 
-    /// Bytes that a record may have and fit into a segment of the usual size.
-    pub fn record_bytes_max(&self) -> usize {
-        let room = room(self.supply.capacity, SEGMENT_HEADER_BYTES as u64);
-        usize::try_from(room).unwrap_or(0).saturating_sub(self.added_bytes())
+    /// Returns the size of the largest record that fits in a segment of the configured size.
+    pub fn max_record_bytes(&self) -> usize {
+        let payload_bytes = max_payload_bytes(self.preparer.capacity, SEGMENT_HEADER_BYTES as u64);
+        usize::try_from(payload_bytes).unwrap_or(0).saturating_sub(self.encryption_overhead())
     }
 
-    /// Whether segments are left that were written before the log was encrypted.
-    pub fn is_partly_clear(&self) -> bool {
+    /// Returns whether encryption is enabled but some plaintext segments remain.
+    pub fn has_leftover_plaintext_segments(&self) -> bool {
         self.files.cipher().is_some() && self.sealed.iter().any(|sealed| !sealed.encrypted)
     }
 
-    /// Deletes the sealed segments all of whose records are at or below `lsn`, oldest first and
-    /// each durably, so that a power loss leaves no gap. Returns how many went.
-    pub fn drop_through(&mut self, lsn: Lsn) -> Result<usize, WalError> {
-        self.check_sound()?;
-        let mut dropped = 0;
+    /// Deletes the sealed segments whose records are all at or below `lsn`, and returns how many it
+    /// deleted.
+    pub fn truncate_through(&mut self, lsn: Lsn) -> Result<usize, WalError> {
+        self.check_not_poisoned()?;
+        let mut deleted = 0;
         while let Some(oldest) = self.sealed.front().copied()
             && oldest.last_lsn <= lsn
         {
             let segment = oldest.segment;
-            self.files.remove(&started_path(segment)).map_err(WalError::io("remove", segment))?;
+            self.files
+                .remove(&active_or_sealed_segment_path(segment))
+                .map_err(WalError::map_io_error("remove", segment))?;
             self.sealed.pop_front();
-            dropped += 1;
-            let synced = self.files.sync_folder(FOLDER);
-            self.sound(synced.map_err(WalError::io("sync the folder of", segment)))?;
+            deleted += 1;
+            // Make each deletion durable before the next. Otherwise a power loss could bring back
+            // an older segment without its successor, which recovery reports as a gap.
+            let synced = self.files.sync_dir(WAL_DIR);
+            self.poison_on_error(
+                synced.map_err(WalError::map_io_error("sync the directory of", segment)),
+            )?;
         }
-        Ok(dropped)
+        Ok(deleted)
     }
 
-    /// Notes in the log that it was closed in good order: any damage to what it holds now will be
-    /// told from a torn write. The log may still be written afterwards.
+    /// Appends a clean-shutdown marker, so that recovery can distinguish corruption of the last
+    /// commit from a torn write. The WAL can still be written afterward.
     pub fn close(&mut self) -> Result<(), WalError> {
-        self.check_sound()?;
+        self.check_not_poisoned()?;
         if !self.closed {
-            self.append(FrameKind::Closed, &[])?;
+            self.append_frame(FrameKind::Closed, &[])?;
             self.closed = true;
         }
         Ok(())
     }
 
-    /// Sizes and counts for metrics.
+    /// Returns statistics for metrics.
     pub fn stats(&self) -> WalStats {
         let sealed_bytes: u64 = self.sealed.iter().map(|sealed| sealed.used_bytes).sum();
         WalStats {
@@ -223,34 +249,40 @@ impl Wal {
     }
 }
 
+/// A range of a batch's records that will be written as one frame.
 struct PlannedFrame {
     records: Range<usize>,
-    /// The least size of the new segment that it begins, if it does.
+    /// The minimum size of the new segment, if the frame starts one.
     segment_bytes: Option<u64>,
 }
 
 impl Wal {
-    /// Cuts a batch into frames: one, in this segment or a new one, if a segment has room for all
-    /// of it; else as few as it takes, each in a new segment.
-    fn plan(&self, records: &[LogRecord]) -> Vec<PlannedFrame> {
-        let added_bytes = self.added_bytes();
-        let total: usize = records.iter().map(|record| record.encoded_bytes()).sum();
+    /// Splits a batch into frames. A batch that fits in one segment becomes a single frame. A
+    /// larger batch becomes as few frames as possible, each in a new segment.
+    fn plan_frames(&self, records: &[WalRecord]) -> Vec<PlannedFrame> {
+        let encryption_overhead = self.encryption_overhead();
+        let total: usize = records.iter().map(|record| record.encoded_len()).sum();
         if records.is_empty() {
             return Vec::new();
         }
-        if (total + added_bytes) as u64 <= self.active.room() {
+        // Common case: the batch fits in the rest of the active segment.
+        if (total + encryption_overhead) as u64 <= self.active.remaining_payload_bytes() {
             return vec![PlannedFrame { records: 0..records.len(), segment_bytes: None }];
         }
+        // The batch does not fit in the active segment. Leave the rest of that segment unused and
+        // pack the records greedily into new segments. An oversized record gets a segment of its
+        // own size.
         let mut frames: Vec<PlannedFrame> = Vec::new();
         let mut free = 0;
         for (index, record) in records.iter().enumerate() {
-            let bytes = record.encoded_bytes();
+            let bytes = record.encoded_len();
             match frames.last_mut() {
                 Some(frame) if bytes <= free => frame.records.end = index + 1,
                 _ => {
-                    let segment_bytes = Some(bytes_for((bytes + added_bytes) as u64));
+                    let segment_bytes =
+                        Some(segment_size_for((bytes + encryption_overhead) as u64));
                     frames.push(PlannedFrame { records: index..index + 1, segment_bytes });
-                    free = self.record_bytes_max().max(bytes);
+                    free = self.max_record_bytes().max(bytes);
                 }
             }
             free -= bytes;
@@ -258,57 +290,68 @@ impl Wal {
         frames
     }
 
-    /// Bytes that a frame has besides its header and its records.
-    fn added_bytes(&self) -> usize {
-        self.files.cipher().map_or(0, |_| ADDED_BYTES)
+    /// Returns the encryption overhead of a data frame.
+    fn encryption_overhead(&self) -> usize {
+        self.files.cipher().map_or(0, |_| ENCRYPTION_OVERHEAD_BYTES)
     }
 
-    /// Writes a frame, which has records or is a mark, and makes it durable.
-    fn append(&mut self, kind: FrameKind, records: &[LogRecord]) -> Result<(), WalError> {
-        frame::begin(&mut self.buffer);
+    /// Writes and syncs one frame. A data frame holds `records`. The other kinds mark the end of a
+    /// segment or a clean shutdown, and have no records.
+    fn append_frame(&mut self, kind: FrameKind, records: &[WalRecord]) -> Result<(), WalError> {
+        frame::start_frame(&mut self.buffer);
         for record in records {
             record.encode(&mut self.buffer);
         }
         let segment = self.active.header.segment;
-        let encrypts = kind == FrameKind::Data && !planted(Planted::LogInClear);
-        if let Some(cipher) = self.files.cipher().filter(|_| encrypts) {
-            let place = frame::place(segment, self.next_lsn);
-            cipher.encrypt(&place, &mut self.buffer, FRAME_HEADER_BYTES);
+        // Encrypt the payload before computing the checksums, so that they cover the bytes on disk.
+        // Only data frames have a payload to encrypt.
+        let should_encrypt = kind == FrameKind::Data && !planted(PlantedBug::PlaintextWal);
+        if let Some(cipher) = self.files.cipher().filter(|_| should_encrypt) {
+            let aad = frame::associated_data(segment, self.next_lsn);
+            cipher.encrypt(&aad, &mut self.buffer, FRAME_HEADER_BYTES);
         }
-        frame::finish(&mut self.buffer, segment, kind, self.next_lsn, records.len());
+        frame::finish_frame(&mut self.buffer, segment, kind, self.next_lsn, records.len());
         self.syncs += 1;
         let appended = self.active.append(&self.buffer);
-        self.sound(appended)?;
+        // Advance the LSN only after the frame is durable. A failure poisons the WAL.
+        self.poison_on_error(appended)?;
         self.next_lsn.0 += records.len() as u64;
         self.buffer.clear();
-        self.buffer.shrink_to(BUFFER_BYTES_KEPT);
+        self.buffer.shrink_to(MAX_RETAINED_BUFFER_BYTES);
         Ok(())
     }
 
-    /// Makes the next segment part of the log, then seals the present one. In this order a seal
-    /// proves that there is a successor, and a record in the successor that there is a seal.
-    fn begin_segment(&mut self) -> Result<(), WalError> {
-        let prepared = self.supply.take()?;
+    /// Starts the next segment and seals the current one.
+    fn start_next_segment(&mut self) -> Result<(), WalError> {
+        let prepared = self.preparer.take_segment()?;
         self.syncs += 1;
-        let started = prepared.start(self.files.as_ref(), self.next_lsn);
-        let next = self.sound(started)?;
-        self.append(FrameKind::Sealed, &[])?;
+        // Make the new segment durable before writing the seal, the frame that ends the old
+        // segment. Recovery relies on this order: a seal proves that the next segment exists, and a
+        // record in the next segment proves that the seal was written.
+        let started = prepared.activate(self.files.as_ref(), self.next_lsn);
+        let next = self.poison_on_error(started)?;
+        self.append_frame(FrameKind::Sealed, &[])?;
         let old = std::mem::replace(&mut self.active, next);
-        self.sealed.push_back(old.sealed(self.last_lsn()));
+        self.sealed.push_back(old.to_sealed_segment(self.last_lsn()));
         Ok(())
     }
 
-    fn check_sound(&self) -> Result<(), WalError> {
+    /// Fails if an earlier write or sync error has made the WAL reject all further writes.
+    fn check_not_poisoned(&self) -> Result<(), WalError> {
         match &self.poison {
             Some(cause) => Err(WalError::Poisoned { cause: cause.clone() }),
             None => Ok(()),
         }
     }
 
-    /// Poisons the log if an operation on what it holds has failed.
-    fn sound<T>(&mut self, result: Result<T, WalError>) -> Result<T, WalError> {
+    /// If `result` is an error, poisons the WAL so that it rejects all further writes. Returns
+    /// `result` unchanged.
+    fn poison_on_error<T>(&mut self, result: Result<T, WalError>) -> Result<T, WalError> {
         if let Err(error) = &result {
-            tracing::error!(%error, "the log is poisoned: the node can acknowledge nothing more");
+            tracing::error!(%error,
+                "a WAL operation failed, so the node can no longer acknowledge writes; check the \
+                 disk and restart the node"
+            );
             self.poison = Some(error.to_string());
         }
         result

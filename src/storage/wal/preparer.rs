@@ -1,8 +1,8 @@
-//! Makes segments ahead of their use, so that commits only ever overwrite durable zeros.
+//! Preallocates WAL segments, so that commits only overwrite zeros that are already durable.
 //!
-//! That a commit changes no file's size or extents makes its `fdatasync` cheap (half again as many
-//! per second as when appending, and far steadier), and lets a full disk show here, where nothing
-//! is at stake, and never in the middle of a commit.
+//! A commit then changes neither the size nor the extents of a file. That makes `fdatasync` cheaper
+//! (about 50% more syncs per second than when appending, with far less variance). It also means
+//! that a full disk is detected here, where it is harmless, and never in the middle of a commit.
 
 use std::collections::VecDeque;
 use std::io;
@@ -12,112 +12,140 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use crate::storage::files::{FileHandle, Files};
 use crate::storage::wal::error::WalError;
-use crate::storage::wal::segment::{FOLDER, PreparedSegment, prepared_path};
+use crate::storage::wal::segment::{PreparedSegment, WAL_DIR, prepared_segment_path};
 
-/// Bytes of zeros written at once. The pages that hold them are cached as large as they are
-/// written, and a commit touches a whole one.
+/// The size of each write that fills a new segment with zeros.
+///
+/// Linux may cache each write in one large folio (a group of pages), and a later small commit marks
+/// the whole folio dirty. Larger fill writes would therefore amplify the writes of every commit.
 const FILL_CHUNK_BYTES: usize = 128 << 10;
 
-/// Bytes of a log's very first segment, if others are larger: a new node waits for this one to be
-/// written (25 ms here, against 300 ms for 64 MiB), but for no other.
-const FIRST_SEGMENT_BYTES_MAX: u64 = 4 << 20;
+/// The maximum size of a new WAL's first segment.
+///
+/// Startup has to wait while this segment is filled with zeros, so it is smaller than the later
+/// ones. Writing 4 MiB took 25 ms, compared with 300 ms for 64 MiB.
+const MAX_FIRST_SEGMENT_BYTES: u64 = 4 << 20;
 
-/// Makes the log's next segment while commits go on, and has those that were made and not yet used.
-/// It must not be at work when the log's folder is opened anew.
+/// Preallocates zero-filled WAL segments concurrently with commits, and holds them until they are
+/// needed.
+///
+/// No segment may be in preparation when the WAL directory is reopened.
 pub struct SegmentPreparer {
     files: Arc<dyn Files>,
-    /// Bytes of the segments that it makes, but for a log's first and for those of large records.
+    /// The regular segment size. The first segment may be smaller, and one for an oversized record
+    /// is larger.
     pub(super) capacity: u64,
-    shelf: Mutex<Shelf>,
+    pool: Mutex<SegmentPool>,
     idle: Condvar,
 }
 
-struct Shelf {
+/// The prepared segments that have not been used yet.
+struct SegmentPool {
     ready: VecDeque<PreparedSegment>,
     next_segment: u64,
-    making: bool,
+    is_preparing: bool,
 }
 
 impl SegmentPreparer {
-    /// Makes a segment unless one is waiting. Blocks for as long as the disk takes to write it.
+    /// Prepares a segment unless one is already available. Blocks until it is written.
     ///
     /// # Errors
-    /// `WalError::DiskFull`, `WalError::NoFileLeft` or `WalError::Io`; the log is as sound as
-    /// before, what was made is removed, and it may be tried again.
+    /// Returns `WalError::DiskFull`, `WalError::TooManyOpenFiles` or `WalError::Io`. The partial
+    /// file is removed, the WAL is unaffected, and the call can be retried.
     pub fn prepare(&self) -> Result<(), WalError> {
-        self.reserve(&[0])
+        self.reserve_segments(&[0])
     }
 
     pub(super) fn new(files: Arc<dyn Files>, capacity: u64, next_segment: u64) -> Self {
-        let shelf = Mutex::new(Shelf { ready: VecDeque::new(), next_segment, making: false });
-        SegmentPreparer { files, capacity, shelf, idle: Condvar::new() }
+        let pool =
+            Mutex::new(SegmentPool { ready: VecDeque::new(), next_segment, is_preparing: false });
+        SegmentPreparer { files, capacity, pool, idle: Condvar::new() }
     }
 
-    /// True when no segment waits and none is being made.
-    pub(super) fn is_wanting(&self) -> bool {
-        let shelf = self.shelf.lock();
-        shelf.ready.is_empty() && !shelf.making
+    /// Returns whether no segment is ready or being prepared.
+    pub(super) fn needs_segment(&self) -> bool {
+        let pool = self.pool.lock();
+        pool.ready.is_empty() && !pool.is_preparing
     }
 
-    /// Makes segments until as many wait as are asked for, each of so many bytes at least.
-    pub(super) fn reserve(&self, bytes_min: &[u64]) -> Result<(), WalError> {
-        self.lock_stocked(bytes_min).map(drop)
+    /// Ensures that one segment is ready for each entry of `min_bytes`, with at least that size.
+    pub(super) fn reserve_segments(&self, min_bytes: &[u64]) -> Result<(), WalError> {
+        self.ensure_segments_ready(min_bytes).map(drop)
     }
 
-    /// Takes the next segment, making it if need be.
-    pub(super) fn take(&self) -> Result<PreparedSegment, WalError> {
-        let mut shelf = self.lock_stocked(&[0])?;
-        Ok(shelf.ready.pop_front().expect("invariant: a stocked shelf has a segment"))
+    /// Takes the next segment, preparing it first if needed.
+    pub(super) fn take_segment(&self) -> Result<PreparedSegment, WalError> {
+        let mut pool = self.ensure_segments_ready(&[0])?;
+        Ok(pool.ready.pop_front().expect("invariant: a segment was just reserved"))
     }
 
-    fn lock_stocked(&self, bytes_min: &[u64]) -> Result<MutexGuard<'_, Shelf>, WalError> {
-        let mut shelf = self.shelf.lock();
+    /// Prepares segments until the pool has one for each entry of `min_bytes`, with at least that
+    /// size. Returns the locked pool.
+    fn ensure_segments_ready(
+        &self,
+        min_bytes: &[u64],
+    ) -> Result<MutexGuard<'_, SegmentPool>, WalError> {
+        let mut pool = self.pool.lock();
         loop {
-            let pairs = shelf.ready.iter().zip(bytes_min);
-            let fitting = pairs.take_while(|(ready, least)| ready.capacity >= **least).count();
-            let Some(least) = bytes_min.get(fitting) else { return Ok(shelf) };
-            if shelf.making {
-                self.idle.wait(&mut shelf);
+            // Find the first requested size that the ready segments do not satisfy.
+            let pairs = pool.ready.iter().zip(min_bytes);
+            let satisfied =
+                pairs.take_while(|(ready, min_size)| ready.capacity >= **min_size).count();
+            let Some(min_size) = min_bytes.get(satisfied) else { return Ok(pool) };
+            // Only one thread prepares a segment at a time. Wait for it, then check again.
+            if pool.is_preparing {
+                self.idle.wait(&mut pool);
                 continue;
             }
-            if let Some(small) = shelf.ready.get(fitting) {
-                // Segments are used in the order of their numbers: it is made anew, and larger.
-                shelf.next_segment = small.segment;
-                shelf.ready.truncate(fitting);
+            if let Some(too_small) = pool.ready.get(satisfied) {
+                // This segment is too small. Segments must be used in order, so recreate it with a
+                // larger size and discard the ones after it.
+                pool.next_segment = too_small.segment;
+                pool.ready.truncate(satisfied);
             }
-            shelf.making = true;
-            let segment = shelf.next_segment;
-            // The log must be able to take a waiting segment while the next one is written.
-            let made = MutexGuard::unlocked(&mut shelf, || self.make(segment, *least));
-            shelf.making = false;
+            pool.is_preparing = true;
+            let segment = pool.next_segment;
+            // Release the lock while writing, so that commits can still take a ready segment.
+            let prepared =
+                MutexGuard::unlocked(&mut pool, || self.prepare_segment(segment, *min_size));
+            pool.is_preparing = false;
             self.idle.notify_all();
-            shelf.ready.push_back(made?);
-            shelf.next_segment += 1;
+            pool.ready.push_back(prepared?);
+            pool.next_segment += 1;
         }
     }
 
-    fn make(&self, segment: u64, bytes_min: u64) -> Result<PreparedSegment, WalError> {
-        let usual = match segment {
-            1 => self.capacity.min(FIRST_SEGMENT_BYTES_MAX),
+    fn prepare_segment(&self, segment: u64, min_bytes: u64) -> Result<PreparedSegment, WalError> {
+        let regular_size = match segment {
+            1 => self.capacity.min(MAX_FIRST_SEGMENT_BYTES),
             _ => self.capacity,
         };
-        self.write_zeros(segment, usual.max(bytes_min)).map_err(|error| {
-            // Gives the room back. If even that fails, the next attempt begins with it.
-            let _ = self.files.remove(&prepared_path(segment));
-            error.or_passing()
+        self.create_zeroed_segment(segment, regular_size.max(min_bytes)).map_err(|error| {
+            // Remove the partial file to free its space. If the removal fails too, the next attempt
+            // to prepare this segment removes the file first.
+            let _ = self.files.remove(&prepared_segment_path(segment));
+            error.into_retryable_if_transient()
         })
     }
 
-    fn write_zeros(&self, segment: u64, capacity: u64) -> Result<PreparedSegment, WalError> {
-        let file = self.create(segment).map_err(WalError::io("create", segment))?;
-        fill(file.as_ref(), capacity).map_err(WalError::io("fill", segment))?;
-        file.sync_data().map_err(WalError::io("sync", segment))?;
-        self.files.sync_folder(FOLDER).map_err(WalError::io("sync the folder of", segment))?;
+    fn create_zeroed_segment(
+        &self,
+        segment: u64,
+        capacity: u64,
+    ) -> Result<PreparedSegment, WalError> {
+        let file =
+            self.create_segment_file(segment).map_err(WalError::map_io_error("create", segment))?;
+        fill_with_zeros(file.as_ref(), capacity)
+            .map_err(WalError::map_io_error("zero-fill", segment))?;
+        file.sync_data().map_err(WalError::map_io_error("sync", segment))?;
+        self.files
+            .sync_dir(WAL_DIR)
+            .map_err(WalError::map_io_error("sync the directory of", segment))?;
         Ok(PreparedSegment { segment, capacity, file })
     }
 
-    fn create(&self, segment: u64) -> io::Result<Box<dyn FileHandle>> {
-        let path = prepared_path(segment);
+    fn create_segment_file(&self, segment: u64) -> io::Result<Box<dyn FileHandle>> {
+        let path = prepared_segment_path(segment);
         match self.files.create(&path) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
                 self.files.remove(&path)?;
@@ -128,12 +156,12 @@ impl SegmentPreparer {
     }
 }
 
-fn fill(file: &dyn FileHandle, capacity: u64) -> io::Result<()> {
+fn fill_with_zeros(file: &dyn FileHandle, capacity: u64) -> io::Result<()> {
     let zeros = vec![0; FILL_CHUNK_BYTES.min(usize::try_from(capacity).unwrap_or(usize::MAX))];
     let mut offset = 0;
     while offset < capacity {
         let bytes = (capacity - offset).min(zeros.len() as u64);
-        let chunk = usize::try_from(bytes).expect("invariant: a chunk fits into memory");
+        let chunk = usize::try_from(bytes).expect("invariant: a chunk fits in memory");
         file.write_at(offset, &zeros[..chunk])?;
         offset += bytes;
     }

@@ -1,77 +1,83 @@
-//! Records of the log, and their bytes.
+//! WAL records and their encoding.
 //!
-//! Records are outcomes, never conditions ("this row is now so"), so replaying rows twice changes
-//! nothing; those of groups are to be replayed in their order. A record is one byte of kind and
-//! then what the kind prescribes, integers little-endian. Checksums are the business of the frame
-//! around the records.
+//! A row record contains the resulting row, never a conditional operation, so replaying it is
+//! idempotent. Raft group records must be replayed in order. A record is a kind byte followed by a
+//! kind-specific body with little-endian integers. The enclosing frame provides the checksum.
 
 use bytes::Buf;
 
 use crate::storage::wal::encoding::{
-    RecordError, Sink, counted, put_bytes, put_count, take_bytes, take_list,
+    ByteSink, RecordDecodeError, encoded_len, put_bytes, put_count, take_bytes, take_list,
 };
 use crate::storage::wal::group_record::GroupRecord;
 use crate::types::{
     Expiry, Incarnation, Key, KeyspaceId, Lsn, PartitionId, Record, Row, Timestamp, Version,
 };
 
-/// One entry of the log.
+/// A record in the WAL.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum LogRecord {
-    /// A replica holds this record for this key, unless it holds a newer one.
+pub enum WalRecord {
+    /// Stores a row, unless the replica has a newer version of the key.
     Row(Row),
-    /// The keyspace is gone with all its rows; its id is never used again.
+    /// Drops a keyspace and all its rows. Its ID is never reused.
     DropKeyspace(KeyspaceId),
-    /// Voids all earlier rows of a partition in the log: the partition has moved away.
+    /// Deletes all earlier rows of a partition that has moved to other nodes.
     DropPartition(KeyspaceId, PartitionId),
-    /// Results of applied commands: rows that are taken over together or not at all.
+    /// The rows produced by applied Raft commands. They are stored atomically.
     Rows(Vec<(PartitionId, Row)>),
-    /// A replica of a Raft group remembers something.
+    /// A change to a replica's persistent Raft state.
     Group(GroupRecord),
 }
 
-/// Kinds are never reused. 16 to 31 are those of [`GroupRecord`].
+/// The kind bytes that identify WAL records. A value must never be reused for a different kind, and
+/// 16 to 31 are reserved for [`GroupRecord`].
 const KIND_ROW: u8 = 1;
 const KIND_DROP_KEYSPACE: u8 = 2;
 const KIND_ROWS: u8 = 3;
-/// Kinds like `KIND_ROW` and `KIND_ROWS`, for rows among which some expire. They are read alike,
-/// but a program that does not know expiry must stop at such a record by its kind.
+/// Alternatives to `KIND_ROW` and `KIND_ROWS` for records that contain an expiry. The body is
+/// decoded in the same way. The distinct kind makes older versions of Coterie, which do not support
+/// expiry, reject the record.
 const KIND_ROW_EXPIRING: u8 = 4;
 const KIND_ROWS_EXPIRING: u8 = 5;
 const KIND_DROP_PARTITION: u8 = 6;
 
-/// Bits that tell what follows a key: a value (else it is a tombstone), and before it an expiry.
+/// Bit flags for the optional fields of an encoded row. Each flag marks a field as present. The
+/// fields follow the key: first the expiry, then the value. A row without a value is a tombstone.
 const TAG_VALUE: u8 = 1;
 const TAG_EXPIRY: u8 = 2;
 
-impl LogRecord {
-    /// True when a start needs the record although the engine has applied the log up to `applied`.
-    /// The engine holds rows; what groups remember is in the log alone.
-    pub fn is_needed_above(&self, applied: Lsn, lsn: Lsn) -> bool {
-        lsn > applied || matches!(self, LogRecord::Group(_))
+impl WalRecord {
+    /// Returns whether this record, at `lsn`, must be replayed when the engine has applied the WAL
+    /// up to `applied`.
+    ///
+    /// Raft group records must always be replayed, because the engine stores only rows and not Raft
+    /// logs.
+    pub fn needs_replay(&self, applied: Lsn, lsn: Lsn) -> bool {
+        lsn > applied || matches!(self, WalRecord::Group(_))
     }
 
-    pub(super) fn encoded_bytes(&self) -> usize {
-        counted(|out| self.encode(out))
+    /// Returns the size of the encoded record in bytes.
+    pub(super) fn encoded_len(&self) -> usize {
+        encoded_len(|out| self.encode(out))
     }
 
-    pub(super) fn encode(&self, out: &mut impl Sink) {
+    pub(super) fn encode(&self, out: &mut impl ByteSink) {
         match self {
-            LogRecord::Row(row) => {
-                out.put(&[if expires(row) { KIND_ROW_EXPIRING } else { KIND_ROW }]);
+            WalRecord::Row(row) => {
+                out.put(&[if has_expiry(row) { KIND_ROW_EXPIRING } else { KIND_ROW }]);
                 encode_row(row, out);
             }
-            LogRecord::DropKeyspace(keyspace) => {
+            WalRecord::DropKeyspace(keyspace) => {
                 out.put(&[KIND_DROP_KEYSPACE]);
                 out.put(&keyspace.0.to_le_bytes());
             }
-            LogRecord::DropPartition(keyspace, partition) => {
+            WalRecord::DropPartition(keyspace, partition) => {
                 out.put(&[KIND_DROP_PARTITION]);
                 out.put(&keyspace.0.to_le_bytes());
                 out.put(&partition.0.to_le_bytes());
             }
-            LogRecord::Rows(rows) => {
-                let any_expires = rows.iter().any(|(_, row)| expires(row));
+            WalRecord::Rows(rows) => {
+                let any_expires = rows.iter().any(|(_, row)| has_expiry(row));
                 out.put(&[if any_expires { KIND_ROWS_EXPIRING } else { KIND_ROWS }]);
                 put_count(rows.len(), out);
                 for (partition, row) in rows {
@@ -79,35 +85,35 @@ impl LogRecord {
                     encode_row(row, out);
                 }
             }
-            LogRecord::Group(record) => record.encode(out),
+            WalRecord::Group(record) => record.encode(out),
         }
     }
 
-    pub(super) fn decode(bytes: &mut &[u8]) -> Result<LogRecord, RecordError> {
+    pub(super) fn decode(bytes: &mut &[u8]) -> Result<WalRecord, RecordDecodeError> {
         match bytes.try_get_u8()? {
-            KIND_ROW | KIND_ROW_EXPIRING => decode_row(bytes).map(LogRecord::Row),
-            KIND_DROP_KEYSPACE => Ok(LogRecord::DropKeyspace(KeyspaceId(bytes.try_get_u32_le()?))),
+            KIND_ROW | KIND_ROW_EXPIRING => decode_row(bytes).map(WalRecord::Row),
+            KIND_DROP_KEYSPACE => Ok(WalRecord::DropKeyspace(KeyspaceId(bytes.try_get_u32_le()?))),
             KIND_DROP_PARTITION => {
                 let keyspace = KeyspaceId(bytes.try_get_u32_le()?);
-                Ok(LogRecord::DropPartition(keyspace, PartitionId(bytes.try_get_u16_le()?)))
+                Ok(WalRecord::DropPartition(keyspace, PartitionId(bytes.try_get_u16_le()?)))
             }
             KIND_ROWS | KIND_ROWS_EXPIRING => {
                 let row = |bytes: &mut &[u8]| {
                     Ok((PartitionId(bytes.try_get_u16_le()?), decode_row(bytes)?))
                 };
-                take_list(bytes, row).map(LogRecord::Rows)
+                take_list(bytes, row).map(WalRecord::Rows)
             }
-            kind => GroupRecord::decode(kind, bytes).map(LogRecord::Group),
+            kind => GroupRecord::decode(kind, bytes).map(WalRecord::Group),
         }
     }
 }
 
-fn expires(row: &Row) -> bool {
+fn has_expiry(row: &Row) -> bool {
     row.record.expires_at.is_some()
 }
 
-/// Appends a row; the hint log keeps its rows in the same form.
-pub(crate) fn encode_row(row: &Row, out: &mut impl Sink) {
+/// Encodes a row. The hint log uses the same encoding.
+pub(crate) fn encode_row(row: &Row, out: &mut impl ByteSink) {
     out.put(&row.keyspace.0.to_le_bytes());
     out.put(&row.record.version.timestamp.0.to_le_bytes());
     out.put(&row.record.version.incarnation.0.to_le_bytes());
@@ -116,15 +122,15 @@ pub(crate) fn encode_row(row: &Row, out: &mut impl Sink) {
     let value_tag = value.as_ref().map_or(0, |_| TAG_VALUE);
     let expiry_tag = expires_at.map_or(0, |_| TAG_EXPIRY);
     out.put(&[value_tag | expiry_tag]);
-    if let Some(Expiry(end)) = expires_at {
-        out.put(&end.to_le_bytes());
+    if let Some(Expiry(expiry)) = expires_at {
+        out.put(&expiry.to_le_bytes());
     }
     if let Some(value) = value {
         put_bytes(value, out);
     }
 }
 
-pub(crate) fn decode_row(bytes: &mut &[u8]) -> Result<Row, RecordError> {
+pub(crate) fn decode_row(bytes: &mut &[u8]) -> Result<Row, RecordDecodeError> {
     let keyspace = KeyspaceId(bytes.try_get_u32_le()?);
     let version = Version {
         timestamp: Timestamp(bytes.try_get_u64_le()?),
@@ -133,7 +139,7 @@ pub(crate) fn decode_row(bytes: &mut &[u8]) -> Result<Row, RecordError> {
     let key = Key(take_bytes(bytes)?);
     let tag = bytes.try_get_u8()?;
     if tag & !(TAG_VALUE | TAG_EXPIRY) != 0 {
-        return Err(RecordError::Malformed { reason: "neither value nor tombstone" });
+        return Err(RecordDecodeError::Malformed { reason: "a row has unknown flags" });
     }
     let expires_at = match tag & TAG_EXPIRY {
         0 => None,
@@ -158,41 +164,43 @@ mod tests {
     fn any_row() -> impl Strategy<Value = Row> {
         let value = proptest::option::of(proptest::collection::vec(any::<u8>(), 0..300));
         let key = proptest::collection::vec(any::<u8>(), 0..100);
-        let end = proptest::option::of(any::<u64>().prop_map(Expiry));
-        (any::<u32>(), any::<u64>(), any::<u64>(), key, value, end).prop_map(
-            |(keyspace, stamp, life, key, value, end)| {
-                let version =
-                    Version { timestamp: Timestamp(stamp), incarnation: Incarnation(life) };
-                let record = Record::new(version, value.map(Bytes::from)).expiring(end);
+        let expiry = proptest::option::of(any::<u64>().prop_map(Expiry));
+        (any::<u32>(), any::<u64>(), any::<u64>(), key, value, expiry).prop_map(
+            |(keyspace, timestamp, incarnation, key, value, expiry)| {
+                let version = Version {
+                    timestamp: Timestamp(timestamp),
+                    incarnation: Incarnation(incarnation),
+                };
+                let record = Record::new(version, value.map(Bytes::from)).with_expiry(expiry);
                 Row { keyspace: KeyspaceId(keyspace), key: Key(key.into()), record }
             },
         )
     }
 
-    fn any_record() -> impl Strategy<Value = LogRecord> {
-        let placed = (any::<u16>().prop_map(PartitionId), any_row());
+    fn any_record() -> impl Strategy<Value = WalRecord> {
+        let partitioned_row = (any::<u16>().prop_map(PartitionId), any_row());
         prop_oneof![
-            4 => any_row().prop_map(LogRecord::Row),
-            2 => proptest::collection::vec(placed, 0..4).prop_map(LogRecord::Rows),
-            4 => any_group_record().prop_map(LogRecord::Group),
-            1 => any::<u32>().prop_map(|id| LogRecord::DropKeyspace(KeyspaceId(id))),
+            4 => any_row().prop_map(WalRecord::Row),
+            2 => proptest::collection::vec(partitioned_row, 0..4).prop_map(WalRecord::Rows),
+            4 => any_group_record().prop_map(WalRecord::Group),
+            1 => any::<u32>().prop_map(|id| WalRecord::DropKeyspace(KeyspaceId(id))),
         ]
     }
 
     proptest! {
         #[test]
-        fn a_record_survives_its_bytes(record in any_record(), rest in any::<[u8; 3]>()) {
+        fn record_round_trips(record in any_record(), rest in any::<[u8; 3]>()) {
             let mut bytes = Vec::new();
             record.encode(&mut bytes);
-            prop_assert_eq!(bytes.len(), record.encoded_bytes());
+            prop_assert_eq!(bytes.len(), record.encoded_len());
             bytes.extend_from_slice(&rest);
-            let mut left = &bytes[..];
-            prop_assert_eq!(LogRecord::decode(&mut left), Ok(record));
-            prop_assert_eq!(left, &rest[..]);
+            let mut remaining = &bytes[..];
+            prop_assert_eq!(WalRecord::decode(&mut remaining), Ok(record));
+            prop_assert_eq!(remaining, &rest[..]);
         }
 
         #[test]
-        fn a_record_cut_short_is_malformed(
+        fn truncated_record_is_malformed(
             record in any_record(),
             cut in any::<prop::sample::Index>(),
         ) {
@@ -200,55 +208,55 @@ mod tests {
             record.encode(&mut bytes);
             let cut = cut.index(bytes.len());
             let malformed = matches!(
-                LogRecord::decode(&mut &bytes[..cut]),
-                Err(RecordError::Malformed { .. })
+                WalRecord::decode(&mut &bytes[..cut]),
+                Err(RecordDecodeError::Malformed { .. })
             );
             prop_assert!(malformed);
         }
 
         #[test]
-        fn no_bytes_panic(bytes in proptest::collection::vec(any::<u8>(), 0..64)) {
-            let _ = LogRecord::decode(&mut &bytes[..]);
+        fn decoding_arbitrary_bytes_does_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..64)) {
+            let _ = WalRecord::decode(&mut &bytes[..]);
         }
     }
 
-    fn sample(expires_at: Option<Expiry>) -> Row {
+    fn sample_row(expires_at: Option<Expiry>) -> Row {
         let version = Version { timestamp: Timestamp(2), incarnation: Incarnation(3) };
-        let record = Record::new(version, Some(Bytes::from_static(b"v"))).expiring(expires_at);
+        let record = Record::new(version, Some(Bytes::from_static(b"v"))).with_expiry(expires_at);
         Row { keyspace: KeyspaceId(1), key: Key::from("k"), record }
     }
 
     #[test]
-    fn rows_that_stay_are_written_as_before_there_were_expiries() {
+    fn row_without_expiry_keeps_original_encoding() {
         let mut bytes = Vec::new();
-        LogRecord::Row(sample(None)).encode(&mut bytes);
-        let before = [
+        WalRecord::Row(sample_row(None)).encode(&mut bytes);
+        let expected = [
             &[KIND_ROW, 1, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0][..],
             &[1, 0, 0, 0, b'k', 1, 1, 0, 0, 0, b'v'],
         ];
-        assert_eq!(bytes, before.concat());
+        assert_eq!(bytes, expected.concat());
     }
 
     #[test]
-    fn a_program_that_knows_no_expiry_stops_at_the_kind() {
-        let stays = sample(None);
-        let ends = sample(Some(Expiry(9)));
-        let kind = |record: LogRecord| {
+    fn expiring_rows_use_distinct_record_kinds() {
+        let permanent = sample_row(None);
+        let expiring = sample_row(Some(Expiry(9)));
+        let kind = |record: WalRecord| {
             let mut bytes = Vec::new();
             record.encode(&mut bytes);
             bytes[0]
         };
         let rows = |row: Row| {
-            LogRecord::Rows(vec![(PartitionId(1), stays.clone()), (PartitionId(2), row)])
+            WalRecord::Rows(vec![(PartitionId(1), permanent.clone()), (PartitionId(2), row)])
         };
-        assert_eq!(kind(LogRecord::Row(ends.clone())), KIND_ROW_EXPIRING);
-        assert_eq!(kind(rows(ends)), KIND_ROWS_EXPIRING);
-        assert_eq!(kind(rows(stays.clone())), KIND_ROWS);
+        assert_eq!(kind(WalRecord::Row(expiring.clone())), KIND_ROW_EXPIRING);
+        assert_eq!(kind(rows(expiring)), KIND_ROWS_EXPIRING);
+        assert_eq!(kind(rows(permanent.clone())), KIND_ROWS);
     }
 
     #[test]
-    fn an_unknown_kind_is_named() {
-        let decoded = LogRecord::decode(&mut &[32, 0, 0][..]);
-        assert_eq!(decoded, Err(RecordError::UnknownKind { kind: 32 }));
+    fn unknown_record_kind_is_reported() {
+        let decoded = WalRecord::decode(&mut &[32, 0, 0][..]);
+        assert_eq!(decoded, Err(RecordDecodeError::UnknownKind { kind: 32 }));
     }
 }

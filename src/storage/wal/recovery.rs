@@ -1,19 +1,21 @@
-//! Reads the log back: tells a torn tail from damage, and never loses anything silently.
+//! WAL recovery: replays the log, distinguishes a torn tail from corruption, and never loses data
+//! silently.
 //!
-//! A segment is only written once the one before it is sealed, and a frame only once the one
-//! before it is durable. So a crash can leave exactly one thing unfinished: the last frame of the
-//! last segment, with nothing behind it. That may be cut, and is reported. Everything else that is
-//! not as it was written is [`WalError::Damaged`]:
+//! A segment is written only after the previous one is sealed, and a frame only after the previous
+//! one is durable. A crash can therefore leave only one thing incomplete: the last frame of the
+//! last segment, with nothing after it. That frame is discarded and reported. Any other anomaly is
+//! [`WalError::Corrupt`]:
 //!
-//! * a bad frame with a sound one, or more bytes than it can have had, behind it;
-//! * a gap in the segments' numbers or in the records' positions; a segment without its seal whose
-//!   successor is in use; a seal without a successor; a wrong length or header;
-//! * a log that ends before, or begins after, what the engine says it has applied.
+//! * an invalid frame followed by a valid frame, or by more bytes than its header allows;
+//! * a gap in segment numbers or LSNs;
+//! * an unsealed segment whose successor is in use, or a sealed segment without a successor;
+//! * an invalid segment header or file length;
+//! * a WAL that ends before the engine's applied LSN, or starts after it.
 //!
-//! Caveat: after a crash, damage to an acknowledged last frame looks like a torn write, is cut and
-//! reported like one; zeros in place of the last frames look like nothing was written. After
-//! [`crate::storage::wal::Wal::close`] damage is told, since a frame that says so follows, and the
-//! engine's position gives away a log that ends before it.
+//! Limitation: after a crash, corruption in an acknowledged last frame looks like a torn write, and
+//! is discarded and reported as one. If the last frames were zeroed, they appear never to have been
+//! written. After [`crate::storage::wal::Wal::close`], corruption is detected because the shutdown
+//! marker follows the last commit. The engine's applied LSN also reveals a WAL that ends too early.
 
 use std::borrow::Cow;
 use std::collections::VecDeque;
@@ -21,134 +23,165 @@ use std::collections::VecDeque;
 use tracing::warn;
 
 use crate::storage::files::{FileHandle, Files};
-use crate::storage::wal::encoding::{RecordError, SEGMENT_HEADER_BYTES};
+use crate::storage::wal::encoding::{RecordDecodeError, SEGMENT_HEADER_BYTES};
 use crate::storage::wal::error::{ReplayError, WalError};
 use crate::storage::wal::frame::{self, Frame, FrameKind, torn_frame_bytes};
-use crate::storage::wal::record::LogRecord;
+use crate::storage::wal::record::WalRecord;
 use crate::storage::wal::segment::{
-    ActiveSegment, FOLDER, PREPARED, STARTED, SealedSegment, SegmentHeader, damaged, number_of,
-    prepared_path, started_path,
+    ActiveSegment, PREPARED_SUFFIX, STARTED_SUFFIX, SealedSegment, SegmentHeader, WAL_DIR,
+    active_or_sealed_segment_path, corruption_error, parse_segment_number, prepared_segment_path,
 };
 use crate::types::Lsn;
 
-/// A report on the log as it was found when it was opened.
+/// A summary of WAL recovery.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Recovery {
-    /// Records read and checked.
+pub struct WalRecoveryReport {
+    /// The number of records read and verified.
     pub records: u64,
-    /// Those of them that were handed out.
+    /// The number of records passed to the replay callback.
     pub replayed: u64,
-    /// Bytes of an unfinished frame that were cut off the end. Not 0 means that a commit was
-    /// under way when the node stopped, or that its last commit was damaged since.
-    pub tail_cut_bytes: u64,
-    /// Segments in use.
+    /// The size of the torn frame discarded from the end. If nonzero, a commit was in progress when
+    /// the node stopped, or the last commit has since been corrupted.
+    pub truncated_bytes: u64,
+    /// The number of segments in use.
     pub segments: usize,
-    /// The number of the oldest one that was found; 0 when there was none.
+    /// The number of the oldest segment found, or 0 if there was none.
     pub first_segment: u64,
-    /// Position of the oldest record kept; that of the first one to come if there is none. Rows
-    /// below it are in the engine or nowhere.
+    /// The LSN of the oldest record, or of the next record if the WAL is empty. Earlier rows exist
+    /// only in the engine, if at all.
     pub first_lsn: Lsn,
-    /// True when the log had been closed in good order and not been written since.
+    /// Whether the WAL was closed cleanly and has not been written since.
     pub closed: bool,
 }
 
-pub(super) type Replay<'a> = &'a mut dyn FnMut(Lsn, LogRecord) -> Result<(), ReplayError>;
+/// A callback that receives each record that must be replayed, with its LSN.
+pub(super) type ReplayFn<'a> = &'a mut dyn FnMut(Lsn, WalRecord) -> Result<(), ReplayError>;
 
-/// Reads all segments, hands out the records needed above `replay_above` and cuts a torn tail.
+/// Reads all segments, replays the records needed after `replay_above`, and erases a torn tail.
 pub(super) fn recover<'a>(
     files: &'a dyn Files,
     replay_above: Lsn,
-    replay: Replay<'a>,
-) -> Result<Scan<'a>, WalError> {
+    replay: ReplayFn<'a>,
+) -> Result<RecoveryScan<'a>, WalError> {
     let segments = started_segments(files)?;
     let (sealed, active, closed, report) = Default::default();
     let next_lsn = Lsn(1);
-    let mut scan = Scan { files, replay_above, replay, sealed, active, next_lsn, closed, report };
+    let mut scan =
+        RecoveryScan { files, replay_above, replay, sealed, active, next_lsn, closed, report };
+    // Verify and replay the segments in order. Only one is in memory at a time.
     for segment in &segments {
-        scan.segment(*segment)?;
+        scan.scan_segment(*segment)?;
     }
-    scan.check_ends(&segments)?;
+    // Check the start and end of the WAL before erasing a torn last frame. If the WAL is corrupt,
+    // its contents then remain unchanged for inspection.
+    scan.check_no_records_missing_at_either_end(&segments)?;
     if scan.active.is_none() {
         scan.report.first_lsn = scan.next_lsn;
     }
-    scan.cut()?;
+    scan.erase_torn_tail()?;
     Ok(scan)
 }
 
-/// Lists the log's segments and removes those that were only prepared: whether they were filled to
-/// the end cannot be told.
+/// Returns, in order, the numbers of the segments that the WAL has started writing to. Deletes
+/// preallocated segments that were never started, because they may not have been completely filled
+/// with zeros.
 fn started_segments(files: &dyn Files) -> Result<Vec<u64>, WalError> {
     let mut started = Vec::new();
-    for name in files.list(FOLDER).map_err(WalError::io("list the folder of", 0))? {
-        if let Some(segment) = number_of(&name, STARTED) {
+    for name in files.list(WAL_DIR).map_err(WalError::map_io_error("list the directory of", 0))? {
+        if let Some(segment) = parse_segment_number(&name, STARTED_SUFFIX) {
             started.push(segment);
-        } else if let Some(segment) = number_of(&name, PREPARED) {
-            files.remove(&prepared_path(segment)).map_err(WalError::io("remove", segment))?;
+        } else if let Some(segment) = parse_segment_number(&name, PREPARED_SUFFIX) {
+            files
+                .remove(&prepared_segment_path(segment))
+                .map_err(WalError::map_io_error("remove", segment))?;
         } else {
-            warn!(name, "ignored a file that is no log segment");
+            warn!(name, "ignoring a file in the WAL directory that is not a WAL segment");
         }
     }
+    // Segment numbers are consecutive, and segments are deleted only from the front.
     if let Some(pair) = started.windows(2).find(|pair| pair[1] != pair[0] + 1) {
-        return Err(damaged(pair[0] + 1, 0, "the file is missing"));
+        return Err(corruption_error(pair[0] + 1, 0, "the segment file is missing"));
     }
     if !started.is_empty() {
-        // Names, like bytes, may be found before they are durable.
-        files.sync_folder(FOLDER).map_err(WalError::io("sync the folder of", 0))?;
+        // A killed process may have left directory entries that are visible but not yet durable.
+        files.sync_dir(WAL_DIR).map_err(WalError::map_io_error("sync the directory of", 0))?;
     }
     Ok(started)
 }
 
-/// The log, as far as it has been read.
-pub(super) struct Scan<'a> {
+/// The state of a recovery scan over the WAL.
+pub(super) struct RecoveryScan<'a> {
     files: &'a dyn Files,
     replay_above: Lsn,
-    replay: Replay<'a>,
+    replay: ReplayFn<'a>,
     pub(super) sealed: VecDeque<SealedSegment>,
-    /// The segment without a seal; None when there is no log.
+    /// The unsealed segment, or `None` if none has been found.
     pub(super) active: Option<ActiveSegment>,
-    /// Position of the first record to come.
+    /// The LSN expected for the next record.
     pub(super) next_lsn: Lsn,
-    /// True when no record follows the last mark of closing.
+    /// Whether the last frame read was a clean-shutdown marker.
     pub(super) closed: bool,
-    pub(super) report: Recovery,
+    pub(super) report: WalRecoveryReport,
 }
 
-impl Scan<'_> {
-    fn segment(&mut self, segment: u64) -> Result<(), WalError> {
-        let image = Image::load(self.files, segment)?;
-        if let Some(open) = &self.active {
-            return self.drop_unused(open, image);
+impl RecoveryScan<'_> {
+    /// Verifies and replays one segment.
+    fn scan_segment(&mut self, number: u64) -> Result<(), WalError> {
+        let loaded = LoadedSegment::load(self.files, number)?;
+        // An earlier segment was not sealed. That is valid only if a crash interrupted the switch
+        // to this segment, in which case this segment is still empty.
+        if let Some(unsealed) = &self.active {
+            return self.remove_unused_segment(unsealed, loaded);
         }
-        self.check_first_lsn(&image)?;
-        let (end, torn_bytes) = self.frames(&image)?;
-        let active = ActiveSegment { header: image.header, file: image.file, end: end as u64 };
+        self.check_first_lsn(&loaded)?;
+        let (end, torn_bytes) = self.replay_frames(&loaded)?;
+        let active = ActiveSegment { header: loaded.header, file: loaded.file, end: end as u64 };
+        // A sealed segment (`torn_bytes` is `None`) receives no more writes. An unsealed segment
+        // becomes the active one, to which the WAL continues to append.
         match torn_bytes {
-            None => self.sealed.push_back(active.sealed(Lsn(self.next_lsn.0 - 1))),
+            None => self.sealed.push_back(active.to_sealed_segment(Lsn(self.next_lsn.0 - 1))),
             Some(torn_bytes) => {
-                self.report.tail_cut_bytes = torn_bytes as u64;
+                self.report.truncated_bytes = torn_bytes as u64;
                 self.active = Some(active);
             }
         }
         Ok(())
     }
 
-    /// A segment behind one without a seal: it was begun and not yet used, or the seal is damaged.
-    fn drop_unused(&self, open: &ActiveSegment, image: Image) -> Result<(), WalError> {
-        let segment = image.header.segment;
-        let used = bytes_to_last_non_zero(&image.bytes[SEGMENT_HEADER_BYTES..]) > 0;
-        if used || image.header.first_lsn != self.next_lsn {
-            let reason = format!("the log goes on in segment {segment:016x} without a seal here");
-            let end = usize::try_from(open.end).unwrap_or(usize::MAX);
-            return Err(damaged(open.header.segment, end, reason));
+    /// Handles a segment that follows an unsealed one.
+    ///
+    /// If the segment is empty, a crash interrupted the switch to it before the previous segment
+    /// was sealed, and it is deleted. If it is not empty, the previous segment's seal was lost to
+    /// corruption, and an error is returned.
+    fn remove_unused_segment(
+        &self,
+        unsealed: &ActiveSegment,
+        loaded: LoadedSegment,
+    ) -> Result<(), WalError> {
+        let segment = loaded.header.segment;
+        let used = len_without_trailing_zeros(&loaded.bytes[SEGMENT_HEADER_BYTES..]) > 0;
+        if used || loaded.header.first_lsn != self.next_lsn {
+            let reason = format!(
+                "the end of the segment is missing: it is not sealed, but the WAL continues in \
+                 segment {segment:016x}"
+            );
+            let end = usize::try_from(unsealed.end).unwrap_or(usize::MAX);
+            return Err(corruption_error(unsealed.header.segment, end, reason));
         }
-        self.files.remove(&started_path(segment)).map_err(WalError::io("remove", segment))?;
-        self.files.sync_folder(FOLDER).map_err(WalError::io("sync the folder of", segment))
+        self.files
+            .remove(&active_or_sealed_segment_path(segment))
+            .map_err(WalError::map_io_error("remove", segment))?;
+        self.files
+            .sync_dir(WAL_DIR)
+            .map_err(WalError::map_io_error("sync the directory of", segment))
     }
 
-    fn check_first_lsn(&mut self, image: &Image) -> Result<(), WalError> {
-        let SegmentHeader { segment, first_lsn, .. } = image.header;
+    /// Checks that a segment starts at the LSN where the previous one ended.
+    fn check_first_lsn(&mut self, loaded: &LoadedSegment) -> Result<(), WalError> {
+        let SegmentHeader { segment, first_lsn, .. } = loaded.header;
         if self.sealed.is_empty() {
-            // The first segment says where the log begins.
+            // The oldest segment defines where the WAL starts, because earlier ones have been
+            // truncated.
             self.report.first_segment = segment;
             self.report.first_lsn = first_lsn;
             self.next_lsn = first_lsn;
@@ -156,179 +189,245 @@ impl Scan<'_> {
         let first = first_lsn.0;
         let expected = self.next_lsn.0;
         if first != expected {
-            let reason = format!("it begins at record {first} where {expected} was expected");
-            return Err(damaged(segment, 0, reason));
+            let reason = format!(
+                "WAL records are missing or out of order: the segment starts at LSN {first}, \
+                 expected {expected}"
+            );
+            return Err(corruption_error(segment, 0, reason));
         }
         Ok(())
     }
 
-    /// Where the frames of a segment end, and how many bytes of a torn one follow; `None` when the
-    /// segment is sealed.
-    fn frames(&mut self, image: &Image) -> Result<(usize, Option<usize>), WalError> {
-        let segment = image.header.segment;
-        let mut at = SEGMENT_HEADER_BYTES;
-        while let Some(frame) = Frame::read(&image.bytes[at..], segment) {
+    /// Replays the frames of a segment and returns two values. The first is the offset at which the
+    /// valid frames end. The second is `None` for a sealed segment. For an unsealed segment, it is
+    /// the size of the partially written last frame, and may be 0.
+    fn replay_frames(
+        &mut self,
+        loaded: &LoadedSegment,
+    ) -> Result<(usize, Option<usize>), WalError> {
+        let segment = loaded.header.segment;
+        let mut position = SEGMENT_HEADER_BYTES;
+        while let Some(frame) = Frame::parse(&loaded.bytes[position..], segment) {
+            // A frame with a valid checksum but the wrong LSN was misplaced or duplicated.
             if frame.first_lsn != self.next_lsn {
                 let got = frame.first_lsn.0;
                 let expected = self.next_lsn.0;
-                let reason = format!("a frame of record {got} where {expected} was expected");
-                return Err(damaged(segment, at, reason));
+                let reason = format!(
+                    "WAL records are missing or out of order: the frame starts at LSN {got}, \
+                     expected {expected}"
+                );
+                return Err(corruption_error(segment, position, reason));
             }
             match frame.kind {
-                FrameKind::Data => self.records(&image.header, at, &frame)?,
+                FrameKind::Data => self.replay_records(&loaded.header, position, &frame)?,
                 FrameKind::Closed => self.closed = true,
-                FrameKind::Sealed => return Ok((at + frame.bytes(), None)),
+                FrameKind::Sealed => return Ok((position + frame.encoded_len(), None)),
             }
-            at += frame.bytes();
+            position += frame.encoded_len();
         }
-        Ok((at, Some(image.torn_bytes(at, self.next_lsn)?)))
+        // The segment is not sealed, so the bytes after the last valid frame must be zeros or a
+        // single partially written frame.
+        Ok((position, Some(loaded.check_tail(position, self.next_lsn)?)))
     }
 
-    fn records(
+    /// Decodes and replays the records of a data frame.
+    fn replay_records(
         &mut self,
         header: &SegmentHeader,
-        at: usize,
+        position: usize,
         frame: &Frame<'_>,
     ) -> Result<(), WalError> {
         let segment = header.segment;
-        let decrypted = self.decrypted(header, at, frame)?;
+        let decrypted = self.decrypt_payload(header, position, frame)?;
         let mut payload = &decrypted[..];
+        // The frame passed its checksum, so a decoding error here cannot be a torn write.
         for _ in 0..frame.records {
-            let record = LogRecord::decode(&mut payload).map_err(|error| match error {
-                RecordError::UnknownKind { kind } => {
-                    WalError::UnknownRecord { segment, offset: at as u64, kind }
+            let record = WalRecord::decode(&mut payload).map_err(|error| match error {
+                RecordDecodeError::UnknownKind { kind } => {
+                    WalError::UnknownRecord { segment, offset: position as u64, kind }
                 }
-                RecordError::Malformed { .. } => damaged(segment, at, error.to_string()),
+                RecordDecodeError::Malformed { .. } => {
+                    corruption_error(segment, position, error.to_string())
+                }
             })?;
-            self.hand_out(record)?;
+            self.replay_record(record)?;
         }
         if !payload.is_empty() {
-            return Err(damaged(segment, at, "the frame holds more than its records"));
+            return Err(corruption_error(
+                segment,
+                position,
+                "the frame has trailing bytes after its last record",
+            ));
         }
         self.closed = false;
         Ok(())
     }
 
-    fn decrypted<'f>(
+    fn decrypt_payload<'f>(
         &self,
         header: &SegmentHeader,
-        at: usize,
+        position: usize,
         frame: &Frame<'f>,
     ) -> Result<Cow<'f, [u8]>, WalError> {
         if !header.encrypted {
             return Ok(Cow::Borrowed(frame.payload));
         }
-        let place = frame::place(header.segment, frame.first_lsn);
-        let records = self.files.cipher().and_then(|it| it.decrypt(&place, frame.payload));
-        let reason = "its records are encrypted with a key that this data directory does not have";
-        records.map(Cow::Owned).ok_or_else(|| damaged(header.segment, at, reason))
+        let aad = frame::associated_data(header.segment, frame.first_lsn);
+        let records = self.files.cipher().and_then(|cipher| cipher.decrypt(&aad, frame.payload));
+        let reason = "the frame is encrypted with a key that this data directory does not have";
+        records.map(Cow::Owned).ok_or_else(|| corruption_error(header.segment, position, reason))
     }
 
-    fn hand_out(&mut self, record: LogRecord) -> Result<(), WalError> {
+    /// Assigns the next LSN to `record` and passes it to the replay callback if it is needed.
+    fn replay_record(&mut self, record: WalRecord) -> Result<(), WalError> {
         let lsn = self.next_lsn;
         self.next_lsn.0 += 1;
         self.report.records += 1;
-        if record.is_needed_above(self.replay_above, lsn) {
+        if record.needs_replay(self.replay_above, lsn) {
             (self.replay)(lsn, record).map_err(|source| WalError::Replay { lsn, source })?;
             self.report.replayed += 1;
         }
         Ok(())
     }
 
-    /// Checks that nothing is missing before the first and behind the last segment.
-    fn check_ends(&self, segments: &[u64]) -> Result<(), WalError> {
+    /// Checks that no records are missing from the start or the end of the WAL.
+    fn check_no_records_missing_at_either_end(&self, segments: &[u64]) -> Result<(), WalError> {
         let first = segments.first().copied();
         let last = segments.last().copied();
+        // If there is no unsealed segment, the last segment is sealed. A segment is sealed only
+        // after the next one has been created, so that next segment is missing.
         if let (Some(last), None) = (last, &self.active) {
-            return Err(damaged(last + 1, 0, "the file is missing"));
+            return Err(corruption_error(last + 1, 0, "the segment file is missing"));
         }
+        // Only records that are durable in the WAL are flushed to the engine, so the WAL must
+        // extend at least to the engine's applied LSN.
         let applied = self.replay_above.0;
         let next = self.next_lsn.0;
         if next <= applied {
-            let reason =
-                format!("the log ends before record {next}, the engine holds record {applied}");
-            return Err(damaged(last.unwrap_or(1), 0, reason));
+            let reason = format!(
+                "the newest WAL records are missing: the WAL ends before LSN {next}, but the \
+                 storage engine has already applied LSN {applied}"
+            );
+            return Err(corruption_error(last.unwrap_or(1), 0, reason));
         }
-        // An engine that holds nothing may be a new one; the caller learns `first_lsn`.
+        // The WAL must also start no later than the record after the engine's applied LSN. An empty
+        // engine is exempt, because it may be the replacement for an engine that was lost. The
+        // caller detects that case from `WalRecoveryReport::first_lsn`.
         if applied > 0 && self.report.first_lsn.0 > applied + 1 {
-            let begin = self.report.first_lsn.0;
-            let reason =
-                format!("the log begins at record {begin}, the engine ends at record {applied}");
-            return Err(damaged(first.unwrap_or(1), 0, reason));
+            let first_lsn = self.report.first_lsn.0;
+            let reason = format!(
+                "WAL records are missing: the WAL starts at LSN {first_lsn}, but the storage \
+                 engine has applied records only up to LSN {applied}"
+            );
+            return Err(corruption_error(first.unwrap_or(1), 0, reason));
         }
         Ok(())
     }
 
-    /// Overwrites a torn frame at the end.
-    fn cut(&mut self) -> Result<(), WalError> {
-        let torn_bytes = self.report.tail_cut_bytes;
+    /// Overwrites the torn frame at the end of the WAL, if any, with zeros.
+    fn erase_torn_tail(&mut self) -> Result<(), WalError> {
+        let torn_bytes = self.report.truncated_bytes;
         self.report.closed = self.closed && torn_bytes == 0;
         let Some(active) = self.active.as_ref().filter(|_| torn_bytes > 0) else { return Ok(()) };
         let segment = active.header.segment;
         let offset = active.end;
-        warn!(segment, offset, torn_bytes, "cut an unfinished commit off the end of the log");
+        warn!(
+            segment,
+            offset,
+            torn_bytes,
+            "discarding a torn commit at the end of the WAL, probably left by a crash during a \
+             write"
+        );
+        // Durably overwrite the torn frame with zeros. Otherwise, if a shorter frame were written
+        // in its place, the leftover bytes would look like corruption to the next recovery.
         let zeros = vec![0; torn_bytes as usize];
-        active.file.write_at(offset, &zeros).map_err(WalError::io("cut the tail of", segment))?;
-        active.file.sync_data().map_err(WalError::io("sync", segment))
+        active
+            .file
+            .write_at(offset, &zeros)
+            .map_err(WalError::map_io_error("erase an incomplete write at the end of", segment))?;
+        active.file.sync_data().map_err(WalError::map_io_error("sync", segment))
     }
 }
 
-struct Image {
+/// A segment file that has been read into memory.
+struct LoadedSegment {
     header: SegmentHeader,
     file: Box<dyn FileHandle>,
     bytes: Vec<u8>,
 }
 
-impl Image {
-    /// Reads a segment and checks its header and length.
-    fn load(files: &dyn Files, segment: u64) -> Result<Image, WalError> {
-        let io = || WalError::io("read", segment);
-        let file = files.open(&started_path(segment)).map_err(io())?;
-        // Checked before all is read: a damaged file may be larger than memory.
+impl LoadedSegment {
+    /// Reads a segment and validates its header and length.
+    fn load(files: &dyn Files, segment: u64) -> Result<LoadedSegment, WalError> {
+        let io = || WalError::map_io_error("read", segment);
+        let file = files.open(&active_or_sealed_segment_path(segment)).map_err(io())?;
+        // Validate the length before reading everything, because a corrupt file may not fit in
+        // memory.
         let len = file.size_bytes().map_err(io())?;
         let mut header = [0; SEGMENT_HEADER_BYTES];
         let read = file.read_at(0, &mut header).map_err(io())?;
         let header = SegmentHeader::decode(&header[..read], segment)?;
         let capacity = header.capacity;
         if len != capacity {
-            let reason = format!("the file has {len} bytes where {capacity} were written");
-            return Err(damaged(segment, SEGMENT_HEADER_BYTES, reason));
+            let reason = format!("the file has {len} bytes, but its header specifies {capacity}");
+            return Err(corruption_error(segment, SEGMENT_HEADER_BYTES, reason));
         }
         let bytes = file.read_all().map_err(io())?;
         if (bytes.len() as u64) < len {
-            return Err(damaged(segment, bytes.len(), "the file is shorter than it says"));
+            return Err(corruption_error(
+                segment,
+                bytes.len(),
+                "reading the file returned fewer bytes than the size that the file system reports",
+            ));
         }
-        // A process that was killed may have left writes that nobody has synced. What is found now
-        // is believed from now on, so it must be durable.
-        file.sync_data().map_err(WalError::io("sync", segment))?;
-        Ok(Image { header, file, bytes })
+        // Sync the segment, because a killed process may have left writes that are readable but not
+        // durable. The node acts on the records read here, so they must survive a power loss.
+        file.sync_data().map_err(WalError::map_io_error("sync", segment))?;
+        Ok(LoadedSegment { header, file, bytes })
     }
 
-    /// Judges what follows the last sound frame, which ends at `at`: returns the bytes of a torn
-    /// frame, up to the last that is not zero, or damage. `next_lsn` is the position to go on with.
-    fn torn_bytes(&self, at: usize, next_lsn: Lsn) -> Result<usize, WalError> {
+    /// Classifies the bytes after the last valid frame, which ends at `position`.
+    ///
+    /// Returns the size of the torn tail up to its last nonzero byte, or an error if the bytes
+    /// cannot be a torn write. `next_lsn` is the LSN expected next.
+    fn check_tail(&self, position: usize, next_lsn: Lsn) -> Result<usize, WalError> {
         let segment = self.header.segment;
-        let rest = &self.bytes[at..];
-        let torn_bytes = bytes_to_last_non_zero(rest);
+        let rest = &self.bytes[position..];
+        let torn_bytes = len_without_trailing_zeros(rest);
+        // If the invalid frame's header is intact, a torn write cannot have left data beyond the
+        // length that the header declares.
         if torn_frame_bytes(rest, segment).is_some_and(|frame| torn_bytes > frame) {
-            return Err(damaged(segment, at, "an unreadable frame with more bytes behind it"));
+            return Err(corruption_error(
+                segment,
+                position,
+                "committed records are unreadable: an invalid frame is followed by more data",
+            ));
         }
+        // If a valid frame follows the invalid one, the invalid frame was once durable, so it is
+        // corrupt and not torn. Its length field may be wrong, so search for a later frame at every
+        // offset.
         let is_frame = |offset: &usize| {
-            Frame::read(&rest[*offset..], segment).is_some_and(|it| it.first_lsn >= next_lsn)
+            Frame::parse(&rest[*offset..], segment)
+                .is_some_and(|parsed| parsed.first_lsn >= next_lsn)
         };
         match (1..torn_bytes).find(is_frame) {
             Some(offset) => {
-                let reason = format!("an unreadable frame before a sound one at {}", at + offset);
-                Err(damaged(segment, at, reason))
+                let reason = format!(
+                    "committed records are unreadable: an invalid frame is followed by a valid \
+                     frame at byte {}",
+                    position + offset
+                );
+                Err(corruption_error(segment, position, reason))
             }
             None => Ok(torn_bytes),
         }
     }
 }
 
-/// Bytes up to the last one that is not zero.
-fn bytes_to_last_non_zero(rest: &[u8]) -> usize {
-    // Whole chunks of zeros are passed over at the speed of memory; most of a segment is such.
+/// Returns the length of `rest` without its trailing zeros.
+fn len_without_trailing_zeros(rest: &[u8]) -> usize {
+    // Most of a segment may be zeros, so check a whole chunk at a time. The compiler can vectorize
+    // the bitwise OR over a chunk.
     const CHUNK_BYTES: usize = 4096;
     let mut end = rest.len();
     for chunk in rest.rchunks(CHUNK_BYTES) {
@@ -346,13 +445,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn trailing_zeros_are_not_counted() {
-        assert_eq!(bytes_to_last_non_zero(&[]), 0);
-        assert_eq!(bytes_to_last_non_zero(&[0; 9000]), 0);
+    fn length_excludes_trailing_zeros() {
+        assert_eq!(len_without_trailing_zeros(&[]), 0);
+        assert_eq!(len_without_trailing_zeros(&[0; 9000]), 0);
         for last in [0, 1, 4095, 4096, 4097, 8999] {
             let mut bytes = vec![0; 9000];
             bytes[last] = 1;
-            assert_eq!(bytes_to_last_non_zero(&bytes), last + 1);
+            assert_eq!(len_without_trailing_zeros(&bytes), last + 1);
         }
     }
 }

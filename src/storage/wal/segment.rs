@@ -1,8 +1,8 @@
-//! Segments: the files of the log.
+//! WAL segment files.
 //!
-//! A segment is `wal/<number>.new` while it is prepared (all zeros) and `wal/<number>.log` from
-//! the moment its header is durable. So whatever is called `.log` must have a sound header and its
-//! full length, and whatever is called `.new` holds nothing.
+//! A segment is named `wal/<number>.new` while it is being prepared, and is renamed to
+//! `wal/<number>.log` once its header is durable. A `.log` file must therefore have a valid header
+//! and its full length, and a `.new` file holds no records.
 //!
 //! ```text
 //! magic [8] | format u32 | segment u64 | first LSN u64 | capacity u64 | crc32c u32
@@ -15,21 +15,23 @@ use crate::storage::wal::error::WalError;
 use crate::storage::wal::frame::FRAME_HEADER_BYTES;
 use crate::types::Lsn;
 
-pub(crate) const FOLDER: &str = "wal";
-pub(super) const STARTED: &str = ".log";
-pub(super) const PREPARED: &str = ".new";
-/// The formats that this program reads and writes. In the second, records are encrypted. The header
-/// keeps its layout in every format.
-pub(super) const FORMAT: u32 = 1;
+pub(crate) const WAL_DIR: &str = "wal";
+pub(super) const STARTED_SUFFIX: &str = ".log";
+pub(super) const PREPARED_SUFFIX: &str = ".new";
+/// The format version of plaintext WAL segments. Segments with encrypted records use
+/// `FORMAT_ENCRYPTED`. Both formats have the same header layout.
+pub(super) const FORMAT_PLAINTEXT: u32 = 1;
 const FORMAT_ENCRYPTED: u32 = 2;
 const MAGIC: [u8; 8] = *b"CoterWAL";
-/// Kept free behind the records for the frames that close the log and seal the segment.
+/// The space reserved for two empty frames at the end of a segment. One frame marks a clean
+/// shutdown, and the other seals the segment against further writes.
 const RESERVED_BYTES: u64 = 2 * FRAME_HEADER_BYTES as u64;
 
+/// The header at the start of a WAL segment file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct SegmentHeader {
     pub(super) segment: u64,
-    /// Position of the first record that the segment may hold.
+    /// The LSN of the first record in the segment.
     pub(super) first_lsn: Lsn,
     pub(super) capacity: u64,
     pub(super) encrypted: bool,
@@ -37,65 +39,73 @@ pub(super) struct SegmentHeader {
 
 impl SegmentHeader {
     pub(super) fn encode(&self) -> Vec<u8> {
-        let format = if self.encrypted { FORMAT_ENCRYPTED } else { FORMAT };
+        let format = if self.encrypted { FORMAT_ENCRYPTED } else { FORMAT_PLAINTEXT };
         encode_header(&MAGIC, format, [self.segment, self.first_lsn.0, self.capacity])
     }
 
     pub(super) fn decode(bytes: &[u8], segment: u64) -> Result<SegmentHeader, WalError> {
-        let damaged = |reason| damaged(segment, 0, reason);
+        let corrupt = |reason| corruption_error(segment, 0, reason);
         let (format, [number, first_lsn, capacity]) =
-            decode_header(&MAGIC, bytes).map_err(damaged)?;
-        if !(FORMAT..=FORMAT_ENCRYPTED).contains(&format) {
-            return Err(WalError::UnknownFormat { segment, got: format, known: FORMAT_ENCRYPTED });
+            decode_header(&MAGIC, bytes).map_err(corrupt)?;
+        if !(FORMAT_PLAINTEXT..=FORMAT_ENCRYPTED).contains(&format) {
+            return Err(WalError::UnknownFormat {
+                segment,
+                got: format,
+                supported: FORMAT_ENCRYPTED,
+            });
         }
         let encrypted = format == FORMAT_ENCRYPTED;
         if number != segment {
-            return Err(damaged("the header is that of another segment"));
+            return Err(corrupt("the header belongs to a different segment"));
         }
         Ok(SegmentHeader { segment, first_lsn: Lsn(first_lsn), capacity, encrypted })
     }
 }
 
+/// The segment that commits are appended to.
 pub(super) struct ActiveSegment {
     pub(super) header: SegmentHeader,
     pub(super) file: Box<dyn FileHandle>,
-    /// Where the next frame goes.
+    /// The offset of the next frame.
     pub(super) end: u64,
 }
 
 impl ActiveSegment {
-    /// Bytes of records that one more data frame may have.
-    pub(super) fn room(&self) -> u64 {
-        room(self.header.capacity, self.end)
+    /// Returns the largest payload that another data frame in this segment can have.
+    pub(super) fn remaining_payload_bytes(&self) -> u64 {
+        max_payload_bytes(self.header.capacity, self.end)
     }
 
-    /// Writes a frame behind the last one and makes it durable. After an error the segment must
-    /// not be written again.
+    /// Appends a frame and syncs it. After an error, the segment must not be written again.
     pub(super) fn append(&mut self, frame: &[u8]) -> Result<(), WalError> {
         let segment = self.header.segment;
-        self.file.write_at(self.end, frame).map_err(WalError::io("write to", segment))?;
-        self.file.sync_data().map_err(WalError::io("sync", segment))?;
+        self.file.write_at(self.end, frame).map_err(WalError::map_io_error("write to", segment))?;
+        self.file.sync_data().map_err(WalError::map_io_error("sync", segment))?;
         self.end += frame.len() as u64;
-        debug_assert!(self.end <= self.header.capacity, "a frame was written past the segment");
+        debug_assert!(
+            self.end <= self.header.capacity,
+            "a frame was written past the end of the segment"
+        );
         Ok(())
     }
 
-    pub(super) fn sealed(&self, last_lsn: Lsn) -> SealedSegment {
+    pub(super) fn to_sealed_segment(&self, last_lsn: Lsn) -> SealedSegment {
         let SegmentHeader { segment, encrypted, .. } = self.header;
         SealedSegment { segment, last_lsn, used_bytes: self.end, encrypted }
     }
 }
 
+/// The metadata of a segment that is no longer written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct SealedSegment {
     pub(super) segment: u64,
     pub(super) last_lsn: Lsn,
-    /// Bytes of its header and frames.
+    /// The total size in bytes of the segment's header and the frames written to it.
     pub(super) used_bytes: u64,
     pub(super) encrypted: bool,
 }
 
-/// A segment full of zeros that waits for its turn.
+/// A preallocated, zero-filled segment file that is not yet part of the WAL.
 pub(super) struct PreparedSegment {
     pub(super) segment: u64,
     pub(super) capacity: u64,
@@ -103,9 +113,8 @@ pub(super) struct PreparedSegment {
 }
 
 impl PreparedSegment {
-    /// Makes the segment part of the log: its header first, then its name, each durable before the
-    /// next step.
-    pub(super) fn start(
+    /// Adds the segment to the WAL by writing its header and renaming it.
+    pub(super) fn activate(
         self,
         files: &dyn Files,
         first_lsn: Lsn,
@@ -113,42 +122,46 @@ impl PreparedSegment {
         let PreparedSegment { segment, capacity, file } = self;
         let encrypted = files.cipher().is_some();
         let header = SegmentHeader { segment, first_lsn, capacity, encrypted };
-        file.write_at(0, &header.encode()).map_err(WalError::io("write to", segment))?;
-        file.sync_data().map_err(WalError::io("sync", segment))?;
+        // Sync the header before the rename, so that a `.log` file always has a valid header.
+        file.write_at(0, &header.encode()).map_err(WalError::map_io_error("write to", segment))?;
+        file.sync_data().map_err(WalError::map_io_error("sync", segment))?;
         files
-            .rename(&prepared_path(segment), &started_path(segment))
-            .map_err(WalError::io("rename", segment))?;
-        files.sync_folder(FOLDER).map_err(WalError::io("sync the folder of", segment))?;
+            .rename(&prepared_segment_path(segment), &active_or_sealed_segment_path(segment))
+            .map_err(WalError::map_io_error("rename", segment))?;
+        files
+            .sync_dir(WAL_DIR)
+            .map_err(WalError::map_io_error("sync the directory of", segment))?;
         Ok(ActiveSegment { header, file, end: SEGMENT_HEADER_BYTES as u64 })
     }
 }
 
-/// Bytes of a segment that has room for a data frame of so many bytes of records.
-pub(super) fn bytes_for(records: u64) -> u64 {
-    SEGMENT_HEADER_BYTES as u64 + FRAME_HEADER_BYTES as u64 + RESERVED_BYTES + records
+/// Returns the segment size needed for one data frame with a payload of `payload_bytes`.
+pub(super) fn segment_size_for(payload_bytes: u64) -> u64 {
+    SEGMENT_HEADER_BYTES as u64 + FRAME_HEADER_BYTES as u64 + RESERVED_BYTES + payload_bytes
 }
 
-/// Bytes of records that a data frame may have which begins there.
-pub(super) fn room(capacity: u64, begin: u64) -> u64 {
-    capacity.saturating_sub(begin + FRAME_HEADER_BYTES as u64 + RESERVED_BYTES)
+/// Returns the largest payload of a data frame at `offset` in a segment of size `capacity`.
+pub(super) fn max_payload_bytes(capacity: u64, offset: u64) -> u64 {
+    capacity.saturating_sub(offset + FRAME_HEADER_BYTES as u64 + RESERVED_BYTES)
 }
 
-/// The number of the segment that a file is, if its name ends so.
-pub(super) fn number_of(name: &str, ending: &str) -> Option<u64> {
-    let digits = name.strip_suffix(ending).filter(|digits| digits.len() == 16)?;
+/// Parses the segment number from a file name with the given suffix.
+pub(super) fn parse_segment_number(name: &str, suffix: &str) -> Option<u64> {
+    let digits = name.strip_suffix(suffix).filter(|digits| digits.len() == 16)?;
     u64::from_str_radix(digits, 16).ok()
 }
 
-pub(super) fn started_path(segment: u64) -> String {
-    format!("{FOLDER}/{segment:016x}{STARTED}")
+pub(super) fn active_or_sealed_segment_path(segment: u64) -> String {
+    format!("{WAL_DIR}/{segment:016x}{STARTED_SUFFIX}")
 }
 
-pub(super) fn prepared_path(segment: u64) -> String {
-    format!("{FOLDER}/{segment:016x}{PREPARED}")
+/// Returns the path of a preallocated segment that is not yet part of the WAL.
+pub(super) fn prepared_segment_path(segment: u64) -> String {
+    format!("{WAL_DIR}/{segment:016x}{PREPARED_SUFFIX}")
 }
 
-pub(super) fn damaged(segment: u64, offset: usize, reason: impl Into<String>) -> WalError {
-    WalError::Damaged { segment, offset: offset as u64, reason: reason.into() }
+pub(super) fn corruption_error(segment: u64, offset: usize, reason: impl Into<String>) -> WalError {
+    WalError::Corrupt { segment, offset: offset as u64, reason: reason.into() }
 }
 
 #[cfg(test)]
@@ -160,7 +173,7 @@ mod tests {
         SegmentHeader { segment: 3, first_lsn: Lsn(9), capacity: 1024, encrypted: false };
 
     #[test]
-    fn a_header_survives_its_bytes() {
+    fn header_round_trips() {
         for header in [HEADER, SegmentHeader { encrypted: true, ..HEADER }] {
             let bytes = header.encode();
             assert_eq!(bytes.len(), SEGMENT_HEADER_BYTES);
@@ -169,32 +182,34 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_bit_of_a_header_is_damage() {
+    fn every_bit_flip_in_header_is_detected() {
         for bit in 0..SEGMENT_HEADER_BYTES * 8 {
             let mut bytes = HEADER.encode();
             bytes[bit / 8] ^= 1 << (bit % 8);
             let result = SegmentHeader::decode(&bytes, 3);
-            assert!(matches!(result, Err(WalError::Damaged { segment: 3, .. })), "bit {bit}");
+            assert!(matches!(result, Err(WalError::Corrupt { segment: 3, .. })), "bit {bit}");
         }
     }
 
     #[test]
-    fn a_sound_header_of_another_format_is_named() {
+    fn unknown_format_is_reported() {
         let mut bytes = HEADER.encode();
         bytes[8] = 9;
         let body = SEGMENT_HEADER_BYTES - CRC_BYTES;
         let crc = crc32c::crc32c(&bytes[..body]);
         bytes[body..].copy_from_slice(&crc.to_le_bytes());
         let error = SegmentHeader::decode(&bytes, 3).unwrap_err();
-        assert!(matches!(error, WalError::UnknownFormat { segment: 3, got: 9, known: 2 }));
+        assert!(matches!(error, WalError::UnknownFormat { segment: 3, got: 9, supported: 2 }));
     }
 
     #[test]
-    fn names_are_read_back() {
+    fn segment_names_round_trip() {
         let name = |path: String| path.split_once('/').unwrap().1.to_owned();
-        let numbers = |name: &str| [STARTED, PREPARED].map(|ending| number_of(name, ending));
-        assert_eq!(numbers(&name(started_path(0xab))), [Some(0xab), None]);
-        assert_eq!(numbers(&name(prepared_path(2))), [None, Some(2)]);
+        let numbers = |name: &str| {
+            [STARTED_SUFFIX, PREPARED_SUFFIX].map(|suffix| parse_segment_number(name, suffix))
+        };
+        assert_eq!(numbers(&name(active_or_sealed_segment_path(0xab))), [Some(0xab), None]);
+        assert_eq!(numbers(&name(prepared_segment_path(2))), [None, Some(2)]);
         for foreign in ["", "1.log", "0000000000000001.log.bak", "x000000000000001.log"] {
             assert_eq!(numbers(foreign), [None; 2], "{foreign}");
         }

@@ -1,21 +1,24 @@
-//! The tables: every call and every path, and who may make it.
+//! Authorization tables: every gRPC method and HTTP path, with the users that may call it.
 
 use bytes::Bytes;
 use coterie::proto::v1;
 use coterie::proto::v1::condition::Expect;
-use coterie::proto::v1::step::Action;
+use coterie::proto::v1::operation::Action;
 use coterie::proto::v1::watch_request::Selection;
 use prost::Message;
 use prost_types::FileDescriptorSet;
 
-/// A quorum keyspace, a strong one, and one that keeps siblings. `keeper` administers them, and
-/// `prefixed` reads and writes the keys in them that begin with `user:`.
+/// The name of the quorum keyspace in the authorization tests.
+///
+/// `STRONG` and `SIBLINGS` are the names of the strong keyspace and the siblings keyspace. The test
+/// user `keeper` administers all three keyspaces. The test user `prefixed` may read and write only
+/// the keys in them that start with `user:`.
 pub(super) const QUORUM: &str = "visits";
 pub(super) const STRONG: &str = "orders";
 pub(super) const SIBLINGS: &str = "carts";
 const KEY: &str = "user:1";
 
-/// Everybody who asks. `loader` writes and does not read.
+/// All test users. `nobody` is unauthenticated, and `loader` may write but not read.
 pub(super) const ALL: &str = "nobody loader reader writer prefixed keeper observer operator root";
 const USERS: &str = "loader reader writer prefixed keeper observer operator root";
 const READ: &str = "reader writer prefixed keeper root";
@@ -26,25 +29,26 @@ const OBSERVE: &str = "observer operator root";
 const OPERATE: &str = "operator root";
 const ADMIN: &str = "root";
 
-/// A request, and who may make it.
-pub(crate) struct Row {
-    /// The path as the router has it.
+/// A request and the users that may send it.
+pub(crate) struct AccessCase {
+    /// The route pattern in the HTTP router.
     pub(super) route: String,
     pub(super) method: &'static str,
     pub(super) path: String,
     pub(super) body: Vec<u8>,
-    pub(super) who: &'static str,
+    pub(super) allowed: &'static str,
 }
 
-pub(crate) fn grpc(method: &str, message: &impl Message, who: &'static str) -> Row {
+/// Builds an access test case that calls the gRPC `method` with `message`.
+pub(crate) fn grpc(method: &str, message: &impl Message, allowed: &'static str) -> AccessCase {
     let message = message.encode_to_vec();
     let length = u32::try_from(message.len()).expect("short").to_be_bytes();
     let body = [&[0], &length[..], &message].concat();
     let path = format!("/{method}");
-    Row { route: path.clone(), method: "POST", path, body, who }
+    AccessCase { route: path.clone(), method: "POST", path, body, allowed }
 }
 
-/// Calls about keys, each with its method, who may make it, and its message.
+/// Builds `Kv` test cases, each from a method, the allowed users, a keyspace and a request.
 macro_rules! kv_calls {
     ($($method:literal $who:ident $keyspace:ident $request:ident {
         $($field:ident: $value:expr),*
@@ -57,10 +61,11 @@ macro_rules! kv_calls {
     };
 }
 
-fn kv_calls() -> Vec<Row> {
+/// Returns the access test cases for the `Kv` gRPC service.
+fn kv_calls() -> Vec<AccessCase> {
     let key = || KEY.to_owned();
     let absent = || Some(v1::Condition { expect: Some(Expect::Absent(true)) });
-    let step = |action| vec![v1::Step { key: key(), action: Some(action) }];
+    let operations = |action| vec![v1::Operation { key: key(), action: Some(action) }];
     let item = v1::BatchPutItem { key: key(), data: data(), ttl_ms: None };
     let items = || vec![item.clone()];
     let prefix = || "user:".to_owned();
@@ -88,21 +93,23 @@ fn kv_calls() -> Vec<Row> {
         "CompareAndSet" READ_AND_WRITE STRONG CompareAndSetRequest { key: key(), expect: absent() }
         "GetAndSet" READ_AND_WRITE STRONG GetAndSetRequest { key: key(), data: data() }
         "Transact" READ STRONG TransactRequest {
-            steps: step(Action::Check(absent().unwrap_or_default()))
+            operations: operations(Action::Check(absent().unwrap_or_default()))
         }
-        "Transact" READ STRONG TransactRequest { steps: step(Action::Read(true)) }
-        "Transact" READ_AND_WRITE STRONG TransactRequest { steps: step(Action::Put("v".into())) }
+        "Transact" READ STRONG TransactRequest { operations: operations(Action::Read(true)) }
+        "Transact" READ_AND_WRITE STRONG TransactRequest { operations: operations(Action::Put("v".into())) }
         "Watch" READ STRONG WatchRequest { selection: Some(Selection::Prefix(prefix())) }
         "Watch" READ_ALL STRONG WatchRequest {}
     }
 }
 
+/// Returns a sample value for the `data` field of a request.
 pub(super) fn data<D: From<Bytes>>() -> Option<D> {
     Some(Bytes::from("v").into())
 }
 
-/// Calls that are judged by their names alone.
-const CALLS: &[(&str, &str)] = &[
+/// Pairs of a gRPC method and the test users that may call it. Lists the methods for which
+/// authorization does not depend on the request.
+const GRPC_CASES: &[(&str, &str)] = &[
     ("coterie.v1.Admin/Status", USERS),
     ("coterie.v1.Admin/Overview", OBSERVE),
     ("coterie.v1.Admin/Ring", OBSERVE),
@@ -131,13 +138,13 @@ const CALLS: &[(&str, &str)] = &[
     ("coterie.v1.Admin/CreateToken", ADMIN),
     ("coterie.v1.Admin/DropToken", ADMIN),
     ("coterie.v1.Admin/Deny", ADMIN),
-    ("coterie.v1.Admin/EnforceRights", ADMIN),
+    ("coterie.v1.Admin/EnableAuth", ADMIN),
     ("coterie.v1.Admin/CreateJoinToken", ADMIN),
     ("coterie.v1.Admin/RunBackup", ADMIN),
     ("coterie.v1.Admin/ListBackups", ADMIN),
     ("coterie.v1.Admin/DeleteBackup", ADMIN),
     ("coterie.v1.Admin/ScheduleBackups", ADMIN),
-    ("coterie.v1.Admin/RenewAuthority", ADMIN),
+    ("coterie.v1.Admin/RotateCa", ADMIN),
     ("grpc.health.v1.Health/Check", ALL),
     ("grpc.health.v1.Health/List", ALL),
     ("grpc.health.v1.Health/Watch", ALL),
@@ -146,11 +153,13 @@ const CALLS: &[(&str, &str)] = &[
     ("coterie.v1.Admin/NewCall", ADMIN),
 ];
 
-/// Route, method, path, body, and who may.
-type HttpRow = (&'static str, &'static str, &'static str, &'static str, &'static str);
+/// An HTTP authorization test case. The fields are the route pattern, the HTTP method, the request
+/// path, the request body, and the test users that are allowed to send the request.
+type HttpCase = (&'static str, &'static str, &'static str, &'static str, &'static str);
 
-const PATHS: &[HttpRow] = &[
-    // Without a key there is nothing to protect, but strangers are refused before that is known.
+const HTTP_CASES: &[HttpCase] = &[
+    // A request without a key accesses no data, so it needs no permission. It must still be
+    // authenticated.
     ("/kv", "GET", "/kv", "", USERS),
     ("/kv/", "PUT", "/kv/", VALUE, USERS),
     ("/v1/{keyspace}/", "GET", "/v1/visits/", "", USERS),
@@ -168,9 +177,9 @@ const PATHS: &[HttpRow] = &[
     ("/v1/{keyspace}", "GET", "/v1/visits?prefix=user:", "", READ),
     ("/v1/{keyspace}", "GET", "/v1/visits", "", READ_ALL),
     ("/v1/{keyspace}", "GET", "/v1/orders?watch=true", "", READ_ALL),
-    ("/v1/{keyspace}", "POST", "/v1/orders", STEPS, READ_AND_WRITE),
+    ("/v1/{keyspace}", "POST", "/v1/orders", TRANSACTION, READ_AND_WRITE),
     ("/v1/{keyspace}", "POST", "/v1/visits?op=batch", GETS, READ),
-    ("/v1/{keyspace}", "POST", "/v1/visits?op=batch", GET_OF_ANOTHER, READ_ALL),
+    ("/v1/{keyspace}", "POST", "/v1/visits?op=batch", GET_OUTSIDE_PREFIX, READ_ALL),
     ("/v1/{keyspace}", "POST", "/v1/visits?op=batch", PUTS, WRITE),
     ("/v1/{keyspace}", "POST", "/v1/carts?op=batch", PUTS, READ_AND_WRITE),
     ("/v1/{keyspace}", "POST", "/v1/visits?op=batch", GET_AND_PUT, READ_AND_WRITE),
@@ -191,66 +200,69 @@ const PATHS: &[HttpRow] = &[
     ("/transfers", "GET", "/transfers", "", OBSERVE),
     ("/metrics", "GET", "/metrics", "", OBSERVE),
     ("/coterie.cluster.v1.Peer/{*method}", "POST", "/coterie.cluster.v1.Peer/Join", "", ALL),
-    ("/coterie.cluster.v1.Peer/Enrol", "POST", "/coterie.cluster.v1.Peer/Enrol", "", ALL),
+    ("/coterie.cluster.v1.Peer/Enroll", "POST", "/coterie.cluster.v1.Peer/Enroll", "", ALL),
     ("", "GET", "/new", "", ADMIN),
 ];
 
 const VALUE: &str = r#"{"value":"v"}"#;
-const STEPS: &str = r#"{"steps":[{"key":"user:1","put":"v"}]}"#;
+const TRANSACTION: &str = r#"{"operations":[{"key":"user:1","put":"v"}]}"#;
 const GETS: &str = r#"{"operations":[{"op":"get","key":"user:1"},{"op":"exists","key":"user:2"}]}"#;
-const GET_OF_ANOTHER: &str =
+const GET_OUTSIDE_PREFIX: &str =
     r#"{"operations":[{"op":"get","key":"user:1"},{"op":"get","key":"users"}]}"#;
 const PUTS: &str = r#"{"operations":[{"op":"put","key":"user:1","value":"v"}]}"#;
 const GET_AND_PUT: &str =
     r#"{"operations":[{"op":"put","key":"user:1","value":"v"},{"op":"get","key":"user:1"}]}"#;
 const APPENDS: &str = r#"{"operations":[{"op":"append","key":"user:1","value":"v"}]}"#;
 
-pub(super) fn rows() -> Vec<Row> {
+pub(super) fn all_access_cases() -> Vec<AccessCase> {
     let altered = v1::AlterKeyspaceRequest {
         name: QUORUM.to_owned(),
         limit_bytes_per_second: Some(0),
         ..Default::default()
     };
-    // Once `keeper` has dropped it, it is as any name that nobody has used: for administrators.
+    // This request is sent once per user, and `keeper` is the first user who may drop the keyspace.
+    // Later users find that it no longer exists, and only administrators pass the permission check
+    // for an unknown keyspace.
     let dropped = v1::DropKeyspaceRequest { name: "spare".to_owned() };
     let resumed = v1::DrainNodeRequest { resume: true };
-    let mut rows = kv_calls();
-    // Each of its calls is judged by itself.
-    rows.push(grpc("coterie.v1.Kv/Pipeline", &v1::PipelineRequest::default(), USERS));
-    rows.push(grpc("coterie.v1.Admin/AlterKeyspace", &altered, "keeper root"));
-    rows.push(grpc("coterie.v1.Admin/DropKeyspace", &dropped, "keeper root"));
-    rows.push(grpc("coterie.v1.Admin/DrainNode", &resumed, OPERATE));
+    let mut cases = kv_calls();
+    // Any authenticated user may open a pipeline, because each call in it is authorized separately.
+    cases.push(grpc("coterie.v1.Kv/Pipeline", &v1::PipelineRequest::default(), USERS));
+    cases.push(grpc("coterie.v1.Admin/AlterKeyspace", &altered, "keeper root"));
+    cases.push(grpc("coterie.v1.Admin/DropKeyspace", &dropped, "keeper root"));
+    cases.push(grpc("coterie.v1.Admin/DrainNode", &resumed, OPERATE));
     let inspected = v1::InspectRequest { key: KEY.to_owned(), keyspace: STRONG.to_owned() };
-    rows.push(grpc("coterie.v1.Admin/Inspect", &inspected, READ));
-    rows.extend(CALLS.iter().map(|(method, who)| grpc(method, &(), who)));
-    rows.extend(PATHS.iter().map(|(route, method, path, body, who)| {
+    cases.push(grpc("coterie.v1.Admin/Inspect", &inspected, READ));
+    cases.extend(GRPC_CASES.iter().map(|(method, allowed)| grpc(method, &(), allowed)));
+    cases.extend(HTTP_CASES.iter().map(|(route, method, path, body, allowed)| {
         let route = (*route).to_owned();
         let path = (*path).to_owned();
         let body = (*body).into();
-        Row { route, method, path, body, who }
+        AccessCase { route, method, path, body, allowed }
     }));
-    rows
+    cases
 }
 
-/// The calls and paths that nodes serve: by the descriptors, and by the text of the HTTP router.
-pub(super) fn served() -> Vec<String> {
+/// Returns all methods and paths that a node serves, from the protobuf descriptors and the source
+/// of the HTTP router.
+pub(super) fn served_routes() -> Vec<String> {
     let sets = [
         v1::DESCRIPTORS,
         tonic_health::pb::FILE_DESCRIPTOR_SET,
         tonic_reflection::pb::v1::FILE_DESCRIPTOR_SET,
         tonic_reflection::pb::v1alpha::FILE_DESCRIPTOR_SET,
     ];
-    let mut served = Vec::new();
+    let mut served_routes = Vec::new();
     for file in sets.iter().flat_map(|set| FileDescriptorSet::decode(*set).expect("valid").file) {
         for service in &file.service {
-            let method = |it: &prost_types::MethodDescriptorProto| {
-                format!("/{}.{}/{}", file.package(), service.name(), it.name())
+            let method = |descriptor: &prost_types::MethodDescriptorProto| {
+                format!("/{}.{}/{}", file.package(), service.name(), descriptor.name())
             };
-            served.extend(service.method.iter().map(method));
+            served_routes.extend(service.method.iter().map(method));
         }
     }
     let router = include_str!("../../../src/api/http/mod.rs").split(".route(\"").skip(1);
     let paths = router.filter_map(|rest| rest.split('"').next()).map(str::to_owned);
-    served.extend(paths);
-    served
+    served_routes.extend(paths);
+    served_routes
 }

@@ -1,7 +1,7 @@
-/* Preloaded into a node, this makes its disk slow or its wall clock late.
+/* An LD_PRELOAD shim that slows down a node's disk or sets its wall clock back.
  *
- *   SICK_SYNC_MS   milliseconds that each fdatasync takes longer
- *   SICK_LATE_S    seconds by which the wall clock is behind
+ *   SICK_SYNC_MS   delay added to each fdatasync, in milliseconds
+ *   SICK_LATE_S    offset subtracted from the wall clock, in seconds
  */
 #define _GNU_SOURCE
 #include <stdlib.h>

@@ -1,8 +1,8 @@
-"""redis-py, plain and for clusters, as its users call it.
+"""Exercises Coterie with redis-py, using both its standalone and its cluster client.
 
     python clients.py PORT
 
-Nodes have a strong keyspace for it, and `--redis-multi=each`.
+The nodes must use a strong keyspace for Redis clients and `--redis-multi=each`.
 """
 
 import sys
@@ -16,12 +16,12 @@ PAGES = {b"page:%d" % number: b"%d" % number for number in range(100)}
 
 
 class TransactionLock(Lock):
-    """A lock that is released by a transaction: redis-py's own needs a script for that."""
+    """A lock that is released with a transaction, because redis-py's Lock needs a Lua script."""
 
     def do_release(self, expected_token):
         def release(pipe):
             if pipe.get(self.name) != expected_token:
-                raise LockNotOwnedError("Somebody else has the lock", self.name)
+                raise LockNotOwnedError("The lock is held by another client", self.name)
             pipe.multi()
             pipe.delete(self.name)
 
@@ -42,7 +42,7 @@ def check_values(client):
 
 
 def check_pipelines(client):
-    # In MULTI and EXEC, although the keys lie in many partitions.
+    # redis-py wraps this in MULTI and EXEC, although the keys span many partitions.
     with client.pipeline() as pipe:
         for page, text in PAGES.items():
             pipe.set(page, text)
@@ -56,7 +56,7 @@ def check_locks(client):
         assert lock.owned()
         assert not client.lock("deploy", timeout=60).acquire(blocking=False)
     assert not lock.locked()
-    # The second one waits until the first one's life is over.
+    # The second acquire waits until the first lock expires.
     assert client.lock("deploy", timeout=0.3).acquire(blocking=False)
     assert client.lock("deploy", timeout=60).acquire(blocking_timeout=30)
 
@@ -72,7 +72,7 @@ def check_cluster(client):
         pipe.incr("{cart}items")
         pipe.sadd("{cart}goods", "tea")
         assert pipe.execute() == [1, 1]
-    # Each node may tell all keys.
+    # Every node may return all keys, so compare as sets.
     assert set(client.scan_iter("page:*")) == set(PAGES)
     assert client.delete(*PAGES) == len(PAGES)
 
@@ -83,6 +83,6 @@ for protocol in (2, 3):
         for check in (check_values, check_pipelines, check_locks):
             check(plain)
         plain.delete("visits", "tags", "deploy")
-with RedisCluster(host="127.0.0.1", port=port) as of_cluster:
-    check_cluster(of_cluster)
-print("redis-py is served")
+with RedisCluster(host="127.0.0.1", port=port) as cluster_client:
+    check_cluster(cluster_client)
+print("redis-py checks passed")

@@ -1,135 +1,151 @@
-//! Over gRPC.
+//! Tests of strong keyspaces over gRPC.
 
 use bytes::Bytes;
-use coterie::proto::v1::{self, append_request, compare_and_set_request, condition, step};
+use coterie::proto::v1::{self, append_request, compare_and_set_request, condition, operation};
 use tonic::{Code, Status};
 
-use crate::grpc::{exists, get_of, put_text};
-use crate::harness::{Cluster, Grpc};
-use crate::strong::{NAME, start};
+use crate::grpc::{get_request, key_exists_via_grpc_and_cli, put_text_request};
+use crate::harness::{Cluster, GrpcClients};
+use crate::strong::{NAME, start_cluster_with_strong_keyspace};
 
-fn append_of(keyspace: &str, key: &str, suffix: &str) -> v1::AppendRequest {
+fn append_request_for(keyspace: &str, key: &str, suffix: &str) -> v1::AppendRequest {
     let data = Some(append_request::Data::Value(suffix.to_owned()));
     let key = key.to_owned();
     let keyspace = keyspace.to_owned();
     v1::AppendRequest { key, data, keyspace, ..v1::AppendRequest::default() }
 }
 
-fn expecting(expect: condition::Expect) -> Option<v1::Condition> {
+fn condition_expecting(expect: condition::Expect) -> Option<v1::Condition> {
     Some(v1::Condition { expect: Some(expect) })
 }
 
 fn compare_and_set(
-    grpc: &Grpc,
+    grpc: &GrpcClients,
     key: &str,
     expect: Option<v1::Condition>,
-    then: Option<&str>,
+    new_value: Option<&str>,
 ) -> Result<v1::Receipt, Status> {
     let request = v1::CompareAndSetRequest {
         key: key.to_owned(),
         expect,
-        data: then.map(|text| compare_and_set_request::Data::Value(text.to_owned())),
+        data: new_value.map(|text| compare_and_set_request::Data::Value(text.to_owned())),
         keyspace: NAME.to_owned(),
         session: None,
     };
-    let reply = grpc.wait(grpc.kv().compare_and_set(request))?.into_inner();
+    let reply = grpc.block_on(grpc.kv().compare_and_set(request))?.into_inner();
     Ok(reply.receipt.expect("a receipt"))
 }
 
-fn read(grpc: &Grpc, key: &str) -> Result<v1::GetResponse, Status> {
-    let request = v1::GetRequest { keyspace: NAME.to_owned(), ..get_of(key) };
-    Ok(grpc.wait(grpc.kv().get(request))?.into_inner())
+fn read_key(grpc: &GrpcClients, key: &str) -> Result<v1::GetResponse, Status> {
+    let request = v1::GetRequest { keyspace: NAME.to_owned(), ..get_request(key) };
+    Ok(grpc.block_on(grpc.kv().get(request))?.into_inner())
 }
 
-fn delete(grpc: &Grpc, key: &str) -> v1::Receipt {
+fn delete_key(grpc: &GrpcClients, key: &str) -> v1::Receipt {
     let key = key.to_owned();
     let keyspace = NAME.to_owned();
     let request = v1::DeleteRequest { key, keyspace, ..Default::default() };
-    let reply = grpc.wait(grpc.kv().delete(request)).expect("deleted").into_inner();
+    let reply = grpc.block_on(grpc.kv().delete(request)).expect("deleted").into_inner();
     reply.receipt.expect("a receipt")
 }
 
-fn transact(grpc: &Grpc, steps: Vec<v1::Step>) -> Result<v1::TransactResponse, Status> {
-    let request = v1::TransactRequest { keyspace: NAME.to_owned(), steps, session: None };
-    Ok(grpc.wait(grpc.kv().transact(request))?.into_inner())
+fn run_transaction(
+    grpc: &GrpcClients,
+    operations: Vec<v1::Operation>,
+) -> Result<v1::TransactResponse, Status> {
+    let request = v1::TransactRequest { keyspace: NAME.to_owned(), operations, session: None };
+    Ok(grpc.block_on(grpc.kv().transact(request))?.into_inner())
 }
 
-fn step(key: &str, action: step::Action) -> v1::Step {
-    v1::Step { key: key.to_owned(), action: Some(action) }
+fn transaction_operation(key: &str, action: operation::Action) -> v1::Operation {
+    v1::Operation { key: key.to_owned(), action: Some(action) }
 }
 
+/// Asserts that `result` failed with the given gRPC code and Coterie error code.
 #[track_caller]
-fn refused<T: std::fmt::Debug>(result: Result<T, Status>, code: Code, word: &str) -> Status {
-    let status = result.expect_err("a refusal");
+fn assert_rejected<T: std::fmt::Debug>(
+    result: Result<T, Status>,
+    code: Code,
+    error_code: &str,
+) -> Status {
+    let status = result.expect_err("the request must be rejected");
     assert_eq!(status.code(), code, "{status:?}");
-    assert_eq!(status.metadata().get("coterie-code").expect("a trailer"), word, "{status:?}");
+    assert_eq!(status.metadata().get("coterie-code").expect("a trailer"), error_code, "{status:?}");
     status
 }
 
 #[test]
-fn strong_keyspaces_over_grpc() {
-    let cluster = start();
-    puts_and_appends_are_read_from_every_node(&cluster);
-    compare_and_set_tells_what_it_found(&cluster);
-    a_repeated_write_is_answered_and_not_done_again(&cluster);
-    one_session_serves_all_keys(&cluster);
-    transactions_happen_whole_or_not_at_all(&cluster);
-    batches_go_to_any_keyspace(&cluster);
-    leaderless_and_unknown_keyspaces_refuse(&cluster);
+fn strong_keyspace_operations_work_over_grpc() {
+    let cluster = start_cluster_with_strong_keyspace();
+    check_writes_are_visible_on_every_node(&cluster);
+    check_compare_and_set(&cluster);
+    check_retried_write_is_deduplicated(&cluster);
+    check_session_spans_keys(&cluster);
+    check_transactions_are_atomic(&cluster);
+    check_batch_requests(&cluster);
+    check_unsupported_requests_are_rejected(&cluster);
 }
 
-fn puts_and_appends_are_read_from_every_node(cluster: &Cluster) {
-    let clients: Vec<Grpc> = cluster.nodes.iter().map(|node| node.grpc()).collect();
+fn check_writes_are_visible_on_every_node(cluster: &Cluster) {
+    let clients: Vec<GrpcClients> = cluster.nodes.iter().map(|node| node.grpc_clients()).collect();
     let addresses: Vec<String> =
         cluster.nodes.iter().map(|node| node.spec.client_address.to_string()).collect();
     for (number, grpc) in clients.iter().enumerate() {
         let key = format!("grpc-{number}");
-        let put = v1::PutRequest { keyspace: NAME.to_owned(), ..put_text(&key, "a") };
-        let reply = grpc.wait(grpc.kv().put(put)).expect("written");
+        let put = v1::PutRequest { keyspace: NAME.to_owned(), ..put_text_request(&key, "a") };
+        let reply = grpc.block_on(grpc.kv().put(put)).expect("written");
         let leader = reply.metadata().get("coterie-leader").expect("a leader");
         assert!(addresses.iter().any(|address| leader == address.as_str()), "{leader:?}");
-        let appended = grpc.wait(grpc.kv().append(append_of(NAME, &key, "b"))).expect("appended");
+        let appended =
+            grpc.block_on(grpc.kv().append(append_request_for(NAME, &key, "b"))).expect("appended");
         assert_eq!(appended.into_inner().value_bytes, 2);
         for other in &clients {
-            let read = read(other, &key).expect("read");
+            let read = read_key(other, &key).expect("read");
             assert_eq!(read.data, Some(v1::get_response::Data::Value("ab".to_owned())));
             let receipt = read.receipt.expect("a receipt");
             assert_eq!(receipt.consistency.as_deref(), Some("linearizable"));
             assert_eq!(receipt.leader.map(|leader| leader.len()), Some(16));
         }
-        assert!(exists(&cluster.nodes[number], NAME, &key));
-        assert_ne!(delete(grpc, &key).version, "");
-        assert!(!exists(&cluster.nodes[number], NAME, &key));
-        let status = refused(read(&clients[0], &key), Code::NotFound, "not_found");
+        assert!(key_exists_via_grpc_and_cli(&cluster.nodes[number], NAME, &key));
+        assert_ne!(delete_key(grpc, &key).version, "");
+        assert!(!key_exists_via_grpc_and_cli(&cluster.nodes[number], NAME, &key));
+        let status = assert_rejected(read_key(&clients[0], &key), Code::NotFound, "not_found");
         assert!(status.metadata().contains_key("coterie-leader"), "{status:?}");
         let deleted = status.metadata().get("coterie-context").expect("a version").clone();
-        assert_eq!(delete(&clients[0], &key).version, "", "no read shows a delete of nothing");
-        let status = refused(read(&clients[0], &key), Code::NotFound, "not_found");
+        assert_eq!(
+            delete_key(&clients[0], &key).version,
+            "",
+            "deleting a missing key must not create a version"
+        );
+        let status = assert_rejected(read_key(&clients[0], &key), Code::NotFound, "not_found");
         assert_eq!(status.metadata().get("coterie-context"), Some(&deleted));
     }
 }
 
-fn one_session_serves_all_keys(cluster: &Cluster) {
-    let grpc = cluster.nodes[0].grpc();
+fn check_session_spans_keys(cluster: &Cluster) {
+    let grpc = cluster.nodes[0].grpc_clients();
     let client = "00000000000000aa".to_owned();
     let append = |sequence| {
         let session = v1::Session { client: client.clone(), sequence, acknowledged: 0 };
         let key = format!("session-{}", sequence % 20);
-        let request = v1::AppendRequest { session: Some(session), ..append_of(NAME, &key, "x") };
-        grpc.wait(grpc.kv().append(request)).expect("appended").into_inner().value_bytes
+        let request =
+            v1::AppendRequest { session: Some(session), ..append_request_for(NAME, &key, "x") };
+        grpc.block_on(grpc.kv().append(request)).expect("appended").into_inner().value_bytes
     };
-    // Twenty keys, twice each, and every write once more as itself.
+    // Append twice to each of twenty keys, then retry every append with its original sequence
+    // number. The retries must return the original lengths, which shows that they were not applied
+    // again.
     let written: Vec<u64> = (1..=40).map(append).collect();
     assert_eq!(written, [[1; 20], [2; 20]].concat());
     assert_eq!((1..=40).map(append).collect::<Vec<u64>>(), written);
 }
 
-fn compare_and_set_tells_what_it_found(cluster: &Cluster) {
-    let grpc = cluster.nodes[0].grpc();
-    let other = cluster.nodes[1].grpc();
-    let absent = || expecting(condition::Expect::Absent(true));
+fn check_compare_and_set(cluster: &Cluster) {
+    let grpc = cluster.nodes[0].grpc_clients();
+    let other = cluster.nodes[1].grpc_clients();
+    let absent = || condition_expecting(condition::Expect::Absent(true));
     let created = compare_and_set(&grpc, "cas", absent(), Some("1")).expect("created");
-    let status = refused(
+    let status = assert_rejected(
         compare_and_set(&other, "cas", absent(), Some("2")),
         Code::FailedPrecondition,
         "condition_failed",
@@ -138,64 +154,80 @@ fn compare_and_set_tells_what_it_found(cluster: &Cluster) {
     let found = v1::ConditionFailed::from_details(status.details()).expect("a ConditionFailed");
     let version = created.version.clone();
     let value = Bytes::from_static(b"1");
-    assert_eq!(found, v1::ConditionFailed { step: 0, found: true, value, version });
-    let same = expecting(condition::Expect::Version(created.version));
-    compare_and_set(&other, "cas", same.clone(), Some("2")).expect("as expected");
+    assert_eq!(found, v1::ConditionFailed { operation_index: 0, found: true, value, version });
+    let same = condition_expecting(condition::Expect::Version(created.version));
+    compare_and_set(&other, "cas", same.clone(), Some("2")).expect("the version must match");
     let stale = compare_and_set(&grpc, "cas", same, Some("3"));
-    refused(stale, Code::FailedPrecondition, "condition_failed");
-    let is_two = expecting(condition::Expect::Value("2".to_owned()));
+    assert_rejected(stale, Code::FailedPrecondition, "condition_failed");
+    let is_two = condition_expecting(condition::Expect::Value("2".to_owned()));
     compare_and_set(&grpc, "cas", is_two, None).expect("deleted");
-    refused(read(&other, "cas"), Code::NotFound, "not_found");
-    refused(compare_and_set(&grpc, "cas", None, None), Code::InvalidArgument, "invalid_argument");
+    assert_rejected(read_key(&other, "cas"), Code::NotFound, "not_found");
+    assert_rejected(
+        compare_and_set(&grpc, "cas", None, None),
+        Code::InvalidArgument,
+        "invalid_argument",
+    );
 }
 
-fn a_repeated_write_is_answered_and_not_done_again(cluster: &Cluster) {
+fn check_retried_write_is_deduplicated(cluster: &Cluster) {
     let session = |sequence| {
         Some(v1::Session { client: "00000000000000ef".to_owned(), sequence, acknowledged: 0 })
     };
-    let request = v1::AppendRequest { session: session(1), ..append_of(NAME, "once", "x") };
+    let request =
+        v1::AppendRequest { session: session(1), ..append_request_for(NAME, "once", "x") };
     let mut versions = Vec::new();
     for node in &cluster.nodes {
-        let grpc = node.grpc();
-        let reply = grpc.wait(grpc.kv().append(request.clone())).expect("answered").into_inner();
+        let grpc = node.grpc_clients();
+        let reply =
+            grpc.block_on(grpc.kv().append(request.clone())).expect("a response").into_inner();
         assert_eq!(reply.value_bytes, 1);
         versions.push(reply.receipt.expect("a receipt").version);
     }
     versions.dedup();
     assert_eq!(versions.len(), 1, "{versions:?}");
-    let grpc = cluster.nodes[0].grpc();
-    let beyond = v1::AppendRequest { session: session(99), ..append_of(NAME, "once", "x") };
-    let exceeded = grpc.wait(grpc.kv().append(beyond));
-    refused(exceeded, Code::FailedPrecondition, "session_window_exceeded");
+    let grpc = cluster.nodes[0].grpc_clients();
+    let outside_window =
+        v1::AppendRequest { session: session(99), ..append_request_for(NAME, "once", "x") };
+    let exceeded = grpc.block_on(grpc.kv().append(outside_window));
+    assert_rejected(exceeded, Code::FailedPrecondition, "session_window_exceeded");
 }
 
-fn transactions_happen_whole_or_not_at_all(cluster: &Cluster) {
-    let grpc = cluster.nodes[2].grpc();
+fn check_transactions_are_atomic(cluster: &Cluster) {
+    let grpc = cluster.nodes[2].grpc_clients();
     let one = Bytes::from_static(b"1");
     let present = v1::Condition { expect: Some(condition::Expect::Present(true)) };
-    let steps = |condition: v1::Condition| {
+    let operations = |condition: v1::Condition| {
         vec![
-            step("{t}a", step::Action::Put(one.clone())),
-            step("{t}b", step::Action::Append(one.clone())),
-            step("{t}c", step::Action::Check(condition)),
+            transaction_operation("{t}a", operation::Action::Put(one.clone())),
+            transaction_operation("{t}b", operation::Action::Append(one.clone())),
+            transaction_operation("{t}c", operation::Action::Check(condition)),
         ]
     };
-    let status =
-        refused(transact(&grpc, steps(present)), Code::FailedPrecondition, "condition_failed");
+    let status = assert_rejected(
+        run_transaction(&grpc, operations(present)),
+        Code::FailedPrecondition,
+        "condition_failed",
+    );
     let found = v1::ConditionFailed::from_details(status.details()).expect("a ConditionFailed");
-    assert_eq!((found.step, found.found), (2, false));
-    refused(read(&grpc, "{t}a"), Code::NotFound, "not_found");
+    assert_eq!((found.operation_index, found.found), (2, false));
+    assert_rejected(read_key(&grpc, "{t}a"), Code::NotFound, "not_found");
     let absent = v1::Condition { expect: Some(condition::Expect::Absent(true)) };
-    let results = transact(&grpc, steps(absent)).expect("done").results;
+    let results = run_transaction(&grpc, operations(absent)).expect("done").results;
     assert_eq!(results.iter().map(|result| result.value_bytes).collect::<Vec<_>>(), [1, 1, 0]);
-    assert!(read(&grpc, "{t}b").is_ok());
-    let apart = (0..32).map(|n| step(&format!("apart-{n}"), step::Action::Delete(true))).collect();
-    let status = refused(transact(&grpc, apart), Code::InvalidArgument, "invalid_argument");
-    assert!(status.message().contains("must lie in one partition"), "{status:?}");
+    assert!(read_key(&grpc, "{t}b").is_ok());
+    let cross_partition = (0..32)
+        .map(|n| transaction_operation(&format!("apart-{n}"), operation::Action::Delete(true)))
+        .collect();
+    let status = assert_rejected(
+        run_transaction(&grpc, cross_partition),
+        Code::InvalidArgument,
+        "invalid_argument",
+    );
+    assert!(status.message().contains("must be in the same partition"), "{status:?}");
 }
 
-fn batches_go_to_any_keyspace(cluster: &Cluster) {
-    let grpc = cluster.nodes[1].grpc();
+fn check_batch_requests(cluster: &Cluster) {
+    let grpc = cluster.nodes[1].grpc_clients();
     let data = Some(v1::batch_put_item::Data::Value("v".to_owned()));
     let items = vec![v1::BatchPutItem { key: "batched".to_owned(), data, ttl_ms: None }];
     let request = |keyspace: &str| v1::BatchPutRequest {
@@ -204,7 +236,7 @@ fn batches_go_to_any_keyspace(cluster: &Cluster) {
         ..Default::default()
     };
     let code = |keyspace| {
-        let reply = grpc.wait(grpc.kv().batch_put(request(keyspace))).expect("answered");
+        let reply = grpc.block_on(grpc.kv().batch_put(request(keyspace))).expect("a response");
         reply.into_inner().results[0].error.clone().map(|error| error.code)
     };
     assert_eq!(code(NAME), None);
@@ -216,31 +248,32 @@ fn batches_go_to_any_keyspace(cluster: &Cluster) {
             keyspace: keyspace.to_owned(),
             ..Default::default()
         };
-        grpc.wait(grpc.kv().batch_get(request)).expect("answered").into_inner().results[0].found
+        grpc.block_on(grpc.kv().batch_get(request)).expect("a response").into_inner().results[0]
+            .found
     };
     assert_eq!((found(NAME), found("default")), (true, false));
 }
 
-fn leaderless_and_unknown_keyspaces_refuse(cluster: &Cluster) {
-    let grpc = cluster.nodes[0].grpc();
-    let append = |keyspace| grpc.wait(grpc.kv().append(append_of(keyspace, "k", "v")));
-    refused(append("nowhere"), Code::NotFound, "unknown_keyspace");
+fn check_unsupported_requests_are_rejected(cluster: &Cluster) {
+    let grpc = cluster.nodes[0].grpc_clients();
+    let append = |keyspace| grpc.block_on(grpc.kv().append(append_request_for(keyspace, "k", "v")));
+    assert_rejected(append("nowhere"), Code::NotFound, "unknown_keyspace");
     for keyspace in ["", "default"] {
-        let status = refused(append(keyspace), Code::FailedPrecondition, "not_available");
-        assert!(status.message().starts_with("an append is not available"), "{status:?}");
+        let status = assert_rejected(append(keyspace), Code::FailedPrecondition, "not_available");
+        assert!(status.message().starts_with("append requires a strong keyspace"), "{status:?}");
     }
-    let condition = expecting(condition::Expect::Absent(true));
-    let put = v1::PutRequest { condition, ..put_text("k", "v") };
-    refused(grpc.wait(grpc.kv().put(put)), Code::FailedPrecondition, "not_available");
+    let condition = condition_expecting(condition::Expect::Absent(true));
+    let put = v1::PutRequest { condition, ..put_text_request("k", "v") };
+    assert_rejected(grpc.block_on(grpc.kv().put(put)), Code::FailedPrecondition, "not_available");
     let stale = v1::GetRequest {
         keyspace: NAME.to_owned(),
         consistency: v1::Consistency::Stale.into(),
         max_staleness_ms: 1000,
         context: "0000000000000001-0000000000000000".to_owned(),
-        ..get_of("k")
+        ..get_request("k")
     };
-    refused(grpc.wait(grpc.kv().get(stale)), Code::InvalidArgument, "invalid_argument");
-    let get = v1::GetRequest { consistency: 1, ..get_of("k") };
-    refused(grpc.wait(grpc.kv().get(get)), Code::FailedPrecondition, "not_available");
-    refused(grpc.wait(grpc.kv().get(get_of("k"))), Code::NotFound, "not_found");
+    assert_rejected(grpc.block_on(grpc.kv().get(stale)), Code::InvalidArgument, "invalid_argument");
+    let get = v1::GetRequest { consistency: 1, ..get_request("k") };
+    assert_rejected(grpc.block_on(grpc.kv().get(get)), Code::FailedPrecondition, "not_available");
+    assert_rejected(grpc.block_on(grpc.kv().get(get_request("k"))), Code::NotFound, "not_found");
 }

@@ -1,25 +1,26 @@
-//! Leases: of a client that lives, of one that dies, and of one that comes too late.
+//! Tests of leases whose client stays alive, dies, or writes after the lease is lost.
 
 use std::time::Duration;
 
 use coterie::Client;
-use coterie::client::{ClientError, Event, Keyspace, Lease, Watching};
+use coterie::client::{ClientError, Keyspace, Lease, WatchEvent, WatchStream};
 use tokio::runtime::Runtime;
 use tokio::time::timeout;
 
-use super::{NAME, start};
-use crate::harness::PATIENCE;
+use super::{NAME, start_cluster_with_strong_keyspace};
+use crate::harness::WAIT_TIMEOUT;
 
-/// How long leases outlive their clients; longer than a busy machine forgets one of them.
+/// The lease TTL. It is longer than any scheduling delay on a busy machine, so that a lease does
+/// not expire merely because a renewal ran late.
 const TTL: Duration = Duration::from_secs(4);
 
-fn connect(address: &str) -> Keyspace {
+fn connect_to_keyspace(address: &str) -> Keyspace {
     Client::builder().nodes([address]).connect().expect("a client").keyspace(NAME)
 }
 
-/// A lease with two keys.
-async fn begin(keyspace: &Keyspace, name: &str) -> (Lease, [String; 2]) {
-    let lease = keyspace.lease(name, TTL).await.expect("it has begun");
+/// Acquires a lease and attaches two keys to it.
+async fn grant_lease_with_two_keys(keyspace: &Keyspace, name: &str) -> (Lease, [String; 2]) {
+    let lease = keyspace.lease(name, TTL).await.expect("the lease must be granted");
     let keys = ["address", "load"].map(|key| format!("{name}:{key}"));
     for key in &keys {
         lease.put(key, "ours").await.expect("written");
@@ -27,75 +28,87 @@ async fn begin(keyspace: &Keyspace, name: &str) -> (Lease, [String; 2]) {
     (lease, keys)
 }
 
-/// The next changes of keys that are told together.
-async fn hear(watching: &mut Watching, is_wanted: fn(&Event) -> bool) -> Vec<Event> {
-    let hearing = async {
+/// Reads from the watch until a batch has an event that matches `predicate`, and returns all events
+/// of that batch.
+async fn next_batch_with_matching_event(
+    stream: &mut WatchStream,
+    predicate: fn(&WatchEvent) -> bool,
+) -> Vec<WatchEvent> {
+    let receive = async {
         loop {
-            let told = watching.next().await.expect("news").events;
-            if told.iter().any(is_wanted) {
-                return told;
+            let events = stream.next().await.expect("a batch of events").events;
+            if events.iter().any(predicate) {
+                return events;
             }
         }
     };
-    timeout(PATIENCE, hearing).await.expect("in time")
+    timeout(WAIT_TIMEOUT, receive).await.expect("timed out waiting for an event")
 }
 
 #[test]
-fn keys_of_a_lease_live_as_long_as_their_client_and_end_together() {
-    let cluster = start();
+fn lease_keys_are_renewed_and_expire_together() {
+    let cluster = start_cluster_with_strong_keyspace();
     let address = cluster.nodes[0].spec.client_address.to_string();
     let runtime = Runtime::new().expect("a runtime");
-    let keyspace = connect(&address);
+    let keyspace = connect_to_keyspace(&address);
     runtime.block_on(async {
-        lives_and_is_revoked(&keyspace).await;
-        writes_nothing_after_its_end(&keyspace).await;
+        check_renewal_and_revocation(&keyspace).await;
+        check_lost_lease_rejects_writes(&keyspace).await;
     });
     let watch = keyspace.watch().prefix("dead:{1}");
-    let mut watching = runtime.block_on(watch.send()).expect("a watch");
-    let mortal = Runtime::new().expect("a runtime");
-    let (_lease, keys) = mortal.block_on(async { begin(&connect(&address), "dead:{1}").await });
-    // As if its process had died: nobody prolongs the lease, and nobody revokes it.
-    mortal.shutdown_background();
-    let ended = runtime.block_on(hear(&mut watching, |event| event.value.is_none()));
-    assert!(keys.iter().all(|key| ended.iter().any(|event| event.key == *key)), "{ended:?}");
-    assert!(ended.iter().all(|event| event.version == ended[0].version), "{ended:?}");
+    let mut stream = runtime.block_on(watch.send()).expect("a watch");
+    let client_runtime = Runtime::new().expect("a runtime");
+    let (_lease, keys) = client_runtime.block_on(async {
+        grant_lease_with_two_keys(&connect_to_keyspace(&address), "dead:{1}").await
+    });
+    // Simulate a process crash: the lease is neither renewed nor revoked.
+    client_runtime.shutdown_background();
+    let deletes = runtime
+        .block_on(next_batch_with_matching_event(&mut stream, |event| event.value.is_none()));
+    assert!(keys.iter().all(|key| deletes.iter().any(|event| event.key == *key)), "{deletes:?}");
+    assert!(deletes.iter().all(|event| event.version == deletes[0].version), "{deletes:?}");
 }
 
-async fn lives_and_is_revoked(keyspace: &Keyspace) {
-    let (lease, [first, second]) = begin(keyspace, "web:{7}").await;
-    let end_ms = async || {
+async fn check_renewal_and_revocation(keyspace: &Keyspace) {
+    let (lease, [first, second]) = grant_lease_with_two_keys(keyspace, "web:{7}").await;
+    let expiry_ms = async || {
         let read = keyspace.transact().read(&first).read(&second).await.expect("read");
-        let ends: Vec<_> = read.results.iter().map(|result| result.expires_at_ms).collect();
-        assert_eq!(ends[0], ends[1]);
-        ends[0].expect("they are there")
+        let expiries: Vec<_> = read.results.iter().map(|result| result.expires_at_ms).collect();
+        assert_eq!(expiries[0], expiries[1]);
+        expiries[0].expect("the keys must exist")
     };
-    let mut more = 0;
-    while lease.put(format!("web:{{7}}:{more}"), "ours").await.is_ok() {
-        more += 1;
+    let mut extra_keys = 0;
+    while lease.put(format!("web:{{7}}:{extra_keys}"), "ours").await.is_ok() {
+        extra_keys += 1;
     }
-    assert_eq!(more, 24, "of 26 keys in all; one too many is refused, and the lease goes on");
-    // With an end so late they have outlived the present one.
-    let late_ms = end_ms().await + TTL.as_millis() as u64;
-    let mut watching = keyspace.watch().key(&first).await.expect("a watch");
-    while end_ms().await <= late_ms {
-        hear(&mut watching, |event| event.value.is_some()).await;
+    assert_eq!(extra_keys, 24, "a lease holds at most 26 keys and must survive a rejected put");
+    // Wait until renewals have moved the keys' expiry forward by more than a full TTL. Without
+    // renewals, the keys would have expired by then.
+    let target_ms = expiry_ms().await + TTL.as_millis() as u64;
+    let mut stream = keyspace.watch().key(&first).await.expect("a watch");
+    while expiry_ms().await <= target_ms {
+        next_batch_with_matching_event(&mut stream, |event| event.value.is_some()).await;
     }
     assert!(lease.is_held());
     keyspace.put(&second, "theirs").await.expect("written");
     assert_eq!(lease.revoke().await, Ok(true));
     assert_eq!(keyspace.get(&first).await, Ok(None));
-    let left = keyspace.get(&second).await.expect("read").expect("it is not the lease's any more");
-    assert_eq!((&left.bytes[..], left.receipt.expires_at_ms), (&b"theirs"[..], None));
+    let remaining = keyspace
+        .get(&second)
+        .await
+        .expect("read")
+        .expect("an overwritten key must outlive the lease");
+    assert_eq!((&remaining.bytes[..], remaining.receipt.expires_at_ms), (&b"theirs"[..], None));
 }
 
-async fn writes_nothing_after_its_end(keyspace: &Keyspace) {
-    let mut watching = keyspace.watch().prefix("late:{2}").await.expect("a watch");
-    let lease = keyspace.lease("late:{2}", TTL).await.expect("it has begun");
-    let marker = hear(&mut watching, |_| true).await.remove(0).key;
+async fn check_lost_lease_rejects_writes(keyspace: &Keyspace) {
+    let mut stream = keyspace.watch().prefix("late:{2}").await.expect("a watch");
+    let lease = keyspace.lease("late:{2}", TTL).await.expect("the lease must be granted");
+    let marker = next_batch_with_matching_event(&mut stream, |_| true).await.remove(0).key;
     keyspace.delete(marker).await.expect("deleted");
-    let refused = lease.put("late:{2}:load", "x").await.expect_err("it has ended");
-    assert!(matches!(refused, ClientError::ConditionFailed { .. }), "{refused:?}");
-    timeout(PATIENCE, lease.lost()).await.expect("its client knows");
+    let error = lease.put("late:{2}:load", "x").await.expect_err("the lease was lost");
+    assert!(matches!(error, ClientError::ConditionFailed { .. }), "{error:?}");
+    timeout(WAIT_TIMEOUT, lease.lost()).await.expect("the client must detect the lost lease");
     assert_eq!(keyspace.get("late:{2}:load").await, Ok(None));
     assert_eq!(lease.revoke().await, Ok(false));
 }

@@ -1,4 +1,5 @@
-//! Locks: of programs that end, die and stand still, and of the client library.
+//! Tests of locks held by processes that exit, are killed or are paused, and of the client
+//! library's locks.
 
 use std::io::{BufRead, BufReader, Lines, read_to_string};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
@@ -9,21 +10,22 @@ use coterie::client::ClientError;
 use tokio::runtime::Runtime;
 use tokio::time::timeout;
 
-use super::{NAME, path, start};
-use crate::harness::{NodeProcess, PATIENCE, coterie, signals, wait_for};
+use super::{NAME, key_path, start_cluster_with_strong_keyspace};
+use crate::harness::{NodeProcess, WAIT_TIMEOUT, run_coterie_cli, signals, wait_for};
 
-/// How long the locks of programs outlive them; longer than a busy machine forgets one of them.
+/// The lock TTL. It is longer than any scheduling delay on a busy machine, so that a lock does not
+/// expire merely because a renewal ran late.
 const TTL: &str = "4s";
 
-/// `coterie lock` with a command that prints its token, and ends with its input.
-struct Holder {
+/// A `coterie lock` process whose command prints its fencing token and exits when stdin closes.
+struct LockHolder {
     child: Child,
     input: Option<ChildStdin>,
     lines: Lines<BufReader<ChildStdout>>,
 }
 
-impl Holder {
-    fn begin(node: &NodeProcess) -> Holder {
+impl LockHolder {
+    fn spawn(node: &NodeProcess) -> LockHolder {
         let address = node.spec.client_address.to_string();
         let mut command = Command::new(env!("CARGO_BIN_EXE_coterie"));
         command.args(["--node", &address, "lock", "job", "-k", NAME, "--ttl", TTL, "--"]);
@@ -31,111 +33,127 @@ impl Holder {
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = command.spawn().expect("the coterie binary runs");
         let lines = BufReader::new(child.stdout.take().expect("piped")).lines();
-        Holder { input: child.stdin.take(), child, lines }
+        LockHolder { input: child.stdin.take(), child, lines }
     }
 
-    /// Waits until it has the lock.
-    fn token(&mut self) -> u64 {
-        self.lines.next().expect("no end").expect("a line").parse().expect("a number")
+    /// Waits until the lock is acquired and returns the fencing token.
+    fn wait_for_fencing_token(&mut self) -> u64 {
+        self.lines.next().expect("more output").expect("a line").parse().expect("a number")
     }
 
-    fn signal(&self, name: &str) {
-        signals::signal(self.child.id(), name);
+    fn send_signal(&self, name: &str) {
+        signals::send_signal(self.child.id(), name);
     }
 
-    /// Waits until it has ended: its exit code, and what it said of it.
-    fn end(&mut self) -> (Option<i32>, String) {
-        let status = wait_for("a holder ends", PATIENCE, || {
-            self.child.try_wait().expect("a child of ours").ok_or("it still runs")
+    /// Waits for the process to exit and returns its exit code and stderr.
+    fn wait_for_exit(&mut self) -> (Option<i32>, String) {
+        let status = wait_for("the lock holder exits", WAIT_TIMEOUT, || {
+            self.child.try_wait().expect("a child process").ok_or("still running")
         });
         (status.code(), read_to_string(self.child.stderr.take().expect("piped")).expect("text"))
     }
 }
 
-impl Drop for Holder {
+impl Drop for LockHolder {
     fn drop(&mut self) {
-        // It may have ended by itself.
+        // Ignore errors, because the process may already have exited.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 }
 
 #[test]
-fn a_lock_has_one_holder_at_a_time_whether_they_end_die_or_stand_still() {
-    let cluster = start();
+fn lock_is_exclusive_across_exits_kills_and_pauses() {
+    let cluster = start_cluster_with_strong_keyspace();
     let [first, second, third] = &cluster.nodes[..] else { panic!("three nodes") };
     let lock = |wait, command: &[&str]| {
         let line = ["lock", "job", "-k", NAME, "--wait", wait, "--"];
-        coterie(second, &[&line, command].concat())
+        run_coterie_cli(second, &[&line, command].concat())
     };
-    assert_eq!(lock("0s", &["sh", "-c", "exit 7"]).0, 7, "the command's own code");
+    assert_eq!(
+        lock("0s", &["sh", "-c", "exit 7"]).0,
+        7,
+        "the command's exit code must be passed through"
+    );
 
-    let mut killed = Holder::begin(first);
-    let token = killed.token();
+    // Kill a lock holder, so that it cannot release the lock. The next process must acquire the
+    // lock only after the lock has expired.
+    let mut killed = LockHolder::spawn(first);
+    let token = killed.wait_for_fencing_token();
     let (code, _, error) = lock("0s", &["true"]);
     assert!(code == 6 && error.contains("is held by "), "{code} {error}");
-    let mut paused = Holder::begin(second);
-    let held = third.get(&path("job")).expect(200).json();
-    let end_ms = held["expires_at_ms"].as_u64().expect("an end");
-    killed.child.kill().expect("a child of ours");
-    let next = paused.token();
-    // A token has the time of its entry, above 16 bits of a counter.
-    assert!(next > token && next >> 16 >= end_ms, "{token} until {end_ms}, then {next}");
+    let mut paused = LockHolder::spawn(second);
+    let lock_row = third.get(&key_path("job")).expect_status(200).json();
+    let expiry_ms = lock_row["expires_at_ms"].as_u64().expect("an expiry");
+    killed.child.kill().expect("a child process");
+    let next = paused.wait_for_fencing_token();
+    // A fencing token is the timestamp of the log entry that acquired the lock. Shifting out its
+    // 16-bit counter gives the time in milliseconds, which must not be before the previous lock's
+    // expiry.
+    assert!(next > token && next >> 16 >= expiry_ms, "{token} until {expiry_ms}, then {next}");
 
-    let mut last = Holder::begin(third);
-    paused.signal("STOP");
-    assert!(last.token() > next);
-    paused.signal("CONT");
-    let (code, error) = paused.end();
+    // Pause the lock holder until another process acquires the lock. When the paused holder
+    // resumes, it must notice that it has lost the lock.
+    let mut last = LockHolder::spawn(third);
+    paused.send_signal("STOP");
+    assert!(last.wait_for_fencing_token() > next);
+    paused.send_signal("CONT");
+    let (code, error) = paused.wait_for_exit();
     assert!(code == Some(8) && error.contains("was lost"), "{code:?} {error}");
     let (code, _, error) = lock("0s", &["true"]);
-    assert!(code == 6, "the one that woke up has left the lock alone: {code} {error}");
+    assert!(code == 6, "the resumed holder must not release the new holder's lock: {code} {error}");
     drop(last.input.take());
-    assert_eq!(last.end().0, Some(0));
-    first.get(&path("job")).expect(404);
-    each_end_releases_the_lock(third);
+    assert_eq!(last.wait_for_exit().0, Some(0));
+    first.get(&key_path("job")).expect_status(404);
+    check_every_exit_releases_lock(third);
 
     let address = third.spec.client_address.to_string();
-    Runtime::new().expect("a runtime").block_on(by_the_library(address));
+    Runtime::new().expect("a runtime").block_on(check_lock_through_client_library(address));
 }
 
-fn each_end_releases_the_lock(node: &NodeProcess) {
+fn check_every_exit_releases_lock(node: &NodeProcess) {
     for signal in ["TERM", "HUP", "QUIT"] {
-        let mut holder = Holder::begin(node);
-        holder.token();
-        holder.signal(signal);
-        let (code, error) = holder.end();
-        assert_eq!(code, Some(128 + 15), "{signal}: its command is stopped by SIGTERM: {error}");
-        node.get(&path("job")).expect(404);
+        let mut holder = LockHolder::spawn(node);
+        holder.wait_for_fencing_token();
+        holder.send_signal(signal);
+        let (code, error) = holder.wait_for_exit();
+        assert_eq!(
+            code,
+            Some(128 + 15),
+            "{signal}: the command must be stopped with SIGTERM: {error}"
+        );
+        node.get(&key_path("job")).expect_status(404);
     }
     for (command, expected) in [("no-such-command", 127), ("/", 126)] {
-        let (code, _, error) = coterie(node, &["lock", "job", "-k", NAME, "--", command]);
+        let (code, _, error) = run_coterie_cli(node, &["lock", "job", "-k", NAME, "--", command]);
         assert!(code == expected && error.contains("cannot run"), "{code} {error}");
-        node.get(&path("job")).expect(404);
+        node.get(&key_path("job")).expect_status(404);
     }
 }
 
-async fn by_the_library(address: String) {
+async fn check_lock_through_client_library(address: String) {
     let client = Client::builder().nodes([address]).connect().expect("a client");
     let keyspace = client.keyspace(NAME);
-    // So long that no lock here ends by itself.
-    let lock = || keyspace.lock("own").holder("one").ttl(Duration::from_secs(600)).wait(PATIENCE);
-    let first = lock().await.expect("it is free");
+    // The TTL is long enough that no lock expires during the test.
+    let lock =
+        || keyspace.lock("own").holder("one").ttl(Duration::from_secs(600)).wait(WAIT_TIMEOUT);
+    let first = lock().await.expect("the lock must be free");
     assert!(first.is_held());
-    let refused = lock().wait(Duration::ZERO).await.expect_err("it is held");
-    assert!(matches!(refused, ClientError::ConditionFailed { .. }), "{refused:?}");
-    assert!(refused.to_string().contains("is held by one#"), "{refused}");
-    let waiting = tokio::spawn(lock().into_future());
+    let conflict = lock().wait(Duration::ZERO).await.expect_err("the lock is held");
+    assert!(matches!(conflict, ClientError::ConditionFailed { .. }), "{conflict:?}");
+    assert!(conflict.to_string().contains("is held by one#"), "{conflict}");
+    let waiter = tokio::spawn(lock().into_future());
     let token = first.token();
     assert_eq!(first.release().await, Ok(true));
-    let second = waiting.await.expect("no panic").expect("it was released");
+    let second = waiter.await.expect("no panic").expect("the lock must have been released");
     assert!(second.token() > token);
     drop(second);
-    let third = lock().ttl(Duration::from_secs(3)).await.expect("it was released");
+    let third = lock().ttl(Duration::from_secs(3)).await.expect("the lock must have been released");
     keyspace.delete("own").await.expect("deleted");
-    timeout(PATIENCE, third.lost()).await.expect("its holder hears of it");
+    timeout(WAIT_TIMEOUT, third.lost()).await.expect("the holder must detect the lost lock");
     assert!(!third.is_held());
     assert_eq!(third.release().await, Ok(false));
-    let error = client.keyspace("default").lock("own").await.expect_err("it is not strong");
+    let error =
+        client.keyspace("default").lock("own").await.expect_err("locks require a strong keyspace");
     assert_eq!(error.code(), "not_available");
 }

@@ -1,56 +1,59 @@
-//! Strong keyspaces as clients see them: conditions, sessions, transactions, and leaders that go.
+//! Client-level tests of strong keyspaces: conditions, sessions, transactions and leader failures.
 
 mod crash;
 mod grpc;
 mod http;
-mod kinds;
 mod lease;
 mod lock;
 mod redis;
+mod value_types;
 mod watch;
 
 use coterie::proto::v1;
 
-use crate::harness::{Cluster, NodeProcess, PATIENCE, wait_until};
+use crate::harness::{Cluster, NodeProcess, WAIT_TIMEOUT, wait_until};
 
-/// The strong keyspace of these tests.
+/// The name of the strong keyspace that these tests use.
 const NAME: &str = "lists";
 
-/// Three nodes with a strong keyspace that every node serves. Few partitions: each is a Raft group,
-/// and the machine that runs the tests may be small.
-fn start() -> Cluster {
-    start_with(&[])
+/// Starts three nodes with a strong keyspace and waits until all of them serve it.
+///
+/// There are only 8 partitions, because each is a Raft group and the test machine may be small.
+fn start_cluster_with_strong_keyspace() -> Cluster {
+    start_strong_cluster_with_arguments(&[])
 }
 
-/// The same with further arguments of `coterie serve`.
-pub(crate) fn start_with(arguments: &[&str]) -> Cluster {
+/// Like [`start_cluster_with_strong_keyspace`], with additional arguments for `coterie serve`.
+pub(crate) fn start_strong_cluster_with_arguments(arguments: &[&str]) -> Cluster {
     let arguments = [&["--partitions", "8"], arguments].concat();
     let cluster = Cluster::start_with(3, &arguments);
-    let grpc = cluster.nodes[0].grpc();
+    let grpc = cluster.nodes[0].grpc_clients();
     let request = v1::CreateKeyspaceRequest {
         name: NAME.to_owned(),
         mode: "strong".to_owned(),
         ..v1::CreateKeyspaceRequest::default()
     };
-    let created = grpc.wait(grpc.admin().create_keyspace(request)).expect("created").into_inner();
+    let created =
+        grpc.block_on(grpc.admin().create_keyspace(request)).expect("created").into_inner();
     assert_eq!(created.keyspace.expect("a keyspace").mode, "strong");
-    cluster.nodes.iter().for_each(wait_serves);
+    cluster.nodes.iter().for_each(wait_until_serving);
     cluster
 }
 
-/// Waits until a node serves the keyspace: until it has heard of it, and its groups have leaders.
-fn wait_serves(node: &NodeProcess) {
+/// Waits until `node` knows the strong test keyspace and can read from it, which requires the
+/// partitions' Raft groups to have leaders.
+fn wait_until_serving(node: &NodeProcess) {
     for number in 0..16 {
-        let what = format!("{} reads from all partitions", node.spec.name);
-        wait_until(&what, PATIENCE, || {
-            let reply = node.get(&path(&format!("warm-{number}")));
-            let none = reply.status == 404 && reply.json()["code"] == "not_found";
-            if none { Ok(()) } else { Err(reply.text()) }
+        let description = format!("{} reads from all partitions", node.spec.name);
+        wait_until(&description, WAIT_TIMEOUT, || {
+            let reply = node.get(&key_path(&format!("warm-{number}")));
+            let is_not_found = reply.status == 404 && reply.json()["code"] == "not_found";
+            if is_not_found { Ok(()) } else { Err(reply.text()) }
         });
     }
 }
 
-/// The path of a key of the keyspace.
-fn path(key: &str) -> String {
+/// Returns the HTTP path of `key` in the keyspace.
+fn key_path(key: &str) -> String {
     format!("/v1/{NAME}/{key}")
 }

@@ -1,4 +1,4 @@
-//! Over Redis's protocol, also in quorum keyspaces.
+//! Tests of the Redis protocol against strong and quorum keyspaces.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -7,22 +7,24 @@ use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWrite
 use tokio::net::TcpStream;
 use tokio::runtime::Runtime;
 
-use crate::enrolment::{by_owner, start_secure};
-use crate::harness::{Cluster, NodeProcess, PATIENCE};
-use crate::strong::{NAME, start_with};
-use crate::tls::connect;
-use crate::upgrade::wait_newest;
+use crate::enrollment::{run_with_node_certificate, start_prepared_cluster_securely};
+use crate::harness::{Cluster, NodeProcess, WAIT_TIMEOUT};
+use crate::strong::{NAME, start_strong_cluster_with_arguments};
+use crate::tls::connect_tls;
+use crate::upgrade::wait_for_newest_protocol;
 
-struct Client<S>(BufReader<S>);
+/// A minimal client for RESP, the Redis protocol.
+struct RespClient<S>(BufReader<S>);
 
-async fn to(node: &NodeProcess) -> Client<TcpStream> {
+async fn connect_plaintext(node: &NodeProcess) -> RespClient<TcpStream> {
     let stream = TcpStream::connect(node.spec.client_address).await.expect("a connection");
-    Client(BufReader::new(stream))
+    RespClient(BufReader::new(stream))
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
-    /// Sends commands at once; the replies.
-    async fn ask(&mut self, commands: &str) -> String {
+impl<S: AsyncRead + AsyncWrite + Unpin> RespClient<S> {
+    /// Sends `commands`, which are separated by semicolons, as one pipeline. Returns their replies,
+    /// also separated by semicolons.
+    async fn run_pipeline(&mut self, commands: &str) -> String {
         let mut sent = String::new();
         for command in commands.split("; ") {
             let words: Vec<&str> = command.split(' ').collect();
@@ -32,13 +34,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
         self.0.write_all(sent.as_bytes()).await.expect("sent");
         let mut replies = Vec::new();
         for _ in commands.split("; ") {
-            replies.push(self.reply().await);
+            replies.push(self.read_reply().await);
         }
         replies.join("; ")
     }
 
-    /// A reply in one line: lists stand in brackets, and errors are their first words.
-    fn reply(&mut self) -> Pin<Box<dyn Future<Output = String> + '_>> {
+    /// Reads a reply and formats it on one line. Arrays are in brackets, and errors are reduced to
+    /// their code.
+    fn read_reply(&mut self) -> Pin<Box<dyn Future<Output = String> + '_>> {
         Box::pin(async {
             let mut line = String::new();
             self.0.read_line(&mut line).await.expect("a reply");
@@ -54,7 +57,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
                     let count = if kind == "%" { 2 * count } else { count };
                     let mut values = Vec::new();
                     for _ in 0..count {
-                        values.push(self.reply().await);
+                        values.push(self.read_reply().await);
                     }
                     format!("[{}]", values.join(" "))
                 }
@@ -65,7 +68,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
     }
 }
 
-const IN_ONE_ORDER: [(&str, &str); 15] = [
+const STRONG_CASES: [(&str, &str); 15] = [
     ("SET a 1; INCR a; INCRBY a 5; GET a; APPEND a 0; STRLEN a", "OK; 2; 7; 7; 2; 2"),
     ("SET a x NX; SET a y XX GET; GET a; GETSET a z; GETDEL a; GET a", "nil; 70; y; y; z; nil"),
     ("SADD s b a; SADD s a c; SCARD s; SISMEMBER s c; GET s; TYPE s", "2; 1; 3; 1; WRONGTYPE; set"),
@@ -89,7 +92,7 @@ const IN_ONE_ORDER: [(&str, &str); 15] = [
     ("EXEC; DISCARD; GET; GET a b; SET a b c; PING; ECHO hi", "ERR; ERR; ERR; ERR; ERR; PONG; hi"),
 ];
 
-const IN_A_QUORUM: [(&str, &str); 5] = [
+const QUORUM_CASES: [(&str, &str); 5] = [
     ("SELECT default; SET q 1 EX 100; GET q; TTL r; DEL q r; GET q", "OK; OK; 1; -2; 1; nil"),
     ("MSET q 1 r 2; MGET q r none; EXISTS q r none; TYPE q", "OK; [1 2 nil]; 2; string"),
     ("INCR q; SADD q a; SETNX q 2; EXPIRE q 5; WATCH q; GET q", "ERR; ERR; ERR; ERR; ERR; 1"),
@@ -98,65 +101,80 @@ const IN_A_QUORUM: [(&str, &str); 5] = [
 ];
 
 #[test]
-fn clients_of_redis_are_served() {
-    let cluster = start_with(&[&format!("--redis-keyspace={NAME}")]);
-    wait_newest(&cluster);
+fn redis_commands_work_in_both_keyspace_modes() {
+    let cluster = start_strong_cluster_with_arguments(&[&format!("--redis-keyspace={NAME}")]);
+    wait_for_newest_protocol(&cluster);
     let runtime = Runtime::new().expect("a runtime");
     runtime.block_on(async {
-        let mut client = to(&cluster.nodes[1]).await;
-        for (commands, replies) in IN_ONE_ORDER.iter().chain(&IN_A_QUORUM) {
-            assert_eq!(client.ask(commands).await, *replies, "{commands}");
+        let mut client = connect_plaintext(&cluster.nodes[1]).await;
+        for (commands, replies) in STRONG_CASES.iter().chain(&QUORUM_CASES) {
+            assert_eq!(client.run_pipeline(commands).await, *replies, "{commands}");
         }
-        watched_keys_keep_a_transaction_from_being_done(&cluster).await;
-        a_refused_command_is_refused_as_a_whole(&cluster).await;
-        increments_in_transactions_all_count(&cluster).await;
-        every_node_tells_of_all_nodes_and_keys(&cluster).await;
-        nesting_ends_a_connection_and_nothing_else(&cluster).await;
+        check_watch_aborts_transaction(&cluster).await;
+        check_rejected_command_is_atomic(&cluster).await;
+        check_concurrent_increments(&cluster).await;
+        check_cluster_slots_and_scan(&cluster).await;
+        check_deep_nesting_closes_only_the_connection(&cluster).await;
     });
 }
 
-async fn watched_keys_keep_a_transaction_from_being_done(cluster: &Cluster) {
-    let mut one = to(&cluster.nodes[0]).await;
-    let mut other = to(&cluster.nodes[2]).await;
-    assert_eq!(one.ask("WATCH {w}; GET {w}; MULTI; SET {w} 1").await, "OK; nil; OK; QUEUED");
-    assert_eq!(one.ask("EXEC; WATCH {w}; MULTI; SET {w} 2").await, "[OK]; OK; OK; QUEUED");
-    assert_eq!(other.ask("SET {w} 3").await, "OK");
-    assert_eq!(one.ask("EXEC; GET {w}; WATCH {w}").await, "nil; 3; OK");
-    assert_eq!(other.ask("SET {w} 4").await, "OK");
-    assert_eq!(one.ask("MULTI; EXEC").await, "OK; nil", "also without a command");
-    for gone in ["nowhere{w}", "{w}"] {
-        one.ask("DEL {w}").await;
-        assert_eq!(one.ask(&format!("WATCH {gone}")).await, "OK");
-        assert_eq!(other.ask(&format!("SET {gone} 5; DEL {gone}")).await, "OK; 1");
-        assert_eq!(one.ask("MULTI; EXEC").await, "OK; nil", "{gone} had a value");
+async fn check_watch_aborts_transaction(cluster: &Cluster) {
+    let mut one = connect_plaintext(&cluster.nodes[0]).await;
+    let mut other = connect_plaintext(&cluster.nodes[2]).await;
+    assert_eq!(
+        one.run_pipeline("WATCH {w}; GET {w}; MULTI; SET {w} 1").await,
+        "OK; nil; OK; QUEUED"
+    );
+    assert_eq!(one.run_pipeline("EXEC; WATCH {w}; MULTI; SET {w} 2").await, "[OK]; OK; OK; QUEUED");
+    assert_eq!(other.run_pipeline("SET {w} 3").await, "OK");
+    assert_eq!(one.run_pipeline("EXEC; GET {w}; WATCH {w}").await, "nil; 3; OK");
+    assert_eq!(other.run_pipeline("SET {w} 4").await, "OK");
+    assert_eq!(
+        one.run_pipeline("MULTI; EXEC").await,
+        "OK; nil",
+        "an empty transaction must abort too"
+    );
+    for key in ["nowhere{w}", "{w}"] {
+        one.run_pipeline("DEL {w}").await;
+        assert_eq!(one.run_pipeline(&format!("WATCH {key}")).await, "OK");
+        assert_eq!(other.run_pipeline(&format!("SET {key} 5; DEL {key}")).await, "OK; 1");
+        assert_eq!(one.run_pipeline("MULTI; EXEC").await, "OK; nil", "{key} was modified");
     }
-    // Another key's end brings the time, so that nothing has met the first one's.
-    assert_eq!(one.ask("SET {w} 6 PX 100; SET {w}2 6 PX 101").await, "OK; OK");
-    let end = async { while one.ask("GET {w}2").await != "nil" {} };
-    tokio::time::timeout(PATIENCE, end).await.expect("the other value ends");
-    assert_eq!(one.ask("WATCH {w} {w}; MULTI; EXEC").await, "OK; OK; []", "it had ended before");
-    assert_eq!(one.ask("SADD {w} a; WATCH {w}").await, "1; OK");
-    assert_eq!(other.ask("SADD {w} a; SREM {w} b").await, "0; 0");
-    assert_eq!(one.ask("MULTI; EXEC").await, "OK; []", "the set stayed as it was");
+    // Let the key `{w}` expire without reading it. A read would replace the expired value with a
+    // tombstone, and the test needs `WATCH` to find the expired value itself. To detect the expiry,
+    // poll a second key that expires 1 ms later.
+    assert_eq!(one.run_pipeline("SET {w} 6 PX 100; SET {w}2 6 PX 101").await, "OK; OK");
+    let expired = async { while one.run_pipeline("GET {w}2").await != "nil" {} };
+    tokio::time::timeout(WAIT_TIMEOUT, expired).await.expect("the second key must expire");
+    assert_eq!(
+        one.run_pipeline("WATCH {w} {w}; MULTI; EXEC").await,
+        "OK; OK; []",
+        "the key expired before WATCH"
+    );
+    assert_eq!(one.run_pipeline("SADD {w} a; WATCH {w}").await, "1; OK");
+    assert_eq!(other.run_pipeline("SADD {w} a; SREM {w} b").await, "0; 0");
+    assert_eq!(one.run_pipeline("MULTI; EXEC").await, "OK; []", "the set was not modified");
 }
 
-/// A command that is refused keeps none beside it from being done, and is not done in part.
-async fn a_refused_command_is_refused_as_a_whole(cluster: &Cluster) {
-    let mut client = to(&cluster.nodes[0]).await;
+/// Checks that a rejected command is not partially applied and does not affect adjacent commands.
+async fn check_rejected_command_is_atomic(cluster: &Cluster) {
+    let mut client = connect_plaintext(&cluster.nodes[0]).await;
     let too_large = "x".repeat((1 << 20) + 1);
     let commands = format!("SET {{p}}a 1; MSET {{p}}b 1 {{p}}c {too_large}; SET {{p}}d 1");
-    assert_eq!(client.ask(&commands).await, "OK; ERR; OK");
-    assert_eq!(client.ask("MGET {p}a {p}b {p}c {p}d").await, "[1 nil nil 1]");
-    // Together they have more steps than a transaction may have.
+    assert_eq!(client.run_pipeline(&commands).await, "OK; ERR; OK");
+    assert_eq!(client.run_pipeline("MGET {p}a {p}b {p}c {p}d").await, "[1 nil nil 1]");
+    // Together, the two pipelined DEL commands have more operations than one transaction allows.
+    // Both must still succeed.
     let keys: String = (0..600).map(|key| format!(" {{p}}{key}")).collect();
-    assert_eq!(client.ask(&format!("DEL{keys}; DEL {{p}}a {{p}}d{keys}")).await, "0; 2");
+    assert_eq!(client.run_pipeline(&format!("DEL{keys}; DEL {{p}}a {{p}}d{keys}")).await, "0; 2");
 }
 
-async fn increments_in_transactions_all_count(cluster: &Cluster) {
+async fn check_concurrent_increments(cluster: &Cluster) {
     let add = async |node: &NodeProcess| {
-        let mut client = to(node).await;
+        let mut client = connect_plaintext(node).await;
         for _ in 0..20 {
-            let added = client.ask("MULTI; INCR {n}; EXPIRE {n} 1000; EXEC; INCRBYFLOAT {f} 0.5");
+            let added =
+                client.run_pipeline("MULTI; INCR {n}; EXPIRE {n} 1000; EXEC; INCRBYFLOAT {f} 0.5");
             let added = added.await;
             assert!(
                 added.starts_with("OK; QUEUED; QUEUED; [") && !added.contains("ERR"),
@@ -166,13 +184,13 @@ async fn increments_in_transactions_all_count(cluster: &Cluster) {
     };
     let [one, two, three] = &cluster.nodes[..] else { panic!("three nodes") };
     tokio::join!(add(one), add(two), add(three));
-    assert_eq!(to(one).await.ask("GET {n}; GET {f}").await, "60; 30");
+    assert_eq!(connect_plaintext(one).await.run_pipeline("GET {n}; GET {f}").await, "60; 30");
 }
 
-async fn every_node_tells_of_all_nodes_and_keys(cluster: &Cluster) {
+async fn check_cluster_slots_and_scan(cluster: &Cluster) {
     for node in &cluster.nodes {
-        let mut client = to(node).await;
-        let slots = client.ask("CLUSTER SLOTS").await;
+        let mut client = connect_plaintext(node).await;
+        let slots = client.run_pipeline("CLUSTER SLOTS").await;
         for other in &cluster.nodes {
             let port = other.spec.client_address.port();
             assert!(slots.contains(&format!("[127.0.0.1 {port} {}]", other.node_id())), "{slots}");
@@ -180,7 +198,7 @@ async fn every_node_tells_of_all_nodes_and_keys(cluster: &Cluster) {
         let mut cursor = "0".to_owned();
         let mut found = Vec::new();
         loop {
-            let page = client.ask(&format!("SCAN {cursor} MATCH {{* COUNT 2")).await;
+            let page = client.run_pipeline(&format!("SCAN {cursor} MATCH {{* COUNT 2")).await;
             let (next, keys) = page[1..page.len() - 2].split_once(" [").expect("a page");
             found.extend(keys.split_whitespace().map(str::to_owned));
             cursor = next.to_owned();
@@ -190,26 +208,30 @@ async fn every_node_tells_of_all_nodes_and_keys(cluster: &Cluster) {
         }
         found.sort();
         assert_eq!(found, ["{f}", "{n}", "{t}a", "{w}"]);
-        assert_eq!(client.ask("HELLO 3; CLIENT GETNAME").await.matches("proto 3").count(), 1);
+        assert_eq!(
+            client.run_pipeline("HELLO 3; CLIENT GETNAME").await.matches("proto 3").count(),
+            1
+        );
     }
 }
 
-async fn nesting_ends_a_connection_and_nothing_else(cluster: &Cluster) {
-    let mut client = to(&cluster.nodes[0]).await;
-    // It may be closed before all is sent.
+async fn check_deep_nesting_closes_only_the_connection(cluster: &Cluster) {
+    let mut client = connect_plaintext(&cluster.nodes[0]).await;
+    // Ignore errors, because the node may close the connection before the whole request is sent.
     let _sent = client.0.write_all("*1\r\n".repeat(100_000).as_bytes()).await;
     let _closed = client.0.read_to_end(&mut Vec::new()).await;
-    assert_eq!(to(&cluster.nodes[0]).await.ask("PING").await, "PONG");
+    assert_eq!(connect_plaintext(&cluster.nodes[0]).await.run_pipeline("PING").await, "PONG");
 }
 
 #[test]
-fn clients_of_redis_show_a_token_over_tls() {
-    let cluster = start_secure(Cluster::prepare(1, &["--partitions=8"]));
+fn redis_clients_authenticate_over_tls() {
+    let cluster = start_prepared_cluster_securely(Cluster::prepare(1, &["--partitions=8"]));
     let node = &cluster.nodes[0];
     let run = |command: &str| {
-        let (code, said, error) = by_owner(node, node, &command.split(' ').collect::<Vec<_>>());
+        let (code, stdout, error) =
+            run_with_node_certificate(node, node, &command.split(' ').collect::<Vec<_>>());
         assert_eq!(code, 0, "{command}: {error}");
-        said
+        stdout
     };
     let token = run("token create admin");
     run("role create loads");
@@ -218,16 +240,21 @@ fn clients_of_redis_show_a_token_over_tls() {
     let loader = run("token create loader");
     let ca = node.spec.data_dir.join("keys/ca.pem").display().to_string();
     Runtime::new().expect("a runtime").block_on(async {
-        assert_eq!(to(node).await.ask("PING").await, "ERR", "in clear");
-        let mut client = Client(BufReader::new(connect(node.spec.client_address, &ca, None).await));
-        assert_eq!(client.ask("SET a 1; PING; HELLO 3").await, "NOAUTH; NOAUTH; NOAUTH");
-        assert_eq!(client.ask("AUTH wrong; GET a").await, "WRONGPASS; NOAUTH");
+        assert_eq!(
+            connect_plaintext(node).await.run_pipeline("PING").await,
+            "ERR",
+            "plaintext must be rejected"
+        );
+        let mut client =
+            RespClient(BufReader::new(connect_tls(node.spec.client_address, &ca, None).await));
+        assert_eq!(client.run_pipeline("SET a 1; PING; HELLO 3").await, "NOAUTH; NOAUTH; NOAUTH");
+        assert_eq!(client.run_pipeline("AUTH wrong; GET a").await, "WRONGPASS; NOAUTH");
         let login = format!("AUTH admin {}; SET a 1; GET a", token.trim());
-        assert_eq!(client.ask(&login).await, "OK; OK; 1");
-        // From then on it may write some keys, and read none.
+        assert_eq!(client.run_pipeline(&login).await, "OK; OK; 1");
+        // The user `loader` may write keys with the prefix `w:`, and may not read any key.
         let login = format!("AUTH {}; SET w:a 1; SET w:a 2 EX 50; SET a 2", loader.trim());
-        assert_eq!(client.ask(&login).await, "OK; OK; OK; NOPERM");
-        let refused = "GET w:a; MGET a w:a; DEL w:a; TYPE w:a; SCAN 0; SCAN 0 MATCH w:*; DBSIZE";
-        assert_eq!(client.ask(refused).await, ["NOPERM"; 7].join("; "));
+        assert_eq!(client.run_pipeline(&login).await, "OK; OK; OK; NOPERM");
+        let forbidden = "GET w:a; MGET a w:a; DEL w:a; TYPE w:a; SCAN 0; SCAN 0 MATCH w:*; DBSIZE";
+        assert_eq!(client.run_pipeline(forbidden).await, ["NOPERM"; 7].join("; "));
     });
 }

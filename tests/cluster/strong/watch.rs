@@ -1,4 +1,4 @@
-//! Watches: over gRPC, HTTP and the command line, and by the client while nodes die.
+//! Tests of watches over gRPC, HTTP and the CLI, and of the Rust client's watches while nodes fail.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Lines, Write};
@@ -10,70 +10,84 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use coterie::Client;
 use coterie::client::Keyspace;
 use coterie::proto::v1;
-use coterie::proto::v1::step::Action;
+use coterie::proto::v1::operation::Action;
 use coterie::proto::v1::watch_request::Selection;
-use coterie::proto::v1::watch_response::News;
+use coterie::proto::v1::watch_response::Kind;
 use parking_lot::Mutex;
 use serde_json::Value;
 use tonic::{Code, Status, Streaming};
 
-use super::{NAME, path, start, start_with, wait_serves};
-use crate::harness::{Cluster, Grpc, NodeProcess, PATIENCE, coterie, wait_until};
+use super::{
+    NAME, key_path, start_cluster_with_strong_keyspace, start_strong_cluster_with_arguments,
+    wait_until_serving,
+};
+use crate::harness::{
+    Cluster, GrpcClients, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_until,
+};
 
-/// Keys that are written to, each by a writer of its own.
+/// The number of concurrent writers, each with its own key.
 const WRITERS: usize = 6;
-/// Acknowledged writes of each before, while, and after a node is down.
-const WRITES: usize = 40;
+/// The number of acknowledged writes per writer to wait for in each phase of the node failure test:
+/// before the node is killed, while it is down, and after it restarts.
+const WRITES_PER_PHASE: usize = 40;
 
-fn begin(
-    grpc: &Grpc,
+fn start_watch(
+    grpc: &GrpcClients,
     selection: Option<Selection>,
     from: &str,
 ) -> Result<Streaming<v1::WatchResponse>, Status> {
     let keyspace = NAME.to_owned();
     let from = from.to_owned();
     let request = v1::WatchRequest { keyspace, selection, from };
-    grpc.wait(grpc.kv().watch(request)).map(tonic::Response::into_inner)
+    grpc.block_on(grpc.kv().watch(request)).map(tonic::Response::into_inner)
 }
 
-/// The next message that is more than progress.
-fn hear(grpc: &Grpc, stream: &mut Streaming<v1::WatchResponse>) -> v1::WatchResponse {
+/// Returns the next message that is not a progress notification.
+fn next_non_progress_message(
+    grpc: &GrpcClients,
+    stream: &mut Streaming<v1::WatchResponse>,
+) -> v1::WatchResponse {
     loop {
-        let message = async { tokio::time::timeout(PATIENCE, stream.message()).await };
-        let message = grpc.wait(message);
-        let message = message.expect("in time").expect("a message").expect("no end");
-        if !matches!(message.news, Some(News::Progress(_))) {
+        let message = async { tokio::time::timeout(WAIT_TIMEOUT, stream.message()).await };
+        let message = grpc.block_on(message);
+        let message = message
+            .expect("timed out waiting for a message")
+            .expect("a message")
+            .expect("the stream must stay open");
+        if !matches!(message.kind, Some(Kind::Progress(_))) {
             return message;
         }
     }
 }
 
-fn changes(message: v1::WatchResponse) -> Vec<(String, Option<String>, String)> {
-    let Some(News::Changes(changes)) = message.news else { panic!("{message:?} tells no change") };
-    let one = |event: v1::WatchEvent| {
+fn change_events(message: v1::WatchResponse) -> Vec<(String, Option<String>, String)> {
+    let Some(Kind::Changes(changes)) = message.kind else {
+        panic!("expected changes, got {message:?}")
+    };
+    let convert = |event: v1::WatchEvent| {
         let value = event.data.map(|data| match data {
             v1::watch_event::Data::Value(text) => text,
             v1::watch_event::Data::ValueBytes(bytes) => format!("{bytes:?}"),
         });
         (event.key, value, event.version)
     };
-    changes.events.into_iter().map(one).collect()
+    changes.events.into_iter().map(convert).collect()
 }
 
 fn version_of(node: &NodeProcess, key: &str) -> String {
-    let reply = node.get(&path(key)).expect(200).json();
+    let reply = node.get(&key_path(key)).expect_status(200).json();
     reply["version"].as_str().expect("a version").to_owned()
 }
 
 #[test]
-fn changes_come_in_order_and_a_watch_goes_on_by_its_token() {
-    let cluster = start();
-    over_grpc(&cluster);
-    a_transaction_comes_whole(&cluster);
-    an_end_is_told_although_nobody_asks(&cluster);
-    over_http(&cluster.nodes[1]);
-    by_the_command_line(&cluster.nodes[2]);
-    what_is_wrong_is_named(&cluster.nodes[0]);
+fn watch_delivers_in_order_and_resumes_from_token() {
+    let cluster = start_cluster_with_strong_keyspace();
+    check_watch_over_grpc(&cluster);
+    check_transaction_is_one_batch(&cluster);
+    check_expiry_produces_event(&cluster);
+    check_watch_over_http(&cluster.nodes[1]);
+    check_watch_with_cli(&cluster.nodes[2]);
+    check_invalid_watch_requests_are_rejected(&cluster.nodes[0]);
     let status = cluster.nodes[0].status().expect("a status");
     let activities = status["activities"].as_array().expect("activities");
     assert!(activities.iter().any(|activity| activity["name"] == "watches"), "{activities:?}");
@@ -85,110 +99,131 @@ fn changes_come_in_order_and_a_watch_goes_on_by_its_token() {
 }
 
 #[test]
-fn a_watch_outlives_restarts_of_all_nodes_where_nothing_changes() {
-    let mut cluster = start();
+fn idle_watch_resumes_after_full_cluster_restarts() {
+    let mut cluster = start_cluster_with_strong_keyspace();
     let all = Some(Selection::Prefix(String::new()));
-    let grpc = cluster.nodes[0].grpc();
-    let created = hear(&grpc, &mut begin(&grpc, all.clone(), "").expect("a watch"));
-    // Each time the groups have new leaders, of which their logs tell.
+    let grpc = cluster.nodes[0].grpc_clients();
+    let created = next_non_progress_message(
+        &grpc,
+        &mut start_watch(&grpc, all.clone(), "").expect("a watch"),
+    );
+    // Restart the whole cluster three times. Each restart elects new leaders, which append entries
+    // to the Raft logs without changing any key. The old watch token must remain usable.
     for _ in 0..3 {
         for node in &mut cluster.nodes {
             node.terminate();
         }
         cluster.nodes.iter_mut().for_each(NodeProcess::start);
-        cluster.wait_formed();
-        cluster.nodes.iter().for_each(wait_serves);
+        cluster.wait_until_formed();
+        cluster.nodes.iter().for_each(wait_until_serving);
     }
-    let grpc = cluster.nodes[0].grpc();
-    let mut stream = begin(&grpc, all, &created.token).expect("it goes on");
-    assert_eq!(hear(&grpc, &mut stream).token, created.token, "from where it was");
-    cluster.nodes[1].put(&path("k"), "1").expect(200);
-    let told = changes(hear(&grpc, &mut stream));
-    assert!(matches!(&told[..], [(key, Some(value), _)] if key == "k" && value == "1"), "{told:?}");
+    let grpc = cluster.nodes[0].grpc_clients();
+    let mut stream = start_watch(&grpc, all, &created.token).expect("the watch must resume");
+    assert_eq!(
+        next_non_progress_message(&grpc, &mut stream).token,
+        created.token,
+        "the watch must resume at the token"
+    );
+    cluster.nodes[1].put(&key_path("k"), "1").expect_status(200);
+    let events = change_events(next_non_progress_message(&grpc, &mut stream));
+    assert!(
+        matches!(&events[..], [(key, Some(value), _)] if key == "k" && value == "1"),
+        "{events:?}"
+    );
 }
 
-fn over_grpc(cluster: &Cluster) {
+fn check_watch_over_grpc(cluster: &Cluster) {
     let [writer, watched, other] = [0, 1, 2].map(|number| &cluster.nodes[number]);
-    let grpc = watched.grpc();
-    writer.put(&path("g:early"), "0").expect(200);
+    let grpc = watched.grpc_clients();
+    writer.put(&key_path("g:early"), "0").expect_status(200);
     let prefix = Some(Selection::Prefix("g:".to_owned()));
-    let mut stream = begin(&grpc, prefix.clone(), "").expect("a watch");
-    let created = hear(&grpc, &mut stream);
-    assert!(matches!(created.news, Some(News::Created(_))), "{created:?}");
-    writer.put(&path("elsewhere"), "x").expect(200);
-    writer.put(&path("g:k"), "1").expect(200);
+    let mut stream = start_watch(&grpc, prefix.clone(), "").expect("a watch");
+    let created = next_non_progress_message(&grpc, &mut stream);
+    assert!(matches!(created.kind, Some(Kind::Created(_))), "{created:?}");
+    writer.put(&key_path("elsewhere"), "x").expect_status(200);
+    writer.put(&key_path("g:k"), "1").expect_status(200);
     let version = version_of(writer, "g:k");
-    let message = hear(&grpc, &mut stream);
+    let message = next_non_progress_message(&grpc, &mut stream);
     let token = message.token.clone();
-    assert_eq!(changes(message), [("g:k".to_owned(), Some("1".to_owned()), version)]);
+    assert_eq!(change_events(message), [("g:k".to_owned(), Some("1".to_owned()), version)]);
     drop(stream);
-    other.put(&path("g:k"), "2").expect(200);
+    other.put(&key_path("g:k"), "2").expect_status(200);
     let version = version_of(writer, "g:k");
-    writer.delete(&path("g:k")).expect(200);
-    // A delete of nothing changes nothing.
-    writer.delete(&path("g:k")).expect(200);
-    other.put(&path("g:k"), "3").expect(200);
+    writer.delete(&key_path("g:k")).expect_status(200);
+    // Delete the key a second time. It no longer has a value, so the watch must not get another
+    // event.
+    writer.delete(&key_path("g:k")).expect_status(200);
+    other.put(&key_path("g:k"), "3").expect_status(200);
     for node in [watched, other] {
-        let grpc = node.grpc();
-        let mut stream = begin(&grpc, prefix.clone(), &token).expect("it goes on");
-        assert_eq!(hear(&grpc, &mut stream).token, token, "from where it was");
-        let mut told = Vec::new();
-        while told.len() < 3 {
-            told.extend(changes(hear(&grpc, &mut stream)));
+        let grpc = node.grpc_clients();
+        let mut stream = start_watch(&grpc, prefix.clone(), &token).expect("the watch must resume");
+        assert_eq!(
+            next_non_progress_message(&grpc, &mut stream).token,
+            token,
+            "the watch must resume at the token"
+        );
+        let mut events = Vec::new();
+        while events.len() < 3 {
+            events.extend(change_events(next_non_progress_message(&grpc, &mut stream)));
         }
-        assert_eq!(told[0], ("g:k".to_owned(), Some("2".to_owned()), version.clone()));
-        let values: Vec<Option<&str>> = told.iter().map(|(_, value, _)| value.as_deref()).collect();
+        assert_eq!(events[0], ("g:k".to_owned(), Some("2".to_owned()), version.clone()));
+        let values: Vec<Option<&str>> =
+            events.iter().map(|(_, value, _)| value.as_deref()).collect();
         assert_eq!(values, [Some("2"), None, Some("3")]);
     }
 }
 
-fn a_transaction_comes_whole(cluster: &Cluster) {
-    let grpc = cluster.nodes[2].grpc();
+fn check_transaction_is_one_batch(cluster: &Cluster) {
+    let grpc = cluster.nodes[2].grpc_clients();
     let mut stream =
-        begin(&grpc, Some(Selection::Prefix("t:{a}".to_owned())), "").expect("a watch");
-    hear(&grpc, &mut stream);
-    let step = |key: &str| v1::Step {
+        start_watch(&grpc, Some(Selection::Prefix("t:{a}".to_owned())), "").expect("a watch");
+    next_non_progress_message(&grpc, &mut stream);
+    let operation = |key: &str| v1::Operation {
         key: format!("t:{{a}}:{key}"),
         action: Some(Action::Put(key.to_owned().into())),
     };
-    let steps = vec![step("one"), step("two"), step("three")];
-    let request = v1::TransactRequest { keyspace: NAME.to_owned(), steps, session: None };
-    grpc.wait(grpc.kv().transact(request)).expect("written");
-    let told = changes(hear(&grpc, &mut stream));
-    assert_eq!(told.len(), 3, "{told:?}");
-    assert!(told.iter().all(|(_, _, version)| *version == told[0].2), "{told:?}");
+    let operations = vec![operation("one"), operation("two"), operation("three")];
+    let request = v1::TransactRequest { keyspace: NAME.to_owned(), operations, session: None };
+    grpc.block_on(grpc.kv().transact(request)).expect("written");
+    let events = change_events(next_non_progress_message(&grpc, &mut stream));
+    assert_eq!(events.len(), 3, "{events:?}");
+    assert!(events.iter().all(|(_, _, version)| *version == events[0].2), "{events:?}");
 }
 
-fn an_end_is_told_although_nobody_asks(cluster: &Cluster) {
-    let grpc = cluster.nodes[1].grpc();
+fn check_expiry_produces_event(cluster: &Cluster) {
+    let grpc = cluster.nodes[1].grpc_clients();
     let key = Some(Selection::Key("ends".to_owned()));
-    let mut stream = begin(&grpc, key, "").expect("a watch");
-    hear(&grpc, &mut stream);
-    cluster.nodes[0].put(&path("ends?ttl=2s"), "v").expect(200);
-    let values = [(), ()].map(|()| changes(hear(&grpc, &mut stream)).remove(0).1);
+    let mut stream = start_watch(&grpc, key, "").expect("a watch");
+    next_non_progress_message(&grpc, &mut stream);
+    cluster.nodes[0].put(&key_path("ends?ttl=2s"), "v").expect_status(200);
+    let values =
+        [(), ()].map(|()| change_events(next_non_progress_message(&grpc, &mut stream)).remove(0).1);
     assert_eq!(values, [Some("v".to_owned()), None]);
 }
 
-/// The lines of a watch over HTTP, as they come.
-fn http_lines(node: &NodeProcess, path_and_query: &str) -> impl Iterator<Item = Value> + use<> {
+/// Starts a watch over HTTP and returns its JSON lines as they arrive.
+fn watch_over_http(
+    node: &NodeProcess,
+    path_and_query: &str,
+) -> impl Iterator<Item = Value> + use<> {
     let mut stream = TcpStream::connect(node.spec.client_address).expect("a connection");
-    stream.set_read_timeout(Some(PATIENCE)).expect("a timeout");
+    stream.set_read_timeout(Some(WAIT_TIMEOUT)).expect("a timeout");
     let request = format!("GET {path_and_query} HTTP/1.1\r\nhost: {}\r\n\r\n", node.spec.name);
     stream.write_all(request.as_bytes()).expect("sent");
     let lines = BufReader::new(stream).lines().map(|line| line.expect("a line"));
-    // Besides these there are the head, and the lengths of chunks.
+    // Keep only the JSON lines, skipping the HTTP response headers and the chunk size lines.
     lines
         .filter(|line| line.starts_with('{'))
         .map(|line| serde_json::from_str(&line).unwrap_or_else(|error| panic!("{error} in {line}")))
 }
 
-fn over_http(node: &NodeProcess) {
-    let mut lines = http_lines(node, &path("h?watch=true"));
+fn check_watch_over_http(node: &NodeProcess) {
+    let mut lines = watch_over_http(node, &key_path("h?watch=true"));
     let created = lines.next().expect("a line");
     assert_eq!(created["type"], "created");
-    node.put(&path("h"), "1").expect(200);
-    node.put(&path("h2"), "other").expect(200);
-    node.delete(&path("h")).expect(200);
+    node.put(&key_path("h"), "1").expect_status(200);
+    node.put(&key_path("h2"), "other").expect_status(200);
+    node.delete(&key_path("h")).expect_status(200);
     let mut events = Vec::new();
     while events.len() < 2 {
         let line = lines.next().expect("a line");
@@ -198,41 +233,41 @@ fn over_http(node: &NodeProcess) {
     assert_eq!((&events[0]["event"], &events[0]["value"]), (&"put".into(), &"1".into()));
     assert_eq!((&events[1]["event"], &events[1]["key"]), (&"delete".into(), &"h".into()));
     let token = created["token"].as_str().expect("a token");
-    let again = http_lines(node, &path(&format!("h?watch=true&from={token}")));
-    let again: Vec<Value> = again.filter(|line| line["type"] == "changes").take(1).collect();
-    assert_eq!(again[0]["events"][0], events[0]);
-    let mut all = http_lines(node, &format!("/v1/{NAME}?watch=true&prefix=h"));
+    let resumed = watch_over_http(node, &key_path(&format!("h?watch=true&from={token}")));
+    let resumed: Vec<Value> = resumed.filter(|line| line["type"] == "changes").take(1).collect();
+    assert_eq!(resumed[0]["events"][0], events[0]);
+    let mut all = watch_over_http(node, &format!("/v1/{NAME}?watch=true&prefix=h"));
     assert_eq!(all.next().expect("a line")["type"], "created");
-    node.put(&path("h3"), "3").expect(200);
-    let told = all.find(|line| line["type"] == "changes").expect("a change");
-    assert_eq!(told["events"][0]["key"], "h3");
+    node.put(&key_path("h3"), "3").expect_status(200);
+    let change = all.find(|line| line["type"] == "changes").expect("a change");
+    assert_eq!(change["events"][0]["key"], "h3");
 }
 
-/// `coterie watch`, killed when dropped.
-struct Watch {
+/// A `coterie watch` process, which is killed on drop.
+struct WatchProcess {
     child: Child,
     lines: Lines<BufReader<ChildStdout>>,
 }
 
-impl Watch {
-    fn begin(node: &NodeProcess, arguments: &[&str]) -> Watch {
+impl WatchProcess {
+    fn spawn(node: &NodeProcess, arguments: &[&str]) -> WatchProcess {
         let address = node.spec.client_address.to_string();
         let mut command = Command::new(env!("CARGO_BIN_EXE_coterie"));
         command.args(["--node", &address, "watch", NAME]).args(arguments);
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = command.spawn().expect("the coterie binary runs");
         let lines = BufReader::new(child.stdout.take().expect("piped")).lines();
-        Watch { child, lines }
+        WatchProcess { child, lines }
     }
 
-    fn line(&mut self) -> String {
-        self.lines.next().expect("no end").expect("a line")
+    fn next_line(&mut self) -> String {
+        self.lines.next().expect("more output").expect("a line")
     }
 
-    /// The next line that is a change, or says that the watch stands.
-    fn event(&mut self) -> Value {
+    /// Returns the next line that is not a progress notification.
+    fn next_event(&mut self) -> Value {
         loop {
-            let line = self.line();
+            let line = self.next_line();
             let event: Value = serde_json::from_str(&line).expect("JSON");
             if event["event"] != "progress" {
                 return event;
@@ -241,126 +276,140 @@ impl Watch {
     }
 }
 
-impl Drop for Watch {
+impl Drop for WatchProcess {
     fn drop(&mut self) {
-        // It may have ended by itself.
+        // Ignore errors, because the process may already have exited.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 }
 
-fn by_the_command_line(node: &NodeProcess) {
-    let mut watch = Watch::begin(node, &["--prefix", "c:", "--json"]);
-    let created = watch.event();
+fn check_watch_with_cli(node: &NodeProcess) {
+    let mut watch = WatchProcess::spawn(node, &["--prefix", "c:", "--json"]);
+    let created = watch.next_event();
     assert_eq!(created["event"], "created");
-    node.put(&path("c:1"), "one").expect(200);
-    let event = watch.event();
+    node.put(&key_path("c:1"), "one").expect_status(200);
+    let event = watch.next_event();
     assert_eq!((&event["event"], &event["value"]), (&"put".into(), &"one".into()));
     drop(watch);
-    node.delete(&path("c:1")).expect(200);
+    node.delete(&key_path("c:1")).expect_status(200);
     let token = created["token"].as_str().expect("a token");
-    let mut watch = Watch::begin(node, &["--prefix", "c:", "--from", token]);
-    assert_eq!((watch.line(), watch.line()), ("put\tc:1\tone".into(), "delete\tc:1".into()));
+    let mut watch = WatchProcess::spawn(node, &["--prefix", "c:", "--from", token]);
+    assert_eq!(
+        (watch.next_line(), watch.next_line()),
+        ("put\tc:1\tone".into(), "delete\tc:1".into())
+    );
     let pid = watch.child.id();
     let stopped = Command::new("sh").args(["-c", &format!("kill -INT {pid}")]).status();
     assert!(stopped.expect("a shell").success());
-    let status = watch.child.wait().expect("it ends");
+    let status = watch.child.wait().expect("the process must exit");
     let error = std::io::read_to_string(watch.child.stderr.take().expect("piped")).expect("text");
-    assert!(status.success() && error.contains("go on with --from "), "{status} {error}");
+    assert!(status.success() && error.contains("resume with --from "), "{status} {error}");
 }
 
-fn what_is_wrong_is_named(node: &NodeProcess) {
-    let grpc = node.grpc();
-    let refused = |request: v1::WatchRequest| {
-        let status = grpc.wait(grpc.kv().watch(request)).expect_err("refused");
+fn check_invalid_watch_requests_are_rejected(node: &NodeProcess) {
+    let grpc = node.grpc_clients();
+    let rejection = |request: v1::WatchRequest| {
+        let status =
+            grpc.block_on(grpc.kv().watch(request)).expect_err("the watch must be rejected");
         (status.code(), status.message().to_owned())
     };
-    let expected = "a watch, which needs a keyspace of mode strong, is not available in keyspace \
-                    \"default\", whose mode is quorum";
-    let of_quorum = refused(v1::WatchRequest::default());
-    assert_eq!(of_quorum, (Code::FailedPrecondition, expected.to_owned()));
+    let expected = "watch requires a strong keyspace; \"default\" is last-write-wins. Create one \
+                    with `coterie keyspace create NAME --mode strong`";
+    let quorum_error = rejection(v1::WatchRequest::default());
+    assert_eq!(quorum_error, (Code::FailedPrecondition, expected.to_owned()));
     let keyspace = NAME.to_owned();
     let from = "abc".to_owned();
     let (code, message) =
-        refused(v1::WatchRequest { keyspace, from, ..v1::WatchRequest::default() });
+        rejection(v1::WatchRequest { keyspace, from, ..v1::WatchRequest::default() });
     assert_eq!(code, Code::InvalidArgument);
-    assert!(message.starts_with("from: is malformed"), "{message}");
+    assert!(message.starts_with("from: malformed value"), "{message}");
     let keyspace = "nowhere".to_owned();
-    let (code, _) = refused(v1::WatchRequest { keyspace, ..v1::WatchRequest::default() });
+    let (code, _) = rejection(v1::WatchRequest { keyspace, ..v1::WatchRequest::default() });
     assert_eq!(code, Code::NotFound);
-    let reply = node.get("/kv/k?watch=true").expect(400).json();
+    let reply = node.get("/kv/k?watch=true").expect_status(400).json();
     assert_eq!(reply["code"], "not_available");
-    let reply = node.get(&format!("/v1/{NAME}?watch=true&limit=1")).expect(400).json();
+    let reply = node.get(&format!("/v1/{NAME}?watch=true&limit=1")).expect_status(400).json();
     let error = reply["error"].as_str().unwrap_or_default();
-    assert!(error.starts_with("query: \"limit\" is not a parameter here"), "{error}");
-    let (code, _, error) = coterie(node, &["watch", "default"]);
-    assert!(code == 2 && error.contains("needs a keyspace of mode strong"), "{code} {error}");
+    assert!(error.starts_with("query: unknown parameter \"limit\""), "{error}");
+    let (code, _, error) = run_coterie_cli(node, &["watch", "default"]);
+    assert!(code == 2 && error.contains("requires a strong keyspace"), "{code} {error}");
 }
 
 #[test]
-fn a_watch_that_falls_behind_is_lost_and_too_many_are_refused() {
-    let few = ["--watch-history-events-max", "4", "--watches-max", "1"];
-    let mut cluster = start_with(&few);
-    let grpc = cluster.nodes[0].grpc();
+fn watch_that_falls_behind_is_ended_and_watch_limit_is_enforced() {
+    let low_limits = ["--max-watch-history-events", "4", "--max-watches", "1"];
+    let mut cluster = start_strong_cluster_with_arguments(&low_limits);
+    let grpc = cluster.nodes[0].grpc_clients();
     let key = Some(Selection::Key("k".to_owned()));
-    let mut stream = begin(&grpc, key.clone(), "").expect("a watch");
-    let token = hear(&grpc, &mut stream).token;
-    let refused = begin(&grpc, key.clone(), "").expect_err("one is open");
-    assert_eq!(refused.code(), Code::ResourceExhausted);
-    assert_eq!(refused.message(), "overloaded: watches_max is 1");
+    let mut stream = start_watch(&grpc, key.clone(), "").expect("a watch");
+    let token = next_non_progress_message(&grpc, &mut stream).token;
+    let rejection = start_watch(&grpc, key.clone(), "").expect_err("the watch limit is reached");
+    assert_eq!(rejection.code(), Code::ResourceExhausted);
+    assert_eq!(rejection.message(), "node is overloaded: --max-watches (1) reached; retry later");
     drop(stream);
+    // Write more changes than the node's watch history retains, so that a watch can no longer
+    // resume from the resume token obtained earlier.
     for number in 0..20 {
-        cluster.nodes[1].put(&path("k"), &number.to_string()).expect(200);
+        cluster.nodes[1].put(&key_path("k"), &number.to_string()).expect_status(200);
     }
     let mut stream = None;
-    wait_until("the place is free again", PATIENCE, || {
-        stream = Some(begin(&grpc, key.clone(), &token).map_err(|status| status.to_string())?);
+    wait_until("the watch slot is released", WAIT_TIMEOUT, || {
+        stream =
+            Some(start_watch(&grpc, key.clone(), &token).map_err(|status| status.to_string())?);
         Ok::<(), String>(())
     });
-    let mut stream = stream.expect("begun");
-    hear(&grpc, &mut stream);
-    let News::Lost(lost) = hear(&grpc, &mut stream).news.expect("news") else { panic!("not lost") };
+    let mut stream = stream.expect("an open stream");
+    next_non_progress_message(&grpc, &mut stream);
+    let Kind::Lost(lost) =
+        next_non_progress_message(&grpc, &mut stream).kind.expect("a message kind")
+    else {
+        panic!("expected a lost watch")
+    };
     assert!(lost.oldest > lost.position, "{lost:?}");
-    let end = grpc.wait(stream.message()).expect("an end");
+    let end = grpc.block_on(stream.message()).expect("a clean end of stream");
     assert_eq!(end, None);
-    let (code, _, error) = coterie(&cluster.nodes[1], &["watch", NAME, "k", "--from", &token]);
-    assert!(code == 1 && error.contains("the watch is lost"), "{code} {error}");
-    // A node that stops does not wait for those who watch.
-    let mut stream = begin(&grpc, key, "").expect("a watch");
-    hear(&grpc, &mut stream);
+    let (code, _, error) =
+        run_coterie_cli(&cluster.nodes[1], &["watch", NAME, "k", "--from", &token]);
+    assert!(code == 1 && error.contains("the watch cannot resume"), "{code} {error}");
+    // A node that shuts down must not wait for open watches.
+    let mut stream = start_watch(&grpc, key, "").expect("a watch");
+    next_non_progress_message(&grpc, &mut stream);
     assert!(cluster.nodes[0].terminate().success());
-    let ended = grpc.wait(stream.message()).expect_err("it ends with the node");
-    assert_eq!(ended.code(), Code::Unavailable);
+    let error =
+        grpc.block_on(stream.message()).expect_err("the stream must fail when the node stops");
+    assert_eq!(error.code(), Code::Unavailable);
 }
 
-/// What writers were told, and what a watcher was, of one key: values name their write.
+/// Two collections of values for each key: those from acknowledged writes, and those reported by
+/// the watch. Every write to a key has a unique value.
 #[derive(Default)]
-struct Told {
+struct WriteHistory {
     acknowledged: Mutex<BTreeMap<String, Vec<String>>>,
     watched: Mutex<BTreeMap<String, Vec<String>>>,
     writes: AtomicUsize,
-    is_over: AtomicBool,
+    should_stop: AtomicBool,
 }
 
-async fn write(keyspace: Keyspace, told: Arc<Told>, number: usize) {
+async fn write_until_stopped(keyspace: Keyspace, history: Arc<WriteHistory>, number: usize) {
     let key = format!("w:{number}");
     let mut attempt = 0;
-    while !told.is_over.load(Ordering::Relaxed) {
+    while !history.should_stop.load(Ordering::Relaxed) {
         attempt += 1;
         let value = attempt.to_string();
         if keyspace.put(&key, value.clone()).await.is_ok() {
-            told.acknowledged.lock().entry(key.clone()).or_default().push(value);
-            told.writes.fetch_add(1, Ordering::Relaxed);
+            history.acknowledged.lock().entry(key.clone()).or_default().push(value);
+            history.writes.fetch_add(1, Ordering::Relaxed);
         }
     }
 }
 
-async fn watch(keyspace: Keyspace, told: Arc<Told>) {
-    let mut watching = keyspace.watch().prefix("w:").await.expect("a watch");
+async fn record_watch_events(keyspace: Keyspace, history: Arc<WriteHistory>) {
+    let mut stream = keyspace.watch().prefix("w:").await.expect("a watch");
     loop {
-        // While no node serves in time, it is asked again.
-        let Ok(changes) = watching.next().await else { continue };
-        let mut watched = told.watched.lock();
+        // An error means that no node responded in time. Calling `next` again resumes the watch.
+        let Ok(changes) = stream.next().await else { continue };
+        let mut watched = history.watched.lock();
         for event in changes.events {
             let value = event.value.expect("nothing is deleted");
             let value = String::from_utf8(value.to_vec()).expect("text");
@@ -369,75 +418,83 @@ async fn watch(keyspace: Keyspace, told: Arc<Told>) {
     }
 }
 
-/// A node dies that leads some partitions, follows in others, and serves the watch.
+/// Kills the node that serves a watch while clients keep writing. That node also leads some
+/// partitions and follows others. The watch must still report every acknowledged write exactly once
+/// and in order.
 #[test]
-fn every_acknowledged_write_is_watched_once_while_nodes_die() {
-    let mut cluster = start();
+fn acknowledged_writes_are_observed_once_across_node_failure() {
+    let mut cluster = start_cluster_with_strong_keyspace();
     let addresses: Vec<String> =
         cluster.nodes.iter().map(|node| node.spec.client_address.to_string()).collect();
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-    let told = Arc::new(Told::default());
+    let history = Arc::new(WriteHistory::default());
     let writers = Client::builder().nodes(&addresses[..2]).connect().expect("a client");
-    // A strict client asks its nodes in their order: the last one first.
+    // With `strict()`, the client tries its nodes in the given order. Reverse the list, so that the
+    // watch is served by the last node, which the test later kills.
     let reversed = addresses.iter().rev();
     let watcher = Client::builder().nodes(reversed).strict().connect().expect("a client");
-    let watching = runtime.spawn(watch(watcher.keyspace(NAME), told.clone()));
-    wait_until("the last node has the watch", PATIENCE, || {
+    let watch_task = runtime.spawn(record_watch_events(watcher.keyspace(NAME), history.clone()));
+    wait_until("the last node serves the watch", WAIT_TIMEOUT, || {
         let metrics = cluster.nodes[2].get("/metrics").text();
         let open = metrics.lines().any(|line| line == "coterie_watches_open 1");
         if open { Ok(()) } else { Err("no watch is open") }
     });
-    let writing: Vec<_> = (0..WRITERS)
-        .map(|number| runtime.spawn(write(writers.keyspace(NAME), told.clone(), number)))
+    let writer_tasks: Vec<_> = (0..WRITERS)
+        .map(|number| {
+            runtime.spawn(write_until_stopped(writers.keyspace(NAME), history.clone(), number))
+        })
         .collect();
-    let written = |more: usize| {
-        let due = told.writes.load(Ordering::Relaxed) + more * WRITERS;
-        wait_until("writers go on", PATIENCE, || {
-            let writes = told.writes.load(Ordering::Relaxed);
-            if writes >= due { Ok(()) } else { Err(writes) }
+    let wait_for_writes = |count: usize| {
+        let target = history.writes.load(Ordering::Relaxed) + count * WRITERS;
+        wait_until("the writers make progress", WAIT_TIMEOUT, || {
+            let writes = history.writes.load(Ordering::Relaxed);
+            if writes >= target { Ok(()) } else { Err(writes) }
         });
     };
-    written(WRITES);
+    wait_for_writes(WRITES_PER_PHASE);
     cluster.nodes[2].kill();
-    written(WRITES);
+    wait_for_writes(WRITES_PER_PHASE);
     cluster.nodes[2].start();
     cluster.nodes[2].wait_ready();
-    written(WRITES);
-    told.is_over.store(true, Ordering::Relaxed);
-    for writer in writing {
-        runtime.block_on(writer).expect("a writer ends");
+    wait_for_writes(WRITES_PER_PHASE);
+    history.should_stop.store(true, Ordering::Relaxed);
+    for writer in writer_tasks {
+        runtime.block_on(writer).expect("a writer must not panic");
     }
-    wait_until("all is watched", PATIENCE, || is_watched(&told));
-    watching.abort();
-    let acknowledged = told.acknowledged.lock();
-    let watched = told.watched.lock();
+    wait_until("every acknowledged write is observed", WAIT_TIMEOUT, || {
+        check_watch_saw_all_acknowledged_writes(&history)
+    });
+    watch_task.abort();
+    let acknowledged = history.acknowledged.lock();
+    let watched = history.watched.lock();
     for (key, acknowledged) in acknowledged.iter() {
         let watched = &watched[key];
-        let mut once = watched.clone();
-        once.sort();
-        once.dedup();
-        assert_eq!(once.len(), watched.len(), "{key} is told twice: {watched:?}");
-        // A write whose outcome nobody knows may be watched, too.
-        let told: Vec<&String> =
+        let mut unique = watched.clone();
+        unique.sort();
+        unique.dedup();
+        assert_eq!(unique.len(), watched.len(), "duplicate event for {key}: {watched:?}");
+        // Writes with an unknown outcome may also be observed, so compare only the acknowledged
+        // ones.
+        let observed: Vec<&String> =
             watched.iter().filter(|value| acknowledged.contains(value)).collect();
-        assert!(told.into_iter().eq(acknowledged), "{key}: {acknowledged:?} and {watched:?}");
+        assert!(observed.into_iter().eq(acknowledged), "{key}: {acknowledged:?} and {watched:?}");
     }
 }
 
-fn is_watched(told: &Told) -> Result<(), String> {
-    let acknowledged = told.acknowledged.lock();
-    let watched = told.watched.lock();
+fn check_watch_saw_all_acknowledged_writes(history: &WriteHistory) -> Result<(), String> {
+    let acknowledged = history.acknowledged.lock();
+    let watched = history.watched.lock();
     let count =
         |values: &BTreeMap<String, Vec<String>>| values.values().map(Vec::len).sum::<usize>();
-    let lacks = acknowledged.iter().find_map(|(key, values)| {
+    let first_missing = acknowledged.iter().find_map(|(key, values)| {
         let watched = watched.get(key);
-        let lacking = values.iter().find(|value| !watched.is_some_and(|all| all.contains(value)));
-        lacking.map(|value| format!("{value} of {key}"))
+        let missing = values.iter().find(|value| !watched.is_some_and(|all| all.contains(value)));
+        missing.map(|value| format!("{value} of {key}"))
     });
-    match lacks {
+    match first_missing {
         None => Ok(()),
-        Some(lacking) => Err(format!(
-            "{lacking} is missing among {} of {}",
+        Some(missing) => Err(format!(
+            "{missing} is missing; observed {} of {} writes",
             count(&watched),
             count(&acknowledged)
         )),

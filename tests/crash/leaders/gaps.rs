@@ -1,13 +1,13 @@
-//! How long writes were not acknowledged.
+//! Measures the periods during which a partition acknowledged no writes.
 
 use std::fmt;
 
-/// Times in nanoseconds.
+/// The durations, in nanoseconds, of periods during which a partition acknowledged no writes.
 #[derive(Debug, Default)]
-pub(crate) struct Gaps(Vec<u64>);
+pub(crate) struct WriteGaps(Vec<u64>);
 
-impl Gaps {
-    pub(crate) fn note(&mut self, gap: u64) {
+impl WriteGaps {
+    pub(crate) fn record(&mut self, gap: u64) {
         self.0.push(gap);
     }
 
@@ -16,14 +16,14 @@ impl Gaps {
     }
 }
 
-impl fmt::Display for Gaps {
+impl fmt::Display for WriteGaps {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut sorted = self.0.clone();
         sorted.sort_unstable();
-        let at = |percent: usize| {
+        let percentile = |percent: usize| {
             let rank = (sorted.len() * percent).div_ceil(100).max(1);
             sorted.get(rank - 1).copied().unwrap_or_default() / 1_000_000
         };
-        write!(f, "p50 {} ms, p99 {} ms of {}", at(50), at(99), sorted.len())
+        write!(f, "p50 {} ms, p99 {} ms ({} samples)", percentile(50), percentile(99), sorted.len())
     }
 }

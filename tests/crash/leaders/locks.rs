@@ -1,190 +1,220 @@
-//! A lock has no second holder before the log has ended the first one's, also where that holder and
-//! leaders stand still; and its fencing tokens rise.
+//! Checks that a lock is not granted again before it expires, even when its holder and Raft leaders
+//! are paused, and that fencing tokens increase.
 //!
-//! Each contender is a `coterie lock` of its own, whose command notes its token. A holder that
-//! stands still releases nothing. So the next token must be as late as the end that the log had.
+//! Each contender is a separate `coterie lock` process, which records its fencing token once it
+//! holds the lock. A paused holder never releases the lock, so the next holder can only get it
+//! after it expires. A fencing token contains the time of the grant, so the test checks that the
+//! next holder's token is not earlier than the expiry.
 
 use std::fs;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use crate::harness::{Cluster, NodeProcess, PATIENCE, signals, wait_for};
-use crate::leaders::crew::KEYSPACE;
-use crate::leaders::steering::Steering;
+use crate::harness::{Cluster, NodeProcess, WAIT_TIMEOUT, signals, wait_for};
+use crate::leaders::admin::ClusterAdmin;
+use crate::leaders::workers::KEYSPACE;
 use crate::leaders::{ARGUMENTS, NODES};
-use crate::plan::{Plan, pass};
+use crate::plan::{TestPlan, sleep_for_random_time};
 
 const LOCK: &str = "job";
-/// How long a lock outlives its holder.
+/// The lock's TTL: how long it remains held after its holder stops renewing it.
 const TTL: &str = "3s";
-/// How long a lock may take to pass on. While leaders stand still, contenders may take it without
-/// hearing so, one after another.
-const PASSES_ON_MAX: Duration = Duration::from_secs(90);
-/// Notes the contender's number and its token, and ends with its input.
-const NOTE_TOKEN: &str = r#"echo "$0 $COTERIE_FENCING_TOKEN" >>"$1"; exec cat"#;
-/// The exit code of one that has lost the lock.
+/// How long the test waits for another contender to acquire the lock.
+///
+/// The timeout is long because, while leaders are paused, a contender can be granted the lock
+/// without receiving the response. That grant must then expire, and this can happen several times
+/// in a row.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(90);
+/// The shell command that a contender runs while it holds the lock. It appends the contender's
+/// number and fencing token to a file, and then runs until stdin is closed.
+const RECORD_TOKEN: &str = r#"echo "$0 $COTERIE_FENCING_TOKEN" >>"$1"; exec cat"#;
+/// The exit code of `coterie lock` after losing the lock.
 const LOCK_LOST: i32 = 8;
 
-struct Contender {
+/// A process that competes for the lock.
+struct LockContender {
     number: usize,
     node: usize,
     child: Child,
 }
 
-impl Contender {
-    fn signal(&self, name: &str) {
-        signals::signal(self.child.id(), name);
+impl LockContender {
+    fn send_signal(&self, name: &str) {
+        signals::send_signal(self.child.id(), name);
     }
 }
 
-impl Drop for Contender {
+impl Drop for LockContender {
     fn drop(&mut self) {
-        // It may have ended by itself.
+        // The process may have exited already.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 }
 
-/// One contender at each node, and those that were there before.
-struct Contest<'a> {
+/// The processes that compete for the lock, one per node, and their shared file. Every lock holder
+/// records its fencing token in that file.
+struct LockContest<'a> {
     cluster: &'a Cluster,
-    contenders: Vec<Contender>,
+    contenders: Vec<LockContender>,
     tokens: PathBuf,
-    /// The highest token that was known when each contender began.
-    known: Vec<u64>,
+    /// The highest fencing token recorded so far when each contender process started. The entries
+    /// are in start order.
+    highest_at_start: Vec<u64>,
 }
 
-/// A lock whose holder stands still.
+/// A lock whose holder is paused.
 #[derive(Debug)]
-struct Held {
-    /// The holder's place among the contenders.
-    by: usize,
+struct HeldLock {
+    /// The holder's index in the list of contenders.
+    holder_index: usize,
     token: u64,
-    end_ms: u64,
+    expires_at_ms: u64,
     /// The node that leads the lock's group.
     leader: usize,
 }
 
-impl<'a> Contest<'a> {
-    fn begin(cluster: &'a Cluster) -> Self {
+impl<'a> LockContest<'a> {
+    fn start(cluster: &'a Cluster) -> Self {
         let tokens = cluster.root.path().join("tokens");
         fs::write(&tokens, "").expect("a file for tokens");
-        let mut contest = Contest { cluster, contenders: Vec::new(), tokens, known: Vec::new() };
+        let mut contest =
+            LockContest { cluster, contenders: Vec::new(), tokens, highest_at_start: Vec::new() };
         for node in 0..NODES {
-            let contender = contest.contender(node);
+            let contender = contest.spawn_contender(node);
             contest.contenders.push(contender);
         }
         contest
     }
 
-    fn contender(&mut self, node: usize) -> Contender {
-        let number = self.known.len();
-        self.known.push(self.tokens().last().map_or(0, |(token, _)| *token));
+    fn spawn_contender(&mut self, node: usize) -> LockContender {
+        let number = self.highest_at_start.len();
+        self.highest_at_start
+            .push(self.recorded_fencing_tokens().last().map_or(0, |(token, _)| *token));
         let address = self.cluster.nodes[node].spec.client_address.to_string();
         let mut command = Command::new(env!("CARGO_BIN_EXE_coterie"));
         command.args(["--node", &address, "lock", LOCK, "-k", KEYSPACE]);
-        command.args(["--ttl", TTL, "--wait", "10m", "--", "sh", "-c", NOTE_TOKEN]);
+        command.args(["--ttl", TTL, "--wait", "10m", "--", "sh", "-c", RECORD_TOKEN]);
         command.arg(number.to_string()).arg(&self.tokens);
         command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
-        Contender { number, node, child: command.spawn().expect("the coterie binary runs") }
+        LockContender { number, node, child: command.spawn().expect("the coterie binary runs") }
     }
 
-    /// All tokens so far, in their order, with their holders' numbers.
-    fn tokens(&self) -> Vec<(u64, usize)> {
-        let noted = fs::read_to_string(&self.tokens).expect("text");
+    /// Returns all recorded tokens in ascending order, each with its holder's number.
+    fn recorded_fencing_tokens(&self) -> Vec<(u64, usize)> {
+        let recorded = fs::read_to_string(&self.tokens).expect("text");
         let parse = |line: &str| {
             let (number, token) = line.split_once(' ').expect("a number and a token");
             (token.parse().expect("a token"), number.parse().expect("a number"))
         };
-        let mut tokens: Vec<(u64, usize)> = noted.lines().map(parse).collect();
+        let mut tokens: Vec<(u64, usize)> = recorded.lines().map(parse).collect();
         tokens.sort_unstable();
         tokens
     }
 
-    /// Has others take the places of contenders that could not reach a leader, or lost the lock.
-    fn replace_ended(&mut self, paused: Option<usize>) {
-        for place in 0..self.contenders.len() {
-            let Contender { node, child, .. } = &mut self.contenders[place];
-            let has_ended = child.try_wait().expect("a child of ours").is_some();
-            if has_ended && Some(*node) != paused {
+    /// Replaces the contenders that exited because they could not reach a leader or lost the lock.
+    fn replace_exited_contenders(&mut self, paused: Option<usize>) {
+        for index in 0..self.contenders.len() {
+            let LockContender { node, child, .. } = &mut self.contenders[index];
+            let has_exited = child.try_wait().expect("a child process").is_some();
+            if has_exited && Some(*node) != paused {
                 let node = *node;
-                self.contenders[place] = self.contender(node);
+                self.contenders[index] = self.spawn_contender(node);
             }
         }
     }
 
-    /// Has the present holder stand still, if it holds the lock then.
-    fn stop_holder(&mut self) -> Result<Held, String> {
-        self.replace_ended(None);
-        let (token, number) = self.tokens().pop().ok_or("nobody has had it")?;
-        let by = self.contenders.iter().position(|it| it.number == number);
-        let by = by.ok_or("its last holder has ended")?;
-        let holder = &self.contenders[by];
-        holder.signal("STOP");
-        let held = self.held_by(holder);
+    /// Pauses the process that acquired the lock most recently. If it turns out not to hold the
+    /// lock anymore, resumes it and returns an error.
+    fn pause_holder(&mut self) -> Result<HeldLock, String> {
+        self.replace_exited_contenders(None);
+        let (token, number) =
+            self.recorded_fencing_tokens().pop().ok_or("no contender has acquired the lock yet")?;
+        let holder_index = self.contenders.iter().position(|contender| contender.number == number);
+        let holder_index = holder_index.ok_or("the last holder has exited")?;
+        let holder = &self.contenders[holder_index];
+        holder.send_signal("STOP");
+        let held = self.lock_expiry_and_leader(holder);
         if held.is_err() {
-            holder.signal("CONT");
+            holder.send_signal("CONT");
         }
-        held.map(|(end_ms, leader)| Held { by, token, end_ms, leader })
+        held.map(|(expires_at_ms, leader)| HeldLock { holder_index, token, expires_at_ms, leader })
     }
 
-    /// The end of a contender's lock by the log, and which node leads there.
-    fn held_by(&self, holder: &Contender) -> Result<(u64, usize), String> {
+    /// Returns the expiry of `holder`'s lock and the index of the node that leads its group.
+    fn lock_expiry_and_leader(&self, holder: &LockContender) -> Result<(u64, usize), String> {
         let nodes = &self.cluster.nodes;
         let path = format!("/v1/{KEYSPACE}/{LOCK}");
-        let reply = nodes[holder.node].try_http("GET", &path, &[], b"");
+        let reply = nodes[holder.node].try_http_request("GET", &path, &[], b"");
         let reply = reply.map_err(|error| error.to_string())?;
-        let leads =
-            |it: &NodeProcess| it.spec.client_address.to_string() == reply.header("coterie-leader");
-        let leader = nodes.iter().position(leads);
+        let is_leader = |node: &NodeProcess| {
+            node.spec.client_address.to_string() == reply.header("coterie-leader")
+        };
+        let leader = nodes.iter().position(is_leader);
         let held = if reply.status == 200 { reply.json() } else { return Err(reply.text()) };
-        // The value of a lock has its holder's process.
+        // The lock's value contains the holder's PID.
         let process = format!(":{}#", holder.child.id());
-        let is_its = held["value"].as_str().is_some_and(|value| value.contains(&process));
-        let found = held["expires_at_ms"].as_u64().zip(leader).filter(|_| is_its);
+        let is_holder = held["value"].as_str().is_some_and(|value| value.contains(&process));
+        let found = held["expires_at_ms"].as_u64().zip(leader).filter(|_| is_holder);
         found.ok_or_else(|| held.to_string())
     }
 }
 
 #[test]
-fn a_lock_passes_on_behind_its_end_while_holders_and_leaders_stand_still() {
-    let test = "leaders::locks::\
-                a_lock_passes_on_behind_its_end_while_holders_and_leaders_stand_still";
-    let plan = Plan::of(test, 3, 12);
-    let mut dice = plan.dice();
+fn lock_is_not_granted_before_expiry() {
+    let test = "leaders::locks::lock_is_not_granted_before_expiry";
+    let plan = TestPlan::new(test, 3, 12);
+    let mut rng = plan.rng();
     let cluster = Cluster::start_with(NODES, &ARGUMENTS);
-    let steering = Steering::begin(&cluster);
-    let mut contest = Contest::begin(&cluster);
+    let admin = ClusterAdmin::start(&cluster);
+    let mut contest = LockContest::start(&cluster);
     for round in 0..plan.rounds {
-        pass(&mut dice, 0, 1000);
-        let held = wait_for("a holder stands still", PATIENCE, || contest.stop_holder());
-        let beside = [Some(held.leader), None, Some(contest.contenders[held.by].node)];
-        let paused = beside[round % beside.len()];
+        sleep_for_random_time(&mut rng, 0, 1000);
+        let held = wait_for("a holder is paused", WAIT_TIMEOUT, || contest.pause_holder());
+        // In addition to the lock holder, pause a different node in each round: first the Raft
+        // leader of the lock's group, then no node, then the node that the holder is connected to.
+        let candidates =
+            [Some(held.leader), None, Some(contest.contenders[held.holder_index].node)];
+        let paused = candidates[round % candidates.len()];
         paused.into_iter().for_each(|node| cluster.nodes[node].pause());
-        let next = wait_for("the lock has another holder", PASSES_ON_MAX, || {
-            contest.replace_ended(paused);
-            let later = contest.tokens().into_iter().find(|(token, _)| *token > held.token);
-            later.ok_or("nobody yet")
+        let next = wait_for("the lock has another holder", HANDOVER_TIMEOUT, || {
+            contest.replace_exited_contenders(paused);
+            let later = contest
+                .recorded_fencing_tokens()
+                .into_iter()
+                .find(|(token, _)| *token > held.token);
+            later.ok_or("no new holder yet")
         });
-        // A token has the time of its entry, above 16 bits of a counter.
-        assert!(next.0 >> 16 >= held.end_ms, "{next:?} came before the end of {held:?}");
+        // A fencing token consists of its log entry's timestamp in milliseconds, followed by a
+        // 16-bit counter. Shifting out the counter gives the time at which the lock was granted.
+        assert!(
+            next.0 >> 16 >= held.expires_at_ms,
+            "{next:?} was granted before the expiry of {held:?}"
+        );
         paused.into_iter().for_each(|node| cluster.nodes[node].resume());
-        let woken = &mut contest.contenders[held.by];
-        woken.signal("CONT");
-        let status = wait_for("the holder that woke up ends", PATIENCE, || {
-            woken.child.try_wait().expect("a child of ours").ok_or("it still runs")
+        let resumed = &mut contest.contenders[held.holder_index];
+        resumed.send_signal("CONT");
+        let status = wait_for("the resumed holder exits", WAIT_TIMEOUT, || {
+            resumed.child.try_wait().expect("a child process").ok_or("still running")
         });
         assert_eq!(status.code(), Some(LOCK_LOST), "{held:?}");
-        steering.await_leaders();
+        admin.wait_for_leaders();
     }
-    let tokens = contest.tokens();
-    println!("{} contenders came, and had the lock {} times", contest.known.len(), tokens.len());
+    let tokens = contest.recorded_fencing_tokens();
+    println!(
+        "{} contenders acquired the lock {} times",
+        contest.highest_at_start.len(),
+        tokens.len()
+    );
     for pair in tokens.windows(2) {
-        assert!(pair[0].0 < pair[1].0, "two holders have one token: {pair:?}");
+        assert!(pair[0].0 < pair[1].0, "two holders have the same token: {pair:?}");
     }
     for (token, number) in tokens {
-        let known = contest.known[number];
-        assert!(token > known, "{token} came later than {known}, and is not above it");
+        let highest_at_start = contest.highest_at_start[number];
+        assert!(
+            token > highest_at_start,
+            "token {token} was issued after {highest_at_start} but is not greater"
+        );
     }
 }

@@ -1,128 +1,157 @@
-//! `kill -9` of leaders under load, and leaders that hand on: what clients of a strong keyspace
-//! saw is linearizable, and lists that were appended to show no loss, duplicate or reorder.
+//! Kills Raft leaders and transfers leadership under load.
 //!
-//! Four workloads run through `coterie::Client` with its sessions and retries: registers with
-//! every kind of call, and compare-and-set on what was read (both judged by search); lists (judged
-//! by their elements); and registers in bulk whose values all differ (judged by zones).
+//! The histories that clients of a strong keyspace observe must be linearizable, and appended lists
+//! must show no lost, duplicated or reordered elements. Four workloads run through
+//! `coterie::Client`, with its sessions and retries:
 //!
-//! Prints how long writes to a partition were not acknowledged after its leader was killed, and
-//! while its leader handed on as an operator asked it to.
+//! * registers with every kind of operation, checked by searching for a valid order;
+//! * read-modify-write with compare-and-set, also checked by that search;
+//! * append-only lists, checked by the order of their elements;
+//! * high-volume registers with unique values, checked by a faster checker that needs no search
+//!   (`linearizability::zones`).
 //!
-//! `pipelines` does the same with clients of Redis, and `locks` has holders of a lock and leaders
-//! stand still.
+//! The test prints how long a partition acknowledged no writes after a leader was killed and during
+//! a leadership transfer.
+//!
+//! The `pipelines` module kills leaders under pipelined Redis clients, and the `locks` module
+//! pauses lock holders and leaders.
 
-mod crew;
+mod admin;
 mod gaps;
 mod locks;
 mod pipelines;
-mod steering;
+mod workers;
 
-use crate::dice::Dice;
-use crate::harness::{Cluster, PATIENCE, wait_for};
-use crate::leaders::crew::{Crew, Histories, PARTITIONS, Workload};
-use crate::leaders::gaps::Gaps;
-use crate::leaders::steering::Steering;
+use crate::harness::{Cluster, WAIT_TIMEOUT, wait_for};
+use crate::leaders::admin::ClusterAdmin;
+use crate::leaders::gaps::WriteGaps;
+use crate::leaders::workers::{Histories, PARTITIONS, Workers, Workload};
 use crate::linearizability::{appends, search, zones};
-use crate::plan::{Plan, pass};
+use crate::plan::{TestPlan, sleep_for_random_time};
+use crate::rng::SimRng;
 
 const ARGUMENTS: [&str; 4] =
-    ["--partitions=8", "--wal-segment-bytes=4MiB", "--disk-reserve-bytes=1MiB", "--log-level=info"];
+    ["--partitions=8", "--wal-segment-size=4MiB", "--disk-reserve=1MiB", "--log-level=info"];
 
 const NODES: usize = 3;
-/// Leaders that hand on after each kill.
+/// Number of leadership transfers that the test performs after each leader kill.
 const TRANSFERS_PER_ROUND: usize = 3;
-/// Acknowledged writes that each workload has to come to in a round, on a busy machine too.
-const WRITES_PER_ROUND_MIN: usize = 20;
+/// The minimum number of writes that each workload must get acknowledged per round. It is low
+/// enough to be met on a busy machine.
+const MIN_WRITES_PER_ROUND: usize = 20;
 
 #[test]
-fn histories_are_linearizable_while_leaders_are_killed_and_hand_on() {
-    let test = "leaders::histories_are_linearizable_while_leaders_are_killed_and_hand_on";
-    let plan = Plan::of(test, 3, 30);
-    let mut dice = plan.dice();
+fn histories_are_linearizable_across_leader_changes() {
+    let test = "leaders::histories_are_linearizable_across_leader_changes";
+    let plan = TestPlan::new(test, 3, 30);
+    let mut rng = plan.rng();
     let mut cluster = Cluster::start_with(NODES, &ARGUMENTS);
-    let steering = Steering::begin(&cluster);
-    let crew = Crew::start(&cluster, steering.tags(), &dice);
-    let mut killed = Gaps::default();
-    let mut handed_on = Gaps::default();
+    let admin = ClusterAdmin::start(&cluster);
+    let workers = Workers::start(&cluster, admin.hash_tags(), &rng);
+    let mut kill_gaps = WriteGaps::default();
+    let mut transfer_gaps = WriteGaps::default();
     for round in 0..plan.rounds {
-        crew.set_round(round);
-        pass(&mut dice, 200, 1000);
-        // The first victim stays away until the others lead; later ones may be back before.
-        let stays_away = round == 0 || dice.chance(700);
-        kill_a_leader(&mut cluster, &steering, &crew, &mut dice, stays_away, &mut killed);
+        workers.set_round(round);
+        sleep_for_random_time(&mut rng, 200, 1000);
+        // In the first round, the killed leader stays down until new leaders are elected. In later
+        // rounds it is sometimes restarted before that.
+        let stays_down = round == 0 || rng.chance(700);
+        kill_and_restart_leader(
+            &mut cluster,
+            &admin,
+            &workers,
+            &mut rng,
+            stays_down,
+            &mut kill_gaps,
+        );
         for _ in 0..TRANSFERS_PER_ROUND {
-            hand_on(&cluster, &steering, &crew, &mut dice, &mut handed_on);
+            transfer_leadership(&cluster, &admin, &workers, &mut rng, &mut transfer_gaps);
         }
     }
-    let histories = crew.finish();
+    let histories = workers.finish();
     println!("{histories}");
-    println!("leader killed, until the next acknowledged write: {killed}");
-    println!("leader handed on, between acknowledged writes: {handed_on}");
-    assert!(!killed.is_empty() && !handed_on.is_empty(), "no leader was lost under load");
-    judge(&histories, plan.rounds * WRITES_PER_ROUND_MIN);
+    println!("leader killed, until the next acknowledged write: {kill_gaps}");
+    println!("leadership transferred, between acknowledged writes: {transfer_gaps}");
+    assert!(
+        !kill_gaps.is_empty() && !transfer_gaps.is_empty(),
+        "no leader change happened under load"
+    );
+    check_histories(&histories, plan.rounds * MIN_WRITES_PER_ROUND);
 }
 
-/// Kills a node that leads, and waits until the cluster is whole again.
-fn kill_a_leader(
+/// Kills a leader, restarts it, and waits until the cluster is healthy again.
+fn kill_and_restart_leader(
     cluster: &mut Cluster,
-    steering: &Steering,
-    crew: &Crew,
-    dice: &mut Dice,
-    stays_away: bool,
-    gaps: &mut Gaps,
+    admin: &ClusterAdmin,
+    workers: &Workers,
+    rng: &mut SimRng,
+    stays_down: bool,
+    gaps: &mut WriteGaps,
 ) {
-    let group = dice.between(0, u64::from(PARTITIONS) - 1);
+    let group = rng.between(0, u64::from(PARTITIONS) - 1);
     let group = u32::try_from(group).expect("few partitions");
-    // A leader may be handed on between the two questions.
-    let (victim, affected) = wait_for("a node that leads", PATIENCE, || {
-        let victim = steering.leader_of(group);
-        let affected = steering.led_by(victim);
-        if affected.is_empty() { Err("it has handed on") } else { Ok((victim, affected)) }
+    // Retry, because leadership can move between looking up the group's leader and listing the
+    // groups that this node leads.
+    let (victim, affected) = wait_for("a node leads a group", WAIT_TIMEOUT, || {
+        let victim = admin.wait_for_leader_of(group);
+        let affected = admin.partitions_led_by(victim);
+        if affected.is_empty() { Err("leadership has moved") } else { Ok((victim, affected)) }
     });
     let id = cluster.nodes[victim].node_id();
     cluster.nodes[victim].kill();
-    let moment = crew.now();
-    if stays_away {
+    let killed_at = workers.now();
+    if stays_down {
         for partition in affected {
-            let what = format!("partition {partition} acknowledges a write without its leader");
-            let acknowledged = wait_for(&what, PATIENCE, || {
-                crew.first_of_another(partition, moment, &id).ok_or("none yet")
+            let description =
+                format!("partition {partition} acknowledges a write without its leader");
+            let acknowledged = wait_for(&description, WAIT_TIMEOUT, || {
+                workers.first_ack_time_from_other_node(partition, killed_at, &id).ok_or("none yet")
             });
-            gaps.note(acknowledged - moment);
+            gaps.record(acknowledged - killed_at);
         }
     } else {
-        pass(dice, 0, 300);
+        sleep_for_random_time(rng, 0, 300);
     }
     cluster.nodes[victim].start();
-    cluster.wait_formed();
-    steering.await_leaders();
+    cluster.wait_until_formed();
+    admin.wait_for_leaders();
 }
 
-/// Has one leader hand on to another node.
-fn hand_on(cluster: &Cluster, steering: &Steering, crew: &Crew, dice: &mut Dice, gaps: &mut Gaps) {
-    let group = dice.between(0, u64::from(PARTITIONS) - 1);
+/// Transfers the leadership of a random Raft group to another node, and records how long the group
+/// acknowledged no writes.
+fn transfer_leadership(
+    cluster: &Cluster,
+    admin: &ClusterAdmin,
+    workers: &Workers,
+    rng: &mut SimRng,
+    gaps: &mut WriteGaps,
+) {
+    let group = rng.between(0, u64::from(PARTITIONS) - 1);
     let group = u32::try_from(group).expect("few partitions");
-    let from = steering.leader_of(group);
-    let to = (from + 1 + dice.index(NODES - 1)) % NODES;
-    let begun = crew.now();
-    if !steering.transfer(group, from, to) {
+    let from = admin.wait_for_leader_of(group);
+    let to = (from + 1 + rng.random_index(NODES - 1)) % NODES;
+    let started_at = workers.now();
+    if !admin.transfer_leadership(group, from, to) {
         return;
     }
     let old = cluster.nodes[from].node_id();
-    let next = wait_for("the new leader acknowledges a write", PATIENCE, || {
-        crew.first_of_another(group, begun, &old).ok_or("none yet")
+    let next = wait_for("the new leader acknowledges a write", WAIT_TIMEOUT, || {
+        workers.first_ack_time_from_other_node(group, started_at, &old).ok_or("none yet")
     });
-    let last = crew.last_of(group, next, &old).unwrap_or(begun);
-    gaps.note(next - last);
+    let last = workers.last_ack_time_from_node(group, next, &old).unwrap_or(started_at);
+    gaps.record(next - last);
 }
 
-fn judge(histories: &Histories, writes_min: usize) {
+fn check_histories(histories: &Histories, min_writes: usize) {
     for workload in Workload::ALL {
-        let acknowledged = histories.acknowledged(workload);
-        assert!(acknowledged >= writes_min, "{workload:?} came to only {acknowledged} writes");
+        let acknowledged = histories.acknowledged_count(workload);
+        assert!(
+            acknowledged >= min_writes,
+            "{workload:?} had only {acknowledged} acknowledged writes"
+        );
     }
     search::assert_linearizable(&histories.registers);
     search::assert_linearizable(&histories.swaps);
-    zones::check(&histories.bulk).expect_linearizable();
+    zones::check_history(&histories.bulk).expect_linearizable();
     appends::assert_linearizable(&histories.lists);
 }

@@ -1,40 +1,47 @@
-//! Clients of Redis while leaders are killed with `kill -9` and started again.
+//! Runs pipelined Redis clients while leaders are killed with `kill -9` and restarted.
 
-use crate::dice::Dice;
 use crate::harness::Cluster;
-use crate::leaders::crew::{KEYSPACE, PARTITIONS};
-use crate::leaders::steering::Steering;
+use crate::leaders::admin::ClusterAdmin;
+use crate::leaders::workers::{KEYSPACE, PARTITIONS};
 use crate::leaders::{ARGUMENTS, NODES};
-use crate::plan::{Plan, pass};
-use crate::redis::Clients;
+use crate::plan::{TestPlan, sleep_for_random_time};
+use crate::redis::RedisClients;
+use crate::rng::SimRng;
 
 const CLIENTS: usize = 4;
 
 #[test]
-fn pipelines_of_redis_are_linearizable_and_in_order_while_leaders_are_killed() {
-    let test = "leaders::pipelines::\
-                pipelines_of_redis_are_linearizable_and_in_order_while_leaders_are_killed";
-    let plan = Plan::of(test, 2, 10);
-    let mut dice = plan.dice();
+fn redis_pipelines_are_linearizable_across_leader_kills() {
+    let test = "leaders::pipelines::redis_pipelines_are_linearizable_across_leader_kills";
+    let plan = TestPlan::new(test, 2, 10);
+    let mut rng = plan.rng();
     let mut cluster = Cluster::start_with(NODES, &ARGUMENTS);
-    let steering = Steering::begin(&cluster);
-    let clients = Clients::start(CLIENTS, &cluster, KEYSPACE, steering.tags(), &dice);
+    let admin = ClusterAdmin::start(&cluster);
+    let clients = RedisClients::start(CLIENTS, &cluster, KEYSPACE, admin.hash_tags(), &rng);
     for _ in 0..plan.rounds {
-        pass(&mut dice, 100, 800);
-        kill_a_leader(&mut cluster, &steering, &clients, &mut dice);
+        sleep_for_random_time(&mut rng, 100, 800);
+        kill_and_restart_leader(&mut cluster, &admin, &clients, &mut rng);
     }
-    clients.judge();
+    clients.check_histories();
 }
 
-/// Kills a node that leads; once all that it led is served by others, starts it again.
-fn kill_a_leader(cluster: &mut Cluster, steering: &Steering, clients: &Clients, dice: &mut Dice) {
-    let group = u32::try_from(dice.index(PARTITIONS as usize)).expect("few partitions");
-    let victim = steering.leader_of(group);
-    let led = steering.led_by(victim);
+/// Kills a leader, and restarts it once other nodes serve all of its partitions.
+fn kill_and_restart_leader(
+    cluster: &mut Cluster,
+    admin: &ClusterAdmin,
+    clients: &RedisClients,
+    rng: &mut SimRng,
+) {
+    let group = u32::try_from(rng.random_index(PARTITIONS as usize)).expect("few partitions");
+    let victim = admin.wait_for_leader_of(group);
+    let led = admin.partitions_led_by(victim);
     cluster.nodes[victim].kill();
-    // There is a tag for each partition.
-    clients.wait_done(led.into_iter().map(|partition| partition as usize), "without its leader");
+    // There is one hash tag per partition, so a partition's number is also the index of its tag.
+    clients.wait_for_progress(
+        led.into_iter().map(|partition| partition as usize),
+        "without its leader",
+    );
     cluster.nodes[victim].start();
-    cluster.wait_formed();
-    steering.await_leaders();
+    cluster.wait_until_formed();
+    admin.wait_for_leaders();
 }

@@ -1,107 +1,122 @@
-//! A history made small and numbered, so that a search compares numbers only.
+//! A compact form of a history. Values are interned, so that the search compares only integers.
 
 use std::collections::HashMap;
 
 use bytes::Bytes;
 
-use super::super::history::{Call, Change, Operation, Swap, Value};
+use super::super::history::{Call, CasOutcome, Operation, Update, Value};
 use super::evidence;
 
-/// A value or absence, by number.
-pub(super) type State = usize;
+/// The state of the register, as an index into a table of interned values. One index represents the
+/// absent value.
+pub(super) type RegisterState = usize;
 
-/// The register's beginning.
-pub(super) const ABSENT: State = 0;
-/// What no register ever holds.
-const NEVER: State = usize::MAX;
+/// The state in which the register has no value. This is the initial state.
+pub(super) const ABSENT: RegisterState = 0;
+/// A state that the register never has. An operation that claims to observe it can never be
+/// linearized.
+const NEVER: RegisterState = usize::MAX;
 
-/// What an operation needs and does.
+/// The precondition and effect of an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Effect {
-    See(State),
-    SeeOther(State),
-    Set(State),
+enum RegisterEffect {
+    Observe(RegisterState),
+    ObserveOther(RegisterState),
+    Set(RegisterState),
     Swap {
-        from: State,
-        to: State,
+        from: RegisterState,
+        to: RegisterState,
     },
-    /// Puts a value behind what is there.
-    Extend(State),
-    /// Makes another value of what is there, by a change's number.
+    /// Appends a value.
+    Append(RegisterState),
+    /// Applies the update with index `number` in the table of interned updates. If `result` is set,
+    /// the register's new state must equal it.
     Change {
         number: usize,
-        told: Option<State>,
+        result: Option<RegisterState>,
     },
 }
 
-/// One operation.
-pub(super) struct Step<'a> {
+/// An operation in compact form.
+pub(super) struct CompactOperation<'a> {
     pub(super) operation: &'a Operation<Call>,
-    effect: Effect,
-    /// For an unknown outcome: an earlier step of unknown outcome with the same effect.
-    pub(super) twin: Option<usize>,
+    effect: RegisterEffect,
+    /// If this operation has an unknown outcome, the index of the closest earlier operation that
+    /// also has an unknown outcome and has the same effect.
+    pub(super) duplicate_of: Option<usize>,
 }
 
-/// The operations that matter, those of known outcome first, each kind by invocation.
-pub(super) struct Steps<'a> {
-    pub(super) all: Vec<Step<'a>>,
+/// The operations that the search must consider, in compact form. Those with a known outcome come
+/// first, followed by the others. Each of the two groups is sorted by invocation time.
+pub(super) struct CompactHistory<'a> {
+    pub(super) all: Vec<CompactOperation<'a>>,
     pub(super) known: usize,
-    states: States,
+    states: StateTable,
 }
 
-impl<'a> Steps<'a> {
-    pub(super) fn of(history: &[&'a Operation<Call>]) -> Self {
-        let mut needed = evidence::needed(history);
+impl<'a> CompactHistory<'a> {
+    pub(super) fn new(history: &[&'a Operation<Call>]) -> Self {
+        let mut needed = evidence::relevant_operations(history);
         needed.sort_by_key(|operation| (operation.returned.is_none(), operation.invoked));
         let known = needed.partition_point(|operation| operation.returned.is_some());
-        let mut states = States::default();
-        states.number(None);
-        let mut all: Vec<Step<'a>> = Vec::with_capacity(needed.len());
+        let mut states = StateTable::default();
+        states.intern(None);
+        let mut all: Vec<CompactOperation<'a>> = Vec::with_capacity(needed.len());
         for operation in needed {
-            let effect = states.effect(operation);
+            let effect = states.effect_of_operation(operation);
             let unknown = all.get(known..).unwrap_or_default();
-            let twin = unknown.iter().rposition(|step| step.effect == effect);
-            all.push(Step { operation, effect, twin: twin.map(|at| known + at) });
+            let duplicate_of = unknown.iter().rposition(|step| step.effect == effect);
+            all.push(CompactOperation {
+                operation,
+                effect,
+                duplicate_of: duplicate_of.map(|index| known + index),
+            });
         }
-        Steps { all, known, states }
+        CompactHistory { all, known, states }
     }
 
-    /// The state that a step leads to; `None` where it can't have happened.
-    pub(super) fn take(&mut self, step: usize, state: State) -> Option<State> {
+    /// Returns the register state after the operation with index `step`, or `None` if that
+    /// operation's result is impossible in `state`.
+    pub(super) fn apply(&mut self, step: usize, state: RegisterState) -> Option<RegisterState> {
         match self.all[step].effect {
-            Effect::See(seen) => (seen == state).then_some(state),
-            Effect::SeeOther(expected) => (expected != state).then_some(state),
-            Effect::Set(new) => Some(new),
-            Effect::Swap { from, to } => (from == state).then_some(to),
-            Effect::Extend(tail) => Some(self.states.extended(state, tail)),
-            Effect::Change { number, told } => {
-                let to = self.states.changed(state, number);
-                told.is_none_or(|told| told == to).then_some(to)
+            RegisterEffect::Observe(seen) => (seen == state).then_some(state),
+            RegisterEffect::ObserveOther(expected) => (expected != state).then_some(state),
+            RegisterEffect::Set(new) => Some(new),
+            RegisterEffect::Swap { from, to } => (from == state).then_some(to),
+            RegisterEffect::Append(tail) => Some(self.states.apply_append(state, tail)),
+            RegisterEffect::Change { number, result } => {
+                let to = self.states.apply_update(state, number);
+                result.is_none_or(|result| result == to).then_some(to)
             }
         }
     }
 
-    /// Whether a step changes no state whatever.
-    pub(super) fn only_sees(&self, step: usize) -> bool {
-        matches!(self.all[step].effect, Effect::See(_) | Effect::SeeOther(_))
+    /// Returns whether the operation with index `step` never changes the register.
+    pub(super) fn is_read_only(&self, step: usize) -> bool {
+        matches!(
+            self.all[step].effect,
+            RegisterEffect::Observe(_) | RegisterEffect::ObserveOther(_)
+        )
     }
 
-    pub(super) fn value(&self, state: State) -> &Option<Value> {
+    pub(super) fn value_of_state(&self, state: RegisterState) -> &Option<Value> {
         &self.states.values[state]
     }
 }
 
+/// Interns register values as [`RegisterState`] indexes, and caches the results of updates and
+/// appends.
 #[derive(Default)]
-struct States {
+struct StateTable {
     values: Vec<Option<Value>>,
-    numbers: HashMap<Option<Value>, State>,
-    extended: HashMap<(State, State), State>,
-    changes: Vec<Change>,
-    changed: HashMap<(State, usize), State>,
+    numbers: HashMap<Option<Value>, RegisterState>,
+    extended: HashMap<(RegisterState, RegisterState), RegisterState>,
+    changes: Vec<Update>,
+    changed: HashMap<(RegisterState, usize), RegisterState>,
 }
 
-impl States {
-    fn number(&mut self, value: Option<&Value>) -> State {
+impl StateTable {
+    fn intern(&mut self, value: Option<&Value>) -> RegisterState {
         let value = value.cloned();
         if let Some(state) = self.numbers.get(&value) {
             return *state;
@@ -112,53 +127,62 @@ impl States {
         state
     }
 
-    fn effect(&mut self, operation: &Operation<Call>) -> Effect {
+    fn effect_of_operation(&mut self, operation: &Operation<Call>) -> RegisterEffect {
         match &operation.call {
-            Call::Read(value) => Effect::See(self.number(value.as_ref())),
-            Call::Write(value) => Effect::Set(self.number(Some(value))),
-            Call::Delete => Effect::Set(ABSENT),
-            Call::Append(value) => Effect::Extend(self.number(Some(value))),
-            Call::Change { change, told } => {
+            Call::Read(value) => RegisterEffect::Observe(self.intern(value.as_ref())),
+            Call::Write(value) => RegisterEffect::Set(self.intern(Some(value))),
+            Call::Delete => RegisterEffect::Set(ABSENT),
+            Call::Append(value) => RegisterEffect::Append(self.intern(Some(value))),
+            Call::Update { change, result } => {
                 let known = self.changes.iter().position(|known| known == change);
                 let number = known.unwrap_or_else(|| {
                     self.changes.push(change.clone());
                     self.changes.len() - 1
                 });
-                let told = told.as_ref().filter(|_| operation.returned.is_some());
-                Effect::Change { number, told: told.map(|told| self.number(Some(told))) }
+                let result = result.as_ref().filter(|_| operation.returned.is_some());
+                RegisterEffect::Change {
+                    number,
+                    result: result.map(|result| self.intern(Some(result))),
+                }
             }
             Call::CompareAndSet { expect, new, outcome } => {
-                let from = self.number(expect.as_ref());
-                let to = self.number(new.as_ref());
+                let from = self.intern(expect.as_ref());
+                let to = self.intern(new.as_ref());
                 match outcome {
-                    _ if operation.returned.is_none() => Effect::Swap { from, to },
-                    Swap::Succeeded if from == to => Effect::See(from),
-                    Swap::Succeeded => Effect::Swap { from, to },
-                    Swap::Refused => Effect::SeeOther(from),
-                    Swap::RefusedAt(seen) if seen == expect => Effect::See(NEVER),
-                    Swap::RefusedAt(seen) => Effect::See(self.number(seen.as_ref())),
+                    _ if operation.returned.is_none() => RegisterEffect::Swap { from, to },
+                    CasOutcome::Succeeded if from == to => RegisterEffect::Observe(from),
+                    CasOutcome::Succeeded => RegisterEffect::Swap { from, to },
+                    CasOutcome::Rejected => RegisterEffect::ObserveOther(from),
+                    // A compare-and-set cannot be rejected while the register has the expected
+                    // value, so this result is impossible in any state.
+                    CasOutcome::RejectedWith(seen) if seen == expect => {
+                        RegisterEffect::Observe(NEVER)
+                    }
+                    CasOutcome::RejectedWith(seen) => {
+                        RegisterEffect::Observe(self.intern(seen.as_ref()))
+                    }
                 }
             }
         }
     }
 
-    fn changed(&mut self, state: State, change: usize) -> State {
+    fn apply_update(&mut self, state: RegisterState, change: usize) -> RegisterState {
         if let Some(changed) = self.changed.get(&(state, change)) {
             return *changed;
         }
-        let changed = self.changes[change].of(self.values[state].as_ref());
-        let changed = self.number(Some(&changed));
+        let changed = self.changes[change].apply(self.values[state].as_ref());
+        let changed = self.intern(Some(&changed));
         self.changed.insert((state, change), changed);
         changed
     }
 
-    fn extended(&mut self, state: State, tail: State) -> State {
+    fn apply_append(&mut self, state: RegisterState, tail: RegisterState) -> RegisterState {
         if let Some(longer) = self.extended.get(&(state, tail)) {
             return *longer;
         }
         let parts = [&self.values[state], &self.values[tail]];
         let longer: Vec<u8> = parts.into_iter().flatten().flatten().copied().collect();
-        let longer = self.number(Some(&Bytes::from(longer)));
+        let longer = self.intern(Some(&Bytes::from(longer)));
         self.extended.insert((state, tail), longer);
         longer
     }

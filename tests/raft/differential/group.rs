@@ -1,13 +1,13 @@
-//! A group of replicas of either kind, and how a schedule moves it.
+//! A group of replicas of either implementation, driven by a schedule.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::schedule::Step;
+use super::schedule::ScheduleStep;
 
-/// Ticks in which every side settles: several elections fit in.
+/// The number of ticks for a group to stabilize, which allows for several elections.
 const SETTLING_TICKS: u64 = 150;
 
-/// Ticks of an election timeout and of a heartbeat, for both implementations.
+/// The election timeout of both Raft implementations, in ticks.
 pub(super) const ELECTION_TICKS: u64 = 10;
 pub(super) const HEARTBEAT_TICKS: u64 = 1;
 
@@ -15,108 +15,115 @@ pub(super) const HEARTBEAT_TICKS: u64 = 1;
 pub(super) trait Replica {
     type Message: Clone;
 
-    fn new(own: u64, voters: u64, seed: u64) -> Self;
+    fn new(id: u64, voters: u64, seed: u64) -> Self;
     fn tick(&mut self);
     fn step(&mut self, message: Self::Message);
     fn propose(&mut self, command: &[u8]) -> bool;
-    /// What it has to say, after all of its writes are done.
-    fn drain(&mut self) -> Vec<Self::Message>;
-    fn ends(message: &Self::Message) -> (u64, u64);
-    /// The term that it leads.
-    fn leads(&self) -> Option<u64>;
-    /// The commands that it has applied.
-    fn applied(&self) -> &[Vec<u8>];
+    /// Completes all writes and returns the outgoing messages.
+    fn drain_messages(&mut self) -> Vec<Self::Message>;
+    fn sender_and_recipient(message: &Self::Message) -> (u64, u64);
+    /// Returns the current term if the replica is the leader.
+    fn leader_term(&self) -> Option<u64>;
+    /// Returns the applied commands.
+    fn applied_commands(&self) -> &[Vec<u8>];
 }
 
-/// What is left of a schedule at a quiet point.
+/// The state of a Raft group after a partition has healed, on which the two implementations are
+/// compared.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Outcome {
+pub(super) struct GroupOutcome {
     pub(super) leaders: usize,
-    /// What all replicas have applied.
+    /// The commands that every replica has applied.
     pub(super) applied: Vec<Vec<u8>>,
 }
 
-/// The replicas of one implementation and what is between them.
+/// The replicas of one implementation and the network between them.
 pub(super) struct Group<R: Replica> {
     replicas: BTreeMap<u64, R>,
     queue: Vec<R::Message>,
-    /// Those that are cut off from the others; empty when nobody is.
-    side: BTreeSet<u64>,
-    disorderly: bool,
+    /// The replicas that are partitioned from the rest. Empty if there is no partition.
+    partitioned: BTreeSet<u64>,
+    unreliable: bool,
     proposed: u64,
 }
 
 impl<R: Replica> Group<R> {
     pub(super) fn new(voters: u64, seed: u64) -> Self {
-        let replicas = (1..=voters).map(|own| (own, R::new(own, voters, seed))).collect();
-        let (queue, side) = Default::default();
-        Group { replicas, queue, side, disorderly: false, proposed: 0 }
+        let replicas = (1..=voters).map(|id| (id, R::new(id, voters, seed))).collect();
+        let (queue, partitioned) = Default::default();
+        Group { replicas, queue, partitioned, unreliable: false, proposed: 0 }
     }
 
-    /// Carries out a step; at a quiet point, says what it came to.
-    pub(super) fn play(&mut self, step: &Step) -> Option<Outcome> {
+    /// Executes one step of a schedule. Returns the group's state if the step is `Heal`, after
+    /// which the implementations are compared.
+    pub(super) fn run_step(&mut self, step: &ScheduleStep) -> Option<GroupOutcome> {
         match *step {
-            Step::Propose { count } => self.propose(count, true),
-            Step::ProposeInVain { count } => self.propose(count, false),
-            Step::CutLeaderWith { others } => self.cut(true, others),
-            Step::CutFollowers { count } => self.cut(false, count),
-            Step::Drop => self.queue.clear(),
-            Step::Disorder(disorderly) => self.disorderly = disorderly,
-            Step::Settle => self.settle(),
-            Step::Mend => {
-                self.side.clear();
-                self.settle();
+            ScheduleStep::Propose { count } => self.propose(count, true),
+            ScheduleStep::ProposeInMinority { count } => self.propose(count, false),
+            ScheduleStep::PartitionLeader { others } => self.partition_network(true, others),
+            ScheduleStep::PartitionFollowers { count } => self.partition_network(false, count),
+            ScheduleStep::Drop => self.queue.clear(),
+            ScheduleStep::SetUnreliable(unreliable) => self.unreliable = unreliable,
+            ScheduleStep::Settle => self.run_until_settled(),
+            ScheduleStep::Heal => {
+                self.partitioned.clear();
+                self.run_until_settled();
                 return Some(self.outcome());
             }
         }
         None
     }
 
+    /// Returns the leader on the majority or the minority side of the partition.
     fn leader(&self, in_majority: bool) -> Option<u64> {
-        let cut_off_leads = 2 * self.side.len() > self.replicas.len();
-        let here = |own: &u64| (self.side.contains(own) == cut_off_leads) == in_majority;
-        let sides = self.replicas.iter().filter(|(own, _)| here(own));
-        sides.filter_map(|(own, replica)| Some((replica.leads()?, *own))).max().map(|(_, own)| own)
+        let partitioned_is_majority = 2 * self.partitioned.len() > self.replicas.len();
+        let is_on_side =
+            |id: &u64| (self.partitioned.contains(id) == partitioned_is_majority) == in_majority;
+        let candidates = self.replicas.iter().filter(|(id, _)| is_on_side(id));
+        candidates
+            .filter_map(|(id, replica)| Some((replica.leader_term()?, *id)))
+            .max()
+            .map(|(_, id)| id)
     }
 
     fn propose(&mut self, count: u64, in_majority: bool) {
         for _ in 0..count {
             self.proposed += 1;
             let command = format!("command {}", self.proposed);
-            let leader = self.leader(in_majority).expect("this side has a leader by now");
-            let replica = self.replicas.get_mut(&leader).expect("the leader is one of them");
-            assert!(replica.propose(command.as_bytes()), "leader {leader} refuses {command}");
-            self.queue.extend(replica.drain());
+            let leader = self.leader(in_majority).expect("this side of the partition has a leader");
+            let replica = self.replicas.get_mut(&leader).expect("the leader is in the group");
+            assert!(replica.propose(command.as_bytes()), "leader {leader} rejected {command}");
+            self.queue.extend(replica.drain_messages());
         }
     }
 
-    fn cut(&mut self, with_leader: bool, others: usize) {
+    fn partition_network(&mut self, with_leader: bool, others: usize) {
         let leader = self.leader(true).expect("a settled group has a leader");
-        let followers = self.replicas.keys().copied().filter(|own| *own != leader);
-        self.side = followers.take(others).collect();
+        let followers = self.replicas.keys().copied().filter(|id| *id != leader);
+        self.partitioned = followers.take(others).collect();
         if with_leader {
-            self.side.insert(leader);
+            self.partitioned.insert(leader);
         }
-        // What is on its way belongs to the time before the cut, which only loss can end.
+        // Drop messages from before the partition, so that they cannot affect the outcome.
         self.queue.clear();
     }
 
-    fn settle(&mut self) {
+    fn run_until_settled(&mut self) {
         for _ in 0..SETTLING_TICKS {
             for replica in self.replicas.values_mut() {
                 replica.tick();
-                self.queue.extend(replica.drain());
+                self.queue.extend(replica.drain_messages());
             }
-            self.exchange();
+            self.exchange_messages();
         }
     }
 
-    /// Delivers what is on its way, and what comes of that, for a few rounds.
-    fn exchange(&mut self) {
+    /// Delivers the queued messages and their responses, for a fixed number of rounds.
+    fn exchange_messages(&mut self) {
         const ROUNDS: usize = 6;
         for _ in 0..ROUNDS {
             let mut round = std::mem::take(&mut self.queue);
-            if self.disorderly {
+            if self.unreliable {
                 round.extend(round.clone());
                 round.reverse();
             }
@@ -125,22 +132,23 @@ impl<R: Replica> Group<R> {
     }
 
     fn deliver(&mut self, message: R::Message) {
-        let (from, to) = R::ends(&message);
-        if self.side.contains(&from) != self.side.contains(&to) {
+        let (from, to) = R::sender_and_recipient(&message);
+        if self.partitioned.contains(&from) != self.partitioned.contains(&to) {
             return;
         }
         let replica = self.replicas.get_mut(&to).expect("messages stay within the group");
         replica.step(message);
-        self.queue.extend(replica.drain());
+        self.queue.extend(replica.drain_messages());
     }
 
-    fn outcome(&self) -> Outcome {
-        let leaders = self.replicas.values().filter(|replica| replica.leads().is_some()).count();
-        let mut each = self.replicas.values().map(|replica| replica.applied().to_vec());
-        let applied = each.next().unwrap_or_default();
-        for (other, own) in each.zip(2..) {
-            assert_eq!(other, applied, "replica {own} has applied something else than replica 1");
+    fn outcome(&self) -> GroupOutcome {
+        let leaders =
+            self.replicas.values().filter(|replica| replica.leader_term().is_some()).count();
+        let mut logs = self.replicas.values().map(|replica| replica.applied_commands().to_vec());
+        let applied = logs.next().unwrap_or_default();
+        for (other, id) in logs.zip(2..) {
+            assert_eq!(other, applied, "replica {id} applied different commands than replica 1");
         }
-        Outcome { leaders, applied }
+        GroupOutcome { leaders, applied }
     }
 }

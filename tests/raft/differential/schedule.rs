@@ -1,59 +1,67 @@
-//! Schedules in terms of roles, as the two implementations elect different leaders: what happens to
-//! the leader and so many followers, whoever they are.
+//! Random test schedules.
 //!
-//! Only schedules whose outcome is determined: a group is cut into two sides at most, so that one
-//! of them has a majority; what the other side's leader is given meanwhile is lost in the end.
+//! Steps refer to roles rather than replica IDs, because the two implementations elect different
+//! leaders. Only schedules with a deterministic outcome are generated: a partition has at most two
+//! sides, so one side has a majority, and proposals to a leader on the minority side are eventually
+//! lost.
 
-use crate::dice::Dice;
+use crate::rng::SimRng;
 
 /// One step of a schedule.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Step {
-    /// Commands for whoever leads the side with the majority.
+pub(super) enum ScheduleStep {
+    /// Proposes commands to the leader on the majority side.
     Propose { count: u64 },
-    /// Commands for a leader that has lost its majority but does not know yet.
-    ProposeInVain { count: u64 },
-    /// The leader and so many of the others are cut off from the rest.
-    CutLeaderWith { others: usize },
-    /// So many followers are cut off.
-    CutFollowers { count: usize },
-    /// All that is on its way is lost.
+    /// Proposes commands to a leader that has lost its majority but has not noticed yet.
+    ProposeInMinority { count: u64 },
+    /// Partitions the leader and `others` followers from the rest.
+    PartitionLeader { others: usize },
+    /// Partitions `count` followers from the rest.
+    PartitionFollowers { count: usize },
+    /// Drops all messages in flight.
     Drop,
-    /// Messages are repeated and overtake each other, or do no longer.
-    Disorder(bool),
-    /// Time passes until each side has settled.
+    /// Enables or disables message duplication and reordering.
+    SetUnreliable(bool),
+    /// Advances time until the replicas on each side of the network partition have stabilized.
     Settle,
-    /// All cuts are mended and time passes: a quiet point.
-    Mend,
+    /// Heals the partition and lets the group stabilize. The two implementations are compared after
+    /// this step.
+    Heal,
 }
 
-/// A random schedule for a group of so many voters.
-pub(super) fn schedule(dice: &mut Dice, voters: u64) -> Vec<Step> {
-    let minority = usize::try_from((voters - 1) / 2).expect("a small number");
-    let mut steps = vec![Step::Mend];
-    for _ in 0..dice.between(2, 6) {
-        steps.push(Step::Disorder(dice.chance(400)));
-        steps.push(Step::Propose { count: dice.between(0, 4) });
-        match dice.between(0, 3) {
-            0 if minority > 0 => lose_the_leader(dice, minority, &mut steps),
+/// Generates a random schedule for a group of `voters` replicas.
+pub(super) fn random_schedule(rng: &mut SimRng, voters: u64) -> Vec<ScheduleStep> {
+    let minority = usize::try_from((voters - 1) / 2).expect("the count fits in usize");
+    let mut steps = vec![ScheduleStep::Heal];
+    for _ in 0..rng.between(2, 6) {
+        steps.push(ScheduleStep::SetUnreliable(rng.chance(400)));
+        steps.push(ScheduleStep::Propose { count: rng.between(0, 4) });
+        match rng.between(0, 3) {
+            0 if minority > 0 => push_leader_partition_steps(rng, minority, &mut steps),
             1 if minority > 0 => {
-                let count = usize::try_from(dice.between(1, minority as u64)).expect("small");
-                steps.push(Step::CutFollowers { count });
-                steps.push(Step::Propose { count: dice.between(1, 4) });
+                let count = usize::try_from(rng.between(1, minority as u64))
+                    .expect("the count fits in usize");
+                steps.push(ScheduleStep::PartitionFollowers { count });
+                steps.push(ScheduleStep::Propose { count: rng.between(1, 4) });
             }
-            2 => steps.extend([Step::Drop, Step::Propose { count: 1 }, Step::Drop]),
-            _ => steps.push(Step::Settle),
+            2 => steps.extend([
+                ScheduleStep::Drop,
+                ScheduleStep::Propose { count: 1 },
+                ScheduleStep::Drop,
+            ]),
+            _ => steps.push(ScheduleStep::Settle),
         }
-        steps.push(Step::Mend);
+        steps.push(ScheduleStep::Heal);
     }
     steps
 }
 
-fn lose_the_leader(dice: &mut Dice, minority: usize, steps: &mut Vec<Step>) {
-    // Everything before is committed everywhere, or which of it survives would be left open.
-    steps.push(Step::Settle);
-    steps.push(Step::CutLeaderWith { others: dice.index(minority) });
-    steps.push(Step::ProposeInVain { count: dice.between(0, 3) });
-    steps.push(Step::Settle);
-    steps.push(Step::Propose { count: dice.between(1, 3) });
+fn push_leader_partition_steps(rng: &mut SimRng, minority: usize, steps: &mut Vec<ScheduleStep>) {
+    // Commit all earlier commands before isolating the leader. Otherwise it would be
+    // nondeterministic which of them survive the leader change.
+    steps.push(ScheduleStep::Settle);
+    steps.push(ScheduleStep::PartitionLeader { others: rng.random_index(minority) });
+    steps.push(ScheduleStep::ProposeInMinority { count: rng.between(0, 3) });
+    steps.push(ScheduleStep::Settle);
+    steps.push(ScheduleStep::Propose { count: rng.between(1, 3) });
 }

@@ -1,25 +1,30 @@
-//! While a leader's lease holds, nobody leads a later term, or a read under the lease could miss
-//! what that one commits (Ongaro 2014, section 6.4.1). Supposes clocks that run alike.
+//! While a leader holds a lease, there is no leader in a higher term (Ongaro 2014, section 6.4.1).
+//!
+//! Otherwise a lease read could miss entries that the newer leader commits. This assumes that
+//! clocks run at the same rate.
 
-use super::{Invariant, View, ensure};
+use super::{Invariant, InvariantInput, ensure};
 
-/// Asks every other leader when one has acted.
+/// Checks the leases of all other leaders whenever a leader acts.
 #[derive(Default)]
 pub(super) struct LeaseIsExclusive;
 
 impl Invariant for LeaseIsExclusive {
-    fn check(&mut self, view: View<'_>) -> Result<(), String> {
+    fn check(&mut self, view: InvariantInput<'_>) -> Result<(), String> {
         if !view.core.is_leader() {
             return Ok(());
         }
-        for machine in view.world.machines.values() {
+        for machine in view.state.machines.values() {
             let Some(core) = machine.core.as_ref().filter(|core| core.is_leader()) else {
                 continue;
             };
-            ensure(core.term() >= view.core.term() || !core.lease_holds(machine.ticks), || {
+            ensure(core.term() >= view.core.term() || !core.has_lease(machine.ticks), || {
                 let id = view.id();
                 let other = machine.id;
-                format!("{id} leads while the lease of {other}, of an earlier term, holds")
+                format!(
+                    "replica {id} is the leader while replica {other} still holds a lease from \
+                     an earlier term"
+                )
             })?;
         }
         Ok(())

@@ -1,53 +1,55 @@
-//! What must hold after every action, one file each, with the paper's section: what whole nodes are
-//! judged by as well is in `steps`, next to it what only bare cores show.
+//! Invariants that are checked after every action, one per file.
 //!
-//! An invariant sees the machine that has just acted, what that made happen, and the ledger of
-//! what was ever committed; it keeps what it must remember and says in words what broke it.
+//! The invariants in the `steps` module are shared with the simulation of complete nodes. Those in
+//! this directory need direct access to the Raft core. An invariant sees the machine that just
+//! acted, the resulting events and a global record of all committed entries. It may keep state, and
+//! describes any violation in a message.
 
 use coterie::protocol::raft::Raft;
 use coterie::protocol::raft::entry::{HardState, LogPosition};
-use coterie::protocol::raft::reads::ReadState;
+use coterie::protocol::raft::reads::ConfirmedRead;
 use coterie::types::{LogIndex, ReplicaId, Term};
 
-use crate::cluster::World;
+use crate::cluster::SimState;
 use crate::machine::Machine;
 
-mod freshness_is_honest;
+mod freshness_is_accurate;
 mod lease_is_exclusive;
-mod orders_are_current;
+mod membership_change_is_current;
 mod read_index_is_linearizable;
 #[path = "../../simulation/invariants/steps/mod.rs"]
 pub(crate) mod steps;
 
-/// Something that happened in an action.
+/// An event caused by an action.
 #[derive(Clone, Debug)]
 pub(crate) enum Event {
-    /// What the groups of whole nodes show as well.
-    Step(steps::Event),
-    /// A read was asked for when so much was committed anywhere.
-    ReadAsked { token: u64, floor: LogIndex },
-    /// A read may be served by a state machine that has applied so much.
-    ReadAnswered(ReadState),
-    /// A membership was accepted that was ordered on top of `expected`, when `before` was in force.
-    Ordered { expected: LogIndex, before: LogIndex },
+    /// An event for the invariants that are shared with the node simulation.
+    Step(steps::StepEvent),
+    /// A read was requested when the highest commit index in the group was `min_index`.
+    ReadRequested { token: u64, min_index: LogIndex },
+    /// A read was confirmed with a read index.
+    ReadServed(ConfirmedRead),
+    /// A replica accepted a membership change. The change was based on the membership at log index
+    /// `expected`, and the replica's current membership was at index `before`.
+    MembershipChanged { expected: LogIndex, before: LogIndex },
 }
 
-/// What an invariant looks at: the machine that acted, and everything else.
+/// The input of an invariant check: the machine that acted and the rest of the simulation.
 #[derive(Clone, Copy)]
-pub(crate) struct View<'a> {
-    pub(crate) world: &'a World,
+pub(crate) struct InvariantInput<'a> {
+    pub(crate) state: &'a SimState,
     pub(crate) machine: &'a Machine,
     pub(crate) core: &'a Raft,
     pub(crate) events: &'a [Event],
 }
 
-impl View<'_> {
+impl InvariantInput<'_> {
     pub(crate) fn id(&self) -> ReplicaId {
         self.machine.id
     }
 }
 
-impl steps::Replicas for World {
+impl steps::DurableState for SimState {
     fn hard_state(&self, replica: ReplicaId) -> HardState {
         self.machines[&replica].disk.hard_state
     }
@@ -56,47 +58,47 @@ impl steps::Replicas for World {
         self.machines[&replica].disk.votes.get(&term).copied()
     }
 
-    fn last(&self, replica: ReplicaId) -> LogPosition {
-        self.machines[&replica].disk.last()
+    fn last_position(&self, replica: ReplicaId) -> LogPosition {
+        self.machines[&replica].disk.last_position()
     }
 
     fn term_at(&self, replica: ReplicaId, index: LogIndex) -> Option<Term> {
         self.machines[&replica].disk.term_at(index)
     }
 
-    fn holds(&self, replica: ReplicaId, at: LogPosition) -> bool {
-        self.machines[&replica].disk.holds(at)
+    fn has_entry(&self, replica: ReplicaId, at: LogPosition) -> bool {
+        self.machines[&replica].disk.contains(at)
     }
 
-    fn led_term_at(&self, leader: ReplicaId, term: Term, index: LogIndex) -> Option<Term> {
+    fn leader_term_at(&self, leader: ReplicaId, term: Term, index: LogIndex) -> Option<Term> {
         let core = self.machines.get(&leader)?.core.as_ref()?;
-        let leads = core.is_leader() && core.term() == term;
-        if leads { core.log().term_at(index) } else { None }
+        let is_leader = core.is_leader() && core.term() == term;
+        if is_leader { core.log().term_at(index) } else { None }
     }
 }
 
 /// A rule that is checked after every action.
 trait Invariant {
-    /// What is wrong, in words.
-    fn check(&mut self, view: View<'_>) -> Result<(), String>;
+    /// Returns a description of the violation, if there is one.
+    fn check(&mut self, view: InvariantInput<'_>) -> Result<(), String>;
 }
 
-/// An invariant that a run broke.
+/// A violation of an invariant.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Violation {
-    /// The invariant.
+    /// The name of the invariant.
     pub(crate) invariant: &'static str,
-    /// What broke it.
+    /// A description of the violation.
     pub(crate) detail: String,
 }
 
-/// All invariants, with what they remember of one run.
+/// All invariants and their state for one run.
 pub(crate) struct Invariants {
     steps: steps::Invariants,
     all: Vec<(&'static str, Box<dyn Invariant>)>,
 }
 
-/// Names an invariant like its file.
+/// Builds the list of invariants, each named after its module.
 macro_rules! invariants {
     ($($file:ident :: $rule:ident),* $(,)?) => {
         vec![$((stringify!($file), Box::new($file::$rule::default()) as Box<dyn Invariant>)),*]
@@ -107,46 +109,47 @@ impl Invariants {
     pub(crate) fn new() -> Invariants {
         let all = invariants![
             read_index_is_linearizable::ReadIndexIsLinearizable,
-            orders_are_current::OrdersAreCurrent,
+            membership_change_is_current::MembershipChangeIsCurrent,
             lease_is_exclusive::LeaseIsExclusive,
-            freshness_is_honest::FreshnessIsHonest,
+            freshness_is_accurate::FreshnessIsAccurate,
         ];
         Invariants { steps: steps::Invariants::default(), all }
     }
 
-    /// Judges what a machine has just done; nothing can be said of one that is down.
+    /// Checks a machine's latest action. Machines that are down are skipped.
     pub(crate) fn check(
         &mut self,
-        world: &World,
+        state: &SimState,
         id: ReplicaId,
         events: &[Event],
     ) -> Option<Violation> {
-        let machine = &world.machines[&id];
+        let machine = &state.machines[&id];
         let core = machine.core.as_ref()?;
-        let of_steps = events.iter().filter_map(|event| match event {
+        let step_events = events.iter().filter_map(|event| match event {
             Event::Step(event) => Some(event.clone()),
             _ => None,
         });
-        let of_steps: Vec<steps::Event> = of_steps.collect();
-        let broken = self.steps.check(steps::View {
+        let step_events: Vec<steps::StepEvent> = step_events.collect();
+        let violation = self.steps.check(steps::StepView {
             replica: id,
-            life: machine.life,
+            boot: machine.incarnation,
             core,
             applied: machine.applied,
-            events: &of_steps,
-            ledger: &world.ledger,
-            replicas: world,
+            events: &step_events,
+            ledger: &state.ledger,
+            replicas: state,
         });
-        let view = View { world, machine, core, events };
-        let mut own = self.all.iter_mut();
-        let broken =
-            broken.or_else(|| own.find_map(|(name, rule)| Some((*name, rule.check(view).err()?))));
-        let (invariant, detail) = broken?;
-        Some(Violation { invariant, detail: format!("unit {}: {detail}", world.now) })
+        let view = InvariantInput { state, machine, core, events };
+        let mut core_invariants = self.all.iter_mut();
+        let violation = violation.or_else(|| {
+            core_invariants.find_map(|(name, rule)| Some((*name, rule.check(view).err()?)))
+        });
+        let (invariant, detail) = violation?;
+        Some(Violation { invariant, detail: format!("unit {}: {detail}", state.now) })
     }
 }
 
-/// Fails with a text unless the condition holds.
-fn ensure(condition: bool, wrong: impl FnOnce() -> String) -> Result<(), String> {
-    if condition { Ok(()) } else { Err(wrong()) }
+/// Returns an error with the given message unless `condition` is true.
+fn ensure(condition: bool, message: impl FnOnce() -> String) -> Result<(), String> {
+    if condition { Ok(()) } else { Err(message()) }
 }

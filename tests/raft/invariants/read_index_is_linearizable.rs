@@ -1,30 +1,33 @@
-//! A read is served no earlier than everything that was committed anywhere when it was asked for
-//! (Ongaro 2014, section 6.4).
+//! A read index covers every entry that was committed when the read was requested (Ongaro 2014,
+//! section 6.4).
 
 use std::collections::BTreeMap;
 
 use coterie::types::LogIndex;
 
-use super::{Event, Invariant, View, ensure};
+use super::{Event, Invariant, InvariantInput, ensure};
 
-/// What each read must not miss.
+/// Tracks the minimum index that each pending read must observe.
 #[derive(Default)]
 pub(super) struct ReadIndexIsLinearizable {
-    floors: BTreeMap<u64, LogIndex>,
+    min_indexes: BTreeMap<u64, LogIndex>,
 }
 
 impl Invariant for ReadIndexIsLinearizable {
-    fn check(&mut self, view: View<'_>) -> Result<(), String> {
+    fn check(&mut self, view: InvariantInput<'_>) -> Result<(), String> {
         for event in view.events {
             match event {
-                Event::ReadAsked { token, floor } => {
-                    self.floors.insert(*token, *floor);
+                Event::ReadRequested { token, min_index } => {
+                    self.min_indexes.insert(*token, *min_index);
                 }
-                Event::ReadAnswered(read) => {
-                    let floor = self.floors.remove(&read.token);
-                    ensure(floor.is_some_and(|floor| floor <= read.index), || {
+                Event::ReadServed(read) => {
+                    let min_index = self.min_indexes.remove(&read.token);
+                    ensure(min_index.is_some_and(|min_index| min_index <= read.index), || {
                         let id = view.id();
-                        format!("{id} serves {read:?}, but {floor:?} was committed when asked")
+                        format!(
+                            "replica {id} served {read:?}, but the commit index at request time \
+                             was {min_index:?}"
+                        )
                     })?;
                 }
                 _ => {}

@@ -1,4 +1,4 @@
-//! Machines whose nodes leave, or that are lost.
+//! Nodes that leave the cluster or are destroyed.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -6,61 +6,63 @@ use std::sync::Arc;
 use coterie::types::NodeId;
 
 use super::{Cluster, Host};
-use crate::disk::Survival;
+use crate::disk::UnsyncedDataSurvival;
 
-/// How far a node is on its way out of the cluster.
+/// A node's progress in leaving the cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Leaving {
+pub(super) enum LeaveState {
     #[default]
-    Stays,
-    /// It was told to leave.
-    Told,
-    /// It has left, and its machine is switched off.
-    Gone,
-    /// Its machine was switched off without a word.
-    Burnt,
+    Staying,
+    /// The node was asked to leave.
+    Requested,
+    /// The node has left, and its machine is off.
+    Left,
+    /// The machine was destroyed without warning.
+    Destroyed,
 }
 
 impl Cluster {
-    /// Switches a machine off for good: what only its disk had is lost.
-    pub(crate) fn burn(&self, machine: usize) {
-        *self.hosts[machine].leaving.lock() = Leaving::Burnt;
-        self.crash(machine, Survival::Everything);
+    /// Destroys a machine. Data that was only on its disk is lost.
+    pub(crate) fn destroy_machine(&self, machine: usize) {
+        *self.hosts[machine].leaving.lock() = LeaveState::Destroyed;
+        self.crash(machine, UnsyncedDataSurvival::Everything);
     }
 
-    /// The nodes of machines that burnt down, or whose engine was lost.
-    pub(crate) fn burnt(&self) -> BTreeSet<NodeId> {
-        let is_lost =
-            |host: &&Host| *host.leaving.lock() == Leaving::Burnt || *host.engine_lost.lock();
-        let burnt = self.hosts.iter().filter(is_lost);
-        burnt.filter_map(|host| *host.node_id.lock()).collect()
+    /// Returns the nodes whose machine was destroyed or whose storage engine was lost.
+    pub(crate) fn destroyed_nodes(&self) -> BTreeSet<NodeId> {
+        let is_lost = |host: &&Host| {
+            *host.leaving.lock() == LeaveState::Destroyed || *host.engine_lost.lock()
+        };
+        let destroyed = self.hosts.iter().filter(is_lost);
+        destroyed.filter_map(|host| *host.node_id.lock()).collect()
     }
 
-    /// Notes that the cluster has decided to let a machine's node go.
-    pub(crate) fn expect_to_leave(&self, machine: usize) {
-        *self.hosts[machine].leaving.lock() = Leaving::Told;
+    /// Records that the cluster has accepted a node's request to leave.
+    pub(crate) fn mark_as_leaving(&self, machine: usize) {
+        *self.hosts[machine].leaving.lock() = LeaveState::Requested;
     }
 
-    /// Switches off the machines whose nodes have left.
-    pub(crate) fn see_off(&self) {
+    /// Turns off the machines whose nodes have left.
+    pub(crate) fn stop_departed_nodes(&self) {
         for (machine, host) in self.hosts.iter().enumerate() {
-            if *host.leaving.lock() == Leaving::Told && self.has_let_go(machine) {
-                *host.leaving.lock() = Leaving::Gone;
-                self.crash(machine, Survival::Everything);
+            if *host.leaving.lock() == LeaveState::Requested && self.is_removed(machine) {
+                *host.leaving.lock() = LeaveState::Left;
+                self.crash(machine, UnsyncedDataSurvival::Everything);
             }
         }
     }
 
-    /// Whether some other machine knows that a machine's node is no member any more.
-    pub(crate) fn has_let_go(&self, machine: usize) -> bool {
+    /// Returns whether another node knows that this machine's node is no longer a member.
+    pub(crate) fn is_removed(&self, machine: usize) -> bool {
         let Some(node_id) = *self.hosts[machine].node_id.lock() else { return false };
         let others = (0..self.hosts.len()).filter(|other| *other != machine);
         let mut others = others.filter_map(|other| self.session(other));
-        others.any(|session| session.node.members().is_forgotten(node_id))
+        others.any(|session| session.node.members().is_removed(node_id))
     }
 
-    /// Has the cluster not count as settled for as long as what is returned is kept.
-    pub(crate) fn change_begins(&self) -> Arc<()> {
-        Arc::clone(&self.changes)
+    /// Marks a ring change as pending. The cluster does not count as settled until the returned
+    /// guard is dropped.
+    pub(crate) fn pending_change_guard(&self) -> Arc<()> {
+        Arc::clone(&self.pending_changes)
     }
 }

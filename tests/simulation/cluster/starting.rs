@@ -1,104 +1,110 @@
-//! How nodes start, and enter the cluster.
+//! Starts simulated nodes and attaches them to the cluster.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 
-use coterie::config::Initiative;
+use coterie::config::Trigger;
 use coterie::node::context::start_error::StartError;
-use coterie::node::replica::local::Parts;
+use coterie::node::replica::local::NodeResources;
 use coterie::node::service::Node;
-use coterie::node::{context::identity::Entry, launch::assembly::Attachment};
+use coterie::node::{context::identity::StartMode, launch::assembly::ClusterAttachment};
 use coterie::protocol::membership::MemberSet;
 
-use super::{Cluster, Life, config};
-use crate::dice::Dice;
+use super::{Cluster, NodeProcess, node_config};
 use crate::machine::SimEnv;
 use crate::memory::MemoryEngine;
-use crate::steps::Eye;
+use crate::raft_observer::NodeObserver;
+use crate::rng::SimRng;
 
 impl Cluster {
-    /// Starts a machine's node on what its disk holds; does nothing while it runs. One that is to
-    /// join waits until another runs that tells it of the cluster.
-    pub(crate) fn start(&self, machine: usize) {
+    /// Starts a machine's node from its disk, unless it is already running. The start of a joining
+    /// node is deferred until a seed is running.
+    pub(crate) fn start_node(&self, machine: usize) {
         if self.session(machine).is_some() || self.hosts[machine].is_off() {
             return;
         }
-        let lacks_seed = self.entry(machine) == Entry::Joining && self.running().is_empty();
+        let lacks_seed =
+            self.start_mode(machine) == StartMode::Joining && self.running_machines().is_empty();
         *self.hosts[machine].lacks_seed.lock() = lacks_seed;
         if lacks_seed {
-            return self.note(format_args!("{machine} waits for a seed"));
+            return self.log(format_args!("{machine} waits for a seed"));
         }
-        let mut config = config(&self.shape, machine);
-        if *self.hosts[machine].waits.lock() {
-            config.join = Initiative::Manual;
+        let mut config = node_config(&self.spec, machine);
+        if *self.hosts[machine].manual_join.lock() {
+            config.join = Trigger::Manual;
         }
-        let assembled = Node::assemble(config, self.parts(machine));
-        if let Err(why) = assembled.and_then(|node| self.attach(machine, node)) {
-            self.note(format_args!("{machine} does not start: {why}"));
-            self.failed_starts.lock().push(format!("n{machine}: {why}"));
+        let assembled = Node::assemble(config, self.node_resources(machine));
+        if let Err(error) = assembled.and_then(|node| self.attach_started_node(machine, node)) {
+            self.log(format_args!("{machine} failed to start: {error}"));
+            self.failed_starts.lock().push(format!("n{machine}: {error}"));
         }
         for (waiting, host) in self.hosts.iter().enumerate() {
             if *host.lacks_seed.lock() {
-                self.start(waiting);
+                self.start_node(waiting);
             }
         }
     }
 
-    fn entry(&self, machine: usize) -> Entry {
+    fn start_mode(&self, machine: usize) -> StartMode {
         match machine {
-            _ if *self.hosts[machine].entered.lock() => Entry::Resuming,
-            0 => Entry::Founding,
-            _ => Entry::Joining,
+            _ if *self.hosts[machine].has_joined.lock() => StartMode::Resuming,
+            0 => StartMode::Bootstrapping,
+            _ => StartMode::Joining,
         }
     }
 
-    /// Has a machine's node, which is to join later, wait until it is told to take a place.
-    pub(crate) fn let_wait(&self, machine: usize) {
-        *self.hosts[machine].waits.lock() = true;
+    /// Makes a node that joins later wait until an operator adds it to the ring.
+    pub(crate) fn set_manual_join(&self, machine: usize) {
+        *self.hosts[machine].manual_join.lock() = true;
     }
 
-    fn parts(&self, machine: usize) -> Parts {
+    fn node_resources(&self, machine: usize) -> NodeResources {
         let host = &self.hosts[machine];
-        let seed = host.dice.lock().next();
+        let seed = host.rng.lock().next();
         let encrypts =
-            self.security.lock().encrypts && (machine.is_multiple_of(2) || *host.entered.lock());
-        let cipher = encrypts.then(|| host.dice.lock().fork("cipher"));
-        let eye = Eye { steps: self.steps.clone(), life: host.machine.life() };
-        let dice = Dice::new(seed);
-        let threads = match self.threads.load(SeqCst) {
-            true => dice.fork("threads").pick(&[2, 4, 6, 8]),
+            self.security.lock().encrypts && (machine.is_multiple_of(2) || *host.has_joined.lock());
+        let cipher = encrypts.then(|| host.rng.lock().fork("cipher"));
+        let observer =
+            NodeObserver { observer: self.steps.clone(), incarnation: host.machine.incarnation() };
+        let rng = SimRng::new(seed);
+        let threads = match self.multi_driver.load(SeqCst) {
+            true => rng.fork("threads").pick(&[2, 4, 6, 8]),
             false => 1,
         };
-        Parts {
-            env: SimEnv::watched(host.machine.clone(), dice, threads, Arc::new(eye)),
-            files: cipher.map_or_else(|| host.disk.mount(), |it| host.disk.mount_encrypted(it)),
+        NodeResources {
+            env: SimEnv::with_observer(host.machine.clone(), rng, threads, Arc::new(observer)),
+            files: cipher.map_or_else(
+                || host.disk.mount(),
+                |cipher_rng| host.disk.mount_encrypted(cipher_rng),
+            ),
             engine: Arc::new(MemoryEngine::open(host.engine_disk.clone())),
             engine_lost: None,
         }
     }
 
-    fn attach(&self, machine: usize, node: Arc<Node>) -> Result<(), StartError> {
+    fn attach_started_node(&self, machine: usize, node: Arc<Node>) -> Result<(), StartError> {
         let host = &self.hosts[machine];
-        let node_id = node.facts().node_id;
+        let node_id = node.initial_gossip_metadata().node_id;
         *host.node_id.lock() = Some(node_id);
-        let entry = self.entry(machine);
-        *host.entered.lock() = true;
-        self.note(format_args!("{machine} starts as {node_id}, {entry:?}"));
-        node.attach(Attachment {
-            transport: self.network.plug(machine, node_id, node.inbox()),
-            discovery: self.gossip.plug(machine),
+        let start_mode = self.start_mode(machine);
+        *host.has_joined.lock() = true;
+        self.log(format_args!("{machine} starts as {node_id}, {start_mode:?}"));
+        node.attach_to_cluster(ClusterAttachment {
+            transport: self.network.attach(machine, node_id, node.inbox()),
+            discovery: self.gossip.attach_node(machine),
             settings: self.settings(),
-            introduced: self.introduction(entry),
-            entry,
+            seed_members: self.seed_members(start_mode),
+            start_mode,
             close: Box::pin(async {}),
         })?;
-        *host.life.lock() = Some(Life { node, ended: Arc::default() });
+        *host.process.lock() = Some(NodeProcess { node, crashed: Arc::default() });
         Ok(())
     }
 
-    /// What a seed tells: whom it knows.
-    fn introduction(&self, entry: Entry) -> MemberSet {
-        let seed = self.nodes().into_iter().next().filter(|_| entry == Entry::Joining);
+    /// Returns the members that a seed reports to a joining node.
+    fn seed_members(&self, start_mode: StartMode) -> MemberSet {
+        let seed =
+            self.running_nodes().into_iter().next().filter(|_| start_mode == StartMode::Joining);
         seed.map(|node| node.members()).unwrap_or_default()
     }
 }

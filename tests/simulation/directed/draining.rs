@@ -1,97 +1,115 @@
-//! Nodes that are drained.
+//! Leadership transfer when a node is drained.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie::node::service::drain::Drained;
+use coterie::node::service::drain::DrainOutcome;
 use coterie::protocol::raft::Role;
 use coterie::types::{Key, Moment};
 use tokio::task::JoinSet;
 
-use crate::asking::Asking;
-use crate::cluster::{Cluster, Shape};
-use crate::dice::Dice;
-use crate::directed::damaged::strong_options;
-use crate::run::{start_all, virtually};
+use crate::cluster::{Cluster, ClusterSpec};
+use crate::directed::corruption::strong_options;
+use crate::requests::NodeClient;
+use crate::rng::SimRng;
+use crate::run::{run_in_virtual_time, start_initial_nodes};
 use crate::strong;
-use crate::strong::watch::groups;
+use crate::strong::monitor::node_group_statuses;
 use crate::trace::Trace;
 
-const SHAPE: Shape = Shape { machines: 3, ..crate::directed::SHAPE };
+const SPEC: ClusterSpec = ClusterSpec { machines: 3, ..crate::directed::SPEC };
 
-/// Longer than it takes until leaders are where they are to be.
-const BALANCED: Duration = Duration::from_secs(30);
+/// How long to wait for the cluster to rebalance Raft leaderships among its nodes. Balancing
+/// finishes well within this time.
+const BALANCE_TIME: Duration = Duration::from_secs(30);
 
-/// Whether a machine's node leads any group before leaders are balanced.
-async fn comes_to_lead(cluster: &Cluster, machine: usize) -> bool {
-    let until = cluster.agenda.now() + BALANCED;
-    while cluster.agenda.now() < until {
-        let groups = groups(cluster.session(machine).expect("it runs")).await;
+/// Returns whether a machine's node leads any group within [`BALANCE_TIME`].
+async fn becomes_leader_of_any_group(cluster: &Cluster, machine: usize) -> bool {
+    let until = cluster.scheduler.now() + BALANCE_TIME;
+    while cluster.scheduler.now() < until {
+        let groups = node_group_statuses(cluster.session(machine).expect("node is running")).await;
         if groups.iter().any(|group| group.role == Role::Leader) {
             return true;
         }
-        cluster.agenda.sleep(Duration::from_millis(100)).await;
+        cluster.scheduler.sleep(Duration::from_millis(100)).await;
     }
     false
 }
 
 #[test]
-fn a_drained_node_hands_its_leaders_on_and_gets_none_until_it_is_resumed() {
-    virtually(async {
-        let dice = Dice::new(1);
-        let cluster = Cluster::new(Arc::new(Trace::new(false)), SHAPE, &dice);
-        // All of its drivers have to hand leaders on.
-        cluster.threads.store(true, SeqCst);
-        start_all(&cluster).await;
-        strong::create(&cluster, &mut dice.fork("keyspace")).await;
-        cluster.agenda.sleep(BALANCED).await;
-        assert!(comes_to_lead(&cluster, 0).await, "leaders are spread");
-        let node = cluster.session(0).expect("it runs").node;
-        assert_eq!(node.drain().await, Drained::default());
+fn drained_node_leads_no_groups_until_resumed() {
+    run_in_virtual_time(async {
+        let rng = SimRng::new(1);
+        let cluster = Cluster::new(Arc::new(Trace::new(false)), SPEC, &rng);
+        // Run several Raft driver tasks per node, to check that a drain transfers the leaderships
+        // of the groups on every driver.
+        cluster.multi_driver.store(true, SeqCst);
+        start_initial_nodes(&cluster).await;
+        strong::create_strong_keyspace(&cluster, &mut rng.fork("keyspace")).await;
+        cluster.scheduler.sleep(BALANCE_TIME).await;
+        assert!(becomes_leader_of_any_group(&cluster, 0).await, "node should lead some groups");
+        let node = cluster.session(0).expect("node is running").node;
+        assert_eq!(node.drain().await, DrainOutcome::default());
         assert!(!node.status().serving.ready);
-        assert!(!comes_to_lead(&cluster, 0).await, "it wants no leaders");
+        assert!(
+            !becomes_leader_of_any_group(&cluster, 0).await,
+            "drained node should not lead any group"
+        );
         node.resume();
-        assert!(comes_to_lead(&cluster, 0).await, "it gets its leaders back");
-        cluster.end();
+        assert!(
+            becomes_leader_of_any_group(&cluster, 0).await,
+            "resumed node should lead groups again"
+        );
+        cluster.shut_down();
     });
 }
 
-/// Writes a key over and over until a moment, and returns the longest time that a write took.
-async fn write(cluster: Arc<Cluster>, machine: usize, key: Key, until: Moment) -> Duration {
-    let node = cluster.session(machine).expect("it runs").node;
+/// Writes a key repeatedly until `until`, and returns the highest latency.
+async fn max_write_latency_until(
+    cluster: Arc<Cluster>,
+    machine: usize,
+    key: Key,
+    until: Moment,
+) -> Duration {
+    let node = cluster.session(machine).expect("node is running").node;
     let mut longest = Duration::ZERO;
-    while cluster.agenda.now() < until {
-        let began = cluster.agenda.now();
+    while cluster.scheduler.now() < until {
+        let started = cluster.scheduler.now();
         let written = node.put(key.clone(), Bytes::from_static(b"v"), strong_options()).await;
-        written.expect("two of three serve");
-        longest = longest.max(cluster.agenda.now().since(began));
+        written.expect("two of three replicas are serving");
+        longest = longest.max(cluster.scheduler.now().since(started));
     }
     longest
 }
 
 #[test]
-fn writes_hardly_wait_while_a_drained_node_hands_its_leaders_on() {
+fn write_latency_stays_low_during_drain() {
     const WRITERS: usize = 32;
-    const TIME_MAX: Duration = Duration::from_millis(100);
-    virtually(async {
-        let dice = Dice::new(1);
-        let cluster = Cluster::new(Arc::new(Trace::new(false)), SHAPE, &dice);
-        start_all(&cluster).await;
-        strong::create(&cluster, &mut dice.fork("keyspace")).await;
-        cluster.agenda.sleep(BALANCED).await;
-        assert!(comes_to_lead(&cluster, 0).await, "leaders are spread");
-        let until = cluster.agenda.now() + Duration::from_secs(1);
+    const MAX_LATENCY: Duration = Duration::from_millis(100);
+    run_in_virtual_time(async {
+        let rng = SimRng::new(1);
+        let cluster = Cluster::new(Arc::new(Trace::new(false)), SPEC, &rng);
+        start_initial_nodes(&cluster).await;
+        strong::create_strong_keyspace(&cluster, &mut rng.fork("keyspace")).await;
+        cluster.scheduler.sleep(BALANCE_TIME).await;
+        assert!(becomes_leader_of_any_group(&cluster, 0).await, "node should lead some groups");
+        let until = cluster.scheduler.now() + Duration::from_secs(1);
         let mut writers = JoinSet::new();
         for number in 0..WRITERS {
             let key = Key::from(format!("k{number}"));
-            writers.spawn(write(Arc::clone(&cluster), 1 + number % 2, key, until));
+            writers.spawn(max_write_latency_until(
+                Arc::clone(&cluster),
+                1 + number % 2,
+                key,
+                until,
+            ));
         }
-        let node = cluster.session(0).expect("it runs").node;
-        assert_eq!(node.drain().await, Drained::default());
+        let node = cluster.session(0).expect("node is running").node;
+        assert_eq!(node.drain().await, DrainOutcome::default());
         let longest = writers.join_all().await.into_iter().max();
-        assert!(longest < Some(TIME_MAX), "a write took {longest:?}");
-        cluster.end();
+        assert!(longest < Some(MAX_LATENCY), "a write took {longest:?}");
+        cluster.shut_down();
     });
 }

@@ -1,4 +1,4 @@
-//! Nodes that have several drivers of groups.
+//! Nodes that run their Raft groups on several driver tasks.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
@@ -6,49 +6,66 @@ use std::time::Duration;
 
 use coterie::protocol::system::SystemCommand;
 
-use crate::cluster::{Cluster, Shape};
-use crate::dice::Dice;
-use crate::disk::Survival;
-use crate::run::{start_all, virtually, wait_until};
+use crate::cluster::{Cluster, ClusterSpec};
+use crate::disk::UnsyncedDataSurvival;
+use crate::rng::SimRng;
+use crate::run::{run_in_virtual_time, start_initial_nodes, wait_until};
 use crate::strong;
 use crate::trace::Trace;
 
-const SHAPE: Shape = Shape { machines: 3, ..crate::directed::SHAPE };
+const SPEC: ClusterSpec = ClusterSpec { machines: 3, ..crate::directed::SPEC };
 
-/// How long each step may take, in virtual time.
-const STEP_MAX: Duration = Duration::from_secs(60);
+/// How long the test waits for each condition that it expects, in virtual time.
+const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// One driver drops it once the groups of all drivers have let go of it. After the next start, the
-/// groups have other drivers.
+/// A dropped strong keyspace must not reappear after all nodes restart, when each node spreads its
+/// Raft groups over several driver tasks.
+///
+/// One driver deletes the keyspace's rows, but only after the groups of all drivers have stopped
+/// using it. A restart then assigns the groups to different drivers, so a coordination bug could
+/// bring rows back.
 #[test]
-fn a_dropped_strong_keyspace_goes_from_all_nodes_for_good() {
-    virtually(async {
-        let dice = Dice::new(1);
-        let cluster = Cluster::new(Arc::new(Trace::new(false)), SHAPE, &dice);
-        cluster.threads.store(true, SeqCst);
-        start_all(&cluster).await;
-        strong::create(&cluster, &mut dice.fork("keyspace")).await;
-        let node = cluster.session(0).expect("it runs").node;
-        let state = node.system().expect("it has groups");
-        let id = state.keyspace_named(strong::KEYSPACE).expect("it has groups").id;
+fn dropped_strong_keyspace_stays_dropped_after_restart() {
+    run_in_virtual_time(async {
+        let rng = SimRng::new(1);
+        let cluster = Cluster::new(Arc::new(Trace::new(false)), SPEC, &rng);
+        cluster.multi_driver.store(true, SeqCst);
+        start_initial_nodes(&cluster).await;
+        strong::create_strong_keyspace(&cluster, &mut rng.fork("keyspace")).await;
+        let node = cluster.session(0).expect("node is running").node;
+        let state = node.system_state().expect("system state has the strong keyspace");
+        let id = state
+            .keyspace_named(strong::KEYSPACE)
+            .expect("system state has the strong keyspace")
+            .id;
         let holders = || {
-            let nodes = cluster.nodes().into_iter();
+            let nodes = cluster.running_nodes().into_iter();
             nodes.filter(|node| node.store().is_ok_and(|store| store.has_keyspace(id))).count()
         };
-        let all_hold = || holders() == SHAPE.machines;
-        assert!(wait_until(&cluster, STEP_MAX, all_hold).await, "all have it");
+        let all_hold = || holders() == SPEC.machines;
+        assert!(
+            wait_until(&cluster, STEP_TIMEOUT, all_hold).await,
+            "not all replicas have the data"
+        );
         let name = strong::KEYSPACE.to_owned();
-        node.decide(SystemCommand::DropKeyspace { name }).await.expect("it is dropped");
+        node.propose(SystemCommand::DropKeyspace { name }).await.expect("drop should succeed");
         let none_holds = || holders() == 0;
-        assert!(wait_until(&cluster, STEP_MAX, none_holds).await, "its rows stay");
+        assert!(
+            wait_until(&cluster, STEP_TIMEOUT, none_holds).await,
+            "rows of the dropped keyspace remain"
+        );
 
-        (0..SHAPE.machines).for_each(|machine| cluster.crash(machine, Survival::Pages(500)));
-        (0..SHAPE.machines).for_each(|machine| cluster.start(machine));
-        assert!(wait_until(&cluster, STEP_MAX, || cluster.is_settled()).await, "they are back");
-        assert!(none_holds(), "it came back");
-        strong::create(&cluster, &mut dice.fork("next keyspace")).await;
-        let broken = cluster.steps.violations();
-        assert!(broken.is_empty(), "{broken:?}");
-        cluster.end();
+        (0..SPEC.machines)
+            .for_each(|machine| cluster.crash(machine, UnsyncedDataSurvival::Pages(500)));
+        (0..SPEC.machines).for_each(|machine| cluster.start_node(machine));
+        assert!(
+            wait_until(&cluster, STEP_TIMEOUT, || cluster.is_settled()).await,
+            "cluster did not settle after the restart"
+        );
+        assert!(none_holds(), "dropped keyspace reappeared");
+        strong::create_strong_keyspace(&cluster, &mut rng.fork("next keyspace")).await;
+        let violations = cluster.steps.violations();
+        assert!(violations.is_empty(), "{violations:?}");
+        cluster.shut_down();
     });
 }

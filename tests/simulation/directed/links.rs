@@ -1,4 +1,4 @@
-//! Single links that are cut, while every node has a majority within reach.
+//! Failures of single links, in which every node can still reach a majority.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,126 +7,149 @@ use bytes::Bytes;
 use coterie::protocol::group::command::Action;
 use coterie::types::{GroupId, Key};
 
-use crate::asking::{Asking, RequestOptions};
-use crate::cluster::{Cluster, Shape};
-use crate::dice::Dice;
-use crate::directed::damaged::{lead, leader_at, strong_options};
-use crate::disk::Survival;
-use crate::run::{start_all, virtually, wait_until};
+use crate::cluster::{Cluster, ClusterSpec};
+use crate::directed::corruption::{leader_seen_by, make_leader, strong_options};
+use crate::disk::UnsyncedDataSurvival;
+use crate::requests::{NodeClient, RequestOptions};
+use crate::rng::SimRng;
+use crate::run::{run_in_virtual_time, start_initial_nodes, wait_until};
 use crate::strong;
-use crate::strong::watch::groups;
+use crate::strong::monitor::node_group_statuses;
 use crate::trace::Trace;
 
-/// Segments that take whatever a value may grow to.
-const SHAPE: Shape = Shape { machines: 3, wal_segment_bytes: 4 << 20, ..crate::directed::SHAPE };
+/// A three-node cluster whose WAL segments are large enough for the values that these tests build
+/// up by appending.
+const SPEC: ClusterSpec =
+    ClusterSpec { machines: 3, wal_segment_bytes: 4 << 20, ..crate::directed::SPEC };
 
-/// Clients stop listening when their time is up, and an answer that comes then tells them nothing.
+/// A read is sent to a Raft leader that is paused. The coordinator must return an error exactly at
+/// the request's deadline, because the client stops waiting then.
 #[test]
-fn whoever_asks_a_leader_that_stands_still_is_answered_in_time() {
-    const TIME: Duration = Duration::from_millis(80);
-    virtually(async {
-        let dice = Dice::new(1);
-        let cluster = Cluster::new(Arc::new(Trace::new(false)), SHAPE, &dice);
-        start_all(&cluster).await;
-        strong::create(&cluster, &mut dice.fork("keyspace")).await;
-        let asked = 0;
-        let leads = 1;
-        let node = cluster.session(asked).expect("it runs").node;
+fn request_to_paused_leader_fails_at_its_deadline() {
+    const TIMEOUT: Duration = Duration::from_millis(80);
+    run_in_virtual_time(async {
+        let rng = SimRng::new(1);
+        let cluster = Cluster::new(Arc::new(Trace::new(false)), SPEC, &rng);
+        start_initial_nodes(&cluster).await;
+        strong::create_strong_keyspace(&cluster, &mut rng.fork("keyspace")).await;
+        let coordinator = 0;
+        let leader_machine = 1;
+        let node = cluster.session(coordinator).expect("node is running").node;
         let key = Key::from("key");
-        lead(&cluster, GroupId(node.owners(&key).partition.0), leads).await;
-        cluster.set_paused(leads, true);
-        let began = cluster.agenda.now();
-        let options = RequestOptions { timeout: Some(TIME), ..strong_options() };
+        make_leader(&cluster, GroupId(node.owners(&key).partition.0), leader_machine).await;
+        cluster.set_paused(leader_machine, true);
+        let started = cluster.scheduler.now();
+        let options = RequestOptions { timeout: Some(TIMEOUT), ..strong_options() };
         let read = node.get(key, options).await;
         assert!(read.is_err(), "{read:?}");
-        assert_eq!(cluster.agenda.now().since(began), TIME);
-        cluster.end();
+        assert_eq!(cluster.scheduler.now().since(started), TIMEOUT);
+        cluster.shut_down();
     });
 }
 
-/// A node has no connection with the leader of a group. The third one hands its requests on, and
-/// none is done twice.
+/// The link between a coordinator and a group's Raft leader is broken. The coordinator's appends
+/// must still succeed, by being forwarded through the third node, and none may be applied twice.
 #[test]
-fn a_node_that_cannot_reach_a_leader_is_served_by_way_of_another() {
+fn requests_are_forwarded_around_a_broken_link() {
     const WRITES: usize = 20;
-    const BREAK_MAX: Duration = Duration::from_secs(10);
-    virtually(async {
-        let dice = Dice::new(1);
-        let cluster = Cluster::new(Arc::new(Trace::new(false)), SHAPE, &dice);
-        start_all(&cluster).await;
-        strong::create(&cluster, &mut dice.fork("keyspace")).await;
-        let cut = 0;
-        let leads = 1;
+    const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+    run_in_virtual_time(async {
+        let rng = SimRng::new(1);
+        let cluster = Cluster::new(Arc::new(Trace::new(false)), SPEC, &rng);
+        start_initial_nodes(&cluster).await;
+        strong::create_strong_keyspace(&cluster, &mut rng.fork("keyspace")).await;
+        let isolated = 0;
+        let leader_machine = 1;
         let third = 2;
-        let node = cluster.session(cut).expect("it runs").node;
+        let node = cluster.session(isolated).expect("node is running").node;
         let key = Key::from("key");
         let group = GroupId(node.owners(&key).partition.0);
-        lead(&cluster, group, leads).await;
-        for (from, to) in [(cut, leads), (leads, cut)] {
-            cluster.network.set_blocked(from, to, true);
+        make_leader(&cluster, group, leader_machine).await;
+        for (from, to) in [(isolated, leader_machine), (leader_machine, isolated)] {
+            cluster.network.set_link_blocked(from, to, true);
         }
-        let leader = cluster.node_ids()[&leads];
-        let is_reached = || {
+        let leader = cluster.node_ids()[&leader_machine];
+        let is_connected = || {
             let members = node.status().members;
             members.iter().any(|member| member.node_id == leader && member.connected)
         };
-        assert!(wait_until(&cluster, BREAK_MAX, || !is_reached()).await, "the link is cut");
+        assert!(
+            wait_until(&cluster, DISCONNECT_TIMEOUT, || !is_connected()).await,
+            "connection to the leader did not close"
+        );
         for count in 0..WRITES {
-            let steps = vec![(key.clone(), Action::Append(Bytes::from_static(b"x")))];
-            let written = node.transact(steps, strong_options()).await;
+            let operations = vec![(key.clone(), Action::Append(Bytes::from_static(b"x")))];
+            let written = node.transact(operations, strong_options()).await;
             assert!(written.is_ok(), "write {count}: {written:?}");
         }
-        assert!(!is_reached());
-        assert_eq!(leader_at(&cluster, group, third).await, Some(leader), "nobody else leads");
-        for machine in [cut, third] {
-            let reader = cluster.session(machine).expect("it runs").node;
-            let read = reader.get(key.clone(), strong_options()).await.expect("it is read");
+        assert!(!is_connected());
+        assert_eq!(
+            leader_seen_by(&cluster, group, third).await,
+            Some(leader),
+            "leader should not change"
+        );
+        for machine in [isolated, third] {
+            let reader = cluster.session(machine).expect("node is running").node;
+            let read =
+                reader.get(key.clone(), strong_options()).await.expect("read should succeed");
             assert_eq!(read.value, Some(Bytes::from(vec![b'x'; WRITES])));
         }
-        cluster.end();
+        cluster.shut_down();
     });
 }
 
-/// A node without a replica of a group hears from others alone who leads it.
+/// After a group's leader crashes, a coordinator that has no replica of the group must find the new
+/// leader. It takes no part in the election, so it has to learn the leader from other nodes.
 #[test]
-fn a_node_learns_who_leads_once_the_leader_that_it_knew_is_gone() {
-    const GONE_MAX: Duration = Duration::from_secs(60);
-    virtually(async {
-        let dice = Dice::new(1);
-        let cluster = Cluster::new(Arc::new(Trace::new(false)), crate::directed::SHAPE, &dice);
-        start_all(&cluster).await;
-        strong::create(&cluster, &mut dice.fork("keyspace")).await;
+fn non_replica_learns_new_leader_after_failover() {
+    const DETECTION_TIMEOUT: Duration = Duration::from_secs(60);
+    run_in_virtual_time(async {
+        let rng = SimRng::new(1);
+        let cluster = Cluster::new(Arc::new(Trace::new(false)), crate::directed::SPEC, &rng);
+        start_initial_nodes(&cluster).await;
+        strong::create_strong_keyspace(&cluster, &mut rng.fork("keyspace")).await;
         let key = Key::from("key");
-        let partition = cluster.session(0).expect("it runs").node.owners(&key).partition;
+        let partition = cluster.session(0).expect("node is running").node.owners(&key).partition;
         let group = GroupId(partition.0);
-        let mut with = Vec::new();
-        let mut without = Vec::new();
-        for machine in 0..cluster.shape.machines {
-            let hosted = groups(cluster.session(machine).expect("it runs")).await;
-            let is_hosted = hosted.iter().any(|it| it.group == group);
-            if is_hosted { &mut with } else { &mut without }.push(machine);
+        let mut replica_machines = Vec::new();
+        let mut other_machines = Vec::new();
+        for machine in 0..cluster.spec.machines {
+            let hosted =
+                node_group_statuses(cluster.session(machine).expect("node is running")).await;
+            let is_hosted = hosted.iter().any(|status| status.group == group);
+            if is_hosted { &mut replica_machines } else { &mut other_machines }.push(machine);
         }
-        let ([leads, follows, ..], [asked, ..]) = (&with[..], &without[..]) else {
-            panic!("{with:?} have replicas, and {without:?} have none");
+        let ([leader_machine, follower, ..], [coordinator, ..]) =
+            (&replica_machines[..], &other_machines[..])
+        else {
+            panic!(
+                "unexpected placement: replicas on {replica_machines:?}, none on {other_machines:?}"
+            );
         };
-        lead(&cluster, group, *leads).await;
-        let node = cluster.session(*asked).expect("it runs").node;
+        make_leader(&cluster, group, *leader_machine).await;
+        let node = cluster.session(*coordinator).expect("node is running").node;
         let write = || node.put(key.clone(), Bytes::from_static(b"v"), strong_options());
-        write().await.expect("all serve");
-        let former = cluster.node_ids()[leads];
-        assert_eq!(node.leader_of(&key), Some(former));
+        write().await.expect("write should succeed");
+        let previous = cluster.node_ids()[leader_machine];
+        assert_eq!(node.leader_for_key(&key), Some(previous));
 
-        cluster.crash(*leads, Survival::Everything);
+        cluster.crash(*leader_machine, UnsyncedDataSurvival::Everything);
         let is_down = || {
             let members = node.status().members;
-            members.iter().any(|member| member.node_id == former && member.state != "up")
+            members.iter().any(|member| member.node_id == previous && member.state != "up")
         };
-        assert!(wait_until(&cluster, GONE_MAX, is_down).await, "it is gone");
-        while leader_at(&cluster, group, *follows).await.is_none_or(|leader| leader == former) {
-            cluster.agenda.sleep(Duration::from_millis(100)).await;
+        assert!(
+            wait_until(&cluster, DETECTION_TIMEOUT, is_down).await,
+            "leader was not detected as down"
+        );
+        while leader_seen_by(&cluster, group, *follower)
+            .await
+            .is_none_or(|leader| leader == previous)
+        {
+            cluster.scheduler.sleep(Duration::from_millis(100)).await;
         }
-        write().await.expect("two of three serve");
-        assert!(node.leader_of(&key).is_some_and(|leader| leader != former));
-        cluster.end();
+        write().await.expect("two of three replicas are serving");
+        assert!(node.leader_for_key(&key).is_some_and(|leader| leader != previous));
+        cluster.shut_down();
     });
 }

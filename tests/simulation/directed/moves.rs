@@ -1,5 +1,5 @@
-//! A coordinator and an owner that have not heard how far a partition's move is; mostly with one
-//! replica of each key, so that any slip shows at once.
+//! Partition moves in which a coordinator or an owner has a stale ring. Most scenarios use one
+//! replica per key, so that any mistake is visible immediately.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,365 +8,409 @@ use bytes::Bytes;
 use coterie::config::Replication;
 use coterie::node::service::Node;
 use coterie::node::service::ring_admin::RingChange;
-use coterie::protocol::planted::Planted;
-use coterie::protocol::system::placing::Step;
+use coterie::protocol::planted::PlantedBug;
+use coterie::protocol::system::partition_map::MovePhase;
 use coterie::types::{Key, PartitionId};
 
-use crate::asking::{Asking, RequestOptions};
-use crate::cluster::{Cluster, Shape};
-use crate::dice::Dice;
-use crate::directed::system_voters;
-use crate::disk::Survival;
-use crate::planted::Planted as NetworkPlanted;
-use crate::run::{start_all, virtually, wait_until};
+use crate::cluster::{Cluster, ClusterSpec};
+use crate::directed::system_group_voter_machines;
+use crate::disk::UnsyncedDataSurvival;
+use crate::planted::InfrastructureBug as NetworkPlanted;
+use crate::requests::{NodeClient, RequestOptions};
+use crate::rng::SimRng;
+use crate::run::{run_in_virtual_time, start_initial_nodes, wait_until};
 use crate::trace::Trace;
 
-const SHAPE: Shape = Shape {
+const SPEC: ClusterSpec = ClusterSpec {
     machines: 6,
-    late: 1,
+    late_joiners: 1,
     replication: Replication { factor: 1, read_quorum: 1, write_quorum: 1 },
     partitions: 32,
-    ..crate::directed::SHAPE
+    ..crate::directed::SPEC
 };
 
-/// Two replicas, both of which have every write, and one of which answers: a read that is no
-/// majority asks the owners of one ring only.
-const READ_AT_ONE: Shape =
-    Shape { replication: Replication { factor: 2, read_quorum: 1, write_quorum: 2 }, ..SHAPE };
+/// A cluster with N=2, W=2 and R=1. Its reads are not majority reads, so during a partition move
+/// they contact only the owners in one version of the ring.
+const READ_AT_ONE: ClusterSpec =
+    ClusterSpec { replication: Replication { factor: 2, read_quorum: 1, write_quorum: 2 }, ..SPEC };
 
-/// Every node has every key, until another joins.
-const EVERYWHERE: Shape = Shape {
+/// Three nodes that each replicate every key, and a fourth that joins later.
+const FULLY_REPLICATED: ClusterSpec = ClusterSpec {
     machines: 4,
     replication: Replication { factor: 3, read_quorum: 2, write_quorum: 2 },
-    ..SHAPE
+    ..SPEC
 };
 
 /// The machine whose node joins.
-const JOINS: usize = 5;
+const JOINER: usize = 5;
 
-/// How long each step may take, in virtual time.
-const STEP_MAX: Duration = Duration::from_secs(30);
+/// How long a scenario waits for each condition that it expects, in virtual time.
+const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How often a thing is tried, once a second.
-const TRIES_MAX: usize = 40;
+/// Maximum number of attempts for an operation that the scenarios retry once per second.
+const MAX_ATTEMPTS: usize = 40;
 
-/// A key that moves to the node that joins, and who has to do with it.
-struct Stage {
+/// A running cluster, a key, and the machines involved in moving that key's partition to the
+/// joining node.
+struct PartitionMoveFixture {
     cluster: Arc<Cluster>,
     key: Key,
     partition: PartitionId,
-    /// Its owner, which loses it.
+    /// The machine that owns the key before the move and gives it up to the joining node.
     owner: usize,
-    /// One that hears no news of the ring any more.
-    deaf: usize,
-    /// The others' coordinator: the leader of the system group.
+    /// The machine that coordinates requests with a stale ring, because the scenario blocks its
+    /// ring updates.
+    lagging: usize,
+    /// The machine that leads the system group. It always has the latest ring, so scenarios use it
+    /// as the up-to-date coordinator.
     leader: usize,
 }
 
-impl Stage {
-    /// A settled cluster of five voters in which one hears no more, with a value under the key.
-    async fn set() -> Stage {
-        let stage = Stage::set_up(SHAPE).await;
-        stage.cluster.network.set_deaf(stage.deaf, true);
-        stage
+impl PartitionMoveFixture {
+    /// Starts a five-node cluster, writes the key, and stops ring updates to the `lagging` machine.
+    async fn with_lagging_node() -> PartitionMoveFixture {
+        let fixture = PartitionMoveFixture::start(SPEC).await;
+        fixture.cluster.network.set_raft_blocked(fixture.lagging, true);
+        fixture
     }
 
-    /// The same, while everybody hears everything.
-    async fn set_up(shape: Shape) -> Stage {
-        let cluster = Cluster::new(Arc::new(Trace::new(false)), shape, &Dice::new(1));
-        start_all(&cluster).await;
-        while system_voters(&cluster).await.len() < JOINS {
-            cluster.agenda.sleep(Duration::from_secs(1)).await;
+    /// Starts a five-node cluster and writes the key. Unlike
+    /// [`PartitionMoveFixture::with_lagging_node`], it does not block ring updates to any node.
+    async fn start(spec: ClusterSpec) -> PartitionMoveFixture {
+        let cluster = Cluster::new(Arc::new(Trace::new(false)), spec, &SimRng::new(1));
+        start_initial_nodes(&cluster).await;
+        while system_group_voter_machines(&cluster).await.len() < JOINER {
+            cluster.scheduler.sleep(Duration::from_secs(1)).await;
         }
         let ids = cluster.node_ids();
         let leads = |machine: usize| {
-            let status = cluster.session(machine).expect("all run").node.status();
+            let status = cluster.session(machine).expect("node is running").node.status();
             status.raft.system_leader == Some(ids[&machine])
         };
-        let leader = (0..JOINS).find(|it| leads(*it)).expect("the system group has a leader");
-        // Which keys move is known once the node has joined: a rehearsal with the same dice tells.
-        let moves = rehearse(shape, JOINS).await;
-        let mut theirs = moves.into_iter().filter(|(_, _, owner)| *owner != leader);
-        let (key, partition, owner) = theirs.next().expect("some key of another node moves");
-        let owners = cluster.primaries(&key);
-        let mut others = (0..JOINS).filter(|it| *it != leader && !owners.contains(it));
-        let deaf = others.next().expect("five nodes");
-        let stage = Stage { cluster, key, partition, owner, deaf, leader };
-        stage.put(leader, "old").await.expect("all is well");
-        stage
+        let leader = (0..JOINER).find(|item| leads(*item)).expect("the system group has a leader");
+        // Find out which keys will move to the joining node, by running the same join in a separate
+        // cluster with the same seed.
+        let moves = predict_keys_that_move(spec, JOINER).await;
+        let mut candidates = moves.into_iter().filter(|(_, _, owner)| *owner != leader);
+        let (key, partition, owner) = candidates.next().expect("some key of another node moves");
+        let owners = cluster.primary_machines_of(&key);
+        let mut others = (0..JOINER).filter(|item| *item != leader && !owners.contains(item));
+        let lagging = others.next().expect("five nodes");
+        let fixture = PartitionMoveFixture { cluster, key, partition, owner, lagging, leader };
+        fixture.put(leader, "old").await.expect("write should succeed");
+        fixture
     }
 
     fn node(&self, machine: usize) -> Arc<Node> {
-        self.cluster.session(machine).expect("it runs").node
+        self.cluster.session(machine).expect("node is running").node
     }
 
     async fn put(&self, machine: usize, value: &'static str) -> Result<(), String> {
         let value = Bytes::from_static(value.as_bytes());
-        let written = self.node(machine).put(self.key.clone(), value, brief()).await;
+        let written =
+            self.node(machine).put(self.key.clone(), value, short_timeout_options()).await;
         written.map(drop).map_err(|error| error.to_string())
     }
 
     async fn get(&self, machine: usize) -> Result<Option<Bytes>, String> {
-        let read = self.node(machine).get(self.key.clone(), brief()).await;
+        let read = self.node(machine).get(self.key.clone(), short_timeout_options()).await;
         read.map(|read| read.value).map_err(|error| error.to_string())
     }
 
-    /// Waits until a machine has heard that the key's partition is so far; false if it never is.
-    async fn hears(&self, machine: usize, is_so: impl Fn(Option<&Step>) -> bool) -> bool {
-        let heard = || {
-            let state = self.node(machine).system();
+    /// Waits until `machine` sees the key's partition in a phase that satisfies `condition`.
+    /// Returns false on timeout.
+    async fn wait_for_phase(
+        &self,
+        machine: usize,
+        condition: impl Fn(Option<&MovePhase>) -> bool,
+    ) -> bool {
+        let reached = || {
+            let state = self.node(machine).system_state();
             state.is_some_and(|state| {
-                let mut moving = state.placing().moving();
-                let step = moving.find(|(partition, ..)| *partition == self.partition);
-                let settled = state.placing().is_settled();
-                let begun = state.members().len() == SHAPE.machines;
-                begun && (step.is_some() || settled) && is_so(step.map(|(.., it)| &it.step))
+                let mut moving = state.partition_map().active_moves();
+                let phase = moving.find(|(partition, ..)| *partition == self.partition);
+                let settled = state.partition_map().is_settled();
+                let started = state.members().len() == SPEC.machines;
+                started
+                    && (phase.is_some() || settled)
+                    && condition(phase.map(|(.., item)| &item.phase))
             })
         };
-        wait_until(&self.cluster, STEP_MAX, heard).await
+        wait_until(&self.cluster, STEP_TIMEOUT, reached).await
     }
 }
 
-fn brief() -> RequestOptions {
+fn short_timeout_options() -> RequestOptions {
     let timeout = Some(Duration::from_secs(1));
     RequestOptions { timeout, ..RequestOptions::default() }
 }
 
-/// Keys that move to the machine that joins, and who loses them to it.
-pub(crate) async fn rehearse(shape: Shape, joins: usize) -> Vec<(Key, PartitionId, usize)> {
-    let cluster = Cluster::new(Arc::new(Trace::new(false)), shape, &Dice::new(1));
-    start_all(&cluster).await;
+/// Simulates the join and returns the keys that move to `joiner`. Each key comes with its partition
+/// and the machine that gives up that partition.
+pub(crate) async fn predict_keys_that_move(
+    spec: ClusterSpec,
+    joiner: usize,
+) -> Vec<(Key, PartitionId, usize)> {
+    let cluster = Cluster::new(Arc::new(Trace::new(false)), spec, &SimRng::new(1));
+    start_initial_nodes(&cluster).await;
     let keys = (0..500).map(|number| Key::from(format!("k{number}")));
     let before: Vec<(Key, Vec<usize>)> =
-        keys.map(|key| (key.clone(), cluster.primaries(&key))).collect();
-    cluster.start(joins);
-    assert!(wait_until(&cluster, STEP_MAX, || cluster.is_settled()).await);
-    let node = cluster.nodes()[0].clone();
+        keys.map(|key| (key.clone(), cluster.primary_machines_of(&key))).collect();
+    cluster.start_node(joiner);
+    assert!(wait_until(&cluster, STEP_TIMEOUT, || cluster.is_settled()).await);
+    let node = cluster.running_nodes()[0].clone();
     let moved = before.into_iter().filter_map(|(key, before)| {
-        let after = cluster.primaries(&key);
+        let after = cluster.primary_machines_of(&key);
         let lost = before.into_iter().find(|machine| !after.contains(machine));
         let partition = node.owners(&key).partition;
-        lost.filter(|_| after.contains(&joins)).map(|lost| (key, partition, lost))
+        lost.filter(|_| after.contains(&joiner)).map(|lost| (key, partition, lost))
     });
     let moved = moved.collect();
-    cluster.end();
+    cluster.shut_down();
     moved
 }
 
-fn is_copying(step: Option<&Step>) -> bool {
-    matches!(step, Some(Step::Copying { .. }))
+fn is_copying_phase(phase: Option<&MovePhase>) -> bool {
+    matches!(phase, Some(MovePhase::Copying { .. }))
 }
 
-fn is_serving(step: Option<&Step>) -> bool {
-    matches!(step, Some(Step::Serving { .. }))
+fn is_serving_phase(phase: Option<&MovePhase>) -> bool {
+    matches!(phase, Some(MovePhase::Serving { .. }))
 }
 
-/// The owner and a coordinator hear no more once it is being copied: nobody may write past it then.
-async fn an_owner_that_has_not_heard_is_still_written_to() -> bool {
-    let stage = Stage::set_up(READ_AT_ONE).await;
-    // Nothing is taken over before both have heard that it is to be.
+/// Runs a scenario in which the old owner of a key and one coordinator stop receiving ring updates
+/// while the partition is being copied. That coordinator keeps reading from the old owner, so other
+/// nodes must keep writing to the old owner too. Returns `false` if the coordinator reads a stale
+/// value.
+async fn lagging_owner_still_receives_writes() -> bool {
+    let fixture = PartitionMoveFixture::start(READ_AT_ONE).await;
+    // Block the link between the joining node and the old owner, so that the copy cannot finish
+    // before the old owner and the lagging node have seen the move start.
     let cut = |blocked: bool| {
-        stage.cluster.network.set_blocked(JOINS, stage.owner, blocked);
-        stage.cluster.network.set_blocked(stage.owner, JOINS, blocked);
+        fixture.cluster.network.set_link_blocked(JOINER, fixture.owner, blocked);
+        fixture.cluster.network.set_link_blocked(fixture.owner, JOINER, blocked);
     };
     cut(true);
-    stage.cluster.start(JOINS);
-    for machine in [stage.owner, stage.deaf] {
-        assert!(stage.hears(machine, is_copying).await, "the move begins");
-        stage.cluster.network.set_deaf(machine, true);
+    fixture.cluster.start_node(JOINER);
+    for machine in [fixture.owner, fixture.lagging] {
+        assert!(fixture.wait_for_phase(machine, is_copying_phase).await, "move did not start");
+        fixture.cluster.network.set_raft_blocked(machine, true);
     }
     cut(false);
-    let taken_over = |step: Option<&Step>| !is_copying(step);
-    assert!(stage.hears(stage.leader, taken_over).await, "the new owner has taken over");
-    // Time enough for a leader that would not wait.
-    stage.cluster.agenda.sleep(Duration::from_secs(5)).await;
-    stage.put(stage.leader, "new").await.expect("both owners are there");
-    let read = stage.get(stage.deaf).await;
-    stage.cluster.end();
+    let taken_over = |phase: Option<&MovePhase>| !is_copying_phase(phase);
+    assert!(
+        fixture.wait_for_phase(fixture.leader, taken_over).await,
+        "new owner did not finish copying"
+    );
+    // The old owner does not know that the new owner has finished copying, so the move must not
+    // complete. With the planted bug it completes anyway. Wait long enough for that to happen.
+    fixture.cluster.scheduler.sleep(Duration::from_secs(5)).await;
+    fixture.put(fixture.leader, "new").await.expect("both owners are up");
+    let read = fixture.get(fixture.lagging).await;
+    fixture.cluster.shut_down();
     read != Ok(Some(Bytes::from_static(b"old")))
 }
 
-/// The owner hears no more once the new one serves: it answers nobody who has not heard that.
-async fn an_owner_answers_nobody_who_has_not_heard_that_another_serves() -> bool {
-    let stage = Stage::set().await;
-    stage.cluster.start(JOINS);
-    assert!(stage.hears(stage.owner, is_serving).await, "the new owner has taken over");
-    stage.cluster.network.set_deaf(stage.owner, true);
-    assert!(stage.hears(stage.leader, |step| step.is_none()).await, "the partition has arrived");
-    stage.put(stage.leader, "new").await.expect("the new owner is there");
-    let read = stage.get(stage.deaf).await;
-    stage.cluster.end();
+/// Runs a scenario in which the old owner of a key stops receiving ring updates once the new owner
+/// serves reads. The old owner must reject reads from a coordinator with an older ring. Returns
+/// `false` if that coordinator reads a stale value.
+async fn old_owner_rejects_stale_reads() -> bool {
+    let fixture = PartitionMoveFixture::with_lagging_node().await;
+    fixture.cluster.start_node(JOINER);
+    assert!(
+        fixture.wait_for_phase(fixture.owner, is_serving_phase).await,
+        "new owner did not finish copying"
+    );
+    fixture.cluster.network.set_raft_blocked(fixture.owner, true);
+    assert!(
+        fixture.wait_for_phase(fixture.leader, |phase| phase.is_none()).await,
+        "move did not finish"
+    );
+    fixture.put(fixture.leader, "new").await.expect("new owner is up");
+    let read = fixture.get(fixture.lagging).await;
+    fixture.cluster.shut_down();
     read != Ok(Some(Bytes::from_static(b"old")))
 }
 
-/// Of three owners one missed a write, and only that one can be reached by the node that takes the
-/// key over: it must wait for the others.
-async fn rows_are_taken_from_more_than_one_owner() -> bool {
-    const TAKER: usize = 3;
-    let (key, partition, _) = rehearse(EVERYWHERE, TAKER).await.remove(0);
-    let cluster = Cluster::new(Arc::new(Trace::new(false)), EVERYWHERE, &Dice::new(1));
-    start_all(&cluster).await;
+/// Runs a scenario in which one of three owners missed a write, and the new owner can reach only
+/// that stale owner. The transfer must wait for the other owners. Returns `false` if a read through
+/// the new owner succeeds but misses the write.
+async fn transfer_uses_enough_sources() -> bool {
+    const NEW_OWNER: usize = 3;
+    let (key, partition, _) = predict_keys_that_move(FULLY_REPLICATED, NEW_OWNER).await.remove(0);
+    let cluster = Cluster::new(Arc::new(Trace::new(false)), FULLY_REPLICATED, &SimRng::new(1));
+    start_initial_nodes(&cluster).await;
     let ids = cluster.node_ids();
     let leads = |machine: &usize| {
-        let status = cluster.session(*machine).expect("all run").node.status();
+        let status = cluster.session(*machine).expect("node is running").node.status();
         status.raft.system_leader == Some(ids[machine])
     };
-    let leader = (0..TAKER).find(leads).expect("the system group has a leader");
-    let others: Vec<usize> = (0..TAKER).filter(|machine| *machine != leader).collect();
+    let leader = (0..NEW_OWNER).find(leads).expect("the system group has a leader");
+    let others: Vec<usize> = (0..NEW_OWNER).filter(|machine| *machine != leader).collect();
     let owner = others[0];
-    let deaf = others[1];
-    let stage = Stage { cluster, key, partition, owner, deaf, leader };
-    stage.cluster.plant(Some(NetworkPlanted::BlockedHints));
+    let lagging = others[1];
+    let fixture = PartitionMoveFixture { cluster, key, partition, owner, lagging, leader };
+    fixture.cluster.plant_bug(Some(NetworkPlanted::BlockedHints));
     let cut = |machine: usize, blocked: bool| {
         for other in &others {
-            stage.cluster.network.set_blocked(machine, *other, blocked);
-            stage.cluster.network.set_blocked(*other, machine, blocked);
+            fixture.cluster.network.set_link_blocked(machine, *other, blocked);
+            fixture.cluster.network.set_link_blocked(*other, machine, blocked);
         }
     };
     cut(leader, true);
-    stage.put(owner, "new").await.expect("two of three are there");
+    fixture.put(owner, "new").await.expect("two of three replicas are reachable");
     cut(leader, false);
-    cut(TAKER, true);
-    stage.cluster.start(TAKER);
+    cut(NEW_OWNER, true);
+    fixture.cluster.start_node(NEW_OWNER);
     let mut read = Err(String::new());
-    for _ in 0..TRIES_MAX {
-        stage.cluster.agenda.sleep(Duration::from_secs(1)).await;
-        if stage.cluster.session(TAKER).is_some() {
-            read = stage.get(TAKER).await;
+    for _ in 0..MAX_ATTEMPTS {
+        fixture.cluster.scheduler.sleep(Duration::from_secs(1)).await;
+        if fixture.cluster.session(NEW_OWNER).is_some() {
+            read = fixture.get(NEW_OWNER).await;
         }
         if read.is_ok() {
             break;
         }
     }
-    stage.cluster.end();
+    fixture.cluster.shut_down();
     read.is_err() || read == Ok(Some(Bytes::from_static(b"new")))
 }
 
-/// Neither the owner nor a coordinator has heard of the move: it may not have been copied yet. What
-/// is written then is there once they have heard, and the partition has moved.
-async fn nothing_is_copied_from_an_owner_that_has_not_heard() -> bool {
-    let stage = Stage::set().await;
-    stage.cluster.network.set_deaf(stage.owner, true);
-    stage.cluster.start(JOINS);
-    let _maybe = stage.hears(stage.leader, |step| !is_copying(step)).await;
-    let written = stage.put(stage.deaf, "new").await;
-    for machine in [stage.owner, stage.deaf] {
-        stage.cluster.network.set_deaf(machine, false);
+/// Runs a scenario in which a key's partition is moving, but two nodes are not told: the old owner
+/// and one coordinator. Copying must not start until the old owner knows. A write is acknowledged
+/// in the meantime. Returns `true` if the move completes and that write is still readable.
+async fn copy_waits_for_lagging_owner() -> bool {
+    let fixture = PartitionMoveFixture::with_lagging_node().await;
+    fixture.cluster.network.set_raft_blocked(fixture.owner, true);
+    fixture.cluster.start_node(JOINER);
+    let _maybe = fixture.wait_for_phase(fixture.leader, |phase| !is_copying_phase(phase)).await;
+    let written = fixture.put(fixture.lagging, "new").await;
+    for machine in [fixture.owner, fixture.lagging] {
+        fixture.cluster.network.set_raft_blocked(machine, false);
     }
-    let moved = stage.hears(stage.leader, |step| step.is_none()).await;
-    let read = stage.get(stage.leader).await;
-    stage.cluster.end();
+    let moved = fixture.wait_for_phase(fixture.leader, |phase| phase.is_none()).await;
+    let read = fixture.get(fixture.leader).await;
+    fixture.cluster.shut_down();
     moved && (written.is_err() || read == Ok(Some(Bytes::from_static(b"new"))))
 }
 
-/// A key whose owner is down, and the node that keeps a write for it.
-async fn hinted() -> (Stage, usize) {
-    let stage = Stage::set().await;
-    stage.cluster.network.set_deaf(stage.deaf, false);
-    stage.cluster.crash(stage.owner, Survival::Everything);
-    let sloppy = RequestOptions { sloppy: Some(true), ..brief() };
-    let mut keeper = None;
-    let node = stage.node(stage.leader);
-    for _ in 0..TRIES_MAX {
+/// Starts a cluster, crashes the key's owner and makes a sloppy write. Returns the fixture and the
+/// machine that stores the write as a hint.
+async fn fixture_with_undelivered_hint() -> (PartitionMoveFixture, usize) {
+    let fixture = PartitionMoveFixture::with_lagging_node().await;
+    fixture.cluster.network.set_raft_blocked(fixture.lagging, false);
+    fixture.cluster.crash(fixture.owner, UnsyncedDataSurvival::Everything);
+    let sloppy = RequestOptions { sloppy: Some(true), ..short_timeout_options() };
+    let mut hint_holder = None;
+    let node = fixture.node(fixture.leader);
+    for _ in 0..MAX_ATTEMPTS {
         let value = Bytes::from_static(b"new");
-        if let Ok(receipt) = node.put(stage.key.clone(), value, sloppy.clone()).await {
-            keeper = receipt.fallbacks.first().copied();
+        if let Ok(receipt) = node.put(fixture.key.clone(), value, sloppy.clone()).await {
+            hint_holder = receipt.fallbacks.first().copied();
             break;
         }
-        stage.cluster.agenda.sleep(Duration::from_secs(1)).await;
+        fixture.cluster.scheduler.sleep(Duration::from_secs(1)).await;
     }
-    let ids = stage.cluster.node_ids();
-    let keeper = keeper.and_then(|id| ids.into_iter().find(|(_, other)| *other == id));
-    (stage, keeper.expect("a fallback keeps the write").0)
+    let ids = fixture.cluster.node_ids();
+    let hint_holder = hint_holder.and_then(|id| ids.into_iter().find(|(_, other)| *other == id));
+    (fixture, hint_holder.expect("a fallback should store the hint").0)
 }
 
-/// Asks again and again, as an operator would, until the change is decided.
-async fn change(stage: &Stage, by: usize, change: RingChange) {
-    for _ in 0..TRIES_MAX {
-        if stage.node(by).change_ring(&change).await.is_ok() {
+/// Retries a ring change until it is committed.
+async fn change_ring_with_retries(
+    fixture: &PartitionMoveFixture,
+    coordinator: usize,
+    change: RingChange,
+) {
+    for _ in 0..MAX_ATTEMPTS {
+        if fixture.node(coordinator).change_ring(&change).await.is_ok() {
             return;
         }
-        stage.cluster.agenda.sleep(Duration::from_secs(1)).await;
+        fixture.cluster.scheduler.sleep(Duration::from_secs(1)).await;
     }
-    panic!("{change:?} was never decided");
+    panic!("{change:?} was never committed");
 }
 
-/// A node that alone keeps an acknowledged write for another is told to leave, and comes to it
-/// only once the other is back.
-async fn a_node_that_leaves_delivers_what_it_keeps() -> bool {
-    let (stage, keeper) = hinted().await;
-    let by = (0..JOINS).find(|machine| *machine != keeper && *machine != stage.owner);
-    let by = by.expect("five nodes");
-    let leave = RingChange { leave: vec![format!("n{keeper}")], ..RingChange::default() };
-    change(&stage, by, leave).await;
-    stage.cluster.expect_to_leave(keeper);
-    stage.cluster.plant(Some(NetworkPlanted::BlockedHints));
-    stage.cluster.start(stage.owner);
-    let node_id = stage.cluster.node_ids()[&keeper];
-    let gone = || stage.node(by).members().is_forgotten(node_id);
-    let left_early = wait_until(&stage.cluster, STEP_MAX, gone).await;
-    stage.cluster.plant(None);
-    let left = wait_until(&stage.cluster, STEP_MAX * 2, gone).await;
-    let read = stage.get(by).await;
-    stage.cluster.end();
+/// Runs a scenario in which a node holds a hint and is asked to leave. The hint is the only copy of
+/// an acknowledged write. Returns `true` if the node leaves only after delivering the hint.
+async fn leaving_node_delivers_its_hints() -> bool {
+    let (fixture, hint_holder) = fixture_with_undelivered_hint().await;
+    let coordinator =
+        (0..JOINER).find(|machine| *machine != hint_holder && *machine != fixture.owner);
+    let coordinator = coordinator.expect("five nodes");
+    let leave = RingChange { leave: vec![format!("n{hint_holder}")], ..RingChange::default() };
+    change_ring_with_retries(&fixture, coordinator, leave).await;
+    fixture.cluster.mark_as_leaving(hint_holder);
+    fixture.cluster.plant_bug(Some(NetworkPlanted::BlockedHints));
+    fixture.cluster.start_node(fixture.owner);
+    let node_id = fixture.cluster.node_ids()[&hint_holder];
+    let is_removed = || fixture.node(coordinator).members().is_removed(node_id);
+    let left_early = wait_until(&fixture.cluster, STEP_TIMEOUT, is_removed).await;
+    fixture.cluster.plant_bug(None);
+    let left = wait_until(&fixture.cluster, STEP_TIMEOUT * 2, is_removed).await;
+    let read = fixture.get(coordinator).await;
+    fixture.cluster.shut_down();
     !left_early && left && read == Ok(Some(Bytes::from_static(b"new")))
 }
 
-/// The owner of a key is removed while another node keeps a write for it: whoever owns the key
-/// then gets the write.
-async fn hints_for_a_removed_node_go_to_the_new_owners() -> bool {
-    let (stage, keeper) = hinted().await;
-    let name = format!("n{}", stage.owner);
+/// Runs a scenario in which a key's owner is removed from the cluster while another node holds a
+/// hint for that owner. Returns `true` if the hinted write reaches the key's new owner.
+async fn hints_are_redirected() -> bool {
+    let (fixture, hint_holder) = fixture_with_undelivered_hint().await;
+    let name = format!("n{}", fixture.owner);
     let remove = RingChange { remove: vec![name], force: true, ..RingChange::default() };
-    change(&stage, keeper, remove).await;
-    let has_it = async || stage.get(keeper).await == Ok(Some(Bytes::from_static(b"new")));
-    for _ in 0..TRIES_MAX {
-        if has_it().await {
+    change_ring_with_retries(&fixture, hint_holder, remove).await;
+    let has_value = async || fixture.get(hint_holder).await == Ok(Some(Bytes::from_static(b"new")));
+    for _ in 0..MAX_ATTEMPTS {
+        if has_value().await {
             break;
         }
-        stage.cluster.agenda.sleep(Duration::from_secs(1)).await;
+        fixture.cluster.scheduler.sleep(Duration::from_secs(1)).await;
     }
-    let holds = has_it().await;
-    stage.cluster.end();
-    holds
+    let passed = has_value().await;
+    fixture.cluster.shut_down();
+    passed
 }
 
 #[test]
-fn a_node_does_not_leave_with_hints_that_nobody_else_has() {
-    tell(Planted::LeavesWithHints, a_node_that_leaves_delivers_what_it_keeps);
+fn node_does_not_leave_with_undelivered_hints() {
+    assert_detects_planted_bug(PlantedBug::LeavesWithHints, leaving_node_delivers_its_hints);
 }
 
 #[test]
-fn hints_find_those_who_own_the_key_now() {
-    tell(Planted::HintOfFormerOwnerDropped, hints_for_a_removed_node_go_to_the_new_owners);
+fn hints_for_a_removed_node_reach_the_new_owners() {
+    assert_detects_planted_bug(PlantedBug::HintForPreviousOwnerDropped, hints_are_redirected);
 }
 
-/// Runs a story as it should go, and with a bug that must spoil it.
-pub(crate) fn tell(bug: Planted, story: impl AsyncFn() -> bool) {
-    Planted::set(None);
-    assert!(virtually(story()), "it does not hold without {bug:?}");
-    Planted::set(Some(bug));
-    let holds = virtually(story());
-    Planted::set(None);
-    assert!(!holds, "{bug:?} went unseen");
-}
-
-#[test]
-fn no_step_is_taken_before_the_old_owner_has_heard_of_the_one_before() {
-    tell(Planted::SettledUnheard, an_owner_that_has_not_heard_is_still_written_to);
+/// Asserts that a scenario passes normally and fails with `bug` planted.
+pub(crate) fn assert_detects_planted_bug(bug: PlantedBug, scenario: impl AsyncFn() -> bool) {
+    PlantedBug::set(None);
+    assert!(run_in_virtual_time(scenario()), "scenario fails even without {bug:?}");
+    PlantedBug::set(Some(bug));
+    let passed = run_in_virtual_time(scenario());
+    PlantedBug::set(None);
+    assert!(!passed, "planted bug {bug:?} was not detected");
 }
 
 #[test]
-fn reads_by_an_old_ring_are_refused_once_the_new_owners_serve() {
-    tell(Planted::ReadFenceIgnored, an_owner_answers_nobody_who_has_not_heard_that_another_serves);
+fn partition_move_waits_for_old_owner_to_see_each_phase() {
+    assert_detects_planted_bug(
+        PlantedBug::MoveCompletedUnfenced,
+        lagging_owner_still_receives_writes,
+    );
 }
 
 #[test]
-fn a_partition_is_served_only_with_the_rows_of_as_many_owners_as_a_write_may_have_missed() {
-    tell(Planted::SyncedAfterOneSource, rows_are_taken_from_more_than_one_owner);
+fn reads_routed_by_a_stale_ring_are_rejected_once_new_owners_serve() {
+    assert_detects_planted_bug(PlantedBug::ReadFenceIgnored, old_owner_rejects_stale_reads);
 }
 
 #[test]
-fn rows_are_listed_only_by_a_ring_by_which_they_move() {
-    tell(Planted::UnfencedSource, nothing_is_copied_from_an_owner_that_has_not_heard);
+fn partition_is_served_only_after_copying_from_enough_owners() {
+    assert_detects_planted_bug(PlantedBug::SyncedAfterOneSource, transfer_uses_enough_sources);
+}
+
+#[test]
+fn old_owner_sends_partition_only_after_learning_that_it_is_moving() {
+    assert_detects_planted_bug(PlantedBug::UnfencedSource, copy_waits_for_lagging_owner);
 }

@@ -1,4 +1,4 @@
-//! Groups that have lost their majority for good, and go on with what one node has.
+//! Forced recovery of Raft groups from one node, after the permanent loss of a majority.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -8,150 +8,165 @@ use std::time::Duration;
 use bytes::Bytes;
 use coterie::node::raft::report::GroupStatus;
 use coterie::protocol::group::command::Action;
-use coterie::protocol::group::stored::Stored;
-use coterie::protocol::planted::Planted;
+use coterie::protocol::group::stored::StoredValue;
+use coterie::protocol::planted::PlantedBug;
 use coterie::types::{GroupId, Key};
 
-use crate::asking::Asking;
-use crate::cluster::{Cluster, Shape};
-use crate::converging::peek_group;
-use crate::dice::Dice;
-use crate::directed::damaged::strong_options;
-use crate::directed::moves::tell;
-use crate::directed::{insist, system_voters};
-use crate::disk::Survival;
-use crate::run::{start_all, virtually, wait_until};
+use crate::cluster::{Cluster, ClusterSpec};
+use crate::convergence::read_local_rows_of_group;
+use crate::directed::corruption::strong_options;
+use crate::directed::moves::assert_detects_planted_bug;
+use crate::directed::{retry, system_group_voter_machines};
+use crate::disk::UnsyncedDataSurvival;
+use crate::requests::NodeClient;
+use crate::rng::SimRng;
+use crate::run::{run_in_virtual_time, start_initial_nodes, wait_until};
 use crate::strong;
-use crate::strong::watch::groups;
+use crate::strong::monitor::node_group_statuses;
 use crate::trace::Trace;
 
-const SHAPE: Shape = Shape { machines: 3, ..crate::directed::SHAPE };
+const SPEC: ClusterSpec = ClusterSpec { machines: 3, ..crate::directed::SPEC };
 
-/// How long each step may take, in virtual time.
-const STEP_MAX: Duration = Duration::from_secs(120);
+/// How long the test waits for each condition that it expects, in virtual time.
+const STEP_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// How often groups are told to go on, once a second: that nodes are gone is noticed late.
-const TRIES_MAX: usize = 60;
+/// Maximum number of attempts at a forced recovery, one second apart. Many are needed, because
+/// recovery is rejected until the lost nodes are detected as down.
+const MAX_ATTEMPTS: usize = 60;
 
 const KEYS: usize = 12;
 
-/// Keys and what they are to hold.
-type Held = Vec<(Key, Option<&'static str>)>;
+/// Keys with their expected values.
+type ExpectedValues = Vec<(Key, Option<&'static str>)>;
 
-/// Two of three nodes take writes that the third never has, and are lost. It goes on alone, the
-/// system group included, and then the two come back at once. Whether all of them come to hold what
-/// the third had, with what was written since, and nothing else.
-async fn what_only_lost_nodes_had_stays_away(seed: u64) -> bool {
-    let dice = Dice::new(seed);
-    let survivor = dice.fork("survivor").index(SHAPE.machines);
-    let lost: Vec<usize> = (0..SHAPE.machines).filter(|it| *it != survivor).collect();
-    let cluster = Cluster::new(Arc::new(Trace::new(false)), SHAPE, &dice);
-    cluster.threads.store(seed.is_multiple_of(2), SeqCst);
-    start_all(&cluster).await;
-    while system_voters(&cluster).await.len() < SHAPE.machines {
-        cluster.agenda.sleep(Duration::from_secs(1)).await;
+/// Runs a forced recovery. Two of three nodes accept writes that the third never receives, and then
+/// crash. All Raft groups, including the system group, are recovered from the third node. The two
+/// crashed nodes then restart at the same time.
+///
+/// Returns `true` if all three nodes end up with only the third node's data and the writes made
+/// after the recovery.
+async fn lost_writes_do_not_return(seed: u64) -> bool {
+    let rng = SimRng::new(seed);
+    let survivor = rng.fork("survivor").random_index(SPEC.machines);
+    let lost: Vec<usize> = (0..SPEC.machines).filter(|item| *item != survivor).collect();
+    let cluster = Cluster::new(Arc::new(Trace::new(false)), SPEC, &rng);
+    cluster.multi_driver.store(seed.is_multiple_of(2), SeqCst);
+    start_initial_nodes(&cluster).await;
+    while system_group_voter_machines(&cluster).await.len() < SPEC.machines {
+        cluster.scheduler.sleep(Duration::from_secs(1)).await;
     }
-    strong::create(&cluster, &mut dice.fork("keyspace")).await;
+    strong::create_strong_keyspace(&cluster, &mut rng.fork("keyspace")).await;
     let keys: Vec<Key> = (0..KEYS).map(|number| Key::from(format!("k{number}"))).collect();
-    let (old, unheard) = keys.split_at(KEYS / 2);
-    let mut held: Held = old.iter().map(|key| (key.clone(), Some("kept"))).collect();
-    held.extend(unheard.iter().map(|key| (key.clone(), None)));
-    write(&cluster, survivor, old, "kept").await;
-    let has_all = || holds(&cluster, survivor, &held);
-    assert!(wait_until(&cluster, STEP_MAX, has_all).await, "the survivor has what was written");
+    let (old, unwritten) = keys.split_at(KEYS / 2);
+    let mut expected: ExpectedValues = old.iter().map(|key| (key.clone(), Some("kept"))).collect();
+    expected.extend(unwritten.iter().map(|key| (key.clone(), None)));
+    write_strong_keys(&cluster, survivor, old, "kept").await;
+    let has_all = || stores_expected_values(&cluster, survivor, &expected);
+    assert!(
+        wait_until(&cluster, STEP_TIMEOUT, has_all).await,
+        "survivor did not receive the writes"
+    );
 
+    // Isolate the node that will survive, write to the other two nodes, and then crash those two.
     for other in &lost {
-        cluster.network.set_blocked(survivor, *other, true);
-        cluster.network.set_blocked(*other, survivor, true);
+        cluster.network.set_link_blocked(survivor, *other, true);
+        cluster.network.set_link_blocked(*other, survivor, true);
     }
-    write(&cluster, lost[0], &keys, "lost").await;
-    lost.iter().for_each(|machine| cluster.crash(*machine, Survival::Everything));
-    assert!(has_all(), "it has heard of nothing else");
+    write_strong_keys(&cluster, lost[0], &keys, "lost").await;
+    lost.iter().for_each(|machine| cluster.crash(*machine, UnsyncedDataSurvival::Everything));
+    assert!(has_all(), "survivor should not have the later writes");
     for other in &lost {
-        cluster.network.set_blocked(survivor, *other, false);
-        cluster.network.set_blocked(*other, survivor, false);
+        cluster.network.set_link_blocked(survivor, *other, false);
+        cluster.network.set_link_blocked(*other, survivor, false);
     }
 
-    recover(&cluster, survivor, BTreeSet::from([GroupId::SYSTEM])).await;
-    // There are few partitions.
-    recover(&cluster, survivor, (0..SHAPE.partitions as u16).map(GroupId).collect()).await;
-    let node = cluster.session(survivor).expect("it runs").node;
-    for (key, value) in &held {
-        let read = node.get(key.clone(), strong_options()).await.expect("it is served");
+    // Recover the system group first, then the data groups.
+    force_recovery(&cluster, survivor, BTreeSet::from([GroupId::SYSTEM])).await;
+    // The partition count fits in a `u16`.
+    force_recovery(&cluster, survivor, (0..SPEC.partitions as u16).map(GroupId).collect()).await;
+    let node = cluster.session(survivor).expect("node is running").node;
+    for (key, value) in &expected {
+        let read = node.get(key.clone(), strong_options()).await.expect("read should succeed");
         assert_eq!(read.value, value.map(Bytes::from), "{key}");
     }
-    write(&cluster, survivor, &keys[..1], "new").await;
-    held[0].1 = Some("new");
+    write_strong_keys(&cluster, survivor, &keys[..1], "new").await;
+    expected[0].1 = Some("new");
 
-    lost.iter().for_each(|machine| cluster.start(*machine));
-    let agree = || (0..SHAPE.machines).all(|machine| holds(&cluster, machine, &held));
-    let is_whole = wait_until(&cluster, STEP_MAX, || cluster.is_settled()).await
-        && wait_until(&cluster, STEP_MAX, agree).await;
-    if is_whole {
-        await_voters(&cluster, survivor).await;
-        // They are a majority without the survivor.
-        cluster.crash(survivor, Survival::Everything);
-        write(&cluster, lost[1], &keys, "whole").await;
+    // The lost nodes return, and must discard their diverging data.
+    lost.iter().for_each(|machine| cluster.start_node(*machine));
+    let agree =
+        || (0..SPEC.machines).all(|machine| stores_expected_values(&cluster, machine, &expected));
+    let converged = wait_until(&cluster, STEP_TIMEOUT, || cluster.is_settled()).await
+        && wait_until(&cluster, STEP_TIMEOUT, agree).await;
+    if converged {
+        wait_until_all_machines_are_voters(&cluster, survivor).await;
+        // Crash the node from which the groups were recovered. The two restarted nodes must be able
+        // to accept writes on their own.
+        cluster.crash(survivor, UnsyncedDataSurvival::Everything);
+        write_strong_keys(&cluster, lost[1], &keys, "whole").await;
     }
-    cluster.end();
-    is_whole
+    cluster.shut_down();
+    converged
 }
 
 #[test]
-fn a_group_goes_on_with_what_one_node_has_and_nothing_else() {
-    tell(Planted::LeftoversKept, async || what_only_lost_nodes_had_stays_away(1).await);
+fn forced_recovery_keeps_only_the_survivors_data() {
+    assert_detects_planted_bug(PlantedBug::LeftoversKept, async || {
+        lost_writes_do_not_return(1).await
+    });
     for seed in 2..5 {
-        assert!(virtually(what_only_lost_nodes_had_stays_away(seed)), "seed {seed}");
+        assert!(run_in_virtual_time(lost_writes_do_not_return(seed)), "seed {seed}");
     }
 }
 
-async fn write(cluster: &Cluster, machine: usize, keys: &[Key], value: &'static str) {
-    let node = cluster.session(machine).expect("it runs").node;
+async fn write_strong_keys(cluster: &Cluster, machine: usize, keys: &[Key], value: &'static str) {
+    let node = cluster.session(machine).expect("node is running").node;
     for key in keys {
-        let steps = vec![(key.clone(), Action::Put(Bytes::from(value)))];
-        let written = insist(cluster, || node.transact(steps.clone(), strong_options())).await;
+        let operations = vec![(key.clone(), Action::Put(Bytes::from(value)))];
+        let written = retry(cluster, || node.transact(operations.clone(), strong_options())).await;
         assert!(written.is_ok(), "{value}: {written:?}");
     }
 }
 
-/// Has groups go on with what a machine has, until its node leads them.
-async fn recover(cluster: &Cluster, machine: usize, wanted: BTreeSet<GroupId>) {
-    let own = cluster.node_ids()[&machine];
-    for _ in 0..TRIES_MAX {
-        let session = cluster.session(machine).expect("it runs");
-        // It is refused while a majority may be there, and once the group has a leader.
-        let _refused = session.node.recover_groups(&wanted).await;
-        cluster.agenda.sleep(Duration::from_secs(1)).await;
-        let all = groups(session).await;
-        let mut asked = all.iter().filter(|it| wanted.contains(&it.group));
-        if asked.all(|it| it.leader == Some(own)) {
+/// Forces recovery of the groups from `machine`, retrying until it leads them all.
+async fn force_recovery(cluster: &Cluster, machine: usize, group_ids: BTreeSet<GroupId>) {
+    let local_id = cluster.node_ids()[&machine];
+    for _ in 0..MAX_ATTEMPTS {
+        let session = cluster.session(machine).expect("node is running");
+        // Ignore rejections. A forced recovery is rejected while a majority of the replicas may
+        // still be up, and also after the group has a leader again.
+        let _rejected = session.node.recover_groups(&group_ids).await;
+        cluster.scheduler.sleep(Duration::from_secs(1)).await;
+        let all = node_group_statuses(session).await;
+        let mut recovering = all.iter().filter(|item| group_ids.contains(&item.group));
+        if recovering.all(|item| item.leader == Some(local_id)) {
             return;
         }
     }
-    panic!("{wanted:?} do not go on");
+    panic!("groups {group_ids:?} did not recover");
 }
 
-/// Waits until every machine has a vote in every group that a machine's node has a replica of.
-async fn await_voters(cluster: &Cluster, machine: usize) {
-    for _ in 0..TRIES_MAX {
-        let all = groups(cluster.session(machine).expect("it runs")).await;
-        let votes = |it: &GroupStatus| it.replicas.iter().filter(|(.., votes)| *votes).count();
-        if all.iter().all(|it| votes(it) == SHAPE.machines) {
+/// Waits until all machines are voters in every group that `machine` hosts.
+async fn wait_until_all_machines_are_voters(cluster: &Cluster, machine: usize) {
+    for _ in 0..MAX_ATTEMPTS {
+        let all = node_group_statuses(cluster.session(machine).expect("node is running")).await;
+        let votes = |item: &GroupStatus| item.replicas.iter().filter(|(.., votes)| *votes).count();
+        if all.iter().all(|item| votes(item) == SPEC.machines) {
             return;
         }
-        cluster.agenda.sleep(Duration::from_secs(1)).await;
+        cluster.scheduler.sleep(Duration::from_secs(1)).await;
     }
-    panic!("replicas do not come to vote");
+    panic!("replicas were not promoted to voters");
 }
 
-/// Whether a machine's replicas have exactly this in their rows.
-fn holds(cluster: &Cluster, machine: usize, expected: &Held) -> bool {
+/// Returns whether a machine's local rows have exactly the expected values.
+fn stores_expected_values(cluster: &Cluster, machine: usize, expected: &ExpectedValues) -> bool {
     let Some(session) = cluster.session(machine) else { return false };
     expected.iter().all(|(key, value)| {
-        let group = GroupId::of(session.node.owners(key).partition);
-        let rows = peek_group(&session.node, group).unwrap_or_default();
+        let group = GroupId::from_partition(session.node.owners(key).partition);
+        let rows = read_local_rows_of_group(&session.node, group).unwrap_or_default();
         let row = rows.iter().find(|row| row.key == *key);
-        let held = row.and_then(|row| Stored::from_record(&row.record).ok()?.value);
-        held == value.map(Bytes::from)
+        let actual = row.and_then(|row| StoredValue::from_record(&row.record).ok()?.value);
+        actual == value.map(Bytes::from)
     })
 }

@@ -1,4 +1,5 @@
-//! Snapshots from a leader that is behind in what the system group has decided.
+//! Raft snapshots sent by a leader that has an outdated copy of the cluster metadata (system
+//! state).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,126 +9,148 @@ use coterie::config::GroupOptions;
 use coterie::node::raft::report::GroupStatus;
 use coterie::protocol::system::SystemCommand;
 use coterie::protocol::system::keyspace::Mode;
-use coterie::protocol::system::settings::LimitsAsked;
-use coterie::types::{GroupId, Key, LogIndex, Merge};
+use coterie::protocol::system::limits::LimitOptions;
+use coterie::types::{GroupId, Key, LogIndex, MergeStrategy};
 
-use crate::asking::{Asking, RequestOptions};
-use crate::cluster::{Cluster, Shape};
-use crate::dice::Dice;
-use crate::directed::damaged::{lead, leader_at, strong_options};
-use crate::directed::{insist, system_voters};
-use crate::disk::Survival;
-use crate::run::{start_all, virtually};
+use crate::cluster::{Cluster, ClusterSpec};
+use crate::directed::corruption::{leader_seen_by, make_leader, strong_options};
+use crate::directed::{retry, system_group_voter_machines};
+use crate::disk::UnsyncedDataSurvival;
+use crate::requests::{NodeClient, RequestOptions};
+use crate::rng::SimRng;
+use crate::run::{run_in_virtual_time, start_initial_nodes};
 use crate::strong;
-use crate::strong::watch::groups;
+use crate::strong::monitor::node_group_statuses;
 use crate::trace::Trace;
 
-/// Logs are so short that a replica which misses a few writes needs a snapshot.
-const SHAPE: Shape = Shape {
+/// A cluster with very short Raft logs. A replica needs a snapshot after missing only a few writes.
+const SPEC: ClusterSpec = ClusterSpec {
     groups: GroupOptions {
-        log_entries_max: 16,
-        log_entries_kept: 4,
-        ..crate::directed::SHAPE.groups
+        max_log_entries: 16,
+        retained_log_entries: 4,
+        ..crate::directed::SPEC.groups
     },
-    ..crate::directed::SHAPE
+    ..crate::directed::SPEC
 };
 
-/// The keyspace that the leader does not hear of.
-const UNHEARD: &str = "unheard";
+/// The name of a keyspace that the Raft leader under test does not know. The leader is cut off from
+/// system group updates when the keyspace is created.
+const NEW_KEYSPACE: &str = "unheard";
 
-/// How often it is looked whether a replica has caught up, once a second.
-const TRIES_MAX: usize = 60;
+/// How many times to check whether a replica has caught up, one second apart.
+const MAX_ATTEMPTS: usize = 60;
 
-/// Other nodes know the keyspace, and send its writes to the leader.
+/// A Raft leader that has not learned of a new keyspace still stores its rows, because other nodes
+/// forward writes for it. A snapshot sent by this leader must include those rows.
 #[test]
-fn a_snapshot_has_the_rows_of_a_keyspace_that_its_sender_has_not_heard_of() {
-    virtually(async {
-        let dice = Dice::new(1);
-        let cluster = Cluster::new(Arc::new(Trace::new(false)), SHAPE, &dice);
-        start_all(&cluster).await;
-        // One will be down, and one hears nothing: the others must be able to decide.
-        while system_voters(&cluster).await.len() < SHAPE.machines {
-            cluster.agenda.sleep(Duration::from_secs(1)).await;
+fn snapshot_includes_keyspaces_unknown_to_the_sender() {
+    run_in_virtual_time(async {
+        let rng = SimRng::new(1);
+        let cluster = Cluster::new(Arc::new(Trace::new(false)), SPEC, &rng);
+        start_initial_nodes(&cluster).await;
+        // Wait until all five nodes are system group voters. The test takes one down and cuts
+        // another off from system group updates, so the other three are needed for a majority.
+        while system_group_voter_machines(&cluster).await.len() < SPEC.machines {
+            cluster.scheduler.sleep(Duration::from_secs(1)).await;
         }
-        strong::create(&cluster, &mut dice.fork("keyspace")).await;
+        strong::create_strong_keyspace(&cluster, &mut rng.fork("keyspace")).await;
         let key = Key::from("key");
         let ids = cluster.node_ids();
-        let decides = leader_at(&cluster, GroupId::SYSTEM, 0).await;
-        let knows = (0..SHAPE.machines).find(|it| decides == Some(ids[it]));
-        let knows = knows.expect("the system group has a leader");
-        let mut others = cluster.primaries(&key).into_iter().filter(|it| *it != knows);
+        let system_leader = leader_seen_by(&cluster, GroupId::SYSTEM, 0).await;
+        let informed = (0..SPEC.machines).find(|item| system_leader == Some(ids[item]));
+        let informed = informed.expect("the system group has a leader");
+        let mut others =
+            cluster.primary_machines_of(&key).into_iter().filter(|item| *item != informed);
         let leader = others.next().expect("N is 3");
         let absent = others.next().expect("N is 3");
-        let node = |machine: usize| cluster.session(machine).expect("it runs").node;
-        let group = GroupId(node(knows).owners(&key).partition.0);
-        // A group stays only with a leader that it was handed to.
-        lead(&cluster, group, absent).await;
-        lead(&cluster, group, leader).await;
+        let node = |machine: usize| cluster.session(machine).expect("node is running").node;
+        let group = GroupId(node(informed).owners(&key).partition.0);
+        // The leader balancer must not move this group's leadership during the test. It leaves a
+        // leader in place only after an explicit transfer. Transfer the leadership away and back,
+        // so that a transfer happens even if `leader` already leads the group.
+        make_leader(&cluster, group, absent).await;
+        make_leader(&cluster, group, leader).await;
 
-        cluster.crash(absent, Survival::Everything);
-        cluster.network.set_uninformed(leader, true);
-        create_unheard(&cluster, knows).await;
-        let (_, missed_after) = status(&cluster, leader, group).await.expect("it leads").log;
-        write(&cluster, knows, (UNHEARD, &key), "kept").await;
-        while status(&cluster, leader, group).await.expect("it leads").log.0 <= missed_after.next()
+        cluster.crash(absent, UnsyncedDataSurvival::Everything);
+        cluster.network.set_system_group_blocked(leader, true);
+        create_new_keyspace(&cluster, informed).await;
+        let (_, missed_after) =
+            group_status(&cluster, leader, group).await.expect("node is the leader").log;
+        // Write to the new keyspace. Then keep writing until that entry has been compacted out of
+        // the leader's log, so that the crashed replica can get it only from a snapshot.
+        write_to_keyspace(&cluster, informed, NEW_KEYSPACE, &key, "kept").await;
+        while group_status(&cluster, leader, group).await.expect("node is the leader").log.0
+            <= missed_after.next()
         {
-            write(&cluster, knows, (strong::KEYSPACE, &key), "other").await;
+            write_to_keyspace(&cluster, informed, strong::KEYSPACE, &key, "other").await;
         }
-        cluster.start(absent);
-        await_applied(&cluster, absent, group, missed_after).await;
-        let heard = node(leader).system().expect("it is a member");
-        assert!(heard.keyspace_named(UNHEARD).is_none(), "the leader has heard of the keyspace");
-        assert_eq!(leader_at(&cluster, group, absent).await, Some(ids[&leader]));
+        cluster.start_node(absent);
+        wait_until_applied_past(&cluster, absent, group, missed_after).await;
+        let state = node(leader).system_state().expect("node has the system state");
+        assert!(
+            state.keyspace_named(NEW_KEYSPACE).is_none(),
+            "leader should not know the keyspace"
+        );
+        assert_eq!(leader_seen_by(&cluster, group, absent).await, Some(ids[&leader]));
 
-        cluster.network.set_uninformed(leader, false);
-        lead(&cluster, group, absent).await;
+        // Read from the replica that installed the snapshot.
+        cluster.network.set_system_group_blocked(leader, false);
+        make_leader(&cluster, group, absent).await;
         let reader = node(absent);
-        let read = insist(&cluster, || reader.get(key.clone(), options(UNHEARD))).await;
-        assert_eq!(read.expect("it leads").value, Some(Bytes::from_static(b"kept")));
-        cluster.end();
+        let read =
+            retry(&cluster, || reader.get(key.clone(), request_options_for_keyspace(NEW_KEYSPACE)))
+                .await;
+        assert_eq!(read.expect("node is the leader").value, Some(Bytes::from_static(b"kept")));
+        cluster.shut_down();
     });
 }
 
-async fn create_unheard(cluster: &Cluster, machine: usize) {
+async fn create_new_keyspace(cluster: &Cluster, machine: usize) {
     let command = SystemCommand::CreateKeyspace {
-        name: UNHEARD.to_owned(),
+        name: NEW_KEYSPACE.to_owned(),
         mode: Mode::Strong,
-        merge: Merge::Lww,
+        merge: MergeStrategy::Lww,
         replication: None,
-        limits: LimitsAsked::default(),
+        limits: LimitOptions::default(),
     };
-    let created = cluster.session(machine).expect("it runs").node.decide(command).await;
-    assert!(created.is_ok(), "three of five can decide: {created:?}");
+    let created = cluster.session(machine).expect("node is running").node.propose(command).await;
+    assert!(created.is_ok(), "three of five voters should be enough: {created:?}");
 }
 
-fn options(keyspace: &str) -> RequestOptions {
+fn request_options_for_keyspace(keyspace: &str) -> RequestOptions {
     RequestOptions { keyspace: Some(keyspace.into()), ..strong_options() }
 }
 
-async fn write(
+async fn write_to_keyspace(
     cluster: &Cluster,
     machine: usize,
-    (keyspace, key): (&str, &Key),
+    keyspace: &str,
+    key: &Key,
     value: &'static str,
 ) {
-    let node = cluster.session(machine).expect("it runs").node;
-    let put = || node.put(key.clone(), Bytes::from(value), options(keyspace));
-    let written = insist(cluster, put).await;
-    assert!(written.is_ok(), "two of three serve: {written:?}");
+    let node = cluster.session(machine).expect("node is running").node;
+    let put = || node.put(key.clone(), Bytes::from(value), request_options_for_keyspace(keyspace));
+    let written = retry(cluster, put).await;
+    assert!(written.is_ok(), "two of three replicas should be enough: {written:?}");
 }
 
-async fn status(cluster: &Cluster, machine: usize, group: GroupId) -> Option<GroupStatus> {
-    let all = groups(cluster.session(machine)?).await;
-    all.into_iter().find(|it| it.group == group)
+async fn group_status(cluster: &Cluster, machine: usize, group: GroupId) -> Option<GroupStatus> {
+    let all = node_group_statuses(cluster.session(machine)?).await;
+    all.into_iter().find(|item| item.group == group)
 }
 
-/// Waits until a machine's replica has applied more than this.
-async fn await_applied(cluster: &Cluster, machine: usize, group: GroupId, index: LogIndex) {
-    for _ in 0..TRIES_MAX {
-        if status(cluster, machine, group).await.is_some_and(|it| it.applied > index) {
+/// Waits until a machine's replica has applied an entry after `index`.
+async fn wait_until_applied_past(
+    cluster: &Cluster,
+    machine: usize,
+    group: GroupId,
+    index: LogIndex,
+) {
+    for _ in 0..MAX_ATTEMPTS {
+        if group_status(cluster, machine, group).await.is_some_and(|item| item.applied > index) {
             return;
         }
-        cluster.agenda.sleep(Duration::from_secs(1)).await;
+        cluster.scheduler.sleep(Duration::from_secs(1)).await;
     }
-    panic!("it does not catch up");
+    panic!("replica did not catch up");
 }

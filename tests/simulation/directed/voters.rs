@@ -1,114 +1,132 @@
-//! Who comes to vote in the system group.
+//! Voter changes in the system group.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use coterie::node::service::Node;
 use coterie::node::service::ring_admin::RingChange;
-use coterie::protocol::planted::Planted;
+use coterie::protocol::planted::PlantedBug;
 use coterie::protocol::system::SystemCommand;
 use coterie::protocol::system::keyspace::Mode;
-use coterie::protocol::system::settings::LimitsAsked;
-use coterie::protocol::system::voters::VOTERS_MAX;
-use coterie::types::Merge;
+use coterie::protocol::system::limits::LimitOptions;
+use coterie::protocol::system::voters::MAX_VOTERS;
+use coterie::types::MergeStrategy;
 
-use crate::cluster::{Cluster, Shape};
-use crate::dice::Dice;
-use crate::directed::moves::tell;
-use crate::directed::{insist, system_voters};
-use crate::disk::Survival;
-use crate::run::{start_all, wait_until};
+use crate::cluster::{Cluster, ClusterSpec};
+use crate::directed::moves::assert_detects_planted_bug;
+use crate::directed::{retry, system_group_voter_machines};
+use crate::disk::UnsyncedDataSurvival;
+use crate::rng::SimRng;
+use crate::run::{start_initial_nodes, wait_until};
 use crate::trace::Trace;
 
-/// Of five machines, two join later.
-const SHAPE: Shape = Shape { late: 2, ..crate::directed::SHAPE };
-const FOUNDERS: usize = 3;
+/// Five machines, two of which join later.
+const SPEC: ClusterSpec = ClusterSpec { late_joiners: 2, ..crate::directed::SPEC };
+const INITIAL_NODES: usize = 3;
 
-/// Of six machines, three join later.
-const GROWN: Shape = Shape { machines: 6, late: 3, ..crate::directed::SHAPE };
+/// Six machines, three of which join later.
+const SIX_NODE_SPEC: ClusterSpec =
+    ClusterSpec { machines: 6, late_joiners: 3, ..crate::directed::SPEC };
 
-const TRIES_MAX: usize = 120;
+const MAX_ATTEMPTS: usize = 120;
 
-/// How long partitions may take to arrive.
-const SETTLING_MAX: Duration = Duration::from_secs(120);
+/// How long to wait for partition moves to finish after a membership change, in virtual time.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Two nodes join that are heard and hear nothing. Then a voter dies, and the group must go on
-/// deciding with the other two.
-async fn nodes_that_hear_nothing_do_not_vote() -> bool {
-    let cluster = Cluster::new(Arc::new(Trace::new(false)), SHAPE, &Dice::new(1));
-    start_all(&cluster).await;
-    while system_voters(&cluster).await.len() < FOUNDERS {
-        cluster.agenda.sleep(Duration::from_secs(1)).await;
+/// Runs a scenario in which two nodes join a three-node cluster but receive no Raft messages. They
+/// must not become voters of the system group. Returns `true` if the group can still commit after
+/// one of the three original voters crashes.
+async fn unresponsive_nodes_are_not_promoted() -> bool {
+    let cluster = Cluster::new(Arc::new(Trace::new(false)), SPEC, &SimRng::new(1));
+    start_initial_nodes(&cluster).await;
+    while system_group_voter_machines(&cluster).await.len() < INITIAL_NODES {
+        cluster.scheduler.sleep(Duration::from_secs(1)).await;
     }
-    let node = cluster.session(0).expect("it runs").node;
-    for machine in FOUNDERS..SHAPE.machines {
-        cluster.network.set_deaf(machine, true);
-        cluster.start(machine);
+    let node = cluster.session(0).expect("node is running").node;
+    for machine in INITIAL_NODES..SPEC.machines {
+        cluster.network.set_raft_blocked(machine, true);
+        cluster.start_node(machine);
     }
-    let joined = || node.system().is_some_and(|it| it.members().len() == SHAPE.machines);
-    assert!(wait_until(&cluster, Duration::from_secs(60), joined).await, "they are members");
-    cluster.agenda.sleep(Duration::from_secs(20)).await;
-    cluster.crash(FOUNDERS - 1, Survival::Everything);
-    let decided = decides(&cluster, &node).await;
-    cluster.end();
-    decided
+    let joined = || node.system_state().is_some_and(|state| state.members().len() == SPEC.machines);
+    assert!(
+        wait_until(&cluster, Duration::from_secs(60), joined).await,
+        "new nodes did not become members"
+    );
+    cluster.scheduler.sleep(Duration::from_secs(20)).await;
+    cluster.crash(INITIAL_NODES - 1, UnsyncedDataSurvival::Everything);
+    let committed = system_group_can_commit(&cluster, &node).await;
+    cluster.shut_down();
+    committed
 }
 
-/// Whether the system group decides something that a node asks of it.
-async fn decides(cluster: &Cluster, node: &Node) -> bool {
+/// Returns whether the system group commits a command proposed through `node`.
+async fn system_group_can_commit(cluster: &Cluster, node: &Node) -> bool {
     let command = SystemCommand::CreateKeyspace {
         name: "late".to_owned(),
         mode: Mode::Quorum,
-        merge: Merge::Lww,
+        merge: MergeStrategy::Lww,
         replication: None,
-        limits: LimitsAsked::default(),
+        limits: LimitOptions::default(),
     };
-    insist(cluster, || node.decide(command.clone())).await.is_ok()
+    retry(cluster, || node.propose(command.clone())).await.is_ok()
 }
 
-/// Three nodes join three, and come to be most of the voters as one of the first is away for a
-/// while. Then they leave, and those who stay must go on deciding.
-async fn voters_that_leave_give_their_votes_up_first() -> bool {
-    let cluster = Cluster::new(Arc::new(Trace::new(false)), GROWN, &Dice::new(1));
-    start_all(&cluster).await;
-    let node = cluster.session(0).expect("it runs").node;
-    let votes = async |machines: &[usize]| {
-        for _ in 0..TRIES_MAX {
-            if system_voters(&cluster).await.is_superset(&machines.iter().copied().collect()) {
+/// Runs a scenario in which three nodes join a three-node cluster. While an original node is down,
+/// the new nodes become a majority of the system group's voters. All three new nodes then leave.
+/// Returns `true` if they do leave and the remaining nodes can still commit.
+async fn leaving_voters_are_demoted_first() -> bool {
+    let cluster = Cluster::new(Arc::new(Trace::new(false)), SIX_NODE_SPEC, &SimRng::new(1));
+    start_initial_nodes(&cluster).await;
+    let node = cluster.session(0).expect("node is running").node;
+    let wait_for_voters = async |machines: &[usize]| {
+        for _ in 0..MAX_ATTEMPTS {
+            if system_group_voter_machines(&cluster)
+                .await
+                .is_superset(&machines.iter().copied().collect())
+            {
                 return;
             }
-            cluster.agenda.sleep(Duration::from_secs(1)).await;
+            cluster.scheduler.sleep(Duration::from_secs(1)).await;
         }
-        panic!("{machines:?} never voted: {:?} do", system_voters(&cluster).await);
+        panic!(
+            "{machines:?} did not become voters; voters are {:?}",
+            system_group_voter_machines(&cluster).await
+        );
     };
-    votes(&[0, 1, 2]).await;
-    let late = [FOUNDERS, FOUNDERS + 1, FOUNDERS + 2];
-    late.into_iter().for_each(|machine| cluster.start(machine));
-    while system_voters(&cluster).await.len() < VOTERS_MAX {
-        cluster.agenda.sleep(Duration::from_secs(1)).await;
+    wait_for_voters(&[0, 1, 2]).await;
+    let late = [INITIAL_NODES, INITIAL_NODES + 1, INITIAL_NODES + 2];
+    late.into_iter().for_each(|machine| cluster.start_node(machine));
+    while system_group_voter_machines(&cluster).await.len() < MAX_VOTERS {
+        cluster.scheduler.sleep(Duration::from_secs(1)).await;
     }
-    cluster.crash(FOUNDERS - 1, Survival::Everything);
-    votes(&late).await;
-    cluster.start(FOUNDERS - 1);
-    assert!(wait_until(&cluster, SETTLING_MAX, || cluster.is_settled()).await, "it comes back");
+    cluster.crash(INITIAL_NODES - 1, UnsyncedDataSurvival::Everything);
+    wait_for_voters(&late).await;
+    cluster.start_node(INITIAL_NODES - 1);
+    assert!(
+        wait_until(&cluster, SETTLE_TIMEOUT, || cluster.is_settled()).await,
+        "cluster did not settle after the restart"
+    );
 
     let names = late.map(|machine| format!("n{machine}")).to_vec();
     let leave = RingChange { leave: names, ..RingChange::default() };
-    insist(&cluster, || node.change_ring(&leave)).await.expect("they may leave");
-    late.into_iter().for_each(|machine| cluster.expect_to_leave(machine));
-    let gone = || late.into_iter().all(|machine| cluster.has_let_go(machine));
-    let left = wait_until(&cluster, SETTLING_MAX, gone).await;
-    let decided = decides(&cluster, &node).await;
-    cluster.end();
-    left && decided
+    retry(&cluster, || node.change_ring(&leave)).await.expect("leave should be accepted");
+    late.into_iter().for_each(|machine| cluster.mark_as_leaving(machine));
+    let are_removed = || late.into_iter().all(|machine| cluster.is_removed(machine));
+    let left = wait_until(&cluster, SETTLE_TIMEOUT, are_removed).await;
+    let committed = system_group_can_commit(&cluster, &node).await;
+    cluster.shut_down();
+    left && committed
 }
 
 #[test]
-fn whoever_leaves_takes_no_vote_along() {
-    tell(Planted::LeavesVoting, voters_that_leave_give_their_votes_up_first);
+fn leaving_voters_do_not_break_the_majority() {
+    assert_detects_planted_bug(PlantedBug::LeavesAsVoter, leaving_voters_are_demoted_first);
 }
 
 #[test]
-fn a_member_votes_only_once_it_has_been_heard_as_a_learner() {
-    tell(Planted::VotersUnheard, nodes_that_hear_nothing_do_not_vote);
+fn member_is_promoted_only_after_responding_as_a_learner() {
+    assert_detects_planted_bug(
+        PlantedBug::VotersPromotedEarly,
+        unresponsive_nodes_are_not_promoted,
+    );
 }

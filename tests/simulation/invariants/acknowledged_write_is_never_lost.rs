@@ -1,38 +1,43 @@
-//! After healing, a read at ALL returns the newest acknowledged version of the key or a newer one.
+//! After healing, a read at ALL returns the newest acknowledged version of a key, or a newer one.
 //!
-//! Rests on: a replica acknowledges only what is durable (blueprint, section 5, step 4); hints
-//! carry a sloppy write to its primaries (DeCandia et al., "Dynamo", 2007, section 4.6); merge
-//! keeps the greatest version. The read asks ALL because a write acknowledged by one replica may
-//! lie on that one alone; that QUORUM suffices for quorum writes is an invariant of its own.
+//! This holds because a replica acknowledges only durable writes, hints deliver sloppy writes to
+//! their primaries (DeCandia et al., "Dynamo", 2007, section 4.6), and merging keeps the highest
+//! version. The read uses ALL because a write with W = 1 may exist on a single replica. A separate
+//! invariant checks that QUORUM suffices for quorum writes.
 
 use std::collections::BTreeMap;
 
 use coterie::types::{Key, Version};
 
-use crate::history::Evidence;
+use crate::history::RecordedRun;
 
 pub(crate) const NAME: &str = "acknowledged_write_is_never_lost";
 
-pub(crate) fn check(evidence: &Evidence) -> Vec<String> {
-    let newest = newest_acknowledged(evidence);
-    let finals = evidence.final_reads.iter();
+/// Reports each key whose final read is older than its newest acknowledged write.
+pub(crate) fn check(run: &RecordedRun) -> Vec<String> {
+    let newest = newest_acknowledged_versions(run);
+    let finals = run.final_reads.iter();
     let lost = finals.filter_map(|(key, read)| {
         let acknowledged = newest.get(key)?;
-        let reaped = evidence.may_be_reaped(key, *read, *acknowledged);
+        let reaped = run.may_be_explained_by_tombstone_purge(key, *read, *acknowledged);
         (*read < Some(*acknowledged) && !reaped).then(|| {
-            format!("{key}: version {acknowledged} was acknowledged, in the end ALL read {read:?}")
+            format!(
+                "{key}: version {acknowledged} was acknowledged, but the final read at ALL \
+                 returned {read:?}"
+            )
         })
     });
     lost.collect()
 }
 
-fn newest_acknowledged(evidence: &Evidence) -> BTreeMap<&Key, Version> {
+/// Returns the newest acknowledged version of each key, ignoring writes whose disks were all lost.
+fn newest_acknowledged_versions(run: &RecordedRun) -> BTreeMap<&Key, Version> {
     let mut newest = BTreeMap::new();
-    for operation in &evidence.operations {
-        let acknowledged = operation.acknowledged().filter(|receipt| evidence.outlasts(receipt));
+    for operation in &run.operations {
+        let acknowledged = operation.write_receipt().filter(|receipt| run.is_durable(receipt));
         if let Some(version) = acknowledged.and_then(|receipt| receipt.version) {
-            let known = newest.entry(&operation.key).or_insert(version);
-            *known = version.max(*known);
+            let entry = newest.entry(&operation.key).or_insert(version);
+            *entry = version.max(*entry);
         }
     }
     newest
@@ -41,25 +46,28 @@ fn newest_acknowledged(evidence: &Evidence) -> BTreeMap<&Key, Version> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::history::story::{evidence, put, version};
+    use crate::history::builders::{acknowledged_put, recorded_run, version_at};
 
-    fn judged(acknowledged: &[u64], read: Option<u64>) -> usize {
-        let writes = acknowledged.iter().map(|stamp| put("v", *stamp, 2, (1, 2))).collect();
-        let mut evidence = evidence(writes);
-        evidence.final_reads = vec![(Key::from("k"), read.map(version))];
-        check(&evidence).len()
+    fn violation_count(acknowledged: &[u64], read: Option<u64>) -> usize {
+        let writes = acknowledged
+            .iter()
+            .map(|timestamp| acknowledged_put("v", *timestamp, 2, 1..2))
+            .collect();
+        let mut run = recorded_run(writes);
+        run.final_reads = vec![(Key::from("k"), read.map(version_at))];
+        check(&run).len()
     }
 
     #[test]
-    fn it_holds_when_the_newest_or_a_newer_version_is_read() {
-        assert_eq!(judged(&[1, 2], Some(2)), 0);
-        assert_eq!(judged(&[1, 2], Some(3)), 0);
-        assert_eq!(judged(&[], None), 0);
+    fn check_passes_when_final_read_is_at_least_the_acknowledged_version() {
+        assert_eq!(violation_count(&[1, 2], Some(2)), 0);
+        assert_eq!(violation_count(&[1, 2], Some(3)), 0);
+        assert_eq!(violation_count(&[], None), 0);
     }
 
     #[test]
-    fn it_fails_when_an_older_version_or_nothing_is_read() {
-        assert_eq!(judged(&[2, 1], Some(1)), 1);
-        assert_eq!(judged(&[1], None), 1);
+    fn check_fails_when_final_read_is_older_or_missing() {
+        assert_eq!(violation_count(&[2, 1], Some(1)), 1);
+        assert_eq!(violation_count(&[1], None), 1);
     }
 }

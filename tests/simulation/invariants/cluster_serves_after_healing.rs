@@ -1,44 +1,47 @@
-//! Once faults stop, every node is up again, every key can be read at QUORUM and at ALL, no
-//! request of a living node went unanswered, and nothing panicked on the way.
+//! After faults stop, every node restarts and every key is readable at QUORUM and at ALL. In
+//! addition, a running node responded to every request, and nothing panicked during the run.
 //!
-//! Rests on: reconnecting, recovery and deadlines (blueprint, sections 5 and 6).
+//! This relies on reconnection, crash recovery and request deadlines.
 
-use crate::history::{Answer, Evidence, Operation};
+use crate::history::{Operation, OperationResult, RecordedRun};
 
 pub(crate) const NAME: &str = "cluster_serves_after_healing";
 
-pub(crate) fn check(evidence: &Evidence) -> Vec<String> {
-    let unreadable = evidence.unreadable.iter();
-    let mut wrong: Vec<String> =
+/// Reports unreadable keys, unanswered requests, panics and failed starts.
+pub(crate) fn check(run: &RecordedRun) -> Vec<String> {
+    let unreadable = run.unreadable.iter();
+    let mut violations: Vec<String> =
         unreadable.map(|(key, error)| format!("{key}: still unreadable: {error}")).collect();
-    wrong.extend(evidence.failed_starts.iter().map(|why| format!("a node did not start: {why}")));
-    wrong.extend(evidence.panics.iter().map(|panic| format!("panicked: {panic}")));
-    let operations = evidence.operations.iter();
-    let silent = operations.filter(|operation| operation.answer == Some(Answer::Silence));
-    wrong.extend(silent.map(|operation| {
+    violations
+        .extend(run.failed_starts.iter().map(|reason| format!("a node failed to start: {reason}")));
+    violations.extend(run.panics.iter().map(|panic| format!("panicked: {panic}")));
+    let operations = run.operations.iter();
+    let unanswered =
+        operations.filter(|operation| operation.result == Some(OperationResult::NoResponse));
+    violations.extend(unanswered.map(|operation| {
         let Operation { machine, client, action, .. } = operation;
-        format!("node {machine} never answered client {client} that asked for {action:?}")
+        format!("node {machine} never responded to {action:?} from client {client}")
     }));
-    wrong
+    violations
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::history::Action;
-    use crate::history::story::{evidence, get, operation};
+    use crate::history::builders::{operation, recorded_run, successful_get};
 
     #[test]
-    fn it_holds_when_all_was_answered() {
-        assert!(check(&evidence(vec![get(None, 2, (1, 2))])).is_empty());
+    fn check_passes_when_every_request_got_a_response() {
+        assert!(check(&recorded_run(vec![successful_get(None, 2, 1..2)])).is_empty());
     }
 
     #[test]
-    fn it_fails_for_silence_panics_and_nodes_that_stay_down() {
-        let silent = operation(Action::Get, (1, u64::MAX), Answer::Silence);
-        let mut evidence = evidence(vec![silent]);
-        evidence.failed_starts.push("torn log".to_owned());
-        evidence.panics.push("index out of bounds".to_owned());
-        assert_eq!(check(&evidence).len(), 3);
+    fn check_fails_for_missing_response_panic_or_failed_start() {
+        let unanswered = operation(Action::Get, 1..u64::MAX, OperationResult::NoResponse);
+        let mut run = recorded_run(vec![unanswered]);
+        run.failed_starts.push("torn log".to_owned());
+        run.panics.push("index out of bounds".to_owned());
+        assert_eq!(check(&run).len(), 3);
     }
 }

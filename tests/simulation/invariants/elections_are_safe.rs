@@ -1,24 +1,28 @@
-//! A group has at most one leader in a term, over all nodes and all their lives.
+//! A Raft group has at most one leader per term, across all nodes and restarts.
 //!
-//! Rests on: votes that are durable before they leave, at most one per term (Ongaro 2014,
-//! sections 3.2 and 3.4, Election Safety).
+//! This holds because a replica votes at most once per term and persists its vote before sending it
+//! (Ongaro 2014, sections 3.2 and 3.4, Election Safety).
 
 use std::collections::BTreeMap;
 
-use crate::history::Evidence;
+use crate::history::RecordedRun;
 
 pub(crate) const NAME: &str = "elections_are_safe";
 
-pub(crate) fn check(evidence: &Evidence) -> Vec<String> {
+/// Reports each term in which a Raft group had more than one leader.
+pub(crate) fn check(run: &RecordedRun) -> Vec<String> {
     let mut leaders = BTreeMap::new();
-    let mut wrong = Vec::new();
-    for seen in evidence.strong.sightings.iter().filter(|seen| seen.leads) {
-        let leader = *leaders.entry((seen.group, seen.term)).or_insert(seen.replica);
-        if leader != seen.replica {
-            wrong.push(format!("group {}: {leader} led before this: {seen:?}", seen.group));
+    let mut violations = Vec::new();
+    for sample in run.strong.samples.iter().filter(|sample| sample.is_leader) {
+        let leader = *leaders.entry((sample.group, sample.term)).or_insert(sample.replica);
+        if leader != sample.replica {
+            violations.push(format!(
+                "group {}: {leader} was already leader of this term: {sample:?}",
+                sample.group
+            ));
         }
     }
-    wrong
+    violations
 }
 
 #[cfg(test)]
@@ -26,22 +30,39 @@ mod tests {
     use coterie::types::{GroupId, Term};
 
     use super::*;
-    use crate::strong::story::{seen, sighting};
-    use crate::strong::watch::Sighting;
+    use crate::strong::builders::{follower_sample, recorded_run_from_samples};
+    use crate::strong::monitor::ReplicaSample;
 
-    fn leading(node: u64, term: u64) -> Sighting {
-        Sighting { leads: true, term: Term(term), ..sighting(1, node) }
+    fn leader_sample(node: u64, term: u64) -> ReplicaSample {
+        ReplicaSample { is_leader: true, term: Term(term), ..follower_sample(1, node) }
     }
 
     #[test]
-    fn it_holds_for_one_leader_per_term_and_group() {
-        let elsewhere = Sighting { group: GroupId(2), ..leading(2, 1) };
-        assert!(check(&seen(vec![leading(1, 1), leading(1, 1), leading(2, 2)])).is_empty());
-        assert!(check(&seen(vec![leading(1, 1), elsewhere])).is_empty());
+    fn check_passes_for_one_leader_per_term_and_group() {
+        let other_group = ReplicaSample { group: GroupId(2), ..leader_sample(2, 1) };
+        assert!(
+            check(&recorded_run_from_samples(vec![
+                leader_sample(1, 1),
+                leader_sample(1, 1),
+                leader_sample(2, 2)
+            ]))
+            .is_empty()
+        );
+        assert!(
+            check(&recorded_run_from_samples(vec![leader_sample(1, 1), other_group])).is_empty()
+        );
     }
 
     #[test]
-    fn it_fails_for_two_leaders_of_one_term() {
-        assert_eq!(check(&seen(vec![leading(1, 3), sighting(2, 2), leading(2, 3)])).len(), 1);
+    fn check_fails_for_two_leaders_in_one_term() {
+        assert_eq!(
+            check(&recorded_run_from_samples(vec![
+                leader_sample(1, 3),
+                follower_sample(2, 2),
+                leader_sample(2, 3)
+            ]))
+            .len(),
+            1
+        );
     }
 }

@@ -1,49 +1,49 @@
-//! Once faults stop, every group has one leader and its replicas where they were placed, all of
-//! which catch up; every partition takes a write, and every key can be read.
+//! After faults stop, every Raft group has one leader and all its assigned replicas catch up. Every
+//! partition accepts a write, and every key is readable.
 //!
-//! Rests on: elections that end while a majority can talk (Ongaro 2014, section 3.4), snapshots for
-//! those that are far behind (section 5), and memberships that follow their placement (section 4).
+//! This holds because elections terminate while a majority is connected (Ongaro 2014, section 3.4),
+//! lagging replicas receive snapshots (section 5), and group membership follows the placement
+//! (section 4).
 
-use crate::history::Evidence;
-use crate::strong::history::Told;
+use crate::history::RecordedRun;
+use crate::strong::history::AttemptResult;
 
 pub(crate) const NAME: &str = "groups_serve_after_healing";
 
-pub(crate) fn check(evidence: &Evidence) -> Vec<String> {
-    let strong = &evidence.strong;
-    let mut wrong: Vec<String> = strong.unsettled.clone();
-    wrong.extend(strong.unserved.iter().cloned());
+/// Reports Raft groups that are unhealthy after the faults ended, and requests that got no
+/// response.
+pub(crate) fn check(run: &RecordedRun) -> Vec<String> {
+    let strong = &run.strong;
+    let mut violations: Vec<String> = strong.unhealthy_groups.clone();
+    violations.extend(strong.failed_requests.iter().cloned());
     for command in &strong.commands {
-        let told = command
-            .attempts
-            .iter()
-            .filter(|attempt| attempt.told.as_ref().is_none_or(|(_, told)| *told == Told::Silence));
-        wrong.extend(
-            told.map(|attempt| {
-                format!("node {} never answered {:?}", attempt.machine, command.asked)
-            }),
-        );
+        let unanswered = command.attempts.iter().filter(|attempt| {
+            attempt.result.as_ref().is_none_or(|(_, result)| *result == AttemptResult::NoResponse)
+        });
+        violations.extend(unanswered.map(|attempt| {
+            format!("node {} never responded to {:?}", attempt.machine, command.request)
+        }));
     }
-    wrong
+    violations
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::strong::story::{evidence, put};
+    use crate::strong::builders::{recorded_put, recorded_run_from_commands};
 
     #[test]
-    fn it_holds_when_all_is_whole_and_was_answered() {
-        assert!(check(&evidence(vec![put("r", "a", (1, 2))])).is_empty());
+    fn check_passes_for_healthy_raft_groups() {
+        assert!(check(&recorded_run_from_commands(vec![recorded_put("r", "a", 1..2)])).is_empty());
     }
 
     #[test]
-    fn it_fails_for_silence_and_for_groups_that_do_not_serve() {
-        let mut silent = put("r", "a", (1, 2));
-        silent.attempts[0].told = None;
-        let mut evidence = evidence(vec![silent]);
-        evidence.strong.unsettled.push("group 1 has 2 leaders".to_owned());
-        evidence.strong.unserved.push("partition 1 takes no write".to_owned());
-        assert_eq!(check(&evidence).len(), 3);
+    fn check_fails_for_missing_response_or_unhealthy_raft_group() {
+        let mut unanswered = recorded_put("r", "a", 1..2);
+        unanswered.attempts[0].result = None;
+        let mut run = recorded_run_from_commands(vec![unanswered]);
+        run.strong.unhealthy_groups.push("group 1 has 2 leaders".to_owned());
+        run.strong.failed_requests.push("partition 1 rejects writes".to_owned());
+        assert_eq!(check(&run).len(), 3);
     }
 }

@@ -1,26 +1,27 @@
-//! Once faults stop, every hint reaches its primary: none is left.
+//! After faults stop, every hint is delivered to its primary.
 //!
-//! Rests on: hinted handoff delivers to every returned node (Dynamo, section 4.6).
+//! This holds because hinted handoff delivers to every node that comes back (Dynamo, section 4.6).
 
-use crate::history::Evidence;
+use crate::history::RecordedRun;
 
 pub(crate) const NAME: &str = "hints_drain_after_healing";
 
-pub(crate) fn check(evidence: &Evidence) -> Vec<String> {
-    let left = evidence.hints_left.iter();
-    left.map(|kept| format!("after healing, {kept}")).collect()
+/// Reports the hints that are still undelivered at the end of the run.
+pub(crate) fn check(run: &RecordedRun) -> Vec<String> {
+    let remaining = run.hints_left.iter();
+    remaining.map(|description| format!("after healing, {description}")).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::history::story::evidence;
+    use crate::history::builders::recorded_run;
 
     #[test]
-    fn it_fails_exactly_when_hints_are_left() {
-        let mut evidence = evidence(Vec::new());
-        assert!(check(&evidence).is_empty());
-        evidence.hints_left.push("n1 keeps 1 byte for n2".to_owned());
-        assert_eq!(check(&evidence).len(), 1);
+    fn check_fails_only_if_undelivered_hints_remain() {
+        let mut run = recorded_run(Vec::new());
+        assert!(check(&run).is_empty());
+        run.hints_left.push("n1 stores 1 byte of hints for n2".to_owned());
+        assert_eq!(check(&run).len(), 1);
     }
 }

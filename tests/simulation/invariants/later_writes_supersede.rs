@@ -1,36 +1,46 @@
-//! A write that begins after another write of the key was acknowledged has the later version,
-//! whatever the clocks of the nodes do, if each of the two waited for a majority of the replicas
-//! (2 W > N) and all of them were primaries.
+//! A write that starts after another write to the key was acknowledged gets a higher version,
+//! regardless of clock skew. Both writes must have waited for a majority of the primaries (2W > N).
 //!
-//! Rests on: a write counts only the replicas for which it was the newest, and is stamped anew
-//! where too few of them are left; so one replica has seen both, in this order. Values with a life
-//! are judged as well: what they replace is replaced for good.
+//! This holds because the two majorities share a replica. That replica reports the later write as
+//! superseded if its version is lower. Such an acknowledgment does not count toward the quorum, so
+//! the write is retried with a higher timestamp.
+//!
+//! The invariant also covers writes with a TTL, because the value that such a write replaces does
+//! not come back when it expires.
 
-use crate::history::{Evidence, Operation, is_majority, quorums_meet};
+use crate::history::{Operation, RecordedRun, quorums_overlap, required_a_majority};
 
 pub(crate) const NAME: &str = "later_writes_supersede";
 
-pub(crate) fn check(evidence: &Evidence) -> Vec<String> {
+/// Reports each write whose version is not higher than that of an earlier acknowledged write to the
+/// same key.
+pub(crate) fn check(run: &RecordedRun) -> Vec<String> {
     let writes: Vec<&Operation> =
-        evidence.operations.iter().filter(|write| write.acknowledged().is_some()).collect();
+        run.operations.iter().filter(|write| write.write_receipt().is_some()).collect();
     let pairs = writes.iter().flat_map(|early| writes.iter().map(move |late| (early, late)));
-    pairs.filter_map(|(early, late)| lost(evidence, early, late)).collect()
+    pairs.filter_map(|(early, late)| check_write_pair_order(run, early, late)).collect()
 }
 
-fn lost(evidence: &Evidence, early: &Operation, late: &Operation) -> Option<String> {
-    let first = early.acknowledged()?;
-    let second = late.acknowledged()?;
-    let bound = early.key == late.key
+/// Returns a violation if `early` was acknowledged before `late` started, both wrote the same key
+/// to a majority of primaries, and yet `late` did not get the higher version.
+fn check_write_pair_order(
+    run: &RecordedRun,
+    early: &Operation,
+    late: &Operation,
+) -> Option<String> {
+    let first = early.write_receipt()?;
+    let second = late.write_receipt()?;
+    let applies = early.key == late.key
         && early.precedes(late)
-        && is_majority(first)
-        && is_majority(second)
-        && quorums_meet(first, second)
+        && required_a_majority(first)
+        && required_a_majority(second)
+        && quorums_overlap(first, second)
         && first.fallbacks.is_empty()
         && second.fallbacks.is_empty()
-        && (evidence.burnt.is_empty() || evidence.outlasts(first));
-    (bound && second.version <= first.version).then(|| {
+        && (run.destroyed.is_empty() || run.is_durable(first));
+    (applies && second.version <= first.version).then(|| {
         format!(
-            "{}: n{} acknowledged {:?}, later n{} acknowledged {:?}",
+            "{}: n{} acknowledged {:?}, and later n{} acknowledged {:?}",
             late.key, early.machine, first.version, late.machine, second.version
         )
     })
@@ -39,24 +49,76 @@ fn lost(evidence: &Evidence, early: &Operation, late: &Operation) -> Option<Stri
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::history::story::{evidence, put};
+    use crate::history::builders::{acknowledged_put, recorded_run};
 
-    fn judged(first: (u32, u64), second: (u32, u64), began: u64) -> usize {
-        let early = put("a", first.1, first.0, (1, 2));
-        check(&evidence(vec![early, put("b", second.1, second.0, (began, 9))])).len()
+    /// The quorum and version timestamp of a write.
+    struct WriteCase {
+        quorum: u32,
+        timestamp: u64,
+    }
+
+    fn violation_count(first: WriteCase, second: WriteCase, started: u64) -> usize {
+        let early = acknowledged_put("a", first.timestamp, first.quorum, 1..2);
+        check(&recorded_run(vec![
+            early,
+            acknowledged_put("b", second.timestamp, second.quorum, started..9),
+        ]))
+        .len()
     }
 
     #[test]
-    fn it_fails_when_a_later_write_has_no_later_version() {
-        assert_eq!(judged((2, 5), (2, 6), 3), 0);
-        assert_eq!(judged((2, 5), (2, 4), 3), 1);
-        assert_eq!(judged((2, 5), (2, 5), 3), 1);
+    fn check_fails_when_later_write_has_no_higher_version() {
+        assert_eq!(
+            violation_count(
+                WriteCase { quorum: 2, timestamp: 5 },
+                WriteCase { quorum: 2, timestamp: 6 },
+                3
+            ),
+            0
+        );
+        assert_eq!(
+            violation_count(
+                WriteCase { quorum: 2, timestamp: 5 },
+                WriteCase { quorum: 2, timestamp: 4 },
+                3
+            ),
+            1
+        );
+        assert_eq!(
+            violation_count(
+                WriteCase { quorum: 2, timestamp: 5 },
+                WriteCase { quorum: 2, timestamp: 5 },
+                3
+            ),
+            1
+        );
     }
 
     #[test]
-    fn it_asks_nothing_of_concurrent_writes_nor_of_quorums_that_need_not_meet() {
-        assert_eq!(judged((2, 5), (2, 4), 1), 0);
-        assert_eq!(judged((1, 5), (2, 4), 3), 0);
-        assert_eq!(judged((1, 5), (3, 4), 3), 0);
+    fn check_ignores_concurrent_writes_and_minority_quorums() {
+        assert_eq!(
+            violation_count(
+                WriteCase { quorum: 2, timestamp: 5 },
+                WriteCase { quorum: 2, timestamp: 4 },
+                1
+            ),
+            0
+        );
+        assert_eq!(
+            violation_count(
+                WriteCase { quorum: 1, timestamp: 5 },
+                WriteCase { quorum: 2, timestamp: 4 },
+                3
+            ),
+            0
+        );
+        assert_eq!(
+            violation_count(
+                WriteCase { quorum: 1, timestamp: 5 },
+                WriteCase { quorum: 3, timestamp: 4 },
+                3
+            ),
+            0
+        );
     }
 }

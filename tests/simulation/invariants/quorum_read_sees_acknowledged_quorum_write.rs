@@ -1,56 +1,63 @@
-//! A read that starts after a write was acknowledged returns that version or a newer one, if the
-//! replicas that the two waited for must meet (R + W > N) and all of them were primaries.
+//! Once a write is acknowledged, every read that starts later returns that version or a newer one.
+//! This requires that R + W > N and that the write counted only primaries.
 //!
-//! Rests on: any two quorums meet in a replica (Gifford, "Weighted Voting for Replicated Data",
-//! 1979) that keeps what it acknowledged and answers with the greatest version that it holds.
-//! A sloppy write, whose receipt names fallbacks, promises no such thing and is exempt, as is one
-//! that only nodes acknowledged which are lost with their disks.
+//! This holds because any two quorums share a replica (Gifford, "Weighted Voting for Replicated
+//! Data", 1979). That replica keeps what it acknowledged and returns its highest version. Sloppy
+//! writes, whose receipts list fallbacks, are exempt. A write is also exempt if all the nodes that
+//! acknowledged it lost their disks.
 //!
-//! The keyspace's own R and W meet by whichever N a request went, as N changes.
+//! The keyspace's default R and W must also overlap during a change of N, whichever N each request
+//! used.
 
-use crate::history::{Evidence, Operation, quorums_meet};
+use crate::history::{Operation, RecordedRun, quorums_overlap};
 use crate::keyspaces;
 
 pub(crate) const NAME: &str = "quorum_read_sees_acknowledged_quorum_write";
 
-pub(crate) fn check(evidence: &Evidence) -> Vec<String> {
-    let reads = evidence.operations.iter().filter(|operation| operation.read().is_some());
+/// Returns a violation for each quorum read that missed an earlier acknowledged quorum write.
+pub(crate) fn check(run: &RecordedRun) -> Vec<String> {
+    let reads = run.operations.iter().filter(|operation| operation.read_response().is_some());
     reads
         .flat_map(|read| {
-            let writes = evidence.operations.iter();
-            writes.filter_map(|write| missed(evidence, write, read))
+            let writes = run.operations.iter();
+            writes.filter_map(|write| check_read_sees_write(run, write, read))
         })
         .collect()
 }
 
-fn missed(evidence: &Evidence, write: &Operation, read: &Operation) -> Option<String> {
-    let written = write.acknowledged()?;
-    let answer = read.read()?;
-    let found = answer.receipt.version;
-    let is_reaped = || evidence.may_be_reaped(&read.key, found, written.version.expect("a write"));
-    let bound = write.key == read.key
+fn check_read_sees_write(run: &RecordedRun, write: &Operation, read: &Operation) -> Option<String> {
+    let written = write.write_receipt()?;
+    let result = read.read_response()?;
+    let found = result.receipt.version;
+    let is_reaped = || {
+        run.may_be_explained_by_tombstone_purge(&read.key, found, written.version.expect("a write"))
+    };
+    let applies = write.key == read.key
         && write.precedes(read)
         && written.fallbacks.is_empty()
-        && (quorums_meet(written, &answer.receipt) || both_by_default(evidence, write, read))
-        && (evidence.burnt.is_empty() || evidence.outlasts(written));
-    (bound && found < written.version && !is_reaped()).then(|| {
+        && (quorums_overlap(written, &result.receipt)
+            || both_use_default_quorums(run, write, read))
+        && (run.destroyed.is_empty() || run.is_durable(written));
+    (applies && found < written.version && !is_reaped()).then(|| {
         format!(
-            "{}: W={} acknowledged {:?}, later R={} read {:?}",
+            "{}: a write with W={} was acknowledged at {:?}, but a later read with R={} returned \
+             {:?}",
             read.key,
             written.required,
             written.version,
-            answer.receipt.required,
-            answer.receipt.version
+            result.receipt.required,
+            result.receipt.version
         )
     })
 }
 
-/// Whether two requests went by what their keyspace says, before its N was changed, after, or the
-/// one so and the other so.
-fn both_by_default(evidence: &Evidence, write: &Operation, read: &Operation) -> bool {
-    let plain = |it: &Operation| it.options.level.is_none() && it.options.quorum.is_none();
-    let is_altered = evidence.altered.is_some() && keyspaces::of_key(&write.key).is_none();
-    is_altered && plain(write) && plain(read)
+/// Returns whether both requests used the default quorums of a keyspace whose N was changed during
+/// the run.
+fn both_use_default_quorums(run: &RecordedRun, write: &Operation, read: &Operation) -> bool {
+    let uses_defaults = |op: &Operation| op.options.level.is_none() && op.options.quorum.is_none();
+    let is_altered =
+        run.altered_replication.is_some() && keyspaces::keyspace_of_key(&write.key).is_none();
+    is_altered && uses_defaults(write) && uses_defaults(read)
 }
 
 #[cfg(test)]
@@ -59,61 +66,84 @@ mod tests {
     use coterie::types::NodeId;
 
     use super::*;
-    use crate::history::Answer;
-    use crate::history::story::{evidence, get, put};
+    use crate::history::OperationResult;
+    use crate::history::builders::{acknowledged_put, recorded_run, successful_get};
 
-    fn judged(operations: Vec<Operation>) -> usize {
-        check(&evidence(operations)).len()
+    fn violation_count(operations: Vec<Operation>) -> usize {
+        check(&recorded_run(operations)).len()
     }
 
     #[test]
-    fn it_fails_when_quorums_meet_and_the_read_is_older() {
-        assert_eq!(judged(vec![put("a", 5, 2, (1, 2)), get(None, 2, (3, 4))]), 1);
-        assert_eq!(judged(vec![put("a", 5, 3, (1, 2)), get(Some(("z", 4)), 1, (3, 4))]), 1);
+    fn fails_for_stale_read_with_overlapping_quorums() {
+        assert_eq!(
+            violation_count(vec![acknowledged_put("a", 5, 2, 1..2), successful_get(None, 2, 3..4)]),
+            1
+        );
+        assert_eq!(
+            violation_count(vec![
+                acknowledged_put("a", 5, 3, 1..2),
+                successful_get(Some(("z", 4)), 1, 3..4)
+            ]),
+            1
+        );
     }
 
     #[test]
-    fn it_asks_nothing_of_concurrent_reads_nor_of_quorums_that_need_not_meet() {
-        assert_eq!(judged(vec![put("a", 5, 2, (1, 4)), get(None, 2, (2, 3))]), 0);
-        assert_eq!(judged(vec![put("a", 5, 2, (1, 2)), get(None, 1, (3, 4))]), 0);
-        assert_eq!(judged(vec![put("a", 5, 2, (1, 2)), get(Some(("b", 6)), 2, (3, 4))]), 0);
+    fn ignores_concurrent_reads_and_disjoint_quorums() {
+        assert_eq!(
+            violation_count(vec![acknowledged_put("a", 5, 2, 1..4), successful_get(None, 2, 2..3)]),
+            0
+        );
+        assert_eq!(
+            violation_count(vec![acknowledged_put("a", 5, 2, 1..2), successful_get(None, 1, 3..4)]),
+            0
+        );
+        assert_eq!(
+            violation_count(vec![
+                acknowledged_put("a", 5, 2, 1..2),
+                successful_get(Some(("b", 6)), 2, 3..4)
+            ]),
+            0
+        );
     }
 
     #[test]
-    fn a_sloppy_write_is_exempt() {
-        let mut write = put("a", 5, 2, (1, 2));
-        if let Some(Answer::Written(receipt)) = &mut write.answer {
+    fn ignores_write_acknowledged_by_sloppy_quorum() {
+        let mut write = acknowledged_put("a", 5, 2, 1..2);
+        if let Some(OperationResult::Written(receipt)) = &mut write.result {
             receipt.fallbacks = vec![NodeId(9)];
         }
-        assert_eq!(judged(vec![write, get(None, 2, (3, 4))]), 0);
+        assert_eq!(violation_count(vec![write, successful_get(None, 2, 3..4)]), 0);
     }
 
     #[test]
-    fn a_write_is_exempt_that_is_lost_with_its_disks() {
-        let mut evidence = evidence(vec![put("a", 5, 2, (1, 2)), get(None, 2, (3, 4))]);
-        evidence.burnt.insert(NodeId(9));
-        if let Some(Answer::Written(receipt)) = &mut evidence.operations[0].answer {
+    fn ignores_write_whose_disks_were_all_lost() {
+        let mut run =
+            recorded_run(vec![acknowledged_put("a", 5, 2, 1..2), successful_get(None, 2, 3..4)]);
+        run.destroyed.insert(NodeId(9));
+        if let Some(OperationResult::Written(receipt)) = &mut run.operations[0].result {
             receipt.acknowledged = vec![NodeId(8), NodeId(9)];
         }
-        assert_eq!(check(&evidence).len(), 1);
-        evidence.burnt.insert(NodeId(8));
-        assert_eq!(check(&evidence).len(), 0);
+        assert_eq!(check(&run).len(), 1);
+        run.destroyed.insert(NodeId(8));
+        assert_eq!(check(&run).len(), 0);
     }
 
     #[test]
-    fn the_keyspaces_own_numbers_meet_whichever_n_they_are_of() {
-        let operations = vec![put("a", 5, 1, (1, 2)), get(None, 1, (3, 4))];
-        let mut evidence = evidence(operations);
-        assert_eq!(check(&evidence).len(), 0);
-        evidence.altered = Some(Replication { factor: 1, read_quorum: 1, write_quorum: 1 });
-        let explicit = |evidence: &mut Evidence, quorum| {
-            evidence.operations.iter_mut().for_each(|it| {
-                (it.options.level, it.options.quorum) = (None, quorum);
+    fn default_quorums_must_overlap_when_replication_factor_changes() {
+        let operations = vec![acknowledged_put("a", 5, 1, 1..2), successful_get(None, 1, 3..4)];
+        let mut run = recorded_run(operations);
+        assert_eq!(check(&run).len(), 0);
+        run.altered_replication = Some(Replication { factor: 1, read_quorum: 1, write_quorum: 1 });
+        let set_quorum = |run: &mut RecordedRun, quorum| {
+            run.operations.iter_mut().for_each(|op| {
+                op.options.level = None;
+                op.options.quorum = quorum;
             });
         };
-        explicit(&mut evidence, None);
-        assert_eq!(check(&evidence).len(), 1);
-        explicit(&mut evidence, Some(1));
-        assert_eq!(check(&evidence).len(), 0);
+        set_quorum(&mut run, None);
+        assert_eq!(check(&run).len(), 1);
+        set_quorum(&mut run, Some(1));
+        assert_eq!(check(&run).len(), 0);
     }
 }

@@ -1,36 +1,42 @@
-//! In the end all replicas of a group hold the same rows, tombstones and sessions included.
+//! At the end of a run, all replicas of a Raft group store the same rows, including tombstones and
+//! sessions.
 //!
-//! Rests on: State Machine Safety (Ongaro 2014, section 3.6.3): all apply the same entries in the
-//! same order, or take over a snapshot of just that.
+//! This follows from State Machine Safety (Ongaro 2014, section 3.6.3): all replicas apply the same
+//! entries in the same order, or install an equivalent snapshot.
 
 use std::collections::BTreeMap;
 
 use coterie::types::{GroupId, Row};
 
-use crate::history::Evidence;
-use crate::strong::Copy;
+use crate::history::RecordedRun;
+use crate::strong::ReplicaContents;
 
 pub(crate) const NAME: &str = "replicas_of_a_group_agree";
 
-pub(crate) fn check(evidence: &Evidence) -> Vec<String> {
-    let mut firsts: BTreeMap<GroupId, &Copy> = BTreeMap::new();
-    let mut wrong = Vec::new();
-    for copy in &evidence.strong.copies {
+/// Returns a violation for each replica whose final contents differ from those of its group's first
+/// replica.
+pub(crate) fn check(run: &RecordedRun) -> Vec<String> {
+    let mut firsts: BTreeMap<GroupId, &ReplicaContents> = BTreeMap::new();
+    let mut violations = Vec::new();
+    for copy in &run.strong.replica_contents {
         let first = *firsts.entry(copy.group).or_insert(copy);
         if first.applied == copy.applied {
-            wrong.extend(difference(first, copy));
+            violations.extend(describe_first_difference(first, copy));
         } else {
             let one = first.applied;
             let other = copy.applied;
-            wrong.push(format!("group {} is applied to {one} and to {other}", copy.group));
+            violations.push(format!(
+                "replicas of group {} have the applied indexes {one} and {other}",
+                copy.group
+            ));
         }
     }
-    wrong
+    violations
 }
 
-/// The first row that two replicas differ in.
-fn difference(one: &Copy, other: &Copy) -> Option<String> {
-    let index = |copy: &Copy| -> BTreeMap<_, Row> {
+/// Describes the first row in which two replicas differ.
+fn describe_first_difference(one: &ReplicaContents, other: &ReplicaContents) -> Option<String> {
+    let index = |copy: &ReplicaContents| -> BTreeMap<_, Row> {
         copy.rows.iter().map(|row| ((row.keyspace, row.key.clone()), row.clone())).collect()
     };
     let one_rows = index(one);
@@ -39,7 +45,7 @@ fn difference(one: &Copy, other: &Copy) -> Option<String> {
     let mut differing = keys.filter(|key| one_rows.get(key) != other_rows.get(key));
     differing.next().map(|key| {
         format!(
-            "group {}: node {} holds {:?}, node {} holds {:?}",
+            "group {}: node {} stores {:?}, but node {} stores {:?}",
             one.group,
             one.node,
             one_rows.get(key),
@@ -55,13 +61,13 @@ mod tests {
     use coterie::types::{Key, KeyspaceId, LogIndex, NodeId, Record, ReplicaId};
 
     use super::*;
-    use crate::history::story::version;
-    use crate::strong::StrongEvidence;
+    use crate::history::builders::version_at;
+    use crate::strong::StrongObservations;
 
-    fn copy(node: u64, applied: u64, value: Option<&'static str>) -> Copy {
-        let record = value.map(|value| Record::new(version(1), Some(Bytes::from(value))));
+    fn replica_contents(node: u64, applied: u64, value: Option<&'static str>) -> ReplicaContents {
+        let record = value.map(|value| Record::new(version_at(1), Some(Bytes::from(value))));
         let row = |record| Row { keyspace: KeyspaceId(1), key: Key::from("k"), record };
-        Copy {
+        ReplicaContents {
             group: GroupId(1),
             replica: ReplicaId(node),
             node: NodeId(node),
@@ -70,20 +76,41 @@ mod tests {
         }
     }
 
-    fn judged(copies: Vec<Copy>) -> usize {
-        let strong = StrongEvidence { copies, ..StrongEvidence::default() };
-        check(&Evidence { strong, ..Evidence::default() }).len()
+    fn violation_count(replica_contents: Vec<ReplicaContents>) -> usize {
+        let strong = StrongObservations { replica_contents, ..StrongObservations::default() };
+        check(&RecordedRun { strong, ..RecordedRun::default() }).len()
     }
 
     #[test]
-    fn it_holds_for_equal_copies() {
-        assert_eq!(judged(vec![copy(1, 5, Some("a")), copy(2, 5, Some("a"))]), 0);
+    fn passes_for_equal_replicas() {
+        assert_eq!(
+            violation_count(vec![
+                replica_contents(1, 5, Some("a")),
+                replica_contents(2, 5, Some("a"))
+            ]),
+            0
+        );
     }
 
     #[test]
-    fn it_fails_for_another_value_a_missing_row_and_another_index() {
-        assert_eq!(judged(vec![copy(1, 5, Some("a")), copy(2, 5, Some("b"))]), 1);
-        assert_eq!(judged(vec![copy(1, 5, Some("a")), copy(2, 5, None)]), 1);
-        assert_eq!(judged(vec![copy(1, 5, Some("a")), copy(2, 4, Some("a"))]), 1);
+    fn fails_for_different_value_row_or_index() {
+        assert_eq!(
+            violation_count(vec![
+                replica_contents(1, 5, Some("a")),
+                replica_contents(2, 5, Some("b"))
+            ]),
+            1
+        );
+        assert_eq!(
+            violation_count(vec![replica_contents(1, 5, Some("a")), replica_contents(2, 5, None)]),
+            1
+        );
+        assert_eq!(
+            violation_count(vec![
+                replica_contents(1, 5, Some("a")),
+                replica_contents(2, 4, Some("a"))
+            ]),
+            1
+        );
     }
 }

@@ -1,30 +1,39 @@
-//! However often a command is sent within its session, it is executed at most once: every answer
-//! that says what it did says the same.
+//! A command that is retried within its session is executed at most once, so all its definite
+//! responses agree.
 //!
-//! Rests on: sessions that are part of the replicated state (Ongaro 2014, section 6.3). That an
-//! element is in its list once is for the judge of linearizability to say.
+//! This holds because sessions are part of the replicated state (Ongaro 2014, section 6.3). The
+//! linearizability checker separately verifies that no element is appended twice.
 
-use crate::asking::RequestError;
-use crate::history::Evidence;
-use crate::strong::history::Told;
+use crate::history::RecordedRun;
+use crate::requests::RequestError;
+use crate::strong::history::AttemptResult;
 
 pub(crate) const NAME: &str = "sessions_execute_once";
 
-pub(crate) fn check(evidence: &Evidence) -> Vec<String> {
-    let mut wrong = Vec::new();
-    for command in evidence.strong.commands.iter().filter(|command| command.session.is_some()) {
-        let answers = command.definite();
-        let differs = answers.windows(2).find(|pair| gist(pair[0]) != gist(pair[1]));
-        wrong.extend(differs.map(|pair| format!("{:?} was answered {pair:?}", command.asked)));
+/// Returns a violation for each command whose attempts received conflicting responses.
+pub(crate) fn check(run: &RecordedRun) -> Vec<String> {
+    let mut violations = Vec::new();
+    for command in run.strong.commands.iter().filter(|command| command.session.is_some()) {
+        let responses = command.definite_results();
+        let differs = responses
+            .windows(2)
+            .find(|pair| summarize_effect(pair[0]) != summarize_effect(pair[1]));
+        violations.extend(
+            differs
+                .map(|pair| format!("{:?} got conflicting responses: {pair:?}", command.request)),
+        );
     }
-    wrong
+    violations
 }
 
-/// What an answer says of the command's effect.
-fn gist(told: &Told) -> String {
-    match told {
-        Told::Written(revision, _) => format!("written at {revision:?}"),
-        Told::Refused(RequestError::ConditionFailed { step, .. }) => format!("failed at {step}"),
+/// Returns a summary of what a response says happened to a command, such as the revision that it
+/// was written at. Responses to retries of the same command must have equal summaries.
+fn summarize_effect(result: &AttemptResult) -> String {
+    match result {
+        AttemptResult::Written(revision, _) => format!("written at {revision:?}"),
+        AttemptResult::Error(RequestError::ConditionFailed { operation_index: index, .. }) => {
+            format!("failed at {index}")
+        }
         other => format!("{other:?}"),
     }
 }
@@ -32,17 +41,17 @@ fn gist(told: &Told) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::strong::story::{append, evidence, repeated};
+    use crate::strong::builders::{recorded_append, recorded_run_from_commands, with_retry};
 
     #[test]
-    fn it_holds_when_a_repetition_is_answered_alike() {
-        let command = repeated(append("list-0", 1, (1, 2)), 3, 2);
-        assert!(check(&evidence(vec![command])).is_empty());
+    fn passes_when_retry_gets_same_response() {
+        let command = with_retry(recorded_append("list-0", 1, 1..2), 3, 2);
+        assert!(check(&recorded_run_from_commands(vec![command])).is_empty());
     }
 
     #[test]
-    fn it_fails_when_a_repetition_is_executed_anew() {
-        let command = repeated(append("list-0", 1, (1, 2)), 3, 4);
-        assert_eq!(check(&evidence(vec![command])).len(), 1);
+    fn fails_when_retry_is_executed_again() {
+        let command = with_retry(recorded_append("list-0", 1, 1..2), 3, 4);
+        assert_eq!(check(&recorded_run_from_commands(vec![command])).len(), 1);
     }
 }

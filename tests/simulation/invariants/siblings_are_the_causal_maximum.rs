@@ -1,90 +1,127 @@
-//! Of a keyspace that keeps siblings: a value that was acknowledged stands until a write that had
-//! seen it, or a delete, and one that was covered does not come back. This is so in the end, at
-//! every read whose quorum meets that of the write, and for what a reader had seen before.
+//! In a keyspace that keeps siblings, a key's values are exactly the writes that no later write has
+//! superseded.
 //!
-//! Rests on: an owner mints each write into its own row, rows are joined wherever they meet, and a
-//! read joins what its quorum holds.
+//! A put or delete supersedes a value if its causal context shows that the client had seen that
+//! value. An acknowledged value must remain until it is superseded or deleted, and must never
+//! reappear afterward. This is checked for the final state, for every read whose quorum overlaps
+//! the write's quorum, and for the values that a reader's causal context includes.
+//!
+//! The invariant holds because a replica tags each write with a unique dot (as in dotted version
+//! vectors), replicas always merge the rows that they receive with their own, and a read merges the
+//! rows of its quorum.
 
-use crate::history::{Evidence, Sight};
-use crate::looks::{self, Puts};
-use crate::merging::{Call, Told};
-use crate::siblings::{Shopped, Wish};
+use crate::crdt_checker::{self, MultiValueOp};
+use crate::crdt_workload::{CrdtCall, CrdtResult};
+use crate::history::{ReadWindow, RecordedRun};
+use crate::siblings::{SiblingHistory, SiblingOp};
 
 pub(crate) const NAME: &str = "siblings_are_the_causal_maximum";
 
-pub(crate) fn check(evidence: &Evidence) -> Vec<String> {
-    let Shopped { visits, finally } = &evidence.shopped;
-    looks::judge_all((evidence, visits), finally, Told::values, looks::judge_values)
+/// Returns a violation for each sibling value that was lost, resurrected or never written.
+pub(crate) fn check(evidence: &RecordedRun) -> Vec<String> {
+    let SiblingHistory { calls, final_reads: final_values } = &evidence.siblings;
+    crdt_checker::check_reads(
+        evidence,
+        calls,
+        final_values,
+        CrdtResult::values,
+        crdt_checker::check_read_returns_live_values,
+    )
 }
 
-impl Puts for Wish {
-    fn puts(&self) -> Option<&str> {
+impl MultiValueOp for SiblingOp {
+    fn added_value(&self) -> Option<&str> {
         match self {
-            Wish::Put(value) => Some(value),
-            Wish::Delete | Wish::Get => None,
+            SiblingOp::Put(value) => Some(value),
+            SiblingOp::Delete | SiblingOp::Get => None,
         }
     }
 
-    fn takes(write: &Call<Wish>, put: &Call<Wish>, _sight: Sight<'_>) -> bool {
-        put.errand.puts().is_some_and(|value| covers(write, value))
+    fn must_remove(
+        write: &CrdtCall<SiblingOp>,
+        put: &CrdtCall<SiblingOp>,
+        _visibility: ReadWindow<'_>,
+    ) -> bool {
+        put.op.added_value().is_some_and(|value| supersedes_value(write, value))
     }
 
-    fn may_take(write: &Call<Wish>, value: &str, since: u64) -> bool {
-        // A delete without a context takes what its replica holds.
-        let is_blind = write.errand == Wish::Delete && write.seen.is_none();
-        covers(write, value) || (is_blind && write.answered > since)
+    fn may_remove(write: &CrdtCall<SiblingOp>, value: &str, since: u64) -> bool {
+        // A delete without a causal context removes all values that its replica stores. It may
+        // therefore have removed any value that was written before the delete completed.
+        let is_blind = write.op == SiblingOp::Delete && write.seen.is_none();
+        supersedes_value(write, value) || (is_blind && write.completed > since)
     }
 }
 
-/// Whether a write had seen the value, and so replaces it.
-fn covers(write: &Call<Wish>, value: &str) -> bool {
-    write.errand != Wish::Get && write.seen.as_ref().is_some_and(|seen| seen.contains(value))
+/// Returns whether `write` supersedes `value`. It does if `write` is a put or delete, and its
+/// client had seen `value`.
+fn supersedes_value(write: &CrdtCall<SiblingOp>, value: &str) -> bool {
+    write.op != SiblingOp::Get && write.seen.as_ref().is_some_and(|seen| seen.contains(value))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::looks::{receipt, values};
+    use crate::crdt_checker::{parse_values, two_of_three_write_receipt};
 
-    fn write(at: u64, value: &str, seen: Option<&str>) -> Call<Wish> {
-        let errand = if value.is_empty() { Wish::Delete } else { Wish::Put(value.to_owned()) };
+    fn write_call(at: u64, value: &str, seen: Option<&str>) -> CrdtCall<SiblingOp> {
+        let operation =
+            if value.is_empty() { SiblingOp::Delete } else { SiblingOp::Put(value.to_owned()) };
         let invoked = at;
-        let answered = at + 1;
-        let told = Told::Changed(receipt());
-        Call { key: 0, errand, seen: seen.map(values), invoked, answered, told }
+        let completed = at + 1;
+        let result = CrdtResult::Changed(two_of_three_write_receipt());
+        CrdtCall { key: 0, op: operation, seen: seen.map(parse_values), invoked, completed, result }
     }
 
-    fn read(at: u64, told: &str, seen: Option<&str>) -> Call<Wish> {
-        let told = Told::Values(values(told), receipt());
-        Call { errand: Wish::Get, told, ..write(at, "", seen) }
+    fn read_call(at: u64, result: &str, seen: Option<&str>) -> CrdtCall<SiblingOp> {
+        let result = CrdtResult::Values(parse_values(result), two_of_three_write_receipt());
+        CrdtCall { op: SiblingOp::Get, result, ..write_call(at, "", seen) }
     }
 
-    fn told(visits: Vec<Call<Wish>>, finally: &str) -> Vec<String> {
-        let finally = vec![(0, Ok(values(finally)))];
-        check(&Evidence { shopped: Shopped { visits, finally }, ..Evidence::default() })
-    }
-
-    #[test]
-    fn it_allows_siblings_covered_values_and_what_deletes_took() {
-        let both = vec![write(1, "a", None), write(3, "b", None), read(5, "a b", None)];
-        assert_eq!(told(both.clone(), "a b"), [""; 0]);
-        let merged = [both.clone(), vec![write(7, "c", Some("a b"))]].concat();
-        assert_eq!(told(merged, "c"), [""; 0]);
-        let deleted = [both, vec![write(7, "", None), read(9, "", Some("a b"))]].concat();
-        assert_eq!(told(deleted, ""), [""; 0]);
+    fn violations_for_calls(calls: Vec<CrdtCall<SiblingOp>>, final_values: &str) -> Vec<String> {
+        let final_values = vec![(0, Ok(parse_values(final_values)))];
+        check(&RecordedRun {
+            siblings: SiblingHistory { calls, final_reads: final_values },
+            ..RecordedRun::default()
+        })
     }
 
     #[test]
-    fn it_fails_for_lost_returned_and_invented_values() {
-        let both = vec![write(1, "a", None), write(3, "b", None)];
-        assert!(told(both.clone(), "b")[0].contains("a was acknowledged, and is gone"));
-        let merged = [both.clone(), vec![write(5, "c", Some("a"))]].concat();
-        assert!(told(merged, "a b c")[0].contains("a stands, and was taken away by Put"));
-        assert!(told(both.clone(), "a b x")[0].contains("x stands, and nobody put it there"));
-        let gone = [both.clone(), vec![read(5, "a", Some("b"))]].concat();
-        assert!(told(gone, "a b").iter().any(|it| it.contains("b was seen before, and is gone")));
-        let unread = Shopped { visits: both, finally: vec![(0, Err("silence".to_owned()))] };
-        let wrong = check(&Evidence { shopped: unread, ..Evidence::default() });
-        assert!(wrong[0].contains("cannot be read"));
+    fn passes_for_siblings_merges_and_deletes() {
+        let both =
+            vec![write_call(1, "a", None), write_call(3, "b", None), read_call(5, "a b", None)];
+        assert_eq!(violations_for_calls(both.clone(), "a b"), [""; 0]);
+        let merged = [both.clone(), vec![write_call(7, "c", Some("a b"))]].concat();
+        assert_eq!(violations_for_calls(merged, "c"), [""; 0]);
+        let deleted = [both, vec![write_call(7, "", None), read_call(9, "", Some("a b"))]].concat();
+        assert_eq!(violations_for_calls(deleted, ""), [""; 0]);
+    }
+
+    #[test]
+    fn fails_for_lost_resurrected_and_unwritten_values() {
+        let both = vec![write_call(1, "a", None), write_call(3, "b", None)];
+        assert!(
+            violations_for_calls(both.clone(), "b")[0]
+                .contains("a was acknowledged but is missing")
+        );
+        let merged = [both.clone(), vec![write_call(5, "c", Some("a"))]].concat();
+        assert!(
+            violations_for_calls(merged, "a b c")[0]
+                .contains("a was returned but had been removed by Put")
+        );
+        assert!(
+            violations_for_calls(both.clone(), "a b x")[0]
+                .contains("x was returned but never written")
+        );
+        let missing_from_read = [both.clone(), vec![read_call(5, "a", Some("b"))]].concat();
+        assert!(
+            violations_for_calls(missing_from_read, "a b")
+                .iter()
+                .any(|violation| violation.contains("b was read before but is missing"))
+        );
+        let unreadable =
+            SiblingHistory { calls: both, final_reads: vec![(0, Err("silence".to_owned()))] };
+        let found = check(&RecordedRun { siblings: unreadable, ..RecordedRun::default() });
+        assert!(found[0].contains("read at ALL failed"));
     }
 }

@@ -1,57 +1,64 @@
-//! There is one order of all operations on a strong keyspace that explains every answer: each
-//! takes effect at one moment between its call and its answer. A command that was sent several
-//! times within its session is one operation.
+//! Operations on a strong keyspace are linearizable: each appears to take effect at one instant
+//! between its invocation and its response. All attempts of a command within its session count as
+//! one operation.
 //!
-//! Rests on: one log per partition (Ongaro 2014, section 3), sessions (section 6.3) and reads that
-//! the leader confirms with a quorum (section 6.4).
+//! This holds because each partition has one log (Ongaro 2014, section 3), sessions deduplicate
+//! retries (section 6.3), and the leader confirms reads with a quorum (section 6.4).
 
-use crate::history::Evidence;
-use crate::linearizability::history::{Call, Operation, Verdict, worst};
+use crate::history::RecordedRun;
+use crate::linearizability::history::{Call, Operation, Verdict, check_each_key};
 use crate::linearizability::{appends, search};
-use crate::strong::linear::Histories;
+use crate::strong::histories::LinearizabilityHistories;
 
 pub(crate) const NAME: &str = "strong_operations_are_linearizable";
 
-/// Sets of placed operations that the judge of a key may remember. Histories that one copy explains
-/// need hundreds; it is the others whose search could go on for minutes.
-const STATES_MAX: usize = 1 << 13;
+/// Maximum number of states that the linearizability checker explores per key. A linearizable
+/// history needs a few hundred, whereas an unbounded search of a non-linearizable one could take
+/// minutes.
+const MAX_STATES: usize = 1 << 13;
 
-pub(crate) fn check(evidence: &Evidence) -> Vec<String> {
-    let histories = Histories::of(&evidence.strong.commands);
-    let mut wrong = histories.malformed;
-    let judge = |operations: &[&Operation<Call>]| search::check_register(operations, STATES_MAX);
-    match worst(&histories.registers, judge) {
+/// Returns the linearizability violations in the recorded operations on the strong keyspace.
+pub(crate) fn check(evidence: &RecordedRun) -> Vec<String> {
+    let histories = LinearizabilityHistories::from_commands(&evidence.strong.commands);
+    let mut violations = histories.malformed;
+    let check_key =
+        |operations: &[&Operation<Call>]| search::check_register(operations, MAX_STATES);
+    match check_each_key(&histories.registers, check_key) {
         Verdict::Linearizable => {}
-        Verdict::NotLinearizable { witness } => wrong.push(witness),
-        Verdict::GaveUp { reason } => wrong.push(format!("the judge gave up: {reason}")),
+        Verdict::NotLinearizable { witness } => violations.push(witness),
+        Verdict::GaveUp { reason } => {
+            violations.push(format!("the linearizability checker gave up: {reason}"))
+        }
     }
-    wrong.extend(appends::check(&histories.lists).iter().map(ToString::to_string));
-    wrong
+    violations.extend(appends::find_anomalies(&histories.lists).iter().map(ToString::to_string));
+    violations
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::strong::story::{append, evidence, put, read};
+    use crate::strong::builders::{
+        recorded_append, recorded_put, recorded_read, recorded_run_from_commands,
+    };
 
     #[test]
-    fn it_holds_for_what_one_copy_explains() {
+    fn passes_for_linearizable_history() {
         let commands = vec![
-            put("r", "a", (1, 2)),
-            read("r", Some("a"), (3, 4)),
-            append("list-0", 7, (5, 6)),
-            read("list-0", Some("7,"), (7, 8)),
+            recorded_put("r", "a", 1..2),
+            recorded_read("r", Some("a"), 3..4),
+            recorded_append("list-0", 7, 5..6),
+            recorded_read("list-0", Some("7,"), 7..8),
         ];
-        assert_eq!(check(&evidence(commands)), Vec::<String>::new());
+        assert_eq!(check(&recorded_run_from_commands(commands)), Vec::<String>::new());
     }
 
     #[test]
-    fn it_fails_for_a_stale_read_a_lost_append_and_bytes_that_are_no_list() {
-        let stale = vec![put("r", "a", (1, 2)), read("r", None, (3, 4))];
-        assert_eq!(check(&evidence(stale)).len(), 1);
-        let lost = vec![append("list-0", 7, (5, 6)), read("list-0", None, (7, 8))];
-        assert_eq!(check(&evidence(lost)).len(), 1);
-        let torn = vec![read("list-0", Some("x"), (7, 8))];
-        assert_eq!(check(&evidence(torn)).len(), 1);
+    fn fails_for_stale_read_lost_append_and_malformed_list() {
+        let stale = vec![recorded_put("r", "a", 1..2), recorded_read("r", None, 3..4)];
+        assert_eq!(check(&recorded_run_from_commands(stale)).len(), 1);
+        let lost = vec![recorded_append("list-0", 7, 5..6), recorded_read("list-0", None, 7..8)];
+        assert_eq!(check(&recorded_run_from_commands(lost)).len(), 1);
+        let malformed = vec![recorded_read("list-0", Some("x"), 7..8)];
+        assert_eq!(check(&recorded_run_from_commands(malformed)).len(), 1);
     }
 }

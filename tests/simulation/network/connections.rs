@@ -1,4 +1,4 @@
-//! Which connections stand, and when each end learns that one is gone or made anew.
+//! Connection state, and the delays with which each side observes connects and disconnects.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -6,144 +6,169 @@ use std::time::Duration;
 
 use coterie::types::NodeId;
 
-use super::{Event, Network, State};
+use super::{InterfaceEvent, Network, NetworkState};
 
-/// How long a node takes to connect to a peer, in milliseconds.
+/// The minimum and maximum time to establish a connection, in milliseconds.
 const CONNECT_MS: (u64, u64) = (10, 300);
 
-/// How long the end of a peer's process stays unnoticed: its machine closes the connections.
-const RESET_MS: (u64, u64) = (1, 40);
+/// The minimum and maximum time, in milliseconds, to detect that a peer's process has exited. This
+/// is short because the peer's operating system resets the connection.
+const RESET_DETECTION_MS: (u64, u64) = (1, 40);
 
-/// How long silence stays unnoticed: keep-alives have to go unanswered.
-const SILENCE_MS: (u64, u64) = (500, 4000);
+/// The minimum and maximum time, in milliseconds, to detect an unresponsive peer through keep-alive
+/// timeouts.
+const KEEP_ALIVE_DETECTION_MS: (u64, u64) = (500, 4000);
 
-/// A connection, as both of its ends name it. It is whole while both ends know the same one.
+/// Identifies a simulated connection. Each side stores the ID of the connection that it believes is
+/// open, and the connection is intact while the two IDs are equal.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) struct Connection(u64);
+pub(super) struct ConnectionId(u64);
 
-impl State {
-    pub(super) fn can_talk(&self, a: usize, b: usize) -> bool {
+impl NetworkState {
+    pub(super) fn can_communicate(&self, a: usize, b: usize) -> bool {
         let up = |machine: usize| {
-            let station = &self.stations[machine];
-            station.running.is_some() && !station.paused
+            let interface = &self.interfaces[machine];
+            interface.running.is_some() && !interface.paused
         };
         up(a) && up(b) && !self.blocked.contains(&(a, b)) && !self.blocked.contains(&(b, a))
     }
 
-    /// The machine that a life of a machine is connected to by a node's id.
-    pub(super) fn connected(&self, machine: usize, life: u64, to: NodeId) -> Option<usize> {
-        let target = self.stations.iter().position(|station| station.node_id == Some(to))?;
-        let current = self.stations[machine].life == life;
-        (current && self.ends.contains_key(&(machine, target))).then_some(target)
+    /// Returns the index of the machine that runs node `to`, if `machine` has an open connection to
+    /// it. Returns `None` otherwise, or if the process with the given `incarnation` on `machine`
+    /// has ended.
+    pub(super) fn connected_machine(
+        &self,
+        machine: usize,
+        incarnation: u64,
+        to: NodeId,
+    ) -> Option<usize> {
+        let target = self.interfaces.iter().position(|interface| interface.node_id == Some(to))?;
+        let current = self.interfaces[machine].incarnation == incarnation;
+        (current && self.endpoints.contains_key(&(machine, target))).then_some(target)
     }
 
-    /// Whether one of two machines wants a connection to the other.
-    fn wanted(&self, a: usize, b: usize) -> bool {
+    /// Returns whether either machine has the other as a peer.
+    fn are_peers(&self, a: usize, b: usize) -> bool {
         let wants = |from: usize, to: usize| {
-            let running = self.stations[from].running.as_ref();
-            let peer = self.stations[to].node_id;
+            let running = self.interfaces[from].running.as_ref();
+            let peer = self.interfaces[to].node_id;
             running.zip(peer).is_some_and(|(running, peer)| running.peers.contains(&peer))
         };
         wants(a, b) || wants(b, a)
     }
 
-    fn should_stand(&self, a: usize, b: usize) -> bool {
-        self.can_talk(a, b) && self.wanted(a, b)
+    fn should_be_connected(&self, a: usize, b: usize) -> bool {
+        self.can_communicate(a, b) && self.are_peers(a, b)
     }
 
-    /// True when the other end has closed the connection, or ended with its process.
-    fn is_half(&self, (a, b): (usize, usize)) -> bool {
-        self.ends.get(&(a, b)) != self.ends.get(&(b, a))
+    /// Returns whether the connection is half-open: the other side has closed it or exited.
+    fn is_half_open(&self, a: usize, b: usize) -> bool {
+        self.endpoints.get(&(a, b)) != self.endpoints.get(&(b, a))
     }
 
-    fn is_broken(&self, end: (usize, usize)) -> bool {
-        let stands = self.ends.contains_key(&end);
-        stands && (self.is_half(end) || !self.should_stand(end.0, end.1))
+    fn is_connection_broken(&self, a: usize, b: usize) -> bool {
+        let is_open = self.endpoints.contains_key(&(a, b));
+        is_open && (self.is_half_open(a, b) || !self.should_be_connected(a, b))
     }
 
-    fn break_unnoticed_ms(&mut self, end: (usize, usize)) -> u64 {
-        let hears = !self.blocked.contains(&(end.1, end.0));
-        let (low, high) = if self.is_half(end) && hears { RESET_MS } else { SILENCE_MS };
-        self.dice.between(low, high)
+    fn disconnect_detection_delay_ms(&mut self, a: usize, b: usize) -> u64 {
+        let can_receive = !self.blocked.contains(&(b, a));
+        let (low, high) = if self.is_half_open(a, b) && can_receive {
+            RESET_DETECTION_MS
+        } else {
+            KEEP_ALIVE_DETECTION_MS
+        };
+        self.rng.between(low, high)
     }
 
-    /// What has to be looked at later: ends to be told of a break, pairs to be connected.
-    fn due(&mut self) -> Vec<((usize, usize), Duration)> {
-        let machines = self.stations.len();
+    /// Returns the pairs of machines that need to be connected or disconnected, each with the delay
+    /// until that happens. Marks those pairs as pending, so that they are not scheduled twice.
+    fn pending_connection_changes(&mut self) -> Vec<((usize, usize), Duration)> {
+        let machines = self.interfaces.len();
         let pairs: Vec<(usize, usize)> =
             (0..machines).flat_map(|a| (0..machines).map(move |b| (a, b))).collect();
-        let mut due = Vec::new();
-        for pair in pairs.into_iter().filter(|(a, b)| a != b) {
+        let mut transitions = Vec::new();
+        for (a, b) in pairs.into_iter().filter(|(a, b)| a != b) {
+            let pair = (a, b);
             if self.pending.contains(&pair) {
                 continue;
             }
-            if self.is_broken(pair) {
-                due.push((pair, Duration::from_millis(self.break_unnoticed_ms(pair))));
-            } else if pair.0 < pair.1 && self.may_connect(pair) {
+            if self.is_connection_broken(a, b) {
+                transitions
+                    .push((pair, Duration::from_millis(self.disconnect_detection_delay_ms(a, b))));
+            } else if a < b && self.may_connect(a, b) {
                 let (low, high) = CONNECT_MS;
-                due.push((pair, Duration::from_millis(self.dice.between(low, high))));
+                transitions.push((pair, Duration::from_millis(self.rng.between(low, high))));
             }
         }
-        self.pending.extend(due.iter().map(|(pair, _)| *pair));
-        due
+        self.pending.extend(transitions.iter().map(|(pair, _)| *pair));
+        transitions
     }
 
-    fn may_connect(&self, (a, b): (usize, usize)) -> bool {
-        let free = !self.ends.contains_key(&(a, b)) && !self.ends.contains_key(&(b, a));
-        free && self.should_stand(a, b)
+    fn may_connect(&self, a: usize, b: usize) -> bool {
+        let free = !self.endpoints.contains_key(&(a, b)) && !self.endpoints.contains_key(&(b, a));
+        free && self.should_be_connected(a, b)
     }
 
-    fn connect(&mut self, (a, b): (usize, usize)) {
+    fn connect(&mut self, a: usize, b: usize) {
         self.connections += 1;
-        self.ends.insert((a, b), Connection(self.connections));
-        self.ends.insert((b, a), Connection(self.connections));
+        self.endpoints.insert((a, b), ConnectionId(self.connections));
+        self.endpoints.insert((b, a), ConnectionId(self.connections));
     }
 }
 
 impl Network {
-    pub(super) fn set_peers(self: &Arc<Self>, machine: usize, life: u64, peers: BTreeSet<NodeId>) {
+    pub(super) fn set_peers(
+        self: &Arc<Self>,
+        machine: usize,
+        incarnation: u64,
+        peers: BTreeSet<NodeId>,
+    ) {
         let mut state = self.state.lock();
-        let station = &mut state.stations[machine];
-        if station.life != life {
+        let interface = &mut state.interfaces[machine];
+        if interface.incarnation != incarnation {
             return;
         }
-        if let Some(running) = &mut station.running {
+        if let Some(running) = &mut interface.running {
             running.peers = peers;
         }
         drop(state);
-        self.review();
+        self.update_connections();
     }
 
-    /// Looks at every pair after something has changed.
-    pub(super) fn review(self: &Arc<Self>) {
-        let due = self.state.lock().due();
-        for (pair, delay) in due {
+    /// Schedules connects and disconnects after a change to the network.
+    pub(super) fn update_connections(self: &Arc<Self>) {
+        let transitions = self.state.lock().pending_connection_changes();
+        for ((a, b), delay) in transitions {
             let network = self.clone();
-            self.agenda.after(delay, move || network.settle(pair));
+            self.scheduler.schedule_after(delay, move || network.apply_connection_change(a, b));
         }
     }
 
-    /// Tells an end that its connection broke, or makes one, if that is still how things are.
-    fn settle(self: &Arc<Self>, (a, b): (usize, usize)) {
+    /// Performs a scheduled connect or disconnect between machines `a` and `b`, unless the network
+    /// has changed so that it is no longer needed.
+    fn apply_connection_change(self: &Arc<Self>, a: usize, b: usize) {
         let mut state = self.state.lock();
         state.pending.remove(&(a, b));
-        let names = (state.stations[a].node_id, state.stations[b].node_id);
-        let (Some(name_a), Some(name_b)) = names else { return };
+        let node_ids = (state.interfaces[a].node_id, state.interfaces[b].node_id);
+        let (Some(node_a), Some(node_b)) = node_ids else { return };
         let mut events = Vec::new();
-        if state.is_broken((a, b)) {
-            state.ends.remove(&(a, b));
-            events.push((a, Event::Disconnected { peer: name_b }));
-        } else if a < b && state.may_connect((a, b)) {
-            state.connect((a, b));
-            events.push((a, Event::Connected { peer: name_b }));
-            events.push((b, Event::Connected { peer: name_a }));
+        if state.is_connection_broken(a, b) {
+            state.endpoints.remove(&(a, b));
+            events.push((a, InterfaceEvent::Disconnected { peer: node_b }));
+        } else if a < b && state.may_connect(a, b) {
+            state.connect(a, b);
+            events.push((a, InterfaceEvent::Connected { peer: node_b }));
+            events.push((b, InterfaceEvent::Connected { peer: node_a }));
         }
         drop(state);
         for (machine, event) in events {
-            let told = matches!(event, Event::Connected { .. });
-            self.note(format_args!("{a} - {b} connected={told} known to {machine}"));
-            self.perform(machine, event);
+            let is_connected = matches!(event, InterfaceEvent::Connected { .. });
+            self.trace_event(format_args!(
+                "{a} - {b} connected={is_connected} observed by {machine}"
+            ));
+            self.dispatch(machine, event);
         }
-        self.review();
+        self.update_connections();
     }
 }

@@ -1,5 +1,7 @@
-//! Clients of a strong keyspace: they remember what they saw, set on condition, send commands
-//! again whose outcome they were not told, and some that they were told as well.
+//! Simulated clients of a strong keyspace.
+//!
+//! They remember the values they read and use them in conditional writes. They retry commands with
+//! an unknown outcome, and sometimes also resend commands that already succeeded.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,325 +9,369 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coterie::protocol::consistency::Consistency;
-use coterie::protocol::group::command::{Action, Expect, SessionStamp, SetUpdate};
+use coterie::protocol::group::command::{Action, Precondition, SessionTag, SetUpdate};
 use coterie::protocol::kv::Operation;
 use coterie::types::{ClientId, Expiry, Key};
 
 use super::KEYSPACE;
-use super::history::{Asked, Fate, StrongHistory, Told};
-use super::keys::{Keys, Place};
-use crate::asking::{Asking, RequestOptions};
-use crate::cluster::{Cluster, PATIENCE, Session};
-use crate::dice::Dice;
+use super::history::{AttemptResult, CommandOutcome, StrongHistory, StrongRequest};
+use super::keys::{CommandTarget, KeyCounts};
+use crate::cluster::{Cluster, RESPONSE_TIMEOUT, Session};
 use crate::linearizability::appends;
+use crate::requests::{NodeClient, RequestOptions};
+use crate::rng::SimRng;
 
-/// How often a command is sent before its client gives it up.
-const ATTEMPTS_MAX: usize = 6;
+/// Maximum number of attempts per command.
+const MAX_ATTEMPTS: usize = 6;
 
-/// What the clients of a strong keyspace do.
+/// Parameters of the strong-keyspace workload.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct StrongWorkload {
     pub(crate) clients: usize,
     pub(crate) commands_per_client: usize,
-    pub(crate) keys: Keys,
-    pub(crate) think_ms_max: u64,
-    /// How many writes bear a session, in a thousandth.
+    pub(crate) keys: KeyCounts,
+    pub(crate) max_think_ms: u64,
+    /// Fraction of writes that use a client session to deduplicate their retries, in thousandths.
     pub(crate) sessions_per_mille: u64,
 }
 
-/// One client.
+/// A simulated client of the strong keyspace.
 pub(crate) struct StrongClient {
     pub(crate) number: usize,
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) history: Arc<StrongHistory>,
-    pub(crate) dice: Dice,
+    pub(crate) rng: SimRng,
     pub(crate) workload: StrongWorkload,
-    /// For all places, which lie in several groups.
-    pub(crate) session: Option<OwnSession>,
-    pub(crate) seen: BTreeMap<Key, Option<Bytes>>,
+    /// The client's current session. One session is used for all keys, even though they belong to
+    /// different Raft groups.
+    pub(crate) session: Option<ClientSession>,
+    pub(crate) last_seen_values: BTreeMap<Key, Option<Bytes>>,
 }
 
-/// A session as its client knows it.
+/// The client-side state of a session, which lets the server deduplicate retried commands.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct OwnSession {
+pub(crate) struct ClientSession {
     client: ClientId,
-    next: u64,
+    next_sequence: u64,
 }
 
 impl StrongClient {
-    /// Performs the client's share of the work.
+    /// Runs the client's commands.
     pub(crate) async fn run(mut self) {
-        let places = self.workload.keys.places();
+        let targets = self.workload.keys.all_command_targets();
         for count in 0..self.workload.commands_per_client {
-            let think = self.dice.between(0, self.workload.think_ms_max);
-            self.cluster.agenda.sleep(Duration::from_millis(think)).await;
-            let place = places[self.dice.index(places.len())].clone();
-            match self.dice.between(0, 99) {
-                0..55 => self.write(&place, count).await,
-                _ if matches!(place, Place::Lease(_)) => self.see_end(&place).await,
-                55..90 => self.read(&place, Consistency::Linearizable).await,
-                90..93 => self.read(&place, Consistency::Lease).await,
+            let think = self.rng.between(0, self.workload.max_think_ms);
+            self.cluster.scheduler.sleep(Duration::from_millis(think)).await;
+            let target = targets[self.rng.random_index(targets.len())].clone();
+            match self.rng.between(0, 99) {
+                0..55 => self.send_random_write(&target, count).await,
+                _ if matches!(target, CommandTarget::Lease(_)) => {
+                    self.read_until_expired(&target).await
+                }
+                55..90 => self.read(&target, Consistency::Linearizable).await,
+                90..93 => self.read(&target, Consistency::Lease).await,
                 _ => {
-                    let staleness_ms = self.dice.pick(&[100, 1000, 5000]);
+                    let staleness_ms = self.rng.pick(&[100, 1000, 5000]);
                     let max_staleness = Duration::from_millis(staleness_ms);
-                    self.read(&place, Consistency::Stale { max_staleness }).await;
+                    self.read(&target, Consistency::Stale { max_staleness }).await;
                 }
             }
         }
     }
 
-    async fn read(&mut self, place: &Place, consistency: Consistency) {
-        let keys = place.keys();
-        let key = keys[self.dice.index(keys.len())].clone();
-        let command = self.history.begin(self.number, None, Asked::Read(key.clone(), consistency));
-        if let Some(Told::Read(value)) = self.send(command).await {
-            self.seen.insert(key, value);
+    async fn read(&mut self, target: &CommandTarget, consistency: Consistency) {
+        let keys = target.keys();
+        let key = keys[self.rng.random_index(keys.len())].clone();
+        let command = self.history.add_command(
+            self.number,
+            None,
+            StrongRequest::Read(key.clone(), consistency),
+        );
+        if let Some(AttemptResult::Read(value)) = self.send_once(command).await {
+            self.last_seen_values.insert(key, value);
         }
     }
 
-    /// Reads a value at one node after another, until it has ended and a little beyond.
-    async fn see_end(&mut self, place: &Place) {
-        const READS_MAX: usize = 12;
-        const READS_BEYOND: usize = 3;
-        let mut beyond = 0;
-        for _ in 0..READS_MAX {
-            self.read(place, Consistency::Linearizable).await;
-            let is_gone = place.keys().iter().all(|key| self.seen.get(*key) == Some(&None));
-            beyond += usize::from(is_gone);
-            if beyond == READS_BEYOND {
+    /// Reads a key with a short TTL from random nodes, until a few reads have found that it has
+    /// expired.
+    async fn read_until_expired(&mut self, target: &CommandTarget) {
+        const MAX_READS: usize = 12;
+        const READS_AFTER_EXPIRY: usize = 3;
+        let mut expired_reads = 0;
+        for _ in 0..MAX_READS {
+            self.read(target, Consistency::Linearizable).await;
+            let is_gone =
+                target.keys().iter().all(|key| self.last_seen_values.get(*key) == Some(&None));
+            expired_reads += usize::from(is_gone);
+            if expired_reads == READS_AFTER_EXPIRY {
                 break;
             }
-            let pause = Duration::from_millis(self.dice.between(1, 80));
-            self.cluster.agenda.sleep(pause).await;
+            let pause = Duration::from_millis(self.rng.between(1, 80));
+            self.cluster.scheduler.sleep(pause).await;
         }
     }
 
-    async fn write(&mut self, place: &Place, count: usize) {
-        let steps = self.steps(place, count);
-        if !self.dice.chance(self.workload.sessions_per_mille) {
-            let command = self.history.begin(self.number, None, Asked::Write(steps));
-            self.send(command).await;
+    async fn send_random_write(&mut self, target: &CommandTarget, count: usize) {
+        let operations = self.random_write(target, count);
+        if !self.rng.chance(self.workload.sessions_per_mille) {
+            let command =
+                self.history.add_command(self.number, None, StrongRequest::Write(operations));
+            self.send_once(command).await;
             return;
         }
-        let fresh = OwnSession { client: ClientId(self.dice.next()), next: 1 };
+        let fresh = ClientSession { client: ClientId(self.rng.next()), next_sequence: 1 };
         let session = *self.session.get_or_insert(fresh);
-        let lag = self.dice.between(1, 3);
-        let acknowledged = session.next.saturating_sub(lag);
-        let OwnSession { client, next: sequence } = session;
-        let stamp = SessionStamp { client, sequence, acknowledged, opens: true, request: None };
-        let command = self.history.begin(self.number, Some(stamp), Asked::Write(steps));
-        match self.pursue(command).await {
-            Fate::Answered(..) => {
-                self.session = Some(OwnSession { next: sequence + 1, ..session });
+        // Acknowledge earlier responses with a random lag, so that the Raft group has to keep
+        // several cached results for this session.
+        let lag = self.rng.between(1, 3);
+        let acknowledged = session.next_sequence.saturating_sub(lag);
+        let ClientSession { client, next_sequence: sequence } = session;
+        let session_tag =
+            SessionTag { client, sequence, acknowledged, can_open: true, request: None };
+        let command = self.history.add_command(
+            self.number,
+            Some(session_tag),
+            StrongRequest::Write(operations),
+        );
+        match self.send_with_retries(command).await {
+            CommandOutcome::Completed(..) => {
+                self.session = Some(ClientSession { next_sequence: sequence + 1, ..session });
             }
-            Fate::Nothing if !self.history.lost_its_session(command) => {}
-            // Whether it happened is not known, so neither is which number comes next.
-            Fate::Unknown | Fate::Nothing => self.session = None,
+            CommandOutcome::NoEffect if !self.history.has_session_error(command) => {}
+            // The command's outcome is unknown or the session was rejected, so the client cannot
+            // know which sequence number to use next. Start a new session.
+            CommandOutcome::Unknown | CommandOutcome::NoEffect => self.session = None,
         }
     }
 
-    /// Sends a command that its session tells from its repetition until its fate is known, and
-    /// now and then once more, or to two nodes at once.
-    async fn pursue(&mut self, command: usize) -> Fate {
-        for _ in 0..ATTEMPTS_MAX {
-            if self.dice.chance(100) {
-                let one = self.attempt(command);
-                let other = self.attempt(command);
+    /// Retries a command until its outcome is known. The command has a session, so retries are
+    /// deduplicated. Occasionally sends the command to two nodes concurrently, or sends it once
+    /// more after it has succeeded.
+    async fn send_with_retries(&mut self, command: usize) -> CommandOutcome {
+        for _ in 0..MAX_ATTEMPTS {
+            if self.rng.chance(100) {
+                let one = self.start_attempt(command);
+                let other = self.start_attempt(command);
                 tokio::join!(one, other);
             } else {
-                self.send(command).await;
+                self.send_once(command).await;
             }
-            if matches!(self.history.fate(command), Fate::Answered(..)) {
+            if matches!(self.history.outcome(command), CommandOutcome::Completed(..)) {
                 break;
             }
-            let pause = Duration::from_millis(self.dice.between(10, 500));
-            self.cluster.agenda.sleep(pause).await;
+            let pause = Duration::from_millis(self.rng.between(10, 500));
+            self.cluster.scheduler.sleep(pause).await;
         }
-        if self.dice.chance(150) {
-            self.send(command).await;
+        if self.rng.chance(150) {
+            self.send_once(command).await;
         }
-        self.history.fate(command)
+        self.history.outcome(command)
     }
 
-    async fn send(&mut self, command: usize) -> Option<Told> {
-        self.attempt(command).await
+    async fn send_once(&mut self, command: usize) -> Option<AttemptResult> {
+        self.start_attempt(command).await
     }
 
-    /// One attempt, on any node.
-    fn attempt(&mut self, command: usize) -> impl Future<Output = Option<Told>> + Send + use<> {
-        let machine = self.dice.index(self.cluster.shape.machines);
-        let timeout = Duration::from_millis(self.dice.pick(&[300, 1000, 3000]));
+    /// Sends the command once, to a random node.
+    fn start_attempt(
+        &mut self,
+        command: usize,
+    ) -> impl Future<Output = Option<AttemptResult>> + Send + use<> {
+        let machine = self.rng.random_index(self.cluster.spec.machines);
+        let timeout = Duration::from_millis(self.rng.pick(&[300, 1000, 3000]));
         let cluster = self.cluster.clone();
         let history = self.history.clone();
-        async move { ask(&cluster, &history, command, machine, timeout).await }
+        async move { send_command(&cluster, &history, command, machine, timeout).await }
     }
 
-    fn steps(&mut self, place: &Place, count: usize) -> Vec<(Key, Action)> {
+    /// Generates a random write for `target`.
+    fn random_write(&mut self, target: &CommandTarget, count: usize) -> Vec<(Key, Action)> {
         let unique = self.number as u64 * 1_000_000 + count as u64;
-        let value = format!("c{}-{count}{}", self.number, self.cluster.mark()).into();
-        match place {
-            Place::List(key) => {
-                // Clients of Redis send several commands at once, which become one transaction.
-                let has_company = self.workload.keys.leases > 0;
-                let together = if has_company { self.dice.between(1, 3) } else { 1 };
+        let value =
+            format!("c{}-{count}{}", self.number, self.cluster.plaintext_marker_suffix()).into();
+        match target {
+            CommandTarget::List(key) => {
+                // In some runs, append several elements in one transaction. This imitates pipelined
+                // Redis commands, which the server combines into one transaction.
+                let is_pipelined = self.workload.keys.leases > 0;
+                let append_count = if is_pipelined { self.rng.between(1, 3) } else { 1 };
                 let append = |number: u64| {
-                    let element = appends::encoded(unique + number * 100_000_000);
+                    let element = appends::encode(unique + number * 100_000_000);
                     (key.clone(), Action::Append(Bytes::from(element)))
                 };
-                (0..together).map(append).collect()
+                (0..append_count).map(append).collect()
             }
-            Place::Register(key) => {
-                let mut dice = self.dice.fork(&format!("life {count}"));
-                let ends = self.workload.keys.kinds && dice.chance(300);
-                let action = match self.dice.between(0, 99) {
-                    0..35 if ends => {
-                        let life_ms = dice.pick(&[1, 200, 2000]);
-                        let end = Action::SetEnd(Some(Expiry(life_ms)));
-                        return vec![(key.clone(), Action::Put(value)), (key.clone(), end)];
+            CommandTarget::Register(key) => {
+                let mut rng = self.rng.fork(&format!("life {count}"));
+                let has_ttl = self.workload.keys.has_extra_types && rng.chance(300);
+                let action = match self.rng.between(0, 99) {
+                    0..35 if has_ttl => {
+                        let ttl_ms = rng.pick(&[1, 200, 2000]);
+                        let expiry = Action::SetExpiry(Some(Expiry(ttl_ms)));
+                        return vec![(key.clone(), Action::Put(value)), (key.clone(), expiry)];
                     }
                     0..35 => Action::Put(value),
                     35..45 => Action::GetAndSet(value),
                     45..55 => Action::Delete,
-                    55..60 => Action::CompareAndSet { expect: self.expect(key), then: None },
-                    _ => Action::CompareAndSet { expect: self.expect(key), then: Some(value) },
+                    55..60 => Action::CompareAndSet {
+                        expect: self.last_seen_value_precondition(key),
+                        new_value: None,
+                    },
+                    _ => Action::CompareAndSet {
+                        expect: self.last_seen_value_precondition(key),
+                        new_value: Some(value),
+                    },
                 };
                 vec![(key.clone(), action)]
             }
-            Place::Lease(key) => self.lease_steps(key, value),
-            Place::Pair(left, right) => self.pair_steps(left, right, value),
-            Place::Number(key) => {
-                vec![(key.clone(), Action::Add(self.dice.between(1, 2).cast_signed()))]
+            CommandTarget::Lease(key) => self.random_lease_operations(key, value),
+            CommandTarget::Pair(left, right) => self.random_key_pair_operations(left, right, value),
+            CommandTarget::Counter(key) => {
+                vec![(key.clone(), Action::Add(self.rng.between(1, 2).cast_signed()))]
             }
-            Place::Set(key) => {
+            CommandTarget::Set(key) => {
                 let update = SetUpdate { add: [value].into(), ..SetUpdate::default() };
                 vec![(key.clone(), Action::UpdateSet(update))]
             }
         }
     }
 
-    /// Takes a lease that nobody has, as far as the client has seen; else prolongs it, or has it
-    /// pass to another holder.
-    fn lease_steps(&mut self, key: &Key, value: Bytes) -> Vec<(Key, Action)> {
-        let expect = self.expect(key);
+    /// Returns the operations of one write to a lease. Here a lease is a key with a short TTL, and
+    /// its value is the holder's name. If the client last saw the lease as free, the write acquires
+    /// it. Otherwise the write renews the lease or transfers it to a new holder.
+    fn random_lease_operations(&mut self, key: &Key, value: Bytes) -> Vec<(Key, Action)> {
+        let expect = self.last_seen_value_precondition(key);
         let holder = match &expect {
-            Expect::Value(holder) if self.dice.chance(750) => holder.clone(),
+            Precondition::Value(holder) if self.rng.chance(750) => holder.clone(),
             _ => value,
         };
-        self.seen.insert(key.clone(), Some(holder.clone()));
-        let keeps_end = self.dice.chance(500);
-        let write = if keeps_end { Action::Replace(holder) } else { Action::Put(holder) };
-        let life = Expiry(self.dice.pick(&[50, 300, 1500]));
-        let actions = [Action::Check(expect), write, Action::SetEnd(Some(life))];
+        self.last_seen_values.insert(key.clone(), Some(holder.clone()));
+        let keeps_expiry = self.rng.chance(500);
+        let write = if keeps_expiry { Action::Replace(holder) } else { Action::Put(holder) };
+        let ttl = Expiry(self.rng.pick(&[50, 300, 1500]));
+        let actions = [Action::Check(expect), write, Action::SetExpiry(Some(ttl))];
         actions.map(|action| (key.clone(), action)).into()
     }
 
-    fn pair_steps(&mut self, left: &Key, right: &Key, value: Bytes) -> Vec<(Key, Action)> {
+    fn random_key_pair_operations(
+        &mut self,
+        left: &Key,
+        right: &Key,
+        value: Bytes,
+    ) -> Vec<(Key, Action)> {
         let put = |key: &Key| (key.clone(), Action::Put(value.clone()));
-        match self.dice.between(0, 99) {
+        match self.rng.between(0, 99) {
             0..40 => vec![put(left), put(right)],
             40..75 => {
-                let expect = self.expect(left);
-                let set = Action::CompareAndSet { expect, then: Some(value.clone()) };
-                // The condition stands last, so that what came before it has to be undone.
+                let expect = self.last_seen_value_precondition(left);
+                let set = Action::CompareAndSet { expect, new_value: Some(value.clone()) };
+                // Put the conditional write last, so that if its condition fails, the transaction
+                // has to roll back the preceding put.
                 vec![put(right), (left.clone(), set)]
             }
             _ => {
-                let expect = self.expect(left);
+                let expect = self.last_seen_value_precondition(left);
                 let check = |key: &Key| (key.clone(), Action::Check(expect.clone()));
                 vec![check(left), check(right)]
             }
         }
     }
 
-    /// What the client last saw of a key.
-    fn expect(&self, key: &Key) -> Expect {
-        match self.seen.get(key) {
-            Some(Some(value)) => Expect::Value(value.clone()),
-            Some(None) | None => Expect::Absent,
+    /// Returns the condition that `key` still has the value that the client last saw.
+    fn last_seen_value_precondition(&self, key: &Key) -> Precondition {
+        match self.last_seen_values.get(key) {
+            Some(Some(value)) => Precondition::Value(value.clone()),
+            Some(None) | None => Precondition::Absent,
         }
     }
 }
 
-/// Sends a command to a machine's node and records what it is told; `None` when no node runs there.
-pub(crate) async fn ask(
+/// Sends a command to the node on `machine` and records the result. Returns `None` if that node is
+/// not running.
+pub(crate) async fn send_command(
     cluster: &Cluster,
     history: &StrongHistory,
     command: usize,
     machine: usize,
     timeout: Duration,
-) -> Option<Told> {
+) -> Option<AttemptResult> {
     let mut session = cluster.session(machine)?;
-    let (asked, stamp) = history.asked(command);
-    let sent = history.send(command, machine, cluster.agenda.now());
-    cluster.note(format_args!("#{command} asks {machine} {asked:?} {stamp:?} {timeout:?}"));
+    let (request, session_tag) = history.request_and_session(command);
+    let sent = history.start_attempt(command, machine, cluster.scheduler.now());
+    cluster
+        .log(format_args!("#{command} sent to {machine}: {request:?} {session_tag:?} {timeout:?}"));
     let node = session.clone();
     let wall_ms = cluster.machine(machine).wall_ms();
-    let told = tokio::select! {
+    let result = tokio::select! {
         biased;
-        () = session.ended() => Told::NodeDied,
-        told = perform(node, dated(asked, wall_ms), stamp, timeout) => told,
-        () = cluster.agenda.sleep(PATIENCE) => Told::Silence,
+        () = session.wait_for_crash() => AttemptResult::NodeDied,
+        result = execute_request(node, with_absolute_expiry(request, wall_ms), session_tag, timeout) => result,
+        () = cluster.scheduler.sleep(RESPONSE_TIMEOUT) => AttemptResult::NoResponse,
     };
-    let now = cluster.agenda.now();
-    cluster.trace.count(now, format_args!("#{command} is told {told:?}"), |counts| {
-        counts.answers += 1;
+    let now = cluster.scheduler.now();
+    cluster.trace.record_counted(now, format_args!("#{command} returned {result:?}"), |counts| {
+        counts.responses += 1;
     });
-    history.answer(sent, now, told.clone());
-    Some(told)
+    history.finish_attempt(sent, now, result.clone());
+    Some(result)
 }
 
-/// In the history the end of a value is its life, which each attempt counts anew. A put takes it as
-/// it is, and a transaction the moment.
-fn dated(mut asked: Asked, wall_ms: u64) -> Asked {
-    if let Asked::Write(steps) = &mut asked
-        && steps.iter().any(|(_, action)| matches!(action, Action::Replace(_)))
+/// Converts the TTLs in a request to absolute expiry times if the request will be sent as a
+/// transaction.
+///
+/// Requests in the history store a relative TTL in their `SetExpiry` actions. The put API accepts
+/// such a TTL directly, but the transaction API needs an absolute time, so `wall_ms`, the time of
+/// this attempt, is added to it.
+fn with_absolute_expiry(mut request: StrongRequest, wall_ms: u64) -> StrongRequest {
+    if let StrongRequest::Write(operations) = &mut request
+        && operations.iter().any(|(_, action)| matches!(action, Action::Replace(_)))
     {
-        for (_, action) in steps {
-            if let Action::SetEnd(Some(Expiry(end))) = action {
-                *end += wall_ms;
+        for (_, action) in operations {
+            if let Action::SetExpiry(Some(Expiry(expiry))) = action {
+                *expiry += wall_ms;
             }
         }
     }
-    asked
+    request
 }
 
-async fn perform(
+async fn execute_request(
     session: Session,
-    asked: Asked,
-    stamp: Option<SessionStamp>,
+    request: StrongRequest,
+    session_tag: Option<SessionTag>,
     timeout: Duration,
-) -> Told {
+) -> AttemptResult {
     let options = RequestOptions {
         keyspace: Some(KEYSPACE.into()),
         timeout: Some(timeout),
-        session: stamp,
+        session: session_tag,
         ..RequestOptions::default()
     };
-    match asked {
-        Asked::Read(key, consistency) => {
+    match request {
+        StrongRequest::Read(key, consistency) => {
             let options = RequestOptions { consistency: Some(consistency), ..options };
             match session.node.get(key, options).await {
-                Ok(read) => Told::Read(read.value),
-                Err(error) => Told::Refused(error),
+                Ok(read) => AttemptResult::Read(read.value),
+                Err(error) => AttemptResult::Error(error),
             }
         }
-        Asked::Write(steps) => {
-            let (expect, writes) = match steps.as_slice() {
+        StrongRequest::Write(operations) => {
+            let (expect, writes) = match operations.as_slice() {
                 [(_, Action::Check(expect)), writes @ ..] => (Some(expect.clone()), writes),
                 writes => (None, writes),
             };
-            let done = match writes {
-                [(key, Action::Put(value)), (_, Action::SetEnd(Some(life)))] => {
-                    let ttl = Some(Duration::from_millis(life.0));
+            let response = match writes {
+                [(key, Action::Put(value)), (_, Action::SetExpiry(Some(ttl)))] => {
+                    let ttl = Some(Duration::from_millis(ttl.0));
                     let put = Operation::Put { value: value.clone(), ttl };
                     let options = RequestOptions { expect, ..options };
-                    session.node.ask(key.clone(), put, options).await
+                    session.node.request(key.clone(), put, options).await
                 }
-                _ => session.node.transact(steps, options).await,
+                _ => session.node.transact(operations, options).await,
             };
-            match done {
-                Ok(done) => Told::Written(done.receipt.version, done.steps),
-                Err(error) => Told::Refused(error),
+            match response {
+                Ok(response) => AttemptResult::Written(response.receipt.version, response.results),
+                Err(error) => AttemptResult::Error(error),
             }
         }
     }

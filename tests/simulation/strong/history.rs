@@ -1,189 +1,202 @@
-//! What clients asked of a strong keyspace, and every answer: a command that is sent again bears
-//! the same number of the same session, and is one command.
+//! Records the commands sent to a strong keyspace and every response. All attempts with the same
+//! session and sequence number belong to one command.
 
 use bytes::Bytes;
 use coterie::protocol::consistency::Consistency;
-use coterie::protocol::group::command::{Action, SessionStamp};
-use coterie::protocol::group::reply::StepResult;
+use coterie::protocol::group::command::{Action, SessionTag};
+use coterie::protocol::group::reply::TxnOpResult;
 use coterie::types::{Key, Moment, Version};
 use parking_lot::Mutex;
 
-use crate::asking::{Outcome, RequestError};
+use crate::requests::{Outcome, RequestError};
 
-/// What a client asks.
+/// A client request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Asked {
-    /// These steps, all or none.
+pub(crate) enum StrongRequest {
+    /// Operations that are applied atomically.
     Write(Vec<(Key, Action)>),
-    /// To read.
+    /// A read with the given consistency.
     Read(Key, Consistency),
 }
 
-/// What it is told.
+/// The result of one attempt.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Told {
-    /// All steps were done.
-    Written(Option<Version>, Vec<StepResult>),
-    /// What was read.
+pub(crate) enum AttemptResult {
+    /// The write succeeded. The fields are its version and the result of each of its operations.
+    Written(Option<Version>, Vec<TxnOpResult>),
+    /// The value that was read.
     Read(Option<Bytes>),
-    /// The node said no, or that it does not know.
-    Refused(RequestError),
-    /// The node died before it answered.
+    /// The node returned an error. Depending on the error, the command may or may not have taken
+    /// effect.
+    Error(RequestError),
+    /// The node crashed before responding.
     NodeDied,
-    /// The node lived and never answered.
-    Silence,
+    /// The node kept running but never responded.
+    NoResponse,
 }
 
-/// A place in the order of all invocations and answers, and the moment that belongs to it.
+/// The position of an event (a request being sent, or a response arriving) in the total order of
+/// all such events, with the event's simulated time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Place {
+pub(crate) struct HistoryPosition {
     pub(crate) number: u64,
     pub(crate) at: Moment,
 }
 
-/// One time that a command was sent.
+/// One attempt to execute a command.
 #[derive(Clone, Debug)]
-pub(crate) struct Attempt {
+pub(crate) struct CommandAttempt {
     pub(crate) machine: usize,
-    pub(crate) invoked: Place,
-    pub(crate) told: Option<(Place, Told)>,
+    pub(crate) invoked: HistoryPosition,
+    pub(crate) result: Option<(HistoryPosition, AttemptResult)>,
 }
 
-/// One command with all the times that it was sent.
+/// A client command as recorded in the history, with every attempt to send it.
 #[derive(Clone, Debug)]
-pub(crate) struct Command {
+pub(crate) struct RecordedCommand {
     pub(crate) client: usize,
-    pub(crate) session: Option<SessionStamp>,
-    pub(crate) asked: Asked,
-    pub(crate) attempts: Vec<Attempt>,
+    pub(crate) session: Option<SessionTag>,
+    pub(crate) request: StrongRequest,
+    pub(crate) attempts: Vec<CommandAttempt>,
 }
 
-/// What is known of a command in the end.
+/// The overall outcome of a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Fate {
-    /// It was answered, first at this place.
-    Answered(Place, Told),
-    /// It may have happened, or may yet.
+pub(crate) enum CommandOutcome {
+    /// At least one attempt got a definite result. The fields are the position of the first such
+    /// result in the history, and that result.
+    Completed(HistoryPosition, AttemptResult),
+    /// The command may have taken effect, or may still do so.
     Unknown,
-    /// It never happened and never will.
-    Nothing,
+    /// The command had no effect and never will.
+    NoEffect,
 }
 
-impl Command {
-    /// When it was first sent.
-    pub(crate) fn invoked(&self) -> Place {
-        self.attempts.first().map(|attempt| attempt.invoked).unwrap_or(NEVER)
+impl RecordedCommand {
+    /// Returns the position in the history at which the command's first attempt was sent.
+    pub(crate) fn invoked_at(&self) -> HistoryPosition {
+        self.attempts.first().map(|attempt| attempt.invoked).unwrap_or(NEVER_INVOKED)
     }
 
-    /// What is known of it.
-    pub(crate) fn fate(&self) -> Fate {
-        let told = self.attempts.iter().filter_map(|attempt| attempt.told.clone());
-        let first = told.filter(|(_, told)| is_definite(told)).min_by_key(|(place, _)| *place);
+    /// Returns the outcome across all attempts.
+    pub(crate) fn outcome(&self) -> CommandOutcome {
+        let result = self.attempts.iter().filter_map(|attempt| attempt.result.clone());
+        let first = result
+            .filter(|(_, result)| has_definite_outcome(result))
+            .min_by_key(|(position, _)| *position);
         match first {
-            Some((place, told)) => Fate::Answered(place, told),
-            None if self.attempts.iter().any(Attempt::is_unknown) => Fate::Unknown,
-            None => Fate::Nothing,
+            Some((position, result)) => CommandOutcome::Completed(position, result),
+            None if self.attempts.iter().any(CommandAttempt::has_unknown_outcome) => {
+                CommandOutcome::Unknown
+            }
+            None => CommandOutcome::NoEffect,
         }
     }
 
-    /// The answers that say that it was executed, or that its condition did not hold.
-    pub(crate) fn definite(&self) -> Vec<&Told> {
-        let told = self.attempts.iter().filter_map(|attempt| attempt.told.as_ref());
-        told.map(|(_, told)| told).filter(|told| is_definite(told)).collect()
+    /// Returns the results of the attempts that had a definite outcome, which is either success or
+    /// a failed condition.
+    pub(crate) fn definite_results(&self) -> Vec<&AttemptResult> {
+        let result = self.attempts.iter().filter_map(|attempt| attempt.result.as_ref());
+        result.map(|(_, result)| result).filter(|result| has_definite_outcome(result)).collect()
     }
 }
 
-impl Attempt {
-    /// Whether this time the command may have been executed without anyone being told.
-    pub(crate) fn is_unknown(&self) -> bool {
-        match &self.told {
-            None | Some((_, Told::NodeDied | Told::Silence)) => true,
-            Some((_, Told::Refused(error))) => error.outcome() == Outcome::Unknown,
-            Some((_, Told::Written(..) | Told::Read(_))) => false,
+impl CommandAttempt {
+    /// Returns whether this attempt may have been executed without the client learning of it.
+    pub(crate) fn has_unknown_outcome(&self) -> bool {
+        match &self.result {
+            None | Some((_, AttemptResult::NodeDied | AttemptResult::NoResponse)) => true,
+            Some((_, AttemptResult::Error(error))) => error.outcome() == Outcome::Unknown,
+            Some((_, AttemptResult::Written(..) | AttemptResult::Read(_))) => false,
         }
     }
 }
 
-fn is_definite(told: &Told) -> bool {
-    match told {
-        Told::Written(..) | Told::Read(_) => true,
-        Told::Refused(RequestError::ConditionFailed { .. }) => true,
-        Told::Refused(_) | Told::NodeDied | Told::Silence => false,
+fn has_definite_outcome(result: &AttemptResult) -> bool {
+    match result {
+        AttemptResult::Written(..) | AttemptResult::Read(_) => true,
+        AttemptResult::Error(RequestError::ConditionFailed { .. }) => true,
+        AttemptResult::Error(_) | AttemptResult::NodeDied | AttemptResult::NoResponse => false,
     }
 }
 
-const NEVER: Place = Place { number: u64::MAX, at: Moment(u64::MAX) };
+const NEVER_INVOKED: HistoryPosition = HistoryPosition { number: u64::MAX, at: Moment(u64::MAX) };
 
-/// The commands of a run, as they happen.
+/// Records the commands of a run.
 #[derive(Default)]
 pub(crate) struct StrongHistory {
-    state: Mutex<Recorded>,
+    state: Mutex<HistoryState>,
 }
 
 #[derive(Default)]
-struct Recorded {
+struct HistoryState {
     number: u64,
-    commands: Vec<Command>,
+    commands: Vec<RecordedCommand>,
 }
 
-/// Names an attempt of a command.
+/// Identifies an attempt of a command.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Sent {
+pub(crate) struct AttemptId {
     pub(crate) command: usize,
     attempt: usize,
 }
 
 impl StrongHistory {
-    /// A client will ask this.
-    pub(crate) fn begin(
+    /// Registers a new command and returns its index.
+    pub(crate) fn add_command(
         &self,
         client: usize,
-        session: Option<SessionStamp>,
-        asked: Asked,
+        session: Option<SessionTag>,
+        request: StrongRequest,
     ) -> usize {
         let mut state = self.state.lock();
-        state.commands.push(Command { client, session, asked, attempts: Vec::new() });
+        state.commands.push(RecordedCommand { client, session, request, attempts: Vec::new() });
         state.commands.len() - 1
     }
 
-    /// A command is sent to a machine's node.
-    pub(crate) fn send(&self, command: usize, machine: usize, at: Moment) -> Sent {
+    /// Records the start of an attempt.
+    pub(crate) fn start_attempt(&self, command: usize, machine: usize, at: Moment) -> AttemptId {
         let mut state = self.state.lock();
         state.number += 1;
-        let invoked = Place { number: state.number, at };
+        let invoked = HistoryPosition { number: state.number, at };
         let attempts = &mut state.commands[command].attempts;
-        attempts.push(Attempt { machine, invoked, told: None });
-        Sent { command, attempt: attempts.len() - 1 }
+        attempts.push(CommandAttempt { machine, invoked, result: None });
+        AttemptId { command, attempt: attempts.len() - 1 }
     }
 
-    /// It was answered.
-    pub(crate) fn answer(&self, sent: Sent, at: Moment, told: Told) {
+    /// Records the result of an attempt.
+    pub(crate) fn finish_attempt(&self, attempt_id: AttemptId, at: Moment, result: AttemptResult) {
         let mut state = self.state.lock();
         state.number += 1;
-        let place = Place { number: state.number, at };
-        state.commands[sent.command].attempts[sent.attempt].told = Some((place, told));
+        let position = HistoryPosition { number: state.number, at };
+        state.commands[attempt_id.command].attempts[attempt_id.attempt].result =
+            Some((position, result));
     }
 
-    /// What is known of a command by now.
-    pub(crate) fn fate(&self, command: usize) -> Fate {
-        self.state.lock().commands[command].fate()
+    /// Returns the outcome of a command so far.
+    pub(crate) fn outcome(&self, command: usize) -> CommandOutcome {
+        self.state.lock().commands[command].outcome()
     }
 
-    /// What a command is, and by which use of which session.
-    pub(crate) fn asked(&self, command: usize) -> (Asked, Option<SessionStamp>) {
+    /// Returns a command's request and session.
+    pub(crate) fn request_and_session(
+        &self,
+        command: usize,
+    ) -> (StrongRequest, Option<SessionTag>) {
         let state = self.state.lock();
         let command = &state.commands[command];
-        (command.asked.clone(), command.session)
+        (command.request.clone(), command.session)
     }
 
-    /// Whether an answer said that the group does not have the command's session.
-    pub(crate) fn lost_its_session(&self, command: usize) -> bool {
+    /// Returns whether any attempt failed with a session error.
+    pub(crate) fn has_session_error(&self, command: usize) -> bool {
         let state = self.state.lock();
-        let mut told = state.commands[command].attempts.iter().filter_map(|a| a.told.as_ref());
-        told.any(|(_, told)| matches!(told, Told::Refused(RequestError::Session(_))))
+        let mut result =
+            state.commands[command].attempts.iter().filter_map(|attempt| attempt.result.as_ref());
+        result.any(|(_, result)| matches!(result, AttemptResult::Error(RequestError::Session(_))))
     }
 
-    pub(crate) fn commands(&self) -> Vec<Command> {
+    pub(crate) fn commands(&self) -> Vec<RecordedCommand> {
         self.state.lock().commands.clone()
     }
 }

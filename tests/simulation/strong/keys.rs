@@ -1,89 +1,101 @@
-//! The keys of a strong keyspace under simulation, by what is done with them.
+//! The keys of the simulated strong keyspace, grouped by how they are used.
 
 use coterie::types::Key;
 
-use crate::dice::Dice;
+use crate::rng::SimRng;
 
-/// How many keys of each kind there are.
+/// The number of keys of each kind in the simulated workload of a strong keyspace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Keys {
-    /// Put, deleted, compared and set.
+pub(crate) struct KeyCounts {
+    /// The number of keys used as registers, which clients put, delete and compare-and-set.
     pub(crate) registers: usize,
-    /// Appended to.
+    /// The number of keys used as lists, which clients append to.
     pub(crate) lists: usize,
-    /// Two keys of one tag, always written together.
+    /// The number of key pairs. The two keys of a pair share a hash tag and are always written
+    /// together.
     pub(crate) pairs: usize,
-    /// Whether there are a number and a set besides, and registers whose values end.
-    pub(crate) kinds: bool,
-    /// Held for a short life at a time, as locks are. Where there are any, several elements are
-    /// appended to a list at once.
+    /// Whether the workload also uses a counter key and a set key, and gives some register writes a
+    /// TTL.
+    pub(crate) has_extra_types: bool,
+    /// The number of lease keys, which clients acquire with a short TTL, like locks. As an
+    /// unrelated effect, a nonzero value also enables transactions that append several list
+    /// elements at once.
     pub(crate) leases: usize,
 }
 
-/// What one operation touches.
+/// The key or keys that one command accesses.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Place {
+pub(crate) enum CommandTarget {
     Register(Key),
     List(Key),
     Pair(Key, Key),
-    Number(Key),
+    Counter(Key),
     Set(Key),
     Lease(Key),
 }
 
-impl Keys {
-    pub(crate) fn draw(dice: &mut Dice) -> Keys {
-        // Drawn apart from all else, so that the other runs are as they were before there were any.
-        let kinds = dice.fork("kinds of values").chance(500);
-        let mut few = |most| usize::try_from(dice.between(1, most)).expect("few keys");
-        Keys { registers: few(4), lists: few(3), pairs: few(2), kinds, leases: 0 }
+impl KeyCounts {
+    pub(crate) fn random(rng: &mut SimRng) -> KeyCounts {
+        // Draw this choice from a forked RNG. It then consumes no numbers from the main RNG, so
+        // existing seeds keep producing the same runs.
+        let has_extra_types = rng.fork("kinds of values").chance(500);
+        let mut up_to = |max| usize::try_from(rng.between(1, max)).expect("few keys");
+        KeyCounts {
+            registers: up_to(4),
+            lists: up_to(3),
+            pairs: up_to(2),
+            has_extra_types,
+            leases: 0,
+        }
     }
 
-    /// Everything that operations touch.
-    pub(crate) fn places(self) -> Vec<Place> {
-        let registers = (0..self.registers).map(register).map(Place::Register);
-        let lists = (0..self.lists).map(list).map(Place::List);
-        let pairs = (0..self.pairs).map(pair).map(|(left, right)| Place::Pair(left, right));
-        let kinds = [Place::Number(Key::from("number")), Place::Set(Key::from("set"))];
-        let kinds = kinds.into_iter().filter(|_| self.kinds);
-        let leases =
-            (0..self.leases).map(|number| Place::Lease(Key::from(format!("lease-{number}"))));
-        registers.chain(lists).chain(pairs).chain(kinds).chain(leases).collect()
+    /// Returns every key or key pair that the workload's commands can access.
+    pub(crate) fn all_command_targets(self) -> Vec<CommandTarget> {
+        let registers = (0..self.registers).map(register_key).map(CommandTarget::Register);
+        let lists = (0..self.lists).map(list_key).map(CommandTarget::List);
+        let pairs =
+            (0..self.pairs).map(key_pair).map(|(left, right)| CommandTarget::Pair(left, right));
+        let extra =
+            [CommandTarget::Counter(Key::from("number")), CommandTarget::Set(Key::from("set"))];
+        let extra = extra.into_iter().filter(|_| self.has_extra_types);
+        let leases = (0..self.leases)
+            .map(|number| CommandTarget::Lease(Key::from(format!("lease-{number}"))));
+        registers.chain(lists).chain(pairs).chain(extra).chain(leases).collect()
     }
 }
 
-fn register(number: usize) -> Key {
+fn register_key(number: usize) -> Key {
     Key::from(format!("register-{number}"))
 }
 
-fn list(number: usize) -> Key {
+fn list_key(number: usize) -> Key {
     Key::from(format!("list-{number}"))
 }
 
-fn pair(number: usize) -> (Key, Key) {
+fn key_pair(number: usize) -> (Key, Key) {
     (Key::from(format!("{{pair-{number}}}-left")), Key::from(format!("{{pair-{number}}}-right")))
 }
 
-/// Whether a key's value is a number or a set.
-pub(crate) fn is_counted(key: &Key) -> bool {
+/// Returns whether `key` is the workload's counter key or its set key.
+pub(crate) fn is_counter_or_set(key: &Key) -> bool {
     [&b"number"[..], b"set"].contains(&key.as_bytes())
 }
 
-/// Whether a key's value is a list.
-pub(crate) fn is_list(key: &Key) -> bool {
+/// Returns whether `key` is a list.
+pub(crate) fn is_list_key(key: &Key) -> bool {
     key.0.starts_with(b"list-")
 }
 
-impl Place {
-    /// Its keys.
+impl CommandTarget {
+    /// Returns the keys of this target.
     pub(crate) fn keys(&self) -> Vec<&Key> {
         match self {
-            Place::Register(key)
-            | Place::List(key)
-            | Place::Number(key)
-            | Place::Set(key)
-            | Place::Lease(key) => vec![key],
-            Place::Pair(left, right) => vec![left, right],
+            CommandTarget::Register(key)
+            | CommandTarget::List(key)
+            | CommandTarget::Counter(key)
+            | CommandTarget::Set(key)
+            | CommandTarget::Lease(key) => vec![key],
+            CommandTarget::Pair(left, right) => vec![left, right],
         }
     }
 }

@@ -1,15 +1,15 @@
-//! Strong keyspaces under simulation: clients, what they saw, what became of every group, and what
-//! is left of it once all faults have stopped.
+//! Simulation of strong keyspaces: the clients, their history, the observed Raft state, and the
+//! final state after faults have stopped.
 
-pub(crate) mod client;
-pub(crate) mod history;
-mod judge;
-pub(crate) mod keys;
-pub(crate) mod linear;
-mod moves;
+mod admin_actions;
 #[cfg(test)]
-pub(crate) mod story;
-pub(crate) mod watch;
+pub(crate) mod builders;
+pub(crate) mod client;
+mod final_checks;
+pub(crate) mod histories;
+pub(crate) mod history;
+pub(crate) mod keys;
+pub(crate) mod monitor;
 pub(crate) mod watcher;
 
 use std::sync::Arc;
@@ -17,51 +17,54 @@ use std::time::Duration;
 
 use coterie::protocol::system::SystemCommand;
 use coterie::protocol::system::keyspace::Mode;
-use coterie::protocol::system::settings::LimitsAsked;
-use coterie::types::{GroupId, LogIndex, Merge, NodeId, ReplicaId, Row};
+use coterie::protocol::system::limits::LimitOptions;
+use coterie::types::{GroupId, LogIndex, MergeStrategy, NodeId, ReplicaId, Row};
 
 use crate::cluster::Cluster;
-use crate::dice::Dice;
-use crate::invariants::rights_are_kept::CLIENT;
-use crate::scenario::StrongPart;
+use crate::invariants::permissions_are_enforced::CLIENT;
+use crate::rng::SimRng;
+use crate::scenario::StrongScenario;
 use client::{StrongClient, StrongWorkload};
-use history::{Command, StrongHistory};
-use watch::{Sighting, Watch};
-use watcher::{Applied, Followed, Stretch, Watcher};
+use history::{RecordedCommand, StrongHistory};
+use monitor::{RaftMonitor, ReplicaSample};
+use watcher::{AppliedEntries, WatchLog, WatchSegment, Watcher};
 
-pub(crate) use judge::{look, settle};
-pub(crate) use moves::{hand_over, place};
+pub(crate) use admin_actions::{move_replicas, transfer_leaders};
+pub(crate) use final_checks::{collect_final_state, wait_until_groups_healthy};
 
-/// The keyspace that clients work on.
+/// The strong keyspace that the clients use.
 pub(crate) const KEYSPACE: &str = "ledger";
 
-/// How long the creation of a keyspace may take while nothing is wrong.
-const CREATION_MAX: Duration = Duration::from_secs(60);
+/// Time that creating a keyspace may take in the absence of faults.
+const CREATE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What a run leaves of its strong keyspace.
+/// Everything that a simulation run records about its strong keyspace. The invariant checks examine
+/// it after the run.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct StrongEvidence {
-    /// All commands, in the order in which they were first sent.
-    pub(crate) commands: Vec<Command>,
-    /// Every replica whenever something about it had changed.
-    pub(crate) sightings: Vec<Sighting>,
-    /// Groups that are not whole after healing, in words.
-    pub(crate) unsettled: Vec<String>,
-    /// Partitions that took no write after healing, in words.
-    pub(crate) unserved: Vec<String>,
-    /// What every replica holds in the end.
-    pub(crate) copies: Vec<Copy>,
-    /// What was applied in all groups.
-    pub(crate) applied: Applied,
-    /// What a client that watches was told; none where nobody watches.
-    pub(crate) stretches: Vec<Stretch>,
-    /// Partitions of which it had not heard everything after healing, in words.
-    pub(crate) unfollowed: Vec<String>,
+pub(crate) struct StrongObservations {
+    /// All commands, in the order of their first attempt.
+    pub(crate) commands: Vec<RecordedCommand>,
+    /// A sample of each Raft replica's state, taken after every change of that state.
+    pub(crate) samples: Vec<ReplicaSample>,
+    /// Descriptions of the Raft groups that are still unhealthy after all faults have been removed.
+    pub(crate) unhealthy_groups: Vec<String>,
+    /// Descriptions of the writes and reads that still failed after all faults had been removed.
+    pub(crate) failed_requests: Vec<String>,
+    /// The final contents of every replica.
+    pub(crate) replica_contents: Vec<ReplicaContents>,
+    /// Every Raft log entry that was applied, in all groups.
+    pub(crate) applied: AppliedEntries,
+    /// The changes that the watch client received, split wherever it could not resume its watch.
+    /// Empty in runs without a watch client.
+    pub(crate) watch_segments: Vec<WatchSegment>,
+    /// Descriptions of the partitions on which the watch did not catch up after all faults had been
+    /// removed.
+    pub(crate) lagging_watches: Vec<String>,
 }
 
-/// What one replica of a group holds.
+/// The contents of one replica of a group.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Copy {
+pub(crate) struct ReplicaContents {
     pub(crate) group: GroupId,
     pub(crate) replica: ReplicaId,
     pub(crate) node: NodeId,
@@ -69,63 +72,76 @@ pub(crate) struct Copy {
     pub(crate) rows: Vec<Row>,
 }
 
-/// Creates the keyspace and waits until every group has a leader.
-pub(crate) async fn create(cluster: &Cluster, dice: &mut Dice) {
-    let machine = dice.index(cluster.nodes().len());
-    let node = cluster.nodes()[machine].clone();
+/// Creates the strong keyspace and waits until all its Raft groups are healthy.
+pub(crate) async fn create_strong_keyspace(cluster: &Cluster, rng: &mut SimRng) {
+    let machine = rng.random_index(cluster.running_nodes().len());
+    let node = cluster.running_nodes()[machine].clone();
     let name = KEYSPACE.to_owned();
     let mode = Mode::Strong;
     let command = SystemCommand::CreateKeyspace {
         name,
         mode,
-        merge: Merge::Lww,
+        merge: MergeStrategy::Lww,
         replication: None,
-        limits: LimitsAsked::default(),
+        limits: LimitOptions::default(),
     };
-    let created = node.decide(command).await;
-    assert!(created.is_ok(), "a keyspace could not be created: {created:?}");
-    let told = judge::wait_for_groups(cluster, CREATION_MAX).await;
-    assert!(told.is_empty(), "the groups of a new keyspace did not come up: {told:?}");
-    cluster.note(format_args!("{KEYSPACE} was created by {machine}"));
+    let created = node.propose(command).await;
+    assert!(created.is_ok(), "failed to create the keyspace: {created:?}");
+    let problems = final_checks::wait_for_groups(cluster, CREATE_TIMEOUT).await;
+    assert!(
+        problems.is_empty(),
+        "the groups of the new keyspace did not become healthy: {problems:?}"
+    );
+    cluster.log(format_args!("{KEYSPACE} was created by {machine}"));
 }
 
-/// Everything that works on the keyspace while faults happen.
-pub(crate) struct Crew {
+/// The history recorder, Raft monitor and watch log of the strong keyspace. Its methods start the
+/// clients that run while faults are injected.
+pub(crate) struct StrongRecorders {
     pub(crate) history: Arc<StrongHistory>,
-    pub(crate) watch: Arc<Watch>,
-    /// What a client that watches was told, where there is one.
-    pub(crate) followed: Option<Arc<Followed>>,
+    pub(crate) monitor: Arc<RaftMonitor>,
+    /// The log of the watch client, if the run has one.
+    pub(crate) watch_log: Option<Arc<WatchLog>>,
 }
 
-impl Crew {
-    /// The watch of a run; in some runs a client watches. Drawn apart from all else, so that the
-    /// other runs are as they were before there were watches.
-    pub(crate) fn new(watch: Arc<Watch>, part: Option<StrongPart>, dice: &Dice) -> Crew {
-        let watches = part.is_some() && dice.fork("watcher").chance(500);
-        Crew { history: Arc::default(), watch, followed: watches.then(Arc::default) }
-    }
-
-    /// Starts the client that watches, if there is one, among tasks that last until the end.
-    pub(crate) fn start_watcher(
-        &self,
-        cluster: &Arc<Cluster>,
-        dice: &Dice,
-        tasks: &mut tokio::task::JoinSet<()>,
-    ) {
-        if let Some(followed) = &self.followed {
-            let cluster = cluster.clone();
-            let followed = followed.clone();
-            let dice = dice.fork("watcher at work");
-            tasks.spawn(Watcher { cluster, followed, dice, token: None }.run());
+impl StrongRecorders {
+    /// Creates the recorders for a run, and randomly decides whether the run has a watch client.
+    /// The decision uses a forked RNG, so that existing seeds keep producing the same runs.
+    pub(crate) fn new(
+        monitor: Arc<RaftMonitor>,
+        scenario: Option<StrongScenario>,
+        rng: &SimRng,
+    ) -> StrongRecorders {
+        let has_watcher = scenario.is_some() && rng.fork("watcher").chance(500);
+        StrongRecorders {
+            history: Arc::default(),
+            monitor,
+            watch_log: has_watcher.then(Arc::default),
         }
     }
 
-    /// Starts the clients among the run's tasks.
-    pub(crate) fn start(
+    /// Spawns the watch client on `tasks`, if this run has one. The caller must keep `tasks`
+    /// running until the end of the run.
+    pub(crate) fn start_watcher(
+        &self,
+        cluster: &Arc<Cluster>,
+        rng: &SimRng,
+        tasks: &mut tokio::task::JoinSet<()>,
+    ) {
+        if let Some(watch_log) = &self.watch_log {
+            let cluster = cluster.clone();
+            let watch_log = watch_log.clone();
+            let rng = rng.fork("watcher at work");
+            tasks.spawn(Watcher { cluster, log: watch_log, rng, token: None }.run());
+        }
+    }
+
+    /// Spawns the clients on `tasks`.
+    pub(crate) fn start_clients(
         &self,
         cluster: &Arc<Cluster>,
         workload: StrongWorkload,
-        dice: &Dice,
+        rng: &SimRng,
         tasks: &mut tokio::task::JoinSet<()>,
     ) {
         for number in 0..workload.clients {
@@ -133,10 +149,10 @@ impl Crew {
                 number,
                 cluster: cluster.clone(),
                 history: self.history.clone(),
-                dice: dice.fork(&format!("strong client {number}")),
+                rng: rng.fork(&format!("strong client {number}")),
                 workload,
                 session: None,
-                seen: Default::default(),
+                last_seen_values: Default::default(),
             };
             tasks.spawn(CLIENT.scope(number, client.run()));
         }

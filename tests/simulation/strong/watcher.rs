@@ -1,156 +1,168 @@
-//! A client that watches all keys of the strong keyspace, at one node after another, and goes on
-//! where it was; and what it was told.
+//! A simulated client that watches all keys of the strong keyspace, and a log of the changes that
+//! it receives. The client moves between nodes and resumes from its watch token each time.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie::node::context::observer::Observed;
-use coterie::node::service::watch::{Changes, News, Watch, WatchRequest};
-use coterie::protocol::watch::Selection;
-use coterie::protocol::watch::token::Positions;
+use coterie::node::context::observer::AppliedEntry;
+use coterie::node::service::watch::{LogEntryChanges, Watch, WatchRequest, WatchUpdate};
+use coterie::protocol::watch::KeySelection;
+use coterie::protocol::watch::token::WatchPositions;
 use coterie::types::{GroupId, LogIndex};
 use parking_lot::Mutex;
 
 use super::KEYSPACE;
-use crate::asking::RequestOptions;
 use crate::cluster::{Cluster, Session};
-use crate::dice::Dice;
+use crate::requests::RequestOptions;
+use crate::rng::SimRng;
 use crate::run::has_panicked;
 
-/// Every entry that a group has applied, as the first replica to apply it did.
-pub(crate) type Applied = BTreeMap<(GroupId, LogIndex), Observed>;
+/// Every applied entry, as observed on the first replica that applied it.
+pub(crate) type AppliedEntries = BTreeMap<(GroupId, LogIndex), AppliedEntry>;
 
-/// How often it is looked at whether the watch has come to the end.
-const POLL: Duration = Duration::from_millis(500);
+/// Interval at which the watch's progress is polled.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How long a watch may take to come to the end, once the groups are whole: an end that changes no
-/// key is told after ten seconds, and a client may well go elsewhere before that, again and again.
-const FOLLOWED_MAX: Duration = Duration::from_secs(300);
+/// Time that the watch may take to catch up once the Raft groups are healthy.
+///
+/// The timeout is long because a watch with no new changes reports its progress only after ten
+/// seconds. The client may switch nodes several times before it stays on one for that long.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// What a client was told without a gap: by watches of which each went on where the one before had
-/// come to.
+/// A sequence of watches that together must have missed no change, because each one resumed from
+/// the token of the previous one.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Stretch {
-    /// Where the first of them began.
-    pub(crate) began: Positions,
-    /// Where the last has come to.
-    pub(crate) reached: Positions,
-    /// What they told, in that order.
-    pub(crate) changes: Vec<Changes>,
+pub(crate) struct WatchSegment {
+    /// The log position in each partition at which the segment's first watch started.
+    pub(crate) start: WatchPositions,
+    /// The log position in each partition that the segment's latest watch has reached.
+    pub(crate) reached: WatchPositions,
+    /// The changes received, in order.
+    pub(crate) changes: Vec<LogEntryChanges>,
 }
 
-/// What a client that watches was told so far; whenever a watch was lost, a stretch begins.
+/// Everything that the watch client has received. A new segment starts whenever a watch cannot
+/// resume from its token and has to start again at the current position.
 #[derive(Default)]
-pub(crate) struct Followed {
-    stretches: Mutex<Vec<Stretch>>,
+pub(crate) struct WatchLog {
+    segments: Mutex<Vec<WatchSegment>>,
 }
 
-impl Followed {
-    pub(crate) fn stretches(&self) -> Vec<Stretch> {
-        self.stretches.lock().clone()
+impl WatchLog {
+    pub(crate) fn segments(&self) -> Vec<WatchSegment> {
+        self.segments.lock().clone()
     }
 
-    fn begin(&self, watch: &Watch) {
-        let began = watch.positions().clone();
-        let stretch = Stretch { reached: began.clone(), began, changes: Vec::new() };
-        self.stretches.lock().push(stretch);
+    fn start_segment(&self, watch: &Watch) {
+        let start = watch.positions().clone();
+        let segment = WatchSegment { reached: start.clone(), start, changes: Vec::new() };
+        self.segments.lock().push(segment);
     }
 
-    fn hear(&self, changes: Vec<Changes>, watch: &Watch) {
-        if let Some(stretch) = self.stretches.lock().last_mut() {
-            stretch.changes.extend(changes);
-            stretch.reached.clone_from(watch.positions());
+    fn record_changes(&self, changes: Vec<LogEntryChanges>, watch: &Watch) {
+        if let Some(segment) = self.segments.lock().last_mut() {
+            segment.changes.extend(changes);
+            segment.reached.clone_from(watch.positions());
         }
     }
 
-    /// Waits until the watch has come to the last entry that was applied by now; says of which
-    /// partitions it has not.
-    pub(crate) async fn catch_up(&self, cluster: &Cluster) -> Vec<String> {
-        let applied = cluster.steps.applied();
-        let deadline = cluster.agenda.now() + FOLLOWED_MAX;
+    /// Waits until the watch client has received the changes of all Raft log entries applied so
+    /// far. Returns a description of each partition on which it is still behind after
+    /// `CATCH_UP_TIMEOUT`.
+    pub(crate) async fn wait_until_caught_up(&self, cluster: &Cluster) -> Vec<String> {
+        let applied = cluster.steps.applied_entries();
+        let deadline = cluster.scheduler.now() + CATCH_UP_TIMEOUT;
         loop {
-            let behind = self.behind(&applied);
-            if behind.is_empty() || cluster.agenda.now() >= deadline || has_panicked() {
+            let behind = self.lagging_partitions(&applied);
+            if behind.is_empty() || cluster.scheduler.now() >= deadline || has_panicked() {
                 return behind;
             }
-            cluster.agenda.sleep(POLL).await;
+            cluster.scheduler.sleep(POLL_INTERVAL).await;
         }
     }
 
-    fn behind(&self, applied: &Applied) -> Vec<String> {
-        let stretches = self.stretches.lock();
-        let Some(last) = stretches.last() else { return vec!["it never began".to_owned()] };
-        let ends = applied.keys().filter(|(group, _)| *group != GroupId::SYSTEM);
-        let ends: BTreeMap<GroupId, LogIndex> = ends.copied().collect();
+    fn lagging_partitions(&self, applied: &AppliedEntries) -> Vec<String> {
+        let segments = self.segments.lock();
+        let Some(last) = segments.last() else { return vec!["the watch never started".to_owned()] };
+        let last_indexes = applied.keys().filter(|(group, _)| *group != GroupId::SYSTEM);
+        let last_indexes: BTreeMap<GroupId, LogIndex> = last_indexes.copied().collect();
         let reached = |group: GroupId| last.reached.get(&group.partition()).copied();
         let is_behind = |(group, end): &(GroupId, LogIndex)| reached(*group) < Some(*end);
-        let told = |(group, end)| {
-            format!("partition {group} is watched up to {:?} of {end}", reached(group))
+        let describe = |(group, end)| {
+            format!(
+                "the watch on partition {group} is at {:?}, but the log ends at {end}",
+                reached(group)
+            )
         };
-        ends.into_iter().filter(is_behind).map(told).collect()
+        last_indexes.into_iter().filter(is_behind).map(describe).collect()
     }
 }
 
-/// The client.
+/// The watch client.
 pub(crate) struct Watcher {
     pub(crate) cluster: Arc<Cluster>,
-    pub(crate) followed: Arc<Followed>,
-    pub(crate) dice: Dice,
-    /// Where to go on; `None` to begin now.
+    pub(crate) log: Arc<WatchLog>,
+    pub(crate) rng: SimRng,
+    /// The token to resume from, or `None` to start at the current position.
     pub(crate) token: Option<String>,
 }
 
 impl Watcher {
-    /// Watches for ever.
+    /// Watches until the task is aborted.
     pub(crate) async fn run(mut self) {
         loop {
-            let machine = self.dice.index(self.cluster.shape.machines);
+            let machine = self.rng.random_index(self.cluster.spec.machines);
             if let Some(session) = self.cluster.session(machine) {
-                self.watch(session, machine).await;
+                self.watch_on_node(session, machine).await;
             }
-            // Now and then it is away for so long that nobody may have what came meanwhile.
-            let pause_ms_max = self.dice.pick(&[500, 500, 500, 10_000]);
-            let pause = Duration::from_millis(self.dice.between(10, pause_ms_max));
-            self.cluster.agenda.sleep(pause).await;
+            // Occasionally take a very long pause. The nodes may then discard changes that the
+            // watch needs for resuming.
+            let max_pause_ms = self.rng.pick(&[500, 500, 500, 10_000]);
+            let pause = Duration::from_millis(self.rng.between(10, max_pause_ms));
+            self.cluster.scheduler.sleep(pause).await;
         }
     }
 
-    /// Watches at one node until that dies, or for some time.
-    async fn watch(&mut self, mut session: Session, machine: usize) {
+    /// Watches on one node for a random time, or until the node crashes.
+    async fn watch_on_node(&mut self, mut session: Session, machine: usize) {
         let options = RequestOptions { keyspace: Some(KEYSPACE.into()), ..Default::default() };
-        let selection = Selection::Prefix(Bytes::new());
+        let selection = KeySelection::Prefix(Bytes::new());
         let request = WatchRequest { selection, from: self.token.clone() };
         let node = session.node.clone();
-        let begun = tokio::select! { biased;
-            () = session.ended() => return,
-            begun = node.watch(request, options.into()) => begun,
+        let started = tokio::select! { biased;
+            () = session.wait_for_crash() => return,
+            started = node.watch(request, options.into()) => started,
         };
-        let mut watch = match begun {
+        let mut watch = match started {
             Ok(watch) => watch,
-            Err(error) => return self.note(machine, format_args!("does not watch: {error}")),
+            Err(error) => {
+                return self.log_watch_event(machine, format_args!("failed to start: {error}"));
+            }
         };
         if self.token.is_none() {
-            self.followed.begin(&watch);
+            self.log.start_segment(&watch);
         }
-        self.token = Some(watch.token());
-        let stay = Duration::from_millis(self.dice.between(500, 30_000));
-        let stay = self.cluster.agenda.sleep(stay);
-        tokio::pin!(stay);
+        self.token = Some(watch.resume_token());
+        let timer = Duration::from_millis(self.rng.between(500, 30_000));
+        let timer = self.cluster.scheduler.sleep(timer);
+        tokio::pin!(timer);
         loop {
             let message = tokio::select! { biased;
-                () = session.ended() => return,
-                () = &mut stay => return,
+                () = session.wait_for_crash() => return,
+                () = &mut timer => return,
                 message = watch.next() => message,
             };
             let Some(message) = message else { return };
-            match message.news {
-                News::Changes(changes) => self.followed.hear(changes, &watch),
-                News::Progress => self.followed.hear(Vec::new(), &watch),
-                News::Ended(error) => return self.note(machine, format_args!("ends it: {error}")),
-                News::Lost(lost) => {
-                    self.note(machine, format_args!("has lost it: {lost:?}"));
+            match message.update {
+                WatchUpdate::Changes(changes) => self.log.record_changes(changes, &watch),
+                WatchUpdate::Progress => self.log.record_changes(Vec::new(), &watch),
+                WatchUpdate::Ended(error) => {
+                    return self.log_watch_event(machine, format_args!("ended: {error}"));
+                }
+                WatchUpdate::Lost(lost) => {
+                    self.log_watch_event(machine, format_args!("was lost: {lost:?}"));
                     self.token = None;
                     return;
                 }
@@ -159,7 +171,7 @@ impl Watcher {
         }
     }
 
-    fn note(&self, machine: usize, what: std::fmt::Arguments<'_>) {
-        self.cluster.note(format_args!("the watch at {machine} {what}"));
+    fn log_watch_event(&self, machine: usize, event: std::fmt::Arguments<'_>) {
+        self.cluster.log(format_args!("the watch on {machine} {event}"));
     }
 }

@@ -1,23 +1,24 @@
-// The ring page. Every two seconds it asks its node for /overview and draws the answer. The node
-// has judged the cluster already, so this page and `coterie status` say the same.
-// Text from the cluster becomes text nodes only, never markup.
+// The web console. Every two seconds it fetches /overview from its node and renders the response.
+// The node evaluates the cluster's health, so the console and `coterie status` always agree.
+// To prevent XSS, text from the cluster is only ever inserted as text nodes, never as markup.
 "use strict";
 
-const INTERVAL_MS = 2000;
-const ANSWER_MS_MAX = 4000;
+const POLL_INTERVAL_MS = 2000;
+const REQUEST_TIMEOUT_MS = 4000;
 const SAMPLES = 150;
-// No red and no grey: these mean trouble.
-const COLOURS = ["#3b82d6", "#2aa889", "#d9a521", "#9a6bd8", "#4cc3e0", "#7fae2f", "#d678b4", "#a9784a"];
+// Node colors. Red and gray are reserved for failures.
+const COLORS = ["#3b82d6", "#2aa889", "#d9a521", "#9a6bd8", "#4cc3e0", "#7fae2f", "#d678b4", "#a9784a"];
 
 let token = "";
-let shown = null; // The last overview and ring, and when they came.
-let marked = null; // The partition of the key that was looked up.
+let snapshot = null; // The most recent overview and ring, and when they were fetched.
+let selectedPartition = null; // The partition of the key that was looked up.
 
 const $ = (id) => document.getElementById(id);
 
-function make(tag, attributes, ...children) {
-  const isDrawn = ["svg", "path", "text", "circle", "title"].includes(tag);
-  const element = isDrawn
+// Creates an HTML or SVG element.
+function h(tag, attributes, ...children) {
+  const isSvg = ["svg", "path", "text", "circle", "title"].includes(tag);
+  const element = isSvg
     ? document.createElementNS("http://www.w3.org/2000/svg", tag)
     : document.createElement(tag);
   Object.entries(attributes).forEach(([name, value]) => element.setAttribute(name, value));
@@ -25,254 +26,277 @@ function make(tag, attributes, ...children) {
   return element;
 }
 
-// Leaves an element alone that would stay as it is, so that text in it stays selected.
-function fill(id, ...children) {
-  const next = make("div", {}, children.flat());
-  if (next.innerHTML !== $(id).innerHTML) $(id).replaceChildren(...next.childNodes);
+// Replaces an element's children only if they changed, which preserves the user's text selection.
+function setContent(id, ...children) {
+  const updated = h("div", {}, children.flat());
+  if (updated.innerHTML !== $(id).innerHTML) $(id).replaceChildren(...updated.childNodes);
 }
 
-function scaled(number, units) {
-  const [name, factor] = units.find(([, least]) => number >= least) ?? units.at(-1);
+// Formats a number with the largest unit that fits. `units` is sorted in descending order.
+function formatScaled(number, units) {
+  const [name, factor] = units.find(([, threshold]) => number >= threshold) ?? units.at(-1);
   const hasDecimal = factor > 1 && number / factor < 100;
   return (hasDecimal ? (number / factor).toFixed(1) : Math.ceil(number / factor)) + name;
 }
-const size = (bytes) =>
-  scaled(bytes, [[" TiB", 2 ** 40], [" GiB", 2 ** 30], [" MiB", 2 ** 20], [" KiB", 1024], [" B", 1]]);
-const count = (number) => scaled(number, [["M", 1e6], ["k", 1e3], ["", 1]]);
-const latency = (us) => (us ? scaled(us, [[" s", 1e6], [" ms", 1e3], [" µs", 1]]) : "–");
+const formatSize = (bytes) =>
+  formatScaled(bytes, [[" TiB", 2 ** 40], [" GiB", 2 ** 30], [" MiB", 2 ** 20], [" KiB", 1024], [" B", 1]]);
+const formatCount = (number) => formatScaled(number, [["M", 1e6], ["k", 1e3], ["", 1]]);
+const formatLatency = (us) => (us ? formatScaled(us, [[" s", 1e6], [" ms", 1e3], [" µs", 1]]) : "–");
 const requests = (load) => load.reads_per_second + load.writes_per_second;
 
-function time(ms) {
+function formatDuration(ms) {
   const units = [["d", 864e5], ["h", 36e5], ["min", 6e4], ["s", 1e3]];
-  const [name, factor] = units.find(([, least]) => ms >= least) ?? ["ms", 1];
+  const [name, factor] = units.find(([, threshold]) => ms >= threshold) ?? ["ms", 1];
   return `${Math.floor(ms / factor)} ${name}`;
 }
 
-// Commands stand between backticks in the node's sentences.
-const sentence = (text) => text.split("`").map((part, i) => (i % 2 ? make("code", {}, part) : part));
-const toned = (tone, text) => make("span", { class: `toned ${tone}` }, text);
+// Renders text from the node, in which commands are enclosed in backticks.
+const withCodeSpans = (text) => text.split("`").map((part, i) => (i % 2 ? h("code", {}, part) : part));
+const statusText = (tone, text) => h("span", { class: `status ${tone}` }, text);
 
-function dot(colour, ...text) {
-  const mark = make("span", { class: "dot" });
-  mark.style.background = colour;
-  return make("span", {}, mark, text);
+function dot(color, ...text) {
+  const mark = h("span", { class: "dot" });
+  mark.style.background = color;
+  return h("span", {}, mark, text);
 }
 
-// A column is its header and its cell. A header that begins with > is that of numbers.
+// Renders a table. `columns` maps each header to a function that returns the cell for a row.
+// A header that starts with ">" marks a right-aligned numeric column.
 function table(id, rows, columns) {
-  const named = Object.entries(columns).map(([header, cell]) =>
+  const specs = Object.entries(columns).map(([header, cell]) =>
     ({ label: header.replace(">", ""), kind: header.startsWith(">") ? "number" : "", cell }));
-  const head = named.map(({ label, kind }) => make("th", { class: kind }, label));
-  const line = (row) => make("tr", {}, named.map(({ label, kind, cell }) =>
-    make("td", { class: kind, "data-label": label }, cell(row) ?? "–")));
-  fill(id, rows.length ? [make("thead", {}, make("tr", {}, head)), make("tbody", {}, rows.map(line))] : []);
+  const head = specs.map(({ label, kind }) => h("th", { class: kind }, label));
+  const line = (row) => h("tr", {}, specs.map(({ label, kind, cell }) =>
+    h("td", { class: kind, "data-label": label }, cell(row) ?? "–")));
+  setContent(id, rows.length ? [h("thead", {}, h("tr", {}, head)), h("tbody", {}, rows.map(line))] : []);
 }
 
-async function ask(path) {
+async function fetchJson(path) {
   const headers = token ? { Authorization: `Bearer ${token}` } : {};
-  const answer = await fetch(path, { headers, cache: "no-store", signal: AbortSignal.timeout(ANSWER_MS_MAX) });
-  const body = await answer.json();
-  if (!answer.ok) throw Object.assign(new Error(body.error), { status: answer.status });
+  const response = await fetch(path, { headers, cache: "no-store", signal: AbortSignal.timeout(REQUEST_TIMEOUT_MS) });
+  const body = await response.json();
+  if (!response.ok) throw Object.assign(new Error(body.error), { status: response.status });
   return body;
 }
 
-function drawVerdict({ health, findings, nodes, partitions, shortages, ...served }) {
-  const label = { ok: "All is well", warning: "Warning", outage: "Outage" }[health];
-  const well = nodes.length === 1 ? "the only node is up" : `all ${nodes.length} nodes are up`;
-  const lines = (findings.length ? findings : [{ text: well, advice: "" }]).flatMap(({ text, advice }, i) => [
-    make("p", { class: i ? "" : "headline" }, i ? toned("warning", "Also: ") : `${label}: `, sentence(text)),
-    make("p", { class: "faint" }, sentence(advice)),
+function drawHealth({ health, findings, nodes, partitions, degraded, ...served }) {
+  const label = { ok: "Healthy", warning: "Warning", outage: "Outage" }[health];
+  const summary = nodes.length === 1 ? "the only node is up" : `all ${nodes.length} nodes are up`;
+  const lines = (findings.length ? findings : [{ text: summary, remedy: "" }]).flatMap(({ text, remedy }, i) => [
+    h("p", { class: i ? "" : "headline" }, i ? statusText("warning", "Also: ") : `${label}: `, withCodeSpans(text)),
+    h("p", { class: "faint" }, withCodeSpans(remedy)),
   ]);
   const quorum = health !== "outage"
-    ? `All ${partitions} partitions can be read and written at QUORUM.`
-    : `At QUORUM ${served.partitions_readable} of ${partitions} partitions can be read, ` +
-      `and ${served.partitions_writable} can be written.`;
-  const lack = ({ missing, partitions, readable, writable }) => {
+    ? `All ${partitions} partitions are readable and writable at QUORUM.`
+    : `At QUORUM, ${served.partitions_readable} of ${partitions} partitions are readable ` +
+      `and ${served.partitions_writable} are writable.`;
+  const degradedLine = ({ missing, partitions, readable, writable }) => {
     const effect = readable && writable ? "served by the other replicas"
-      : readable ? "not writable" : writable ? "not readable" : "not served";
-    return make("p", { class: "faint" }, `${partitions.length} without ${missing.join(", ") || "a leader"}: ${effect}`);
+      : readable ? "not writable" : writable ? "not readable" : "unavailable";
+    const subject = `${partitions.length} partition${partitions.length === 1 ? "" : "s"}`;
+    return h("p", { class: "faint" }, `${subject} without ${missing.join(", ") || "a leader"}: ${effect}`);
   };
-  $("verdict").className = `card verdict wide ${health}`;
-  fill("verdict", lines, make("p", {}, partitions ? quorum : ""), shortages.slice(0, 6).map(lack));
+  $("health").className = `card banner wide ${health}`;
+  setContent("health", lines, h("p", {}, partitions ? quorum : ""), degraded.slice(0, 6).map(degradedLine));
   document.title = `${label} · Coterie`;
 }
 
-// The outline of one partition's slice between two radii.
-function slice(partition, all, inner, outer) {
+// Returns the SVG path of one partition's ring segment between two radii.
+function segment(partition, total, inner, outer) {
   const at = (turn, radius) => {
-    const angle = (2 * Math.PI * turn) / all;
+    const angle = (2 * Math.PI * turn) / total;
     return `${(radius * Math.sin(angle)).toFixed(2)} ${(-radius * Math.cos(angle)).toFixed(2)}`;
   };
+  // Stop just short of the next partition: an SVG arc cannot be a full circle.
   const end = partition + 0.9999;
-  const large = all === 1 ? 1 : 0;
+  const large = total === 1 ? 1 : 0;
   return `M${at(partition, outer)}A${outer} ${outer} 0 ${large} 1 ${at(end, outer)}` +
     `L${at(end, inner)}A${inner} ${inner} 0 ${large} 0 ${at(partition, inner)}Z`;
 }
 
-function colourOf(node, nodes) {
-  const by = $("colours").value;
-  return COLOURS[[...new Set(nodes.map((it) => it[by]))].indexOf(node[by]) % COLOURS.length];
+function nodeColor(node, nodes) {
+  const groupBy = $("colors").value;
+  return COLORS[[...new Set(nodes.map((item) => item[groupBy]))].indexOf(node[groupBy]) % COLORS.length];
 }
 
-function drawRing({ overview: { nodes, shortages, ...overview }, ring, moves }) {
-  const all = ring.partitions.length;
-  const band = 42 / Math.max(1, ...ring.partitions.map((it) => it.primaries.length));
+// Draws one segment per partition, with one concentric band per replica.
+function drawRing({ overview: { nodes, degraded, ...overview }, ring, moves }) {
+  const total = ring.partitions.length;
+  const band = 42 / Math.max(1, ...ring.partitions.map((item) => item.primaries.length));
   const bands = nodes.map((node) => {
-    const slices = ring.partitions.map(({ partition, primaries }) => {
-      const place = primaries.indexOf(node.node_id);
-      return place < 0 ? "" : slice(partition, all, 101 - band * (place + 1), 100 - band * place);
+    const segments = ring.partitions.map(({ partition, primaries }) => {
+      const rank = primaries.indexOf(node.node_id);
+      return rank < 0 ? "" : segment(partition, total, 101 - band * (rank + 1), 100 - band * rank);
     });
-    const fill = node.state === "up" ? colourOf(node, nodes) : "var(--line)";
-    return make("path", { d: slices.join(""), fill, "data-node": node.name }, make("title", {}, node.name));
+    const fill = node.state === "up" ? nodeColor(node, nodes) : "var(--line)";
+    return h("path", { d: segments.join(""), fill, "data-node": node.name }, h("title", {}, node.name));
   });
-  const lost = shortages.filter((it) => !(it.readable && it.writable)).flatMap((it) => it.partitions);
+  const unavailable = degraded.filter((item) => !(item.readable && item.writable)).flatMap((item) => item.partitions);
   const marks = [
-    ["no quorum", "var(--outage)", lost, 102, 106],
-    ["moving", "var(--warning)", moves.map((it) => it.partition), 107, 111],
-    ["the key", "var(--text)", marked === null ? [] : [marked], 48, 111],
+    ["no quorum", "var(--outage)", unavailable, 102, 106],
+    ["moving", "var(--warning)", moves.map((item) => item.partition), 107, 111],
+    ["selected key", "var(--text)", selectedPartition === null ? [] : [selectedPartition], 48, 111],
   ].filter(([, , partitions]) => partitions.length);
   const served = Math.min(overview.partitions_readable, overview.partitions_writable);
   $("ring").replaceChildren(
     ...bands,
     ...marks.map(([name, fill, partitions, inner, outer]) =>
-      make("path", { d: partitions.map((it) => slice(it, all, inner, outer)).join(""), fill, "data-mark": name })),
-    make("text", { y: 0, "font-size": 17, "font-weight": 600 }, `${served} / ${all}`),
-    make("text", { y: 15, "font-size": 8 }, "partitions served"),
+      h("path", { d: partitions.map((item) => segment(item, total, inner, outer)).join(""), fill, "data-mark": name })),
+    h("text", { y: 0, "font-size": 17, "font-weight": 600 }, `${served} / ${total}`),
+    h("text", { y: 15, "font-size": 8 }, "partitions available"),
   );
-  const by = $("colours").value;
-  const up = new Map(nodes.filter((it) => it.state === "up").map((it) => [it[by], it]));
-  fill("legend",
-    [...up].map(([name, node]) => dot(colourOf(node, nodes), name || "no zone")),
-    nodes.filter((it) => it.state !== "up").map((it) => dot("var(--line)", `${it.name} (${it.state})`)),
-    marks.map(([name, colour]) => dot(colour, name)));
+  const groupBy = $("colors").value;
+  const up = new Map(nodes.filter((item) => item.state === "up").map((item) => [item[groupBy], item]));
+  setContent("legend",
+    [...up].map(([name, node]) => dot(nodeColor(node, nodes), name || "no zone")),
+    nodes.filter((item) => item.state !== "up").map((item) => dot("var(--line)", `${item.name} (${item.state})`)),
+    marks.map(([name, color]) => dot(color, name)));
 }
 
-function chart(history, show, series) {
-  const greatest = Math.max(0, ...series.flatMap(([, , field]) => history.map((it) => it[field])));
-  const line = (field) => history.map((it, i) =>
-    `${i ? "L" : "M"}${SAMPLES - history.length + i} ${(98 - (96 * it[field]) / (greatest || 1)).toFixed(1)}`);
+function chart(history, format, series) {
+  const peak = Math.max(0, ...series.flatMap(([, , field]) => history.map((item) => item[field])));
+  const line = (field) => history.map((item, i) =>
+    `${i ? "L" : "M"}${SAMPLES - history.length + i} ${(98 - (96 * item[field]) / (peak || 1)).toFixed(1)}`);
   return [
-    make("p", { class: "caption" },
-      series.map(([name, colour, field]) => dot(colour, `${name} ${show(history.at(-1)?.[field] ?? 0)}`)),
-      make("span", { class: "faint" }, `peak ${show(greatest)}`)),
-    make("svg", { class: "chart", viewBox: `0 0 ${SAMPLES - 1} 100`, preserveAspectRatio: "none" },
-      series.toReversed().map(([, stroke, field]) => make("path", { d: line(field).join(""), stroke }))),
+    h("p", { class: "caption" },
+      series.map(([name, color, field]) => dot(color, `${name} ${format(history.at(-1)?.[field] ?? 0)}`)),
+      h("span", { class: "faint" }, `peak ${format(peak)}`)),
+    h("svg", { class: "chart", viewBox: `0 0 ${SAMPLES - 1} 100`, preserveAspectRatio: "none" },
+      series.toReversed().map(([, stroke, field]) => h("path", { d: line(field).join(""), stroke }))),
   ];
 }
 
-function drawTables({ nodes, keyspaces, work, findings }) {
-  const told = (cell) => (node) => (node.program_version ? cell(node) : null);
-  const fault = (node) => findings.find((it) => it.kind !== "warning" && it.nodes.includes(node.name));
+function drawTables({ nodes, keyspaces, tasks, findings }) {
+  const ifReported = (cell) => (node) => (node.binary_version ? cell(node) : null);
+  const findingFor = (node) => findings.find((item) => item.kind !== "warning" && item.nodes.includes(node.name));
   const state = (node) => {
-    const standing = ["", "active"].includes(node.standing) ? "" : `, ${node.standing}`;
-    if (node.state !== "up") return toned("outage", node.state + standing);
-    const kind = fault(node)?.kind.replace("_", " ");
-    return kind ? toned("warning", `up${standing} (${kind})`) : toned("ok", `up${standing}`);
+    const suffix = ["", "active"].includes(node.ring_state) ? "" : `, ${node.ring_state}`;
+    if (node.state !== "up") return statusText("outage", node.state + suffix);
+    const kind = findingFor(node)?.kind.replace("_", " ");
+    return kind ? statusText("warning", `up${suffix} (${kind})`) : statusText("ok", `up${suffix}`);
   };
   table("nodes", nodes, {
-    Node: (it) => dot(colourOf(it, nodes), it.name), State: state, Zone: (it) => it.zone || null,
-    Version: told((it) => it.program_version), ">Uptime": told((it) => time(it.uptime_ms)),
-    ">Partitions": (it) => it.partitions, ">Keys": told((it) => count(it.keys)),
-    ">Data": told((it) => size(it.data_bytes)), ">Disk free": told((it) => size(it.disk_free_bytes)),
-    ">Disk sync": (it) => latency(it.disk_sync_us), ">Requests/s": told((it) => count(requests(it.load))),
-    ">p99": told((it) => latency(it.load.p99_us)),
+    Node: (item) => dot(nodeColor(item, nodes), item.name),
+    State: state,
+    Zone: (item) => item.zone || null,
+    Version: ifReported((item) => item.binary_version),
+    ">Uptime": ifReported((item) => formatDuration(item.uptime_ms)),
+    ">Partitions": (item) => item.partitions,
+    ">Keys": ifReported((item) => formatCount(item.keys)),
+    ">Data": ifReported((item) => formatSize(item.data_bytes)),
+    ">Disk free": ifReported((item) => formatSize(item.disk_free_bytes)),
+    ">Disk sync": (item) => formatLatency(item.disk_sync_us),
+    ">Requests/s": ifReported((item) => formatCount(requests(item.load))),
+    ">p99": ifReported((item) => formatLatency(item.load.p99_us)),
   });
   table("keyspaces", keyspaces, {
-    Keyspace: (it) => it.name, Kind: (it) => (it.kind === "lww" ? "last write wins" : it.kind),
-    ">Replicas": (it) => it.replicas, ">Keys": (it) => count(it.keys), ">Data": (it) => size(it.data_bytes),
-    ">Reads/s": (it) => count(it.load.reads_per_second), ">Writes/s": (it) => count(it.load.writes_per_second),
-    ">Errors/s": (it) => count(it.load.errors_per_second), ">p99": (it) => latency(it.load.p99_us),
+    Keyspace: (item) => item.name,
+    Kind: (item) => (item.kind === "lww" ? "last write wins" : item.kind),
+    ">Replicas": (item) => item.replicas,
+    ">Keys": (item) => formatCount(item.keys),
+    ">Data": (item) => formatSize(item.data_bytes),
+    ">Reads/s": (item) => formatCount(item.load.reads_per_second),
+    ">Writes/s": (item) => formatCount(item.load.writes_per_second),
+    ">Errors/s": (item) => formatCount(item.load.errors_per_second),
+    ">p99": (item) => formatLatency(item.load.p99_us),
   });
-  fill("keyspace-names", keyspaces.map((it) => make("option", { value: it.name })));
-  $("work-card").hidden = !work.length;
-  table("work", work, {
-    Work: (it) => `${it.kind.replace("_", " ")} ${it.name}`, Node: (it) => it.node || "all",
-    Done: (it) => [make("progress", { value: it.done, max: it.total }), `${it.done} of ${it.total} ${it.unit}`],
-    ">Bytes": (it) => (it.bytes ? size(it.bytes) : null),
-    ">Rate": (it) => (it.bytes_per_second ? `${size(it.bytes_per_second)}/s` : null),
-    ">Time left": (it) => (it.left_ms === null ? "unknown" : time(it.left_ms)),
+  setContent("keyspace-names", keyspaces.map((item) => h("option", { value: item.name })));
+  $("tasks-card").hidden = !tasks.length;
+  table("tasks", tasks, {
+    Task: (item) => `${item.kind.replace("_", " ")} ${item.name}`,
+    Node: (item) => item.node || "all",
+    Progress: (item) => [h("progress", { value: item.done, max: item.total }), `${item.done} of ${item.total} ${item.unit}`],
+    ">Bytes": (item) => (item.bytes ? formatSize(item.bytes) : null),
+    ">Rate": (item) => (item.bytes_per_second ? `${formatSize(item.bytes_per_second)}/s` : null),
+    ">Time left": (item) => (item.remaining_ms === null ? "unknown" : formatDuration(item.remaining_ms)),
   });
 }
 
 function draw() {
-  if (!shown) return;
-  const { overview } = shown;
-  fill("source", `cluster ${overview.cluster_id || "none yet"}, as ${overview.answered_by} sees it`);
-  drawVerdict(overview);
-  drawRing(shown);
+  if (!snapshot) return;
+  const { overview } = snapshot;
+  setContent("source", `cluster ${overview.cluster_id || "not joined yet"}, reported by ${overview.reported_by}`);
+  drawHealth(overview);
+  drawRing(snapshot);
   drawTables(overview);
-  fill("charts",
-    chart(overview.history, (it) => `${count(it)}/s`, [["reads", COLOURS[0], "reads_per_second"],
-      ["writes", COLOURS[1], "writes_per_second"], ["errors", "var(--outage)", "errors_per_second"]]),
-    chart(overview.history, latency, [["p50", COLOURS[4], "p50_us"], ["p99", COLOURS[3], "p99_us"]]));
+  setContent("charts",
+    chart(overview.history, (item) => `${formatCount(item)}/s`, [["reads", COLORS[0], "reads_per_second"],
+      ["writes", COLORS[1], "writes_per_second"], ["errors", "var(--outage)", "errors_per_second"]]),
+    chart(overview.history, formatLatency, [["p50", COLORS[4], "p50_us"], ["p99", COLORS[3], "p99_us"]]));
 }
 
-// The page's own node is gone. Browsers let a page ask no other, so it offers their pages.
-function drawTrouble() {
-  const { answered_by: name = "This node", nodes = [] } = shown?.overview ?? {};
-  const link = (node) => make("a", { href: `${location.protocol}//${node.client_address}/ui` }, node.name);
-  const others = nodes.filter((it) => it.name !== name).map(link);
-  fill("trouble",
-    make("p", { class: "headline" }, `${name} does not answer this page`),
-    make("p", {}, shown ? `The picture below is ${time(Date.now() - shown.at)} old. ` : "", "The page goes on asking."),
-    make("p", {}, others.length ? ["Other nodes: ", ...others] : []));
-  document.title = "No answer · Coterie";
+// Shown when the console's node is unreachable. The same-origin policy prevents querying other
+// nodes, so this links to their consoles instead.
+function drawConnectionError() {
+  const { reported_by: name = "This node", nodes = [] } = snapshot?.overview ?? {};
+  const link = (node) => h("a", { href: `${location.protocol}//${node.client_address}/ui` }, node.name);
+  const others = nodes.filter((item) => item.name !== name).map(link);
+  setContent("connection-error",
+    h("p", { class: "headline" }, `${name} is not responding`),
+    h("p", {}, snapshot ? `The data below is ${formatDuration(Date.now() - snapshot.at)} old. ` : "", "Retrying."),
+    h("p", {}, others.length ? ["Other nodes: ", ...others] : []));
+  document.title = "Not responding · Coterie";
 }
 
+// Fetches and renders the cluster state. Returns whether access was denied.
 async function refresh() {
   let failure = null;
   try {
-    const [overview, ring] = await Promise.all([ask("/overview"), ask("/ring")]);
-    const moves = ring.summary.unsettled ? (await ask("/transfers")).moves : [];
-    shown = { overview, ring, moves, at: Date.now() };
+    const [overview, ring] = await Promise.all([fetchJson("/overview"), fetchJson("/ring")]);
+    const moves = ring.summary.moving ? (await fetchJson("/transfers")).moves : [];
+    snapshot = { overview, ring, moves, at: Date.now() };
   } catch (error) {
     failure = error;
   }
-  const isRefused = [401, 403].includes(failure?.status);
-  const isGone = failure !== null && !isRefused;
-  if (isRefused) {
-    shown = null;
-    fill("why", token ? failure.message : "This cluster serves only its users.");
+  const isDenied = [401, 403].includes(failure?.status);
+  const isUnreachable = failure !== null && !isDenied;
+  if (isDenied) {
+    snapshot = null;
+    setContent("login-error", token ? failure.message : "This cluster requires authentication.");
   }
-  $("login").hidden = !isRefused;
+  $("login").hidden = !isDenied;
   $("lookup").hidden = failure?.status === 401;
-  $("trouble").hidden = !isGone;
-  $("cluster").hidden = !shown;
-  $("cluster").classList.toggle("stale", isGone);
-  if (isGone) drawTrouble(); else draw();
-  return isRefused;
+  $("connection-error").hidden = !isUnreachable;
+  $("cluster").hidden = !snapshot;
+  $("cluster").classList.toggle("stale", isUnreachable);
+  if (isUnreachable) drawConnectionError(); else draw();
+  return isDenied;
 }
 
-// Each refusal is a line in the audit log, so a refused page waits for its next token.
-let next = 0;
-async function follow() {
-  const isRefused = await refresh();
-  clearTimeout(next);
-  if (!isRefused) next = setTimeout(follow, INTERVAL_MS);
+// Every denied request is written to the audit log, so stop polling until a new token is entered.
+let pollTimer = 0;
+async function poll() {
+  const isDenied = await refresh();
+  clearTimeout(pollTimer);
+  if (!isDenied) pollTimer = setTimeout(poll, POLL_INTERVAL_MS);
 }
 
 $("login").addEventListener("submit", (event) => {
   event.preventDefault();
   token = $("token").value.trim();
   $("token").value = "";
-  follow();
+  poll();
 });
 
 $("lookup").addEventListener("submit", async (event) => {
   event.preventDefault();
   const [key, keyspace] = [$("key").value, $("keyspace").value.trim() || "default"].map(encodeURIComponent);
-  const found = await ask(`/inspect?key=${key}&keyspace=${keyspace}`)
+  const found = await fetchJson(`/inspect?key=${key}&keyspace=${keyspace}`)
     .catch((error) => ({ summary: error.message, partition: null, replicas: [] }));
-  marked = found.partition;
-  fill("found", toned(found.agree ? "ok" : "warning", found.summary), marked === null ? "" : ` (partition ${marked})`);
+  selectedPartition = found.partition;
+  const partitionNote = selectedPartition === null ? "" : ` (partition ${selectedPartition})`;
+  setContent("lookup-result", statusText(found.agree ? "ok" : "warning", found.summary), partitionNote);
   table("replicas", found.replicas, {
-    Node: (it) => it.name, Role: (it) => it.role, Holds: (it) => toned(it.newest ? "ok" : "warning", it.state),
-    Version: (it) => it.version, ">Size": (it) => (it.size_bytes === null ? null : size(it.size_bytes)),
-    ">Written": (it) => (it.age_ms === null ? null : `${time(it.age_ms)} ago`),
-    ">Expires": (it) => (it.expires_in_ms === null ? null : `in ${time(it.expires_in_ms)}`),
+    Node: (item) => item.name,
+    Role: (item) => item.role,
+    State: (item) => statusText(item.newest ? "ok" : "warning", item.state),
+    Version: (item) => item.version,
+    ">Size": (item) => (item.size_bytes === null ? null : formatSize(item.size_bytes)),
+    ">Written": (item) => (item.age_ms === null ? null : `${formatDuration(item.age_ms)} ago`),
+    ">Expires": (item) => (item.expires_in_ms === null ? null : `in ${formatDuration(item.expires_in_ms)}`),
   });
   draw();
 });
 
-$("colours").addEventListener("change", draw);
-follow();
+$("colors").addEventListener("change", draw);
+poll();

@@ -9,24 +9,24 @@ use tonic::{Request, Response};
 use super::*;
 use crate::proto::v1::kv_server::{Kv, KvServer};
 
-/// Answers a node's way: the next scripted status, or success once there is none.
+/// A fake node that returns the scripted errors in order, and then succeeds.
 #[derive(Clone, Default)]
-struct Answers {
+struct FakeNode {
     failures: Arc<Mutex<VecDeque<Status>>>,
     keys: Arc<Mutex<Vec<String>>>,
 }
 
-impl Answers {
-    fn answer(&self, key: String) -> Result<(), Status> {
+impl FakeNode {
+    fn record_key_and_respond(&self, key: String) -> Result<(), Status> {
         self.keys.lock().push(key);
         self.failures.lock().pop_front().map_or(Ok(()), Err)
     }
 
-    fn asked(&self) -> usize {
+    fn request_count(&self) -> usize {
         self.keys.lock().len()
     }
 
-    /// Serves on a free port and tells its address.
+    /// Starts serving on a free port and returns the address.
     async fn serve(&self) -> String {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let address = listener.local_addr().expect("bound").to_string();
@@ -37,12 +37,12 @@ impl Answers {
 }
 
 #[tonic::async_trait]
-impl Kv for Answers {
+impl Kv for FakeNode {
     async fn put(
         &self,
         request: Request<v1::PutRequest>,
     ) -> Result<Response<v1::PutResponse>, Status> {
-        self.answer(request.into_inner().key)?;
+        self.record_key_and_respond(request.into_inner().key)?;
         Ok(Response::new(v1::PutResponse::default()))
     }
 
@@ -50,14 +50,14 @@ impl Kv for Answers {
         &self,
         request: Request<v1::GetRequest>,
     ) -> Result<Response<v1::GetResponse>, Status> {
-        self.answer(request.into_inner().key)?;
+        self.record_key_and_respond(request.into_inner().key)?;
         let data = Some(v1::get_response::Data::Value("four".into()));
         Ok(Response::new(v1::GetResponse { data, ..v1::GetResponse::default() }))
     }
 }
 
-fn options(retry_elsewhere: bool) -> CallOptions {
-    CallOptions {
+fn request_options(retry_elsewhere: bool) -> RequestOptions {
+    RequestOptions {
         connections: 1,
         value_bytes: 10,
         level: None,
@@ -69,106 +69,133 @@ fn options(retry_elsewhere: bool) -> CallOptions {
     }
 }
 
-fn not_attempted() -> Status {
+fn status_with_not_attempted_outcome() -> Status {
     let mut status = Status::unavailable("too few replicas");
     status.metadata_mut().insert("coterie-outcome", "not-attempted".parse().expect("ascii"));
     status
 }
 
-const PUT: Step = Step { action: Action::Put, key: 1 };
-const GET: Step = Step { action: Action::Get, key: 2 };
+const PUT: BenchOp = BenchOp { kind: OpKind::Put, key: 1 };
+const GET: BenchOp = BenchOp { kind: OpKind::Get, key: 2 };
 
-/// An address at which nobody listens.
-fn nowhere() -> String {
+/// Returns an address with no listener.
+fn unused_address() -> String {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
     listener.local_addr().expect("bound").to_string()
 }
 
 #[tokio::test]
-async fn operations_reach_the_node_and_their_bytes_are_counted() {
-    let node = Answers::default();
-    let cluster = Cluster::connect(&[node.serve().await], options(false)).await.expect("reached");
-    let mut caller = cluster.caller(0);
-    assert_eq!(caller.call(PUT).await, Ok(Done { value_bytes: 10, ..Done::default() }));
-    assert_eq!(caller.call(GET).await, Ok(Done { value_bytes: 4, ..Done::default() }));
-    assert_eq!(*node.keys.lock(), [key_text(1), key_text(2)]);
+async fn operations_are_sent_and_bytes_counted() {
+    let node = FakeNode::default();
+    let cluster = ClusterTarget::connect(&[node.serve().await], request_options(false))
+        .await
+        .expect("reached");
+    let mut caller = cluster.new_client(0);
+    assert_eq!(
+        caller.execute(PUT).await,
+        Ok(OpSuccess { value_bytes: 10, ..OpSuccess::default() })
+    );
+    assert_eq!(caller.execute(GET).await, Ok(OpSuccess { value_bytes: 4, ..OpSuccess::default() }));
+    assert_eq!(*node.keys.lock(), [format_key(1), format_key(2)]);
 }
 
 #[tokio::test]
-async fn a_missing_key_is_a_success() {
-    let node = Answers::default();
+async fn missing_key_counts_as_success() {
+    let node = FakeNode::default();
     node.failures.lock().push_back(Status::not_found("no value"));
-    let cluster = Cluster::connect(&[node.serve().await], options(false)).await.expect("reached");
-    let found = cluster.caller(0).call(GET).await;
-    assert_eq!(found, Ok(Done { missing: true, ..Done::default() }));
+    let cluster = ClusterTarget::connect(&[node.serve().await], request_options(false))
+        .await
+        .expect("reached");
+    let result = cluster.new_client(0).execute(GET).await;
+    assert_eq!(result, Ok(OpSuccess { missing: true, ..OpSuccess::default() }));
 }
 
 #[tokio::test]
-async fn what_was_not_attempted_goes_elsewhere_once_when_asked_to() {
-    let refusing = Answers::default();
-    let serving = Answers::default();
-    let nodes = [refusing.serve().await, serving.serve().await];
-    refusing.failures.lock().extend([not_attempted(), not_attempted()]);
+async fn unattempted_request_is_retried_once_if_enabled() {
+    let rejecting = FakeNode::default();
+    let serving = FakeNode::default();
+    let nodes = [rejecting.serve().await, serving.serve().await];
+    rejecting
+        .failures
+        .lock()
+        .extend([status_with_not_attempted_outcome(), status_with_not_attempted_outcome()]);
 
-    let plain = Cluster::connect(&nodes, options(false)).await.expect("reached");
-    let refused = plain.caller(0).call(PUT).await.expect_err("refused");
-    assert_eq!((refused.kind.as_str(), serving.asked()), ("Unavailable, not-attempted", 0));
+    let plain = ClusterTarget::connect(&nodes, request_options(false)).await.expect("reached");
+    let rejected = plain.new_client(0).execute(PUT).await.expect_err("rejected");
+    assert_eq!(
+        (rejected.kind.as_str(), serving.request_count()),
+        ("Unavailable, not-attempted", 0)
+    );
 
-    let retrying = Cluster::connect(&nodes, options(true)).await.expect("reached");
-    let mut caller = retrying.caller(0);
-    assert!(caller.call(PUT).await.is_ok_and(|done| done.retried));
-    assert!(caller.call(PUT).await.is_ok_and(|done| !done.retried), "its own node serves again");
-    assert_eq!((refusing.asked(), serving.asked()), (3, 1));
+    let retrying = ClusterTarget::connect(&nodes, request_options(true)).await.expect("reached");
+    let mut caller = retrying.new_client(0);
+    assert!(caller.execute(PUT).await.is_ok_and(|done| done.retried));
+    assert!(
+        caller.execute(PUT).await.is_ok_and(|done| !done.retried),
+        "the next operation must use the original node"
+    );
+    assert_eq!((rejecting.request_count(), serving.request_count()), (3, 1));
 }
 
 #[tokio::test]
-async fn an_unknown_outcome_is_never_tried_again() {
-    let failing = Answers::default();
-    let other = Answers::default();
+async fn request_with_unknown_outcome_is_not_retried() {
+    let failing = FakeNode::default();
+    let other = FakeNode::default();
     let nodes = [failing.serve().await, other.serve().await];
     let mut status = Status::unknown("quorum failed");
     status.metadata_mut().insert("coterie-outcome", "unknown".parse().expect("ascii"));
     failing.failures.lock().push_back(status);
-    let cluster = Cluster::connect(&nodes, options(true)).await.expect("reached");
-    let failed = cluster.caller(0).call(PUT).await.expect_err("unknown");
-    assert_eq!((failed.kind.as_str(), other.asked()), ("Unknown, unknown", 0));
+    let cluster = ClusterTarget::connect(&nodes, request_options(true)).await.expect("reached");
+    let failed = cluster.new_client(0).execute(PUT).await.expect_err("unknown");
+    assert_eq!((failed.kind.as_str(), other.request_count()), ("Unknown, unknown", 0));
 }
 
 #[tokio::test]
-async fn a_caller_of_a_dead_node_fails_once_and_moves_on() {
-    let living = Answers::default();
-    let nodes = [nowhere(), living.serve().await];
-    let cluster = Cluster::connect(&nodes, options(false)).await.expect("one is reached");
-    let mut caller = cluster.caller(0);
-    let failed = caller.call(PUT).await.expect_err("nobody listens");
-    assert!(failed.kind.ends_with(", no answer"), "{failed:?}");
-    assert!(caller.call(PUT).await.is_ok() && caller.call(GET).await.is_ok());
+async fn bench_client_fails_over_from_dead_node() {
+    let live = FakeNode::default();
+    let nodes = [unused_address(), live.serve().await];
+    let cluster =
+        ClusterTarget::connect(&nodes, request_options(false)).await.expect("one is reached");
+    let mut caller = cluster.new_client(0);
+    let failed = caller.execute(PUT).await.expect_err("connection refused");
+    assert!(failed.kind.ends_with(", no response"), "{failed:?}");
+    assert!(caller.execute(PUT).await.is_ok() && caller.execute(GET).await.is_ok());
 
-    let retrying = Cluster::connect(&nodes, options(true)).await.expect("one is reached");
-    assert!(retrying.caller(0).call(PUT).await.is_ok_and(|done| done.retried));
+    let retrying =
+        ClusterTarget::connect(&nodes, request_options(true)).await.expect("one is reached");
+    assert!(retrying.new_client(0).execute(PUT).await.is_ok_and(|done| done.retried));
 }
 
 #[tokio::test]
-async fn when_no_node_can_be_reached_each_is_named() {
-    let nodes = [nowhere(), nowhere()];
-    let error = Cluster::connect(&nodes, options(false)).await.err().expect("none is reached");
+async fn connect_error_lists_unreachable_nodes() {
+    let nodes = [unused_address(), unused_address()];
+    let error = ClusterTarget::connect(&nodes, request_options(false))
+        .await
+        .err()
+        .expect("none is reached");
     assert!(nodes.iter().all(|node| error.contains(node)), "{error}");
 }
 
 #[test]
-fn kinds_of_failures_tell_code_and_outcome() {
-    assert_eq!(failed(&Heard::of(&not_attempted())).kind, "Unavailable, not-attempted");
-    assert_eq!(failed(&Heard::of(&Status::internal("x"))).kind, "Internal, no outcome told");
+fn failure_kind_includes_code_and_outcome() {
+    assert_eq!(
+        classify_failure(&AttemptError::from_status(&status_with_not_attempted_outcome())).kind,
+        "Unavailable, not-attempted"
+    );
+    assert_eq!(
+        classify_failure(&AttemptError::from_status(&Status::internal("x"))).kind,
+        "Internal, outcome not reported"
+    );
     let lost = Status::from_error(Box::new(std::io::Error::other("reset")));
     assert!(
-        failed(&Heard::of(&lost)).kind.ends_with(", no answer"),
+        classify_failure(&AttemptError::from_status(&lost)).kind.ends_with(", no response"),
         "{:?}",
-        failed(&Heard::of(&lost))
+        classify_failure(&AttemptError::from_status(&lost))
     );
 }
 
 #[test]
-fn values_are_no_text_and_keys_have_a_fixed_length() {
+fn values_are_binary_and_keys_have_fixed_length() {
     assert!(std::str::from_utf8(&random_bytes(100)).is_err());
-    assert_eq!((key_text(0).len(), key_text(999_999_999_999).len()), (16, 16));
+    assert_eq!((format_key(0).len(), format_key(999_999_999_999).len()), (16, 16));
 }

@@ -1,12 +1,13 @@
-//! The nodes' answers about the cluster and its keyspaces.
+//! The fake nodes' implementation of the `Admin` gRPC service, which reports the cluster status and
+//! lists and creates keyspaces.
 
 use tonic::{Request, Response, Status};
 
-use super::Node;
+use super::FakeNode;
 use crate::proto::v1;
 use crate::proto::v1::admin_server::Admin;
 
-fn keyspaces() -> Vec<v1::Keyspace> {
+fn default_keyspaces() -> Vec<v1::Keyspace> {
     let named = |name: &str, mode: &str| v1::Keyspace {
         name: name.to_owned(),
         mode: mode.to_owned(),
@@ -16,7 +17,7 @@ fn keyspaces() -> Vec<v1::Keyspace> {
 }
 
 #[tonic::async_trait]
-impl Admin for Node {
+impl Admin for FakeNode {
     async fn status(
         &self,
         _: Request<v1::StatusRequest>,
@@ -39,7 +40,7 @@ impl Admin for Node {
         &self,
         _: Request<v1::ListKeyspacesRequest>,
     ) -> Result<Response<v1::ListKeyspacesResponse>, Status> {
-        Ok(Response::new(v1::ListKeyspacesResponse { keyspaces: keyspaces() }))
+        Ok(Response::new(v1::ListKeyspacesResponse { keyspaces: default_keyspaces() }))
     }
 
     async fn create_keyspace(

@@ -1,4 +1,4 @@
-//! The nodes' answers to calls that share a stream: those to the same calls by themselves.
+//! The fake nodes' `Kv/Pipeline` method, which dispatches each call to its unary handler.
 
 use std::time::Duration;
 
@@ -6,68 +6,77 @@ use futures_util::stream::{self, StreamExt};
 use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::Node;
+use super::FakeNode;
 use crate::proto::v1;
-use crate::proto::v1::any_request::Request as Asked;
-use crate::proto::v1::any_response::Response as Told;
+use crate::proto::v1::any_request::Request as CallRequest;
+use crate::proto::v1::any_response::Response as CallResponse;
 use crate::proto::v1::kv_server::Kv;
 
-/// Calls of one stream that are carried out at once.
-const CALLS_MAX: usize = 1024;
+/// Maximum number of concurrent calls per stream.
+const MAX_CALLS: usize = 1024;
 
-/// Marks a call that came by a stream.
+/// Request extension that marks a pipelined call.
 #[derive(Clone, Copy)]
-pub(super) struct Shared;
+pub(super) struct PipelinedCallMarker;
 
-pub(super) fn serve(
-    node: Node,
+pub(super) fn serve_pipeline(
+    node: FakeNode,
     calls: Streaming<v1::PipelineRequest>,
 ) -> BoxStream<v1::PipelineResponse> {
     let calls = calls.flat_map(|message| stream::iter(message.unwrap_or_default().calls));
-    let answer = move |call| {
+    let handle = move |call| {
         let node = node.clone();
         async move {
-            let answers = vec![node.answer_call(call).await];
-            Ok::<_, Status>(v1::PipelineResponse { answers, closing: node.store.lock().is_closing })
+            let results = vec![node.handle_call(call).await];
+            Ok::<_, Status>(v1::PipelineResponse { results, closing: node.store.lock().is_closing })
         }
     };
-    Box::pin(calls.map(answer).buffer_unordered(CALLS_MAX))
+    Box::pin(calls.map(handle).buffer_unordered(MAX_CALLS))
 }
 
-impl Node {
-    async fn answer_call(&self, call: v1::PipelinedCall) -> v1::PipelinedAnswer {
+impl FakeNode {
+    async fn handle_call(&self, call: v1::PipelinedCall) -> v1::PipelinedResult {
         let v1::PipelinedCall { number, timeout_ms, request } = call;
-        let outcome = match request.and_then(|it| it.request) {
-            Some(Asked::Put(it)) => told(self.put(shared(it, timeout_ms)).await, Told::Put),
-            Some(Asked::Get(it)) => told(self.get(shared(it, timeout_ms)).await, Told::Get),
-            Some(Asked::Append(it)) => {
-                told(self.append(shared(it, timeout_ms)).await, Told::Append)
+        let outcome = match request.and_then(|any| any.request) {
+            Some(CallRequest::Put(message)) => to_pipelined_response(
+                self.put(pipelined_request(message, timeout_ms)).await,
+                CallResponse::Put,
+            ),
+            Some(CallRequest::Get(message)) => to_pipelined_response(
+                self.get(pipelined_request(message, timeout_ms)).await,
+                CallResponse::Get,
+            ),
+            Some(CallRequest::Append(message)) => to_pipelined_response(
+                self.append(pipelined_request(message, timeout_ms)).await,
+                CallResponse::Append,
+            ),
+            Some(CallRequest::CompareAndSet(message)) => {
+                let result = self.compare_and_set(pipelined_request(message, timeout_ms)).await;
+                to_pipelined_response(result, CallResponse::CompareAndSet)
             }
-            Some(Asked::CompareAndSet(it)) => {
-                let answer = self.compare_and_set(shared(it, timeout_ms)).await;
-                told(answer, Told::CompareAndSet)
-            }
-            Some(Asked::Transact(it)) => {
-                told(self.transact(shared(it, timeout_ms)).await, Told::Transact)
-            }
+            Some(CallRequest::Transact(message)) => to_pipelined_response(
+                self.transact(pipelined_request(message, timeout_ms)).await,
+                CallResponse::Transact,
+            ),
             _ => Err(Status::unimplemented("")),
         };
-        v1::PipelinedAnswer::new(number, outcome)
+        v1::PipelinedResult::new(number, outcome)
     }
 }
 
-fn shared<T>(message: T, timeout_ms: u64) -> Request<T> {
+fn pipelined_request<T>(message: T, timeout_ms: u64) -> Request<T> {
     let mut request = Request::new(message);
     if timeout_ms > 0 {
         request.set_timeout(Duration::from_millis(timeout_ms));
     }
-    request.extensions_mut().insert(Shared);
+    request.extensions_mut().insert(PipelinedCallMarker);
     request
 }
 
-fn told<T>(
-    answer: Result<Response<T>, Status>,
-    kind: fn(T) -> Told,
-) -> Result<Response<Told>, Status> {
-    answer.map(|answer| answer.map(kind))
+/// Converts the response of a unary call to the `CallResponse` variant that `kind` constructs.
+fn to_pipelined_response<T>(
+    result: Result<Response<T>, Status>,
+    kind: fn(T) -> CallResponse,
+) -> Result<Response<CallResponse>, Status> {
+    result.map(|result| result.map(kind))
 }

@@ -1,55 +1,55 @@
 use super::*;
 use crate::protocol::message::{List, ListPage, ListRange, ListReply};
 
-pub(super) fn range() -> impl Strategy<Value = ListRange> {
-    let bounds = (bytes(), prop::option::of(bytes()));
+pub(super) fn list_range_strategy() -> impl Strategy<Value = ListRange> {
+    let bounds = (bytes_strategy(), prop::option::of(bytes_strategy()));
     (bounds, any::<(u32, u32, bool)>()).prop_map(
-        |((prefix, after), (rows_max, bytes_max, keys_only))| ListRange {
+        |((prefix, after), (max_rows, max_bytes, keys_only))| ListRange {
             prefix,
             after: after.map(Key),
-            rows_max,
-            bytes_max,
+            max_rows,
+            max_bytes,
             keys_only,
         },
     )
 }
 
-pub(super) fn page() -> impl Strategy<Value = ListPage> {
-    let rows = prop::collection::vec((bytes().prop_map(Key), record()), 0..4);
-    (rows, prop::option::of(bytes()))
+pub(super) fn list_page_strategy() -> impl Strategy<Value = ListPage> {
+    let rows = prop::collection::vec((bytes_strategy().prop_map(Key), record_strategy()), 0..4);
+    (rows, prop::option::of(bytes_strategy()))
         .prop_map(|(rows, reached)| ListPage { rows, reached: reached.map(Key) })
 }
 
-pub(super) fn list() -> impl Strategy<Value = Message> {
-    (any::<(u64, u32, u16, u32)>(), range()).prop_map(
-        |((request, keyspace, partition, left), range)| {
+pub(super) fn list_request_strategy() -> impl Strategy<Value = Message> {
+    (any::<(u64, u32, u16, u32)>(), list_range_strategy()).prop_map(
+        |((request, keyspace, partition, time_left_us), range)| {
             Message::List(List {
                 request: RequestId(request),
                 keyspace: KeyspaceId(keyspace),
                 partition: PartitionId(partition),
                 range,
                 epoch: Epoch(request ^ 1),
-                time_left: Duration::from_micros(u64::from(left)),
+                time_left: Duration::from_micros(u64::from(time_left_us)),
             })
         },
     )
 }
 
-pub(super) fn list_reply() -> impl Strategy<Value = Message> {
-    let outcome = prop_oneof![3 => page().prop_map(Ok), 1 => refusal().prop_map(Err)];
+pub(super) fn list_reply_strategy() -> impl Strategy<Value = Message> {
+    let outcome = prop_oneof![3 => list_page_strategy().prop_map(Ok), 1 => rejection_strategy().prop_map(Err)];
     (any::<u64>(), outcome).prop_map(|(request, outcome)| {
         Message::ListReply(ListReply { request: RequestId(request), outcome })
     })
 }
 
 #[test]
-fn a_malformed_list_names_the_field_at_fault() {
+fn error_for_malformed_list_message_includes_the_field_name() {
     let lists = vec![wire::List { partition: 70_000, ..Default::default() }];
     let frame = wire::Frame { lists, ..Default::default() };
-    assert_eq!(error_of(frame), "List.partition has the unknown value 70000");
+    assert_eq!(decode_error_for_frame(frame), "List.partition has unknown value 70000");
     let frame = wire::Frame { lists: vec![wire::List::default()], ..Default::default() };
-    assert_eq!(error_of(frame), "List.range is missing");
+    assert_eq!(decode_error_for_frame(frame), "List.range is missing");
     let list_replies = vec![wire::ListReply::default()];
     let frame = wire::Frame { list_replies, ..Default::default() };
-    assert_eq!(error_of(frame), "ListReply.outcome is missing");
+    assert_eq!(decode_error_for_frame(frame), "ListReply.outcome is missing");
 }

@@ -1,33 +1,35 @@
-//! Generators of watch requests and their answers, for the round trips.
+//! Generators of watch requests and responses for the round-trip tests.
 
 use std::time::Duration;
 
 use proptest::prelude::*;
 
-use super::bytes;
-use crate::protocol::message::Ask;
-use crate::protocol::watch::{Selection, WatchAsk, WatchEntry, WatchEvent, WatchPage, Watched};
+use super::bytes_strategy;
+use crate::protocol::message::GroupRequest;
+use crate::protocol::watch::{
+    KeySelection, WatchEntry, WatchEvent, WatchPage, WatchPoll, WatchTarget,
+};
 use crate::types::{Key, KeyspaceId, LogIndex, Revision};
 
-pub(super) fn ask() -> impl Strategy<Value = Ask> {
+pub(super) fn watch_request_strategy() -> impl Strategy<Value = GroupRequest> {
     let selection = prop_oneof![
-        bytes().prop_map(|key| Selection::Key(Key(key))),
-        bytes().prop_map(Selection::Prefix),
+        bytes_strategy().prop_map(|key| KeySelection::Key(Key(key))),
+        bytes_strategy().prop_map(KeySelection::Prefix),
     ];
     (any::<(u32, u64, u32, u32)>(), selection).prop_map(
-        |((keyspace, after, bytes_max, wait_us), selection)| {
-            Ask::Watch(Box::new(WatchAsk {
-                watched: Watched { keyspace: KeyspaceId(keyspace), selection },
+        |((keyspace, after, max_bytes, wait_us), selection)| {
+            GroupRequest::Watch(Box::new(WatchPoll {
+                target: WatchTarget { keyspace: KeyspaceId(keyspace), selection },
                 after: LogIndex(after),
-                bytes_max,
+                max_bytes,
                 wait: Duration::from_micros(u64::from(wait_us)),
             }))
         },
     )
 }
 
-pub(super) fn page() -> impl Strategy<Value = WatchPage> {
-    let event = (bytes(), prop::option::of(bytes()))
+pub(super) fn watch_page_strategy() -> impl Strategy<Value = WatchPage> {
+    let event = (bytes_strategy(), prop::option::of(bytes_strategy()))
         .prop_map(|(key, value)| WatchEvent { key: Key(key), value });
     let entry = (any::<(u64, u64)>(), prop::collection::vec(event, 1..3)).prop_map(
         |((index, revision), events)| WatchEntry {

@@ -1,4 +1,5 @@
-//! Connections: handshakes, refusals, replacement, reconnecting, introductions, stopping.
+//! Tests of handshakes, connection rejections, reconnects, cluster information requests and
+//! shutdown.
 
 use proptest::prelude::*;
 use prost::Message as _;
@@ -7,181 +8,194 @@ use tonic::Streaming;
 use super::*;
 use crate::config::{ClusterSettings, Replication};
 use crate::net::peer::dialer;
-use crate::net::peer::handshake::hello;
-use crate::net::peer::introduce::{self, introduce};
+use crate::net::peer::handshake::build_hello;
+use crate::net::peer::introduce::{self, fetch_cluster_info};
 use crate::proto::cluster as wire;
 use crate::proto::cluster::Frame;
 use crate::proto::cluster::peer_client::PeerClient;
 use crate::protocol::access::{GossipKey, GossipKeys};
 use crate::protocol::membership::MemberSet;
-use crate::tls::authority::Authority;
-use crate::tls::tests::certified;
-use crate::types::tampering::tampered;
+use crate::tls::ca::CertificateAuthority;
+use crate::tls::tests::node_with_certificate;
+use crate::types::tampering::any_tampered_copy;
 use crate::types::{ClusterId, Sha256};
 
 #[tokio::test]
-async fn a_restarted_peer_is_connected_again_and_callbacks_alternate() {
+async fn restarted_peer_reconnects_with_alternating_connect_and_disconnect_events() {
     for restarted in [1, 2] {
         let low = TestNode::start(1).await;
         let high = TestNode::start(2).await;
-        connect(&[&low, &high]).await;
-        let (stays, leaves) = if restarted == 1 { (high, low) } else { (low, high) };
-        let address = leaves.address;
-        leaves.stop().await;
-        stays.until_event(Event::Disconnected(restarted), 1).await;
-        assert!(!stays.transport.is_connected(NodeId(restarted)));
-        let lost = SendError::NotConnected { to: NodeId(restarted) };
-        assert_eq!(stays.send(restarted, 1), Err(lost));
+        connect_all(&[&low, &high]).await;
+        let (survivor, stopped) = if restarted == 1 { (high, low) } else { (low, high) };
+        let address = stopped.address;
+        stopped.stop().await;
+        survivor.wait_for_event(InboxEvent::Disconnected(restarted), 1).await;
+        assert!(!survivor.transport.is_connected(NodeId(restarted)));
+        let not_connected = SendError::NotConnected { to: NodeId(restarted) };
+        assert_eq!(survivor.send_write_reply(restarted, 1), Err(not_connected));
 
         let listener = TcpListener::bind(address).await.unwrap();
-        let again = TestNode::start_as(local_peer(restarted), listener);
-        again.transport.set_peers(&[(NodeId(stays.id), stays.address)]);
-        stays.until_event(Event::Connected(restarted), 2).await;
-        stays.send(restarted, 2).unwrap();
-        assert_eq!(again.received(stays.id, 1).await, [2]);
-        assert_eq!(stats_of(&stays, restarted).connects, 2);
-        again.stop().await;
-        assert_alternating(stays.stop().await.as_ref(), restarted);
+        let restarted_node = TestNode::start_with_peer_info(sample_peer_info(restarted), listener);
+        restarted_node.transport.set_peers(&[(NodeId(survivor.id), survivor.address)]);
+        survivor.wait_for_event(InboxEvent::Connected(restarted), 2).await;
+        survivor.send_write_reply(restarted, 2).unwrap();
+        assert_eq!(restarted_node.wait_for_request_ids(survivor.id, 1).await, [2]);
+        assert_eq!(peer_stats(&survivor, restarted).connects, 2);
+        restarted_node.stop().await;
+        assert_connection_events_alternate(survivor.stop().await.as_ref(), restarted);
     }
 }
 
-fn stats_of(node: &TestNode, peer: u64) -> PeerStats {
-    let stats = node.transport.traffic();
+fn peer_stats(node: &TestNode, peer: u64) -> PeerStats {
+    let stats = node.transport.peer_stats();
     stats.into_iter().find(|(id, _)| *id == NodeId(peer)).unwrap().1
 }
 
-/// Waits for a refusal of the peer to stand, in a condition that nothing announces.
-async fn refusal(node: &TestNode, peer: u64) -> String {
-    let standing = async {
+/// Polls until a rejection involving `peer` is recorded, and returns its reason.
+async fn wait_for_rejection(node: &TestNode, peer: u64) -> String {
+    let poll = async {
         loop {
-            let refusals = node.transport.refusals();
-            if let Some((_, reason)) = refusals.into_iter().find(|(id, _)| id.0 == peer) {
+            let rejections = node.transport.connection_rejections();
+            if let Some((_, reason)) = rejections.into_iter().find(|(id, _)| id.0 == peer) {
                 return reason;
             }
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    tokio::time::timeout(DEADLINE, standing).await.expect("no refusal came to stand")
+    tokio::time::timeout(TIMEOUT, poll).await.expect("timed out waiting for a rejection")
 }
 
 #[tokio::test]
-async fn a_node_of_another_cluster_is_refused_and_both_ends_name_both_clusters() {
-    let stranger = LocalPeer { cluster_id: ClusterId(0xc2), ..local_peer(1) };
-    let stranger = TestNode::start_as(stranger, listen().await);
+async fn node_from_another_cluster_is_rejected_on_both_ends() {
+    let outsider = PeerInfo { cluster_id: ClusterId(0xc2), ..sample_peer_info(1) };
+    let outsider = TestNode::start_with_peer_info(outsider, bind_loopback_listener().await);
     let node = TestNode::start(2).await;
-    stranger.transport.set_peers(&[(NodeId(2), node.address)]);
-    for reason in [refusal(&stranger, 2).await, refusal(&node, 1).await] {
+    outsider.transport.set_peers(&[(NodeId(2), node.address)]);
+    for reason in [wait_for_rejection(&outsider, 2).await, wait_for_rejection(&node, 1).await] {
         assert!(reason.contains("00000000000000c1"), "{reason}");
         assert!(reason.contains("00000000000000c2"), "{reason}");
     }
-    for end in [stranger, node] {
+    for end in [outsider, node] {
         assert_eq!(*end.stop().await.events.borrow(), []);
     }
 }
 
 #[tokio::test]
-async fn of_peers_that_were_invented_nothing_stays() {
+async fn nodes_outside_the_peer_list_leave_no_traffic_counters() {
     let node = TestNode::start(9).await;
-    for invented in 1..=3 {
-        let stranger = TestNode::start(invented).await;
-        stranger.transport.set_peers(&[(NodeId(9), node.address)]);
-        node.until_event(Event::Connected(invented), 1).await;
-        stranger.stop().await;
-        node.until_event(Event::Disconnected(invented), 1).await;
+    for id in 1..=3 {
+        let outsider = TestNode::start(id).await;
+        outsider.transport.set_peers(&[(NodeId(9), node.address)]);
+        node.wait_for_event(InboxEvent::Connected(id), 1).await;
+        outsider.stop().await;
+        node.wait_for_event(InboxEvent::Disconnected(id), 1).await;
     }
-    assert!(node.transport.traffic().is_empty(), "{:?}", node.transport.traffic());
+    assert!(node.transport.peer_stats().is_empty(), "{:?}", node.transport.peer_stats());
     node.stop().await;
 }
 
 #[tokio::test]
-async fn another_node_at_the_address_is_not_taken_for_the_peer() {
+async fn unexpected_node_at_peer_address_is_rejected() {
     let low = TestNode::start(1).await;
     let other = TestNode::start(3).await;
     low.transport.set_peers(&[(NodeId(2), other.address)]);
-    assert!(refusal(&low, 2).await.contains("expected at this address"));
+    assert!(
+        wait_for_rejection(&low, 2)
+            .await
+            .contains("expected node 0000000000000002 at this address")
+    );
     low.transport.set_peers(&[(NodeId(3), other.address)]);
-    low.until_event(Event::Connected(3), 1).await;
+    low.wait_for_event(InboxEvent::Connected(3), 1).await;
     assert!(!low.transport.is_connected(NodeId(2)));
     low.stop().await;
     other.stop().await;
 }
 
 #[tokio::test]
-async fn refused_nodes_are_cut_off_and_stay_off() {
+async fn rejected_node_stays_disconnected_until_allowed() {
     let low = TestNode::start(1).await;
     let high = TestNode::start(2).await;
-    connect(&[&low, &high]).await;
-    high.transport.set_refused(&BTreeMap::from([(NodeId(1), "forgotten")]));
-    high.until_event(Event::Disconnected(1), 1).await;
-    assert!(refusal(&low, 2).await.contains("forgotten"));
-    high.transport.set_refused(&BTreeMap::new());
-    // News of the peer end the wait after a refusal.
+    connect_all(&[&low, &high]).await;
+    high.transport.set_reject_list(&BTreeMap::from([(NodeId(1), "forgotten")]));
+    high.wait_for_event(InboxEvent::Disconnected(1), 1).await;
+    assert!(wait_for_rejection(&low, 2).await.contains("forgotten"));
+    high.transport.set_reject_list(&BTreeMap::new());
+    // After a rejection, the dialer waits before it tries again. Setting the peer list makes it
+    // retry immediately.
     low.transport.set_peers(&[(NodeId(2), high.address)]);
-    low.until_event(Event::Connected(2), 2).await;
-    assert_eq!(low.transport.refusals(), []);
+    low.wait_for_event(InboxEvent::Connected(2), 2).await;
+    assert_eq!(low.transport.connection_rejections(), []);
     low.stop().await;
     high.stop().await;
 }
 
 #[tokio::test]
-async fn a_connection_ends_once_it_shows_a_key_that_is_not_its_nodes() {
-    let authority = Authority::found(ClusterId(0xc1)).expect("a key");
-    let signed = authority.certificate.clone();
-    let [one, two] = [1, 2].map(|node| certified(node, &authority, &signed, &signed));
-    let keys = [one.own().key, two.own().key].map(|key| key.expect("a key"));
-    let low = TestNode::start_with(local_peer(1), listen().await, one);
-    let high = TestNode::start_with(local_peer(2), listen().await, two);
-    connect(&[&low, &high]).await;
-    // The system group may have forgotten the authority that they trust.
-    let signed = Authority::found(ClusterId(0xc1)).expect("a key").certificate;
-    // How often they have met, who finds out, and whom.
+async fn connection_with_unregistered_key_is_closed() {
+    let ca = CertificateAuthority::generate(ClusterId(0xc1)).expect("generate CA");
+    let ca_pem = ca.certificate.clone();
+    let [one, two] = [1, 2].map(|node| node_with_certificate(node, &ca, &ca_pem, &ca_pem));
+    let keys = [one.local_certificate().key_hash, two.local_certificate().key_hash]
+        .map(|key| key.expect("certificate has a key"));
+    let low = TestNode::start_with_tls(sample_peer_info(1), bind_loopback_listener().await, one);
+    let high = TestNode::start_with_tls(sample_peer_info(2), bind_loopback_listener().await, two);
+    connect_all(&[&low, &high]).await;
+    // Create a second, unrelated CA certificate to pass to `set_member_keys` below. This simulates
+    // a cluster whose list of CAs no longer includes the CA that issued the nodes' certificates.
+    let ca_pem = CertificateAuthority::generate(ClusterId(0xc1)).expect("generate CA").certificate;
+    // Test both directions. In each case, `node` detects the key mismatch, `peer` is the other
+    // node, `key` is that peer's real key, and `times` is how often the two have connected so far.
     for (times, node, peer, key) in [(1, &low, 2, keys[1]), (2, &high, 1, keys[0])] {
-        let know = |keys: &[Sha256]| {
+        let set_keys = |keys: &[Sha256]| {
             let keys = [(NodeId(peer), keys.to_vec())].into();
-            let authorities = signed.clone();
-            node.transport.set_members(MemberKeys { keys, authorities });
-            node.transport.is_known(NodeId(peer))
+            let ca_certificates = ca_pem.clone();
+            node.transport.set_member_keys(MemberKeys { keys, ca_certificates });
+            node.transport.has_registered_key(NodeId(peer))
         };
-        node.until_event(Event::Connected(peer), times).await;
-        assert!(!know(&[Sha256([7; 32])]));
-        node.until_event(Event::Disconnected(peer), times).await;
-        assert!(refusal(node, peer).await.contains("does not bear a key"));
-        // They meet again once it has heard of the key.
-        know(&[key]);
+        node.wait_for_event(InboxEvent::Connected(peer), times).await;
+        assert!(!set_keys(&[Sha256([7; 32])]));
+        node.wait_for_event(InboxEvent::Disconnected(peer), times).await;
+        assert!(wait_for_rejection(node, peer).await.contains("key is not registered"));
+        // The nodes reconnect once the key is recorded.
+        set_keys(&[key]);
         low.transport.set_peers(&[(NodeId(2), high.address)]);
-        node.until_event(Event::Connected(peer), times + 1).await;
-        assert!(node.transport.is_known(NodeId(peer)));
-        // Later keys of the peer, as while authorities change, do not end what stands.
-        assert!(know(&[Sha256([8; 32])]) && know(&[Sha256([9; 32])]));
+        node.wait_for_event(InboxEvent::Connected(peer), times + 1).await;
+        assert!(node.transport.has_registered_key(NodeId(peer)));
+        // Recording newer keys for the peer, as happens during CA rotation, must not close a
+        // connection that was established with a valid key.
+        assert!(set_keys(&[Sha256([8; 32])]) && set_keys(&[Sha256([9; 32])]));
         assert!(node.transport.is_connected(NodeId(peer)));
-        know(&[key]);
+        set_keys(&[key]);
     }
     low.stop().await;
     high.stop().await;
 }
 
 #[tokio::test]
-async fn a_peer_no_longer_listed_is_let_go_by_either_side() {
-    for releasing in [1, 2] {
+async fn removing_a_peer_from_the_list_disconnects_it_on_either_side() {
+    for unlisting in [1, 2] {
         let low = TestNode::start(1).await;
         let high = TestNode::start(2).await;
-        connect(&[&low, &high]).await;
-        let (releases, released) = if releasing == 1 { (&low, &high) } else { (&high, &low) };
-        releases.transport.set_peers(&[]);
-        releases.until_event(Event::Disconnected(released.id), 1).await;
-        released.until_event(Event::Disconnected(releases.id), 1).await;
-        assert_alternating(low.stop().await.as_ref(), 2);
-        assert_alternating(high.stop().await.as_ref(), 1);
+        connect_all(&[&low, &high]).await;
+        let (unlister, unlisted) = if unlisting == 1 { (&low, &high) } else { (&high, &low) };
+        unlister.transport.set_peers(&[]);
+        unlister.wait_for_event(InboxEvent::Disconnected(unlisted.id), 1).await;
+        unlisted.wait_for_event(InboxEvent::Disconnected(unlister.id), 1).await;
+        assert_connection_events_alternate(low.stop().await.as_ref(), 2);
+        assert_connection_events_alternate(high.stop().await.as_ref(), 1);
     }
 }
 
-/// Dials by hand, as node 1; the stream stands once its Hello has come.
-async fn dial(to: &TestNode) -> (tokio::sync::mpsc::Sender<Frame>, Streaming<Frame>) {
+/// Opens a gRPC stream to `to` while posing as node 1, without a transport, and waits for the Hello
+/// frame in response.
+async fn open_raw_peer_stream(
+    to: &TestNode,
+) -> (tokio::sync::mpsc::Sender<Frame>, Streaming<Frame>) {
     let (sender, receiver) = tokio::sync::mpsc::channel(1);
-    let first = hello(&local_peer(1), NodeId(to.id));
+    let first = build_hello(&sample_peer_info(1), NodeId(to.id));
     sender.send(Frame { hello: Some(first), ..Frame::default() }).await.unwrap();
-    let mut client =
-        PeerClient::new(dialer::connect(to.address, in_clear().to_peers()).await.unwrap());
+    let mut client = PeerClient::new(
+        dialer::connect(to.address, plaintext_tls().peer_connector()).await.unwrap(),
+    );
     let outgoing = tokio_stream::wrappers::ReceiverStream::new(receiver);
     let mut incoming = client.exchange(outgoing).await.unwrap().into_inner();
     assert!(incoming.message().await.unwrap().unwrap().hello.is_some());
@@ -189,104 +203,116 @@ async fn dial(to: &TestNode) -> (tokio::sync::mpsc::Sender<Frame>, Streaming<Fra
 }
 
 #[tokio::test]
-async fn a_new_stream_of_a_peer_replaces_the_old_one() {
+async fn new_stream_from_same_peer_replaces_the_old_stream() {
     let node = TestNode::start(2).await;
-    let (_first_sender, mut first) = dial(&node).await;
-    node.until_event(Event::Connected(1), 1).await;
-    let (_second_sender, mut second) = dial(&node).await;
-    node.until_event(Event::Connected(1), 2).await;
-    assert!(first.message().await.unwrap().is_none(), "the old stream ends");
-    node.send(1, 5).unwrap();
+    let (_first_sender, mut first) = open_raw_peer_stream(&node).await;
+    node.wait_for_event(InboxEvent::Connected(1), 1).await;
+    let (_second_sender, mut second) = open_raw_peer_stream(&node).await;
+    node.wait_for_event(InboxEvent::Connected(1), 2).await;
+    assert!(first.message().await.unwrap().is_none(), "old stream should be closed");
+    node.send_write_reply(1, 5).unwrap();
     assert_eq!(second.message().await.unwrap().unwrap().acknowledged, [5]);
     let events = node.stop().await;
-    assert_alternating(&events, 1);
-    let replaced = [Event::Connected(1), Event::Disconnected(1), Event::Connected(1)];
+    assert_connection_events_alternate(&events, 1);
+    let replaced =
+        [InboxEvent::Connected(1), InboxEvent::Disconnected(1), InboxEvent::Connected(1)];
     assert_eq!(events.events.borrow()[..3], replaced);
 }
 
 #[tokio::test]
-async fn a_malformed_frame_ends_the_stream_and_says_why() {
+async fn malformed_frame_closes_the_stream_with_a_reason() {
     let node = TestNode::start(2).await;
-    let (sender, mut incoming) = dial(&node).await;
-    let greeted = hello(&local_peer(1), NodeId(2));
-    sender.send(Frame { hello: Some(greeted), ..Frame::default() }).await.unwrap();
+    let (sender, mut incoming) = open_raw_peer_stream(&node).await;
+    let message = build_hello(&sample_peer_info(1), NodeId(2));
+    sender.send(Frame { hello: Some(message), ..Frame::default() }).await.unwrap();
     assert!(incoming.message().await.unwrap().is_none());
-    assert!(refusal(&node, 1).await.contains("a Hello after the handshake"));
+    assert!(wait_for_rejection(&node, 1).await.contains("unexpected Hello after the handshake"));
     node.stop().await;
 }
 
 #[tokio::test]
-async fn a_stranger_may_send_a_hello_and_no_more() {
+async fn oversized_hello_is_rejected() {
     let node = TestNode::start(2).await;
-    let mut greeted = hello(&local_peer(1), NodeId(2));
-    greeted.name = "x".repeat(8 << 20);
-    let first = Frame { hello: Some(greeted), ..Frame::default() };
-    let channel = dialer::connect(node.address, in_clear().to_peers()).await.unwrap();
+    let mut message = build_hello(&sample_peer_info(1), NodeId(2));
+    message.name = "x".repeat(8 << 20);
+    let first = Frame { hello: Some(message), ..Frame::default() };
+    let channel = dialer::connect(node.address, plaintext_tls().peer_connector()).await.unwrap();
     let frames = tokio_stream::iter([first]);
-    let refused = PeerClient::new(channel).exchange(frames).await.unwrap_err();
-    assert_eq!(refused.message(), "the request has more than 65536 bytes");
+    let error = PeerClient::new(channel).exchange(frames).await.unwrap_err();
+    assert_eq!(error.message(), "request exceeds 65536 bytes");
     node.stop().await;
 }
 
-struct Founder(Introduction);
+/// A [`ClusterInfoProvider`] that always returns the same cluster settings and members.
+struct FixedInfoProvider(ClusterInfo);
 
-impl Introducer for Founder {
-    fn introduce(&self, _: Option<SocketAddr>) -> Option<Introduction> {
+impl ClusterInfoProvider for FixedInfoProvider {
+    fn cluster_info(&self, _: Option<SocketAddr>) -> Option<ClusterInfo> {
         Some(self.0.clone())
     }
 }
 
-fn introduction() -> Introduction {
+fn sample_cluster_info() -> ClusterInfo {
     let replication = Replication { factor: 5, read_quorum: 2, write_quorum: 4 };
     let cluster = ClusterSettings { cluster_id: ClusterId(0xc1), partitions: 64, replication };
     let version = ProtocolVersion::OLDEST;
-    let by = (NodeId(2), 7);
+    let responder = (NodeId(2), 7);
     let members = MemberSet::default();
     let mut keys = GossipKeys::default();
-    keys.add(1, GossipKey([u64::MAX; 4]), 5);
-    Introduction { by, cluster, members, version, gossip_keys: Some(keys) }
+    keys.add_next_key(1, GossipKey([u64::MAX; 4]), 5);
+    ClusterInfo { responder, cluster, members, version, gossip_keys: Some(keys) }
 }
 
 #[test]
-fn a_cluster_that_cannot_be_is_not_joined() {
-    let changed = |change: fn(&mut wire::Introduction)| {
-        let mut told = introduce::encode(&introduction());
-        change(&mut told);
-        introduce::decode(&told, ProtocolVersion::OLDEST).is_ok()
+fn cluster_info_with_invalid_settings_is_rejected() {
+    let decodes_after = |change: fn(&mut wire::Introduction)| {
+        let mut encoded = introduce::encode_cluster_info(&sample_cluster_info());
+        change(&mut encoded);
+        introduce::decode_cluster_info(&encoded, ProtocolVersion::OLDEST).is_ok()
     };
-    assert!(changed(|_| ()));
-    assert!(!changed(|told| told.partitions = 65));
-    assert!(!changed(|told| told.partitions = 1 << 31));
-    assert!(!changed(|told| told.replication_factor = 0));
-    assert!(!changed(|told| told.write_quorum = u32::MAX));
+    assert!(decodes_after(|_| ()));
+    assert!(!decodes_after(|encoded| encoded.partitions = 65));
+    assert!(!decodes_after(|encoded| encoded.partitions = 1 << 31));
+    assert!(!decodes_after(|encoded| encoded.replication_factor = 0));
+    assert!(!decodes_after(|encoded| encoded.write_quorum = u32::MAX));
 }
 
 proptest! {
     #[test]
-    fn no_introduction_panics(
-        bytes in tampered(introduce::encode(&introduction()).encode_to_vec()),
+    fn decoding_corrupt_cluster_info_does_not_panic(
+        bytes in any_tampered_copy(introduce::encode_cluster_info(&sample_cluster_info()).encode_to_vec()),
     ) {
-        if let Ok(told) = wire::Introduction::decode(&bytes[..]) {
-            let _read = introduce::decode(&told, ProtocolVersion::OLDEST);
+        if let Ok(encoded) = wire::Introduction::decode(&bytes[..]) {
+            let _read = introduce::decode_cluster_info(&encoded, ProtocolVersion::OLDEST);
         }
     }
 }
 
 #[tokio::test]
-async fn a_seed_introduces_before_it_accepts_streams() {
-    let listener = listen().await;
+async fn seed_serves_cluster_info_before_it_accepts_peer_streams() {
+    let listener = bind_loopback_listener().await;
     let address = listener.local_addr().unwrap();
-    let accepting = PeerServer::new(Arc::new(Founder(introduction())), ByteBudget::new(1 << 20));
-    let (shutdown, server) = spawn_server(listener, Arc::clone(&accepting), in_clear());
+    let accepting = PeerServer::new(
+        Arc::new(FixedInfoProvider(sample_cluster_info())),
+        ByteBudget::new(1 << 20),
+    );
+    let (shutdown, server) = spawn_server(listener, Arc::clone(&accepting), plaintext_tls());
     let seed = format!("localhost:{}", address.port());
-    assert_eq!(introduce(&in_clear(), &seed, None, DEADLINE).await.unwrap(), introduction());
+    assert_eq!(
+        fetch_cluster_info(&plaintext_tls(), &seed, None, TIMEOUT).await.unwrap(),
+        sample_cluster_info()
+    );
 
     let low = TestNode::start(1).await;
     low.transport.set_peers(&[(NodeId(2), address)]);
-    let high = PeerTransport::new(local_peer(2), &in_clear(), Recorder::new());
-    accepting.attach(Arc::clone(&high));
-    low.until_event(Event::Connected(2), 1).await;
-    assert_eq!(low.transport.refusals(), [], "not being ready is no refusal");
+    let high = PeerTransport::new(sample_peer_info(2), &plaintext_tls(), RecordingInbox::new());
+    accepting.attach_transport(Arc::clone(&high));
+    low.wait_for_event(InboxEvent::Connected(2), 1).await;
+    assert_eq!(
+        low.transport.connection_rejections(),
+        [],
+        "an unready node should not count as a rejection"
+    );
     low.stop().await;
     high.stop().await;
     shutdown.send_replace(true);
@@ -294,34 +320,43 @@ async fn a_seed_introduces_before_it_accepts_streams() {
 }
 
 #[tokio::test]
-async fn why_a_seed_does_not_introduce_is_told_apart() {
+async fn failed_cluster_info_fetch_reports_its_cause() {
     let node = TestNode::start(1).await;
-    let not_joined =
-        introduce(&in_clear(), &node.address.to_string(), None, DEADLINE).await.unwrap_err();
+    let not_joined = fetch_cluster_info(&plaintext_tls(), &node.address.to_string(), None, TIMEOUT)
+        .await
+        .unwrap_err();
     assert_eq!(not_joined, format!("seed {} has not joined a cluster yet", node.address));
-    let gone = node.address;
+    let stopped_address = node.address;
     node.stop().await;
-    let unreachable = introduce(&in_clear(), &gone.to_string(), None, DEADLINE).await.unwrap_err();
-    assert!(unreachable.starts_with(&format!("cannot reach seed {gone}: ")), "{unreachable}");
-    // A listener that never answers.
-    let silent = listen().await;
+    let unreachable =
+        fetch_cluster_info(&plaintext_tls(), &stopped_address.to_string(), None, TIMEOUT)
+            .await
+            .unwrap_err();
+    assert!(
+        unreachable.starts_with(&format!("cannot reach seed {stopped_address}: ")),
+        "{unreachable}"
+    );
+    // A listener that never responds.
+    let silent = bind_loopback_listener().await;
     let address = silent.local_addr().unwrap().to_string();
-    let silent =
-        introduce(&in_clear(), &address, None, Duration::from_millis(100)).await.unwrap_err();
+    let silent = fetch_cluster_info(&plaintext_tls(), &address, None, Duration::from_millis(100))
+        .await
+        .unwrap_err();
     assert!(silent.starts_with(&format!("cannot reach seed {address}: ")), "{silent}");
 }
 
 #[tokio::test]
-async fn stopping_joins_every_task_and_ends_every_connection() {
+async fn stopping_transport_ends_all_tasks_and_connections() {
     let low = TestNode::start(1).await;
     let high = TestNode::start(2).await;
-    connect(&[&low, &high]).await;
-    // One more peer that cannot be reached, so that a dialer waits.
-    low.transport.set_peers(&[(NodeId(2), high.address), (NodeId(3), closed_address().await)]);
+    connect_all(&[&low, &high]).await;
+    // Add an unreachable peer, so that a dialer is in backoff during the stop.
+    low.transport
+        .set_peers(&[(NodeId(2), high.address), (NodeId(3), address_without_listener().await)]);
     low.transport.stop().await;
     assert!(!low.transport.is_connected(NodeId(2)));
-    let told = low.inbox.events.borrow().clone();
-    assert_eq!(told.last(), Some(&Event::Disconnected(2)));
+    let events = low.inbox.events.borrow().clone();
+    assert_eq!(events.last(), Some(&InboxEvent::Disconnected(2)));
     low.transport.set_peers(&[(NodeId(2), high.address)]);
     low.transport.stop().await;
 
@@ -329,10 +364,10 @@ async fn stopping_joins_every_task_and_ends_every_connection() {
     shutdown.send_replace(true);
     server.await.unwrap();
     drop(transport);
-    assert_eq!(Arc::strong_count(&inbox), 1, "no task holds the inbox any longer");
+    assert_eq!(Arc::strong_count(&inbox), 1, "no task should still hold the inbox");
     high.stop().await;
 }
 
-async fn closed_address() -> SocketAddr {
-    listen().await.local_addr().unwrap()
+async fn address_without_listener() -> SocketAddr {
+    bind_loopback_listener().await.local_addr().unwrap()
 }

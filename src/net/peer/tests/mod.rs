@@ -1,4 +1,4 @@
-//! Transports on real sockets of the loopback interface.
+//! Test harness for peer transports on loopback sockets.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -10,103 +10,109 @@ use tokio::task::JoinHandle;
 
 use super::*;
 use crate::net::budget::ByteBudget;
-use crate::net::peer::introduce::Introduction;
-use crate::net::peer::server::{Introducer, PeerServer, serve};
-use crate::protocol::compatibility::{ProtocolVersion, Spoken};
-use crate::protocol::message::{RequestId, Stored, WriteReply};
-use crate::tls::tests::in_clear;
+use crate::net::peer::introduce::ClusterInfo;
+use crate::net::peer::server::{ClusterInfoProvider, PeerServer, serve};
+use crate::protocol::compatibility::{AdvertisedVersions, ProtocolVersion};
+use crate::protocol::message::{RequestId, WriteAck, WriteReply};
+use crate::tls::tests::plaintext_tls;
 use crate::types::{ClusterId, Incarnation};
 
 mod exchange;
 mod lifecycle;
 
-/// Generous: only a failing test waits this long.
-const DEADLINE: Duration = Duration::from_secs(20);
+/// The timeout for expected events. It is generous, because only a failing test waits this long.
+const TIMEOUT: Duration = Duration::from_secs(20);
 
+/// A callback from the transport, as recorded by [`RecordingInbox`].
 #[derive(Clone, Debug, PartialEq)]
-enum Event {
+enum InboxEvent {
     Connected(u64),
     Disconnected(u64),
     Messages(u64, Vec<Message>),
 }
 
-/// Keeps what it is told, in order. While the gate is locked, messages block.
-struct Recorder {
-    events: watch::Sender<Vec<Event>>,
+/// An inbox that records events in order. Message delivery blocks while `gate` is locked.
+struct RecordingInbox {
+    events: watch::Sender<Vec<InboxEvent>>,
     gate: Mutex<()>,
 }
 
-impl Recorder {
+impl RecordingInbox {
     fn new() -> Arc<Self> {
-        Arc::new(Recorder { events: watch::Sender::default(), gate: Mutex::default() })
+        Arc::new(RecordingInbox { events: watch::Sender::default(), gate: Mutex::default() })
     }
 
-    fn note(&self, event: Event) {
+    fn record(&self, event: InboxEvent) {
         self.events.send_modify(|events| events.push(event));
     }
 }
 
-impl Inbox for Recorder {
+impl Inbox for RecordingInbox {
     fn on_messages(&self, from: NodeId, messages: Vec<Message>) {
-        // A worker that stood still here could leave the runtime with none that minds its clock.
+        // If the test holds `gate`, wait for it inside `block_in_place`. Blocking a worker thread
+        // directly could leave the runtime without a worker to drive its timers.
         let wait = || tokio::task::block_in_place(|| self.gate.lock());
         let _open = self.gate.try_lock().unwrap_or_else(wait);
-        self.note(Event::Messages(from.0, messages));
+        self.record(InboxEvent::Messages(from.0, messages));
     }
 
     fn on_connected(&self, peer: NodeId) {
-        self.note(Event::Connected(peer.0));
+        self.record(InboxEvent::Connected(peer.0));
     }
 
     fn on_disconnected(&self, peer: NodeId) {
-        self.note(Event::Disconnected(peer.0));
+        self.record(InboxEvent::Disconnected(peer.0));
     }
 }
 
-struct NotJoined;
+/// The [`ClusterInfoProvider`] of a node that has not joined a cluster yet.
+struct UnjoinedInfoProvider;
 
-impl Introducer for NotJoined {
-    fn introduce(&self, _: Option<SocketAddr>) -> Option<Introduction> {
+impl ClusterInfoProvider for UnjoinedInfoProvider {
+    fn cluster_info(&self, _: Option<SocketAddr>) -> Option<ClusterInfo> {
         None
     }
 }
 
-/// One node: a transport and the server that accepts for it.
+/// A transport and its peer server.
 struct TestNode {
     id: u64,
     address: SocketAddr,
-    inbox: Arc<Recorder>,
+    inbox: Arc<RecordingInbox>,
     transport: Arc<PeerTransport>,
     shutdown: watch::Sender<bool>,
     server: JoinHandle<()>,
 }
 
-fn local_peer(id: u64) -> LocalPeer {
-    LocalPeer {
+fn sample_peer_info(id: u64) -> PeerInfo {
+    PeerInfo {
         cluster_id: ClusterId(0xc1),
         node_id: NodeId(id),
         incarnation: Incarnation(id),
         name: format!("node-{id}"),
         partitions: 256,
         settings: BTreeMap::default(),
-        versions: Spoken { active: ProtocolVersion::NEWEST, newest: ProtocolVersion::NEWEST },
+        versions: AdvertisedVersions {
+            active: ProtocolVersion::NEWEST,
+            newest: ProtocolVersion::NEWEST,
+        },
     }
 }
 
-async fn listen() -> TcpListener {
+async fn bind_loopback_listener() -> TcpListener {
     TcpListener::bind("127.0.0.1:0").await.unwrap()
 }
 
-/// Serves until the sender says so.
+/// Spawns a peer server that runs until the returned sender is set to true.
 fn spawn_server(
     listener: TcpListener,
     server: Arc<PeerServer>,
-    tls: Arc<Tls>,
+    tls: Arc<NodeTls>,
 ) -> (watch::Sender<bool>, JoinHandle<()>) {
     let shutdown = watch::Sender::new(false);
-    let mut told = shutdown.subscribe();
+    let mut shutdown_rx = shutdown.subscribe();
     let signal = async move {
-        let _ = told.wait_for(|stop| *stop).await;
+        let _ = shutdown_rx.wait_for(|stop| *stop).await;
     };
     let served = async move { serve(listener, server, tls, signal).await };
     (shutdown, tokio::spawn(served))
@@ -114,55 +120,61 @@ fn spawn_server(
 
 impl TestNode {
     async fn start(id: u64) -> TestNode {
-        TestNode::start_as(local_peer(id), listen().await)
+        TestNode::start_with_peer_info(sample_peer_info(id), bind_loopback_listener().await)
     }
 
-    fn start_as(local: LocalPeer, listener: TcpListener) -> TestNode {
-        TestNode::start_with(local, listener, in_clear())
+    fn start_with_peer_info(local: PeerInfo, listener: TcpListener) -> TestNode {
+        TestNode::start_with_tls(local, listener, plaintext_tls())
     }
 
-    fn start_with(local: LocalPeer, listener: TcpListener, tls: Arc<Tls>) -> TestNode {
+    fn start_with_tls(local: PeerInfo, listener: TcpListener, tls: Arc<NodeTls>) -> TestNode {
         let id = local.node_id.0;
         let address = listener.local_addr().unwrap();
-        let inbox = Recorder::new();
+        let inbox = RecordingInbox::new();
         let transport = PeerTransport::new(local, &tls, inbox.clone());
-        let accepting = PeerServer::new(Arc::new(NotJoined), ByteBudget::new(1 << 20));
-        accepting.attach(Arc::clone(&transport));
+        let accepting = PeerServer::new(Arc::new(UnjoinedInfoProvider), ByteBudget::new(1 << 20));
+        accepting.attach_transport(Arc::clone(&transport));
         let (shutdown, server) = spawn_server(listener, accepting, tls);
         TestNode { id, address, inbox, transport, shutdown, server }
     }
 
-    fn send(&self, to: u64, request: u64) -> Result<(), SendError> {
-        self.transport.send(NodeId(to), Class::Client, reply(request))
+    fn send_write_reply(&self, to: u64, request: u64) -> Result<(), SendError> {
+        self.transport.send(NodeId(to), TrafficClass::Client, sample_write_reply(request))
     }
 
-    /// Waits until the events satisfy the condition; returns what it finds in them.
-    async fn until<T>(&self, what: &str, find: impl Fn(&[Event]) -> Option<T>) -> T {
+    /// Waits until `find` returns a value for the recorded events, and returns that value.
+    async fn wait_until<T>(
+        &self,
+        description: &str,
+        find: impl Fn(&[InboxEvent]) -> Option<T>,
+    ) -> T {
         let mut events = self.inbox.events.subscribe();
         let found = events.wait_for(|events| find(events).is_some());
-        if tokio::time::timeout(DEADLINE, found).await.is_err() {
-            panic!("node {}: {what}; events: {:?}", self.id, self.inbox.events.borrow());
+        if tokio::time::timeout(TIMEOUT, found).await.is_err() {
+            panic!("node {}: {description}; events: {:?}", self.id, self.inbox.events.borrow());
         }
         let events = self.inbox.events.borrow();
         find(&events).unwrap()
     }
 
-    async fn until_event(&self, event: Event, times: usize) {
-        let count = |events: &[Event]| events.iter().filter(|it| **it == event).count();
-        let enough = |events: &[Event]| (count(events) >= times).then_some(());
-        self.until(&format!("waits for {times} × {event:?}"), enough).await;
+    async fn wait_for_event(&self, event: InboxEvent, times: usize) {
+        let count =
+            |events: &[InboxEvent]| events.iter().filter(|recorded| **recorded == event).count();
+        let enough = |events: &[InboxEvent]| (count(events) >= times).then_some(());
+        self.wait_until(&format!("timed out waiting for {times} × {event:?}"), enough).await;
     }
 
-    /// The requests of the replies that came from a peer, once there are so many.
-    async fn received(&self, from: u64, count: usize) -> Vec<u64> {
-        let enough = |events: &[Event]| {
-            let requests = requests_from(from, events);
+    /// Waits for `count` messages from a peer, and returns their request IDs.
+    async fn wait_for_request_ids(&self, from: u64, count: usize) -> Vec<u64> {
+        let enough = |events: &[InboxEvent]| {
+            let requests = request_ids_received_from(from, events);
             (requests.len() >= count).then_some(requests)
         };
-        self.until(&format!("waits for {count} messages of {from}"), enough).await
+        self.wait_until(&format!("timed out waiting for {count} messages from {from}"), enough)
+            .await
     }
 
-    async fn stop(self) -> Arc<Recorder> {
+    async fn stop(self) -> Arc<RecordingInbox> {
         self.shutdown.send_replace(true);
         self.transport.stop().await;
         self.server.await.unwrap();
@@ -170,19 +182,22 @@ impl TestNode {
     }
 }
 
-fn reply(request: u64) -> Message {
-    Message::WriteReply(WriteReply { request: RequestId(request), outcome: Ok(Stored::default()) })
+fn sample_write_reply(request: u64) -> Message {
+    Message::WriteReply(WriteReply {
+        request: RequestId(request),
+        outcome: Ok(WriteAck::default()),
+    })
 }
 
-fn requests_from(from: u64, events: &[Event]) -> Vec<u64> {
+fn request_ids_received_from(from: u64, events: &[InboxEvent]) -> Vec<u64> {
     let messages = events.iter().filter_map(|event| match event {
-        Event::Messages(peer, messages) if *peer == from => Some(messages),
+        InboxEvent::Messages(peer, messages) if *peer == from => Some(messages),
         _ => None,
     });
-    messages.flatten().filter_map(request_of).collect()
+    messages.flatten().filter_map(request_id_of_message).collect()
 }
 
-fn request_of(message: &Message) -> Option<u64> {
+fn request_id_of_message(message: &Message) -> Option<u64> {
     match message {
         Message::WriteReply(reply) => Some(reply.request.0),
         Message::Write(write) => Some(write.request.0),
@@ -190,8 +205,8 @@ fn request_of(message: &Message) -> Option<u64> {
     }
 }
 
-/// Lists all nodes as peers of each, and waits until every pair is connected.
-async fn connect(nodes: &[&TestNode]) {
+/// Gives every node the full peer list, and waits until all pairs are connected.
+async fn connect_all(nodes: &[&TestNode]) {
     let peers: Vec<(NodeId, SocketAddr)> =
         nodes.iter().map(|node| (NodeId(node.id), node.address)).collect();
     for node in nodes {
@@ -199,20 +214,20 @@ async fn connect(nodes: &[&TestNode]) {
     }
     for node in nodes {
         for peer in nodes.iter().filter(|peer| peer.id != node.id) {
-            node.until_event(Event::Connected(peer.id), 1).await;
+            node.wait_for_event(InboxEvent::Connected(peer.id), 1).await;
         }
     }
 }
 
-/// Connections begin and end in turns, and nothing comes from a peer outside of them.
-fn assert_alternating(inbox: &Recorder, peer: u64) {
+/// Asserts that connect and disconnect events for `peer` alternate.
+fn assert_connection_events_alternate(inbox: &RecordingInbox, peer: u64) {
     let mut connected = false;
     for event in inbox.events.borrow().iter() {
         match event {
-            Event::Connected(id) if *id == peer => {
+            InboxEvent::Connected(id) if *id == peer => {
                 assert!(!std::mem::replace(&mut connected, true), "connected twice");
             }
-            Event::Disconnected(id) if *id == peer => {
+            InboxEvent::Disconnected(id) if *id == peer => {
                 assert!(std::mem::replace(&mut connected, false), "disconnected twice");
             }
             _ => {}

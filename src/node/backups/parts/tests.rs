@@ -8,140 +8,156 @@ use tempfile::TempDir;
 use super::*;
 use crate::config::{Config, Replication};
 use crate::net::gossip::tests::free_address;
-use crate::node::launch::launch;
+use crate::node::launch::launch_node;
 use crate::node::service::Node;
 use crate::protocol::kv::{Reply, SetUpdate};
 use crate::protocol::system::SystemCommand;
-use crate::protocol::system::backups::{BackupCommand, Restoration};
-use crate::protocol::system::settings::LimitsAsked;
-use crate::types::Merge;
+use crate::protocol::system::backups::{BackupCommand, RestoreTarget};
+use crate::protocol::system::limits::LimitOptions;
+use crate::types::MergeStrategy;
 
-/// Generous: only a failing test waits this long.
-const DEADLINE: Duration = Duration::from_secs(60);
+/// A generous timeout, which only a failing test reaches.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 const PARTITIONS: u16 = 4;
 
-/// A cluster of one node, and a place for its backups, which are encrypted.
-struct Place {
+/// A single-node cluster with a directory for encrypted backups.
+struct BackupFixture {
     node: Arc<Node>,
-    folder: TempDir,
+    dir: TempDir,
 }
 
-impl Place {
-    async fn new() -> Place {
-        let folder = tempfile::tempdir().unwrap();
-        let key_file = folder.path().join("key");
+impl BackupFixture {
+    async fn new() -> BackupFixture {
+        let dir = tempfile::tempdir().unwrap();
+        let key_file = dir.path().join("key");
         fs::write(&key_file, "0f".repeat(32)).unwrap();
         fs::set_permissions(&key_file, Permissions::from_mode(0o600)).unwrap();
         let config = Config {
             name: "n".to_owned(),
-            data_dir: folder.path().join("data"),
+            data_dir: dir.path().join("data"),
             listen: free_address(),
             peer_listen: free_address(),
             partitions: PARTITIONS.into(),
-            replication: Some(Replication::majority_of(1)),
+            replication: Some(Replication::with_majority_quorums(1)),
             backup_key_file: Some(key_file),
             ..Config::default()
         };
-        let node = launch(config).await.unwrap();
+        let node = launch_node(config).await.unwrap();
         let ready = async {
-            while !node.serving().ready {
+            while !node.readiness().ready {
                 tokio::task::yield_now().await;
             }
         };
-        tokio::time::timeout(DEADLINE, ready).await.unwrap();
-        std::fs::create_dir(folder.path().join("backups")).unwrap();
-        Place { node, folder }
+        tokio::time::timeout(TIMEOUT, ready).await.unwrap();
+        std::fs::create_dir(dir.path().join("backups")).unwrap();
+        BackupFixture { node, dir }
     }
 
-    fn backups(&self) -> &Backups {
+    fn backup_worker(&self) -> &BackupWorker {
         &self.node.dispatcher.attached.get().unwrap().backups
     }
 
-    async fn create(&self, name: &str, mode: Mode, merge: Merge) -> KeyspaceId {
-        let limits = LimitsAsked::default();
+    async fn create_keyspace(&self, name: &str, mode: Mode, merge: MergeStrategy) -> KeyspaceId {
+        let limits = LimitOptions::default();
         let replication = None;
         let keyspace = name.to_owned();
         let command =
             SystemCommand::CreateKeyspace { name: keyspace, mode, merge, replication, limits };
-        let made =
-            self.node.decide_here(command, None, |_, state| Some(state.keyspace_named(name)?.id));
-        made.await.unwrap()
+        let created = self.node.propose_and_wait_until_applied(command, None, |_, state| {
+            Some(state.keyspace_named(name)?.id)
+        });
+        created.await.unwrap()
     }
 
-    async fn write(&self, backup: &str, of: (&str, u16), base: Option<&Part>) -> Part {
-        let place = self.folder.path().join("backups").display().to_string();
-        let state = self.node.system().unwrap();
-        let keyspace = state.keyspace_named(of.0).unwrap();
-        let wish = PartWish {
+    async fn back_up_partition(
+        &self,
+        backup: &str,
+        keyspace_name: &str,
+        partition: u16,
+        base: Option<&BackupPart>,
+    ) -> BackupPart {
+        let destination = self.dir.path().join("backups").display().to_string();
+        let state = self.node.system_state().unwrap();
+        let keyspace = state.keyspace_named(keyspace_name).unwrap();
+        let request = PartitionBackupRequest {
             backup: backup.to_owned(),
-            keyspace: of.0.to_owned(),
-            place: (keyspace.id, PartitionId(of.1)),
+            keyspace: keyspace_name.to_owned(),
+            partition: (keyspace.id, PartitionId(partition)),
             base: base.cloned(),
-            keys: self.backups().keys().await.unwrap().mark(),
+            key_fingerprint: self
+                .backup_worker()
+                .read_encryption_keys()
+                .await
+                .unwrap()
+                .fingerprint(),
         };
-        self.backups().write_part(&place, &wish).await.unwrap()
+        self.backup_worker().write_partition_backup(&destination, &request).await.unwrap()
     }
 
-    async fn restore(&self, backup: &str, part: &Part, into: KeyspaceId) -> u64 {
-        let source = self.folder.path().join("backups").display().to_string();
-        self.backups().restore_part(&source, backup, part, into).await.unwrap()
+    async fn restore_partition(&self, backup: &str, part: &BackupPart, into: KeyspaceId) -> u64 {
+        let source = self.dir.path().join("backups").display().to_string();
+        self.backup_worker().restore_partition_backup(&source, backup, part, into).await.unwrap()
     }
 }
 
-async fn call(node: &Node, keyspace: &str, key: &str, operation: Operation) -> Reply {
+async fn execute_operation(node: &Node, keyspace: &str, key: &str, operation: Operation) -> Reply {
     let keyspace = Some(Arc::from(keyspace));
-    let timeout = Some(DEADLINE);
+    let timeout = Some(TIMEOUT);
     let options = RequestOptions { keyspace, timeout, ..RequestOptions::default() };
     node.call(Request { key: Key::from(key), operation, options }).await.unwrap()
 }
 
-async fn get(node: &Node, keyspace: &str, key: &str) -> Option<Bytes> {
-    call(node, keyspace, key, Operation::Get { one: false }).await.value
+async fn read_value(node: &Node, keyspace: &str, key: &str) -> Option<Bytes> {
+    execute_operation(node, keyspace, key, Operation::Get { one: false }).await.value
 }
 
-/// The two keys of a pair lie in one partition, and far apart in the order of keys.
-fn pair(number: usize) -> [String; 2] {
+/// Returns two keys that are in the same partition but far apart in key order.
+fn key_pair_in_same_partition(number: usize) -> [String; 2] {
     ["a", "b"].map(|half| format!("{{t}}{half}/{number:03}"))
 }
 
-/// Gives both keys of a pair the same value, or takes it away from both.
-async fn change(node: &Node, number: usize, value: Option<u64>) {
-    // Large, so that the partition is read in many pages.
+/// Atomically sets the two keys returned by `key_pair_in_same_partition(number)` to the same value,
+/// or deletes both if `value` is `None`.
+async fn write_key_pair_atomically(node: &Node, number: usize, value: Option<u64>) {
+    // Use large values, so that the partition spans many pages.
     let action = value.map(|value| Action::Put(Bytes::from(format!("{value:04096}"))));
     let action = action.unwrap_or(Action::Delete);
-    let keys = pair(number);
-    let steps = keys.clone().map(|key| (Key::from(key), action.clone()));
-    call(node, "pairs", &keys[0], Operation::Transact(steps.to_vec())).await;
+    let keys = key_pair_in_same_partition(number);
+    let operations = keys.clone().map(|key| (Key::from(key), action.clone()));
+    execute_operation(node, "pairs", &keys[0], Operation::Transact(operations.to_vec())).await;
 }
 
-/// The values that a keyspace has of a pair, as far as they are there.
-async fn values(node: &Node, keyspace: &str, number: usize) -> [Option<u64>; 2] {
-    let number_of = |value: Bytes| std::str::from_utf8(&value).unwrap().parse().unwrap();
-    let [a, b] = pair(number);
-    [get(node, keyspace, &a).await.map(number_of), get(node, keyspace, &b).await.map(number_of)]
+/// Reads the values of the two keys returned by `key_pair_in_same_partition(number)`.
+async fn read_key_pair(node: &Node, keyspace: &str, number: usize) -> [Option<u64>; 2] {
+    let parse = |value: Bytes| std::str::from_utf8(&value).unwrap().parse().unwrap();
+    let [a, b] = key_pair_in_same_partition(number);
+    [
+        read_value(node, keyspace, &a).await.map(parse),
+        read_value(node, keyspace, &b).await.map(parse),
+    ]
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn sets_and_ends_of_strong_keyspaces_are_restored() {
-    let place = Place::new().await;
-    let node = &place.node;
-    place.create("kinds", Mode::Strong, Merge::Lww).await;
+async fn restore_of_strong_keyspace_keeps_set_values_and_expiry_times() {
+    let fixture = BackupFixture::new().await;
+    let node = &fixture.node;
+    fixture.create_keyspace("kinds", Mode::Strong, MergeStrategy::Lww).await;
     let keys = ["{t}set", "{t}ending", "{t}ended"];
     let add = [Bytes::from("b"), Bytes::from("a")].into();
     let update = SetUpdate { add, ..SetUpdate::default() };
-    call(node, "kinds", keys[0], Operation::UpdateSet(update)).await;
+    execute_operation(node, "kinds", keys[0], Operation::UpdateSet(update)).await;
     for (key, ttl) in [(keys[1], Duration::from_secs(3600)), (keys[2], Duration::from_millis(1))] {
         let put = Operation::Put { value: Bytes::from("v"), ttl: Some(ttl) };
-        call(node, "kinds", key, put).await;
+        execute_operation(node, "kinds", key, put).await;
     }
-    let partitioning = place.backups().gate.topology.load().ring.partitioning();
-    let of = ("kinds", partitioning.of_tagged(&Key::from("{t}")).0);
-    let part = place.write("whole", of, None).await;
-    let copy = place.create("copy", Mode::Strong, Merge::Lww).await;
-    place.restore("whole", &part, copy).await;
+    let partitioning = fixture.backup_worker().ownership.topology.load().ring.partitioning();
+    let target = partitioning.partition_for_tagged_key(&Key::from("{t}")).0;
+    let part = fixture.back_up_partition("whole", "kinds", target, None).await;
+    let copy = fixture.create_keyspace("copy", Mode::Strong, MergeStrategy::Lww).await;
+    fixture.restore_partition("whole", &part, copy).await;
     let read = async |keyspace, key| {
-        let read = call(node, keyspace, key, Operation::Get { one: false }).await;
+        let read = execute_operation(node, keyspace, key, Operation::Get { one: false }).await;
         (read.value.clone(), read.elements(), read.receipt.expires_at)
     };
     for key in &keys[..2] {
@@ -154,17 +170,18 @@ async fn sets_and_ends_of_strong_keyspaces_are_restored() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_strong_partition_is_copied_and_restored_without_a_torn_transaction() {
+async fn strong_keyspace_backup_never_contains_a_partial_transaction() {
     const PAIRS: usize = 150;
-    let place = Place::new().await;
-    let node = &place.node;
-    place.create("pairs", Mode::Strong, Merge::Lww).await;
+    let fixture = BackupFixture::new().await;
+    let node = &fixture.node;
+    fixture.create_keyspace("pairs", Mode::Strong, MergeStrategy::Lww).await;
     for number in 0..PAIRS {
-        change(node, number, Some(1)).await;
+        write_key_pair_atomically(node, number, Some(1)).await;
     }
-    let partitioning = place.backups().gate.topology.load().ring.partitioning();
-    let of = ("pairs", partitioning.of_tagged(&Key::from("{t}")).0);
+    let partitioning = fixture.backup_worker().ownership.topology.load().ring.partitioning();
+    let target = partitioning.partition_for_tagged_key(&Key::from("{t}")).0;
 
+    // Take a full and an incremental backup while another task keeps writing.
     let stop = Arc::new(AtomicBool::new(false));
     let writing = Arc::clone(node);
     let stopped = Arc::clone(&stop);
@@ -172,175 +189,202 @@ async fn a_strong_partition_is_copied_and_restored_without_a_torn_transaction() 
         let mut value = 1;
         while !stopped.load(SeqCst) {
             value += 1;
-            change(&writing, 2 + value as usize % (PAIRS - 2), Some(value)).await;
+            write_key_pair_atomically(&writing, 2 + value as usize % (PAIRS - 2), Some(value))
+                .await;
         }
         value
     });
-    let whole = place.write("whole", of, None).await;
-    change(node, 0, None).await;
-    change(node, 1, Some(0)).await;
-    let later = place.write("later", of, Some(&whole)).await;
+    let full = fixture.back_up_partition("whole", "pairs", target, None).await;
+    write_key_pair_atomically(node, 0, None).await;
+    write_key_pair_atomically(node, 1, Some(0)).await;
+    let later = fixture.back_up_partition("later", "pairs", target, Some(&full)).await;
     stop.store(true, SeqCst);
-    assert!(writer.await.unwrap() > 10, "nothing happened meanwhile");
-    assert_eq!((whole.since, later.since), (None, Some(whole.through)));
+    assert!(writer.await.unwrap() > 10, "too few writes ran during the backups");
+    assert_eq!((full.since, later.since), (None, Some(full.through)));
 
-    let copy = place.create("copy", Mode::Strong, Merge::Lww).await;
-    place.restore("whole", &whole, copy).await;
-    let first = [values(node, "copy", 0).await, values(node, "copy", 1).await];
-    assert_eq!(first, [[Some(1); 2]; 2], "as it was before they were changed");
+    // Restore the full backup and then the incremental one. Both keys of each pair must always have
+    // the same value, and restoring a backup a second time must change nothing.
+    let copy = fixture.create_keyspace("copy", Mode::Strong, MergeStrategy::Lww).await;
+    fixture.restore_partition("whole", &full, copy).await;
+    let first = [read_key_pair(node, "copy", 0).await, read_key_pair(node, "copy", 1).await];
+    assert_eq!(first, [[Some(1); 2]; 2], "the full backup has the values from before the changes");
     let mut sums = Vec::new();
-    for (backup, part) in [("whole", &whole), ("later", &later), ("later", &later)] {
-        place.restore(backup, part, copy).await;
+    for (backup, part) in [("whole", &full), ("later", &later), ("later", &later)] {
+        fixture.restore_partition(backup, part, copy).await;
         let mut sum = 0;
         for number in 0..PAIRS {
-            let [a, b] = values(node, "copy", number).await;
+            let [a, b] = read_key_pair(node, "copy", number).await;
             assert_eq!(a, b, "pair {number} is torn in {backup}");
             sum += a.unwrap_or_default();
         }
         sums.push(sum);
     }
     assert!(sums[0] < sums[1] && sums[1] == sums[2], "{sums:?}");
-    assert_eq!(values(node, "copy", 0).await, [None; 2]);
-    assert_eq!(values(node, "copy", 1).await, [Some(0); 2]);
+    assert_eq!(read_key_pair(node, "copy", 0).await, [None; 2]);
+    assert_eq!(read_key_pair(node, "copy", 1).await, [Some(0); 2]);
     node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_part_adds_to_none_from_another_life_of_its_group() {
-    let place = Place::new().await;
-    let node = &place.node;
-    place.create("strong", Mode::Strong, Merge::Lww).await;
-    call(node, "strong", "k", Operation::Put { value: Bytes::from("v"), ttl: None }).await;
-    let partitioning = place.backups().gate.topology.load().ring.partitioning();
-    let partition = partitioning.of_tagged(&Key::from("k"));
-    let of = ("strong", partition.0);
-    let group = GroupId::of(partition);
-    let before = place.write("before", of, None).await;
+async fn forced_recovery_makes_next_backup_non_incremental() {
+    let fixture = BackupFixture::new().await;
+    let node = &fixture.node;
+    fixture.create_keyspace("strong", Mode::Strong, MergeStrategy::Lww).await;
+    execute_operation(node, "strong", "k", Operation::Put { value: Bytes::from("v"), ttl: None })
+        .await;
+    let partitioning = fixture.backup_worker().ownership.topology.load().ring.partitioning();
+    let partition = partitioning.partition_for_tagged_key(&Key::from("k"));
+    let target = partition.0;
+    let group = GroupId::from_partition(partition);
+    let before = fixture.back_up_partition("before", "strong", target, None).await;
 
-    let groups = [(group, node.system().unwrap().groups()[&group].generation)].into();
-    let command = SystemCommand::RecoverGroups { node: place.backups().gate.own, groups };
-    let recovered = node.decide_here(command, None, |_, state| state.groups()[&group].survivor);
+    // Force a recovery of the Raft group from one surviving replica, as if the group had lost its
+    // majority.
+    let groups = [(group, node.system_state().unwrap().groups()[&group].generation)].into();
+    let command =
+        SystemCommand::RecoverGroups { node: fixture.backup_worker().ownership.local_id, groups };
+    let recovered = node
+        .propose_and_wait_until_applied(command, None, |_, state| state.groups()[&group].survivor);
     let survivor = recovered.await.unwrap();
-    let goes_on = async {
-        while !node.groups().await.iter().any(|it| it.replica == survivor && it.leader.is_some()) {
+    let recovered_leader = async {
+        while !node
+            .group_statuses()
+            .await
+            .iter()
+            .any(|status| status.replica == survivor && status.leader.is_some())
+        {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(DEADLINE, goes_on).await.unwrap();
-    assert_eq!(get(node, "strong", "k").await, Some(Bytes::from("v")));
-    let after = place.write("after", of, Some(&before)).await;
-    let later = place.write("later", of, Some(&after)).await;
+    tokio::time::timeout(TIMEOUT, recovered_leader).await.unwrap();
+    assert_eq!(read_value(node, "strong", "k").await, Some(Bytes::from("v")));
+    let after = fixture.back_up_partition("after", "strong", target, Some(&before)).await;
+    let later = fixture.back_up_partition("later", "strong", target, Some(&after)).await;
     assert_eq!((after.since, later.since), (None, Some(after.through)));
     assert!(after.rows > 0);
     node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn work_at_a_restoration_ends_when_it_is_begun_again_or_over() {
-    let place = Place::new().await;
-    let node = &place.node;
-    let into = [place.create("strong", Mode::Strong, Merge::Lww).await];
-    let decide = async |command: BackupCommand| {
-        let decided = node.decide_here(SystemCommand::Backup(command), None, |_, _| Some(()));
-        decided.await.unwrap();
+async fn restore_work_stops_when_superseded_or_finished() {
+    let fixture = BackupFixture::new().await;
+    let node = &fixture.node;
+    let into = [fixture.create_keyspace("strong", Mode::Strong, MergeStrategy::Lww).await];
+    let propose = async |command: BackupCommand| {
+        let applied =
+            node.propose_and_wait_until_applied(SystemCommand::Backup(command), None, |_, _| {
+                Some(())
+            });
+        applied.await.unwrap();
     };
-    // Always from one backup, as when another node goes on.
-    let begin = async |run: u64| {
-        let keyspace = node.system().unwrap().keyspace(into[0]).unwrap().clone();
-        let keyspaces = vec![Restoration::new(keyspace, None, true)];
+    // Starts a restore attempt. Every attempt uses the same backup, as happens when another node
+    // resumes an interrupted restore.
+    let start = async |run: u64| {
+        let keyspace = node.system_state().unwrap().keyspace(into[0]).unwrap().clone();
+        let keyspaces = vec![RestoreTarget::new(keyspace, None, true)];
         let backup = "a".to_owned();
         let run = Some(run);
-        decide(BackupCommand::Restore { backup, keyspaces, run }).await;
+        propose(BackupCommand::Restore { backup, keyspaces, run }).await;
     };
     let work = |run: u64| {
         let endless = pending::<Result<(), String>>();
-        let work = place.backups().unless_displaced((&into, run), endless);
-        tokio::time::timeout(DEADLINE, work)
+        let work = fixture.backup_worker().run_unless_superseded(&into, run, endless);
+        tokio::time::timeout(TIMEOUT, work)
     };
-    begin(1).await;
-    let (ended, ()) = tokio::join!(work(1), begin(2));
-    assert!(ended.unwrap().unwrap_err().contains("another restoration"));
-    let is_begun = AtomicBool::new(false);
+    start(1).await;
+    let (ended, ()) = tokio::join!(work(1), start(2));
+    assert!(ended.unwrap().unwrap_err().contains("another restore"));
+    let has_started = AtomicBool::new(false);
     let late = async {
-        is_begun.store(true, SeqCst);
+        has_started.store(true, SeqCst);
         Ok(())
     };
-    let late = place.backups().unless_displaced((&into, 1), late).await;
-    assert!(late.is_err() && !is_begun.load(SeqCst), "it had waited for its turn");
-    let later = place.backups().unless_displaced((&into, 2), ready(Ok(5)));
+    let late = fixture.backup_worker().run_unless_superseded(&into, 1, late).await;
+    assert!(late.is_err() && !has_started.load(SeqCst), "work of a superseded run must not start");
+    let later = fixture.backup_worker().run_unless_superseded(&into, 2, ready(Ok(5)));
     assert_eq!(later.await, Ok(5));
-    let over = BackupCommand::Restored { keyspaces: into.into(), run: Some(2), backup: None };
-    let (ended, ()) = tokio::join!(work(2), decide(over));
-    assert!(ended.unwrap().is_err(), "clients may have written since");
+    let finish = BackupCommand::Restored { keyspaces: into.into(), run: Some(2), backup: None };
+    let (ended, ()) = tokio::join!(work(2), propose(finish));
+    assert!(ended.unwrap().is_err(), "work must stop once the restore is finished");
     node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn quorum_rows_come_back_as_they_were() {
-    let place = Place::new().await;
-    let node = &place.node;
+async fn quorum_rows_are_restored_with_version_and_expiry() {
+    let fixture = BackupFixture::new().await;
+    let node = &fixture.node;
     let put = |value: &'static str, ttl| Operation::Put { value: Bytes::from(value), ttl };
-    place.create("counts", Mode::Quorum, Merge::Counter).await;
+    fixture.create_keyspace("counts", Mode::Quorum, MergeStrategy::Counter).await;
     for number in 1..=40 {
         let ttl = (number == 5).then_some(Duration::from_secs(3600));
-        call(node, "default", &number.to_string(), put("first", ttl)).await;
-        call(node, "counts", &number.to_string(), Operation::Increment { by: number }).await;
+        execute_operation(node, "default", &number.to_string(), put("first", ttl)).await;
+        execute_operation(node, "counts", &number.to_string(), Operation::Increment { by: number })
+            .await;
     }
-    call(node, "default", "1", Operation::Delete).await;
+    execute_operation(node, "default", "1", Operation::Delete).await;
     let mut parts = Vec::new();
     for partition in 0..PARTITIONS {
-        parts.push(("whole", place.write("whole", ("default", partition), None).await));
+        parts.push(("whole", fixture.back_up_partition("whole", "default", partition, None).await));
     }
     assert_eq!(parts.iter().map(|(_, part)| part.rows).sum::<u64>(), 39);
-    call(node, "default", "2", Operation::Delete).await;
-    call(node, "default", "3", put("second", None)).await;
+    execute_operation(node, "default", "2", Operation::Delete).await;
+    execute_operation(node, "default", "3", put("second", None)).await;
     for partition in 0..PARTITIONS {
         let (_, base) = &parts[usize::from(partition)];
-        let added = place.write("later", ("default", partition), Some(base)).await;
-        assert!(added.since < Some(base.through) && added.since.is_some());
-        parts.push(("later", added));
+        let incremental =
+            fixture.back_up_partition("later", "default", partition, Some(base)).await;
+        assert!(incremental.since < Some(base.through) && incremental.since.is_some());
+        parts.push(("later", incremental));
     }
 
-    let copy = place.create("copy", Mode::Quorum, Merge::Lww).await;
+    let copy = fixture.create_keyspace("copy", Mode::Quorum, MergeStrategy::Lww).await;
     for (backup, part) in &parts {
-        place.restore(backup, part, copy).await;
+        fixture.restore_partition(backup, part, copy).await;
     }
     for number in 1..=40 {
         let key = number.to_string();
-        let read = |keyspace| call(node, keyspace, &key, Operation::Get { one: false });
-        let theirs = read("default").await;
-        let ours = read("copy").await;
-        assert_eq!(theirs.value, ours.value, "{key}");
-        assert_eq!(theirs.receipt.version, ours.receipt.version, "{key}");
-        assert_eq!(theirs.receipt.expires_at, ours.receipt.expires_at, "{key}");
+        let read =
+            |keyspace| execute_operation(node, keyspace, &key, Operation::Get { one: false });
+        let original = read("default").await;
+        let restored = read("copy").await;
+        assert_eq!(original.value, restored.value, "{key}");
+        assert_eq!(original.receipt.version, restored.receipt.version, "{key}");
+        assert_eq!(original.receipt.expires_at, restored.receipt.expires_at, "{key}");
     }
 
-    let counts = place.create("recount", Mode::Quorum, Merge::Counter).await;
+    let counts = fixture.create_keyspace("recount", Mode::Quorum, MergeStrategy::Counter).await;
     for partition in 0..PARTITIONS {
-        let part = place.write("counts", ("counts", partition), None).await;
-        // Whatever is restored twice counts once.
-        assert_eq!(place.restore("counts", &part, counts).await, part.rows);
-        assert_eq!(place.restore("counts", &part, counts).await, part.rows);
-        let source = place.folder.path().join("backups").display().to_string();
-        let misfit = place.backups().restore_part(&source, "whole", &parts[0].1, counts).await;
-        assert!(misfit.unwrap_err().contains("is of another kind"));
+        let part = fixture.back_up_partition("counts", "counts", partition, None).await;
+        // Restoring a counter twice must not count it twice.
+        assert_eq!(fixture.restore_partition("counts", &part, counts).await, part.rows);
+        assert_eq!(fixture.restore_partition("counts", &part, counts).await, part.rows);
+        let source = fixture.dir.path().join("backups").display().to_string();
+        let mismatch = fixture
+            .backup_worker()
+            .restore_partition_backup(&source, "whole", &parts[0].1, counts)
+            .await;
+        assert!(mismatch.unwrap_err().contains("does not match the mode or merge type"));
     }
     for number in 1..=40 {
-        let count = get(node, "recount", &number.to_string()).await;
+        let count = read_value(node, "recount", &number.to_string()).await;
         assert_eq!(count, Some(Bytes::from(number.to_string())));
     }
     node.stop().await;
 }
 
 #[test]
-fn an_addition_knows_all_deletes_or_has_all_rows() {
+fn incremental_backup_is_impossible_if_tombstones_may_have_been_reaped() {
     let hours = |hours: u64| Duration::from_secs(hours * 3600);
-    let stamp = |hours: u64| Timestamp::from_wall_ms(hours * 3_600_000);
+    let at_hour = |hours: u64| Timestamp::from_wall_ms(hours * 3_600_000);
     let since = |floor, reap_after, hint_window| {
-        addition_since(stamp(100), floor, (hours(reap_after), hours(hint_window)))
+        incremental_start_timestamp(at_hour(100), floor, hours(reap_after), hours(hint_window))
     };
-    assert_eq!(since(stamp(0), 6, 3), Some(stamp(94)));
-    assert_eq!(since(stamp(97), 6, 3), Some(stamp(94)));
-    assert_eq!(since(Timestamp(stamp(97).0 + 1), 6, 3), None, "a late delete may be gone");
-    assert_eq!(since(stamp(0), 0, 3), None, "nobody knows how late rows come");
+    assert_eq!(since(at_hour(0), 6, 3), Some(at_hour(94)));
+    assert_eq!(since(at_hour(97), 6, 3), Some(at_hour(94)));
+    assert_eq!(
+        since(Timestamp(at_hour(97).0 + 1), 6, 3),
+        None,
+        "a late tombstone may have been reaped"
+    );
+    assert_eq!(since(at_hour(0), 0, 3), None, "without reap_after there is no bound on late rows");
 }

@@ -5,82 +5,86 @@ use proptest::prelude::*;
 use serde_json::json;
 
 use super::*;
-use crate::node::context::env::Machine;
+use crate::node::context::env::SystemEnv;
 
-/// 2026-05-04T10:11:12.034Z.
+/// The Unix time in milliseconds of 2026-05-04T10:11:12.034Z.
 const WALL_MS: u64 = 1_777_889_472_034;
 
-/// A log without a thread: its lines stay in the queue.
-fn log() -> Arc<AuditLog> {
+/// Creates a log without a writer thread, so that lines stay in the queue.
+fn new_audit_log_without_writer() -> Arc<AuditLog> {
     Arc::new(AuditLog {
-        env: Arc::new(Machine::new()),
+        env: Arc::new(SystemEnv::new()),
         node: "n1".to_owned(),
         queue: Mutex::default(),
-        news: Condvar::new(),
-        ended: Mutex::default(),
+        lines_queued: Condvar::new(),
+        writer_exited: Mutex::default(),
     })
 }
 
-fn lines(log: &AuditLog) -> Vec<Value> {
-    let lines = String::from_utf8(log.next(&mut 0)).expect("text");
-    lines.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect()
+fn take_json_lines(log: &AuditLog) -> Vec<Value> {
+    let lines = String::from_utf8(log.take_lines(&mut 0)).expect("valid UTF-8");
+    lines.lines().map(|line| serde_json::from_str(line).expect("valid JSON")).collect()
 }
 
-fn told(change: impl FnOnce(&mut Deed)) -> String {
-    let mut deed = Deed::new(&log(), "put", Some(([10, 0, 0, 9], 4711).into()));
-    change(&mut deed);
-    let line = deed.line(WALL_MS, deed.keys.first());
-    line.strip_suffix('\n').expect("a whole line").to_owned()
+fn format_modified_event(change: impl FnOnce(&mut AuditEvent)) -> String {
+    let mut event =
+        AuditEvent::new(&new_audit_log_without_writer(), "put", Some(([10, 0, 0, 9], 4711).into()));
+    change(&mut event);
+    let line = event.format_line(WALL_MS, event.keys.first());
+    line.strip_suffix('\n').expect("line should end with a newline").to_owned()
 }
 
 #[test]
-fn a_line_has_what_is_known() {
+fn audit_line_contains_only_fields_that_are_set() {
     let start = r#"{"time":"2026-05-04T10:11:12.034Z","node":"n1","event":"put""#;
-    type Change = fn(&mut Deed);
-    let cases: [(Change, &str); 6] = [
+    type EventMutation = fn(&mut AuditEvent);
+    let cases: [(EventMutation, &str); 6] = [
         (|_| (), r#""address":"10.0.0.9:4711","outcome":"unknown"}"#),
         (
-            |deed| (deed.user, deed.outcome) = (Some("alice".to_owned()), Some(DONE)),
+            |event| {
+                event.user = Some("alice".to_owned());
+                event.outcome = Some(OUTCOME_DONE);
+            },
             r#""user":"alice","address":"10.0.0.9:4711","outcome":"done"}"#,
         ),
         (
-            |deed| deed.keys = vec![Key::from("a\"\n\u{9b}ö")],
+            |event| event.keys = vec![Key::from("a\"\n\u{9b}ö")],
             r#""keyspace":"default","key":"a\"\n\u009bö","outcome":"unknown"}"#,
         ),
         (
-            |deed| deed.keys = vec![Key(b"a\xff"[..].into())],
+            |event| event.keys = vec![Key(b"a\xff"[..].into())],
             r#""keyspace":"default","key_hex":"61ff","outcome":"unknown"}"#,
         ),
         (
-            |deed| {
-                deed.keyspace = Some("orders".into());
-                deed.request = Some(json!({ "name": "orders" }));
+            |event| {
+                event.keyspace = Some("orders".into());
+                event.request = Some(json!({ "name": "orders" }));
             },
             r#""keyspace":"orders","request":{"name":"orders"},"outcome":"unknown"}"#,
         ),
         (
-            |deed| deed.keyspace = Some("x".repeat(65).into()),
+            |event| event.keyspace = Some("x".repeat(65).into()),
             r#""address":"10.0.0.9:4711","outcome":"unknown"}"#,
         ),
     ];
     for (change, end) in cases {
-        let line = told(change);
+        let line = format_modified_event(change);
         assert!(line.starts_with(start) && line.ends_with(end), "{line}\n{end}");
     }
 }
 
 proptest! {
     #[test]
-    fn whatever_is_in_it_a_line_is_one_object_on_one_line(
+    fn audit_event_is_single_line_json_for_any_input(
         key in ".{1,20}", user in ".{1,20}", value in ".{0,20}",
     ) {
-        let line = told(|deed| {
-            deed.keys = vec![Key::from(key.as_str())];
-            deed.user = Some(user.clone());
-            deed.request = Some(json!({ "value": value }));
+        let line = format_modified_event(|event| {
+            event.keys = vec![Key::from(key.as_str())];
+            event.user = Some(user.clone());
+            event.request = Some(json!({ "value": value }));
         });
         prop_assert!(!line.contains(char::is_control), "{line:?}");
-        let read: Value = serde_json::from_str(&line).expect("JSON");
+        let read: Value = serde_json::from_str(&line).expect("valid JSON");
         prop_assert_eq!(&read["key"], &json!(key));
         prop_assert_eq!(&read["user"], &json!(user));
         prop_assert_eq!(&read["request"]["value"], &json!(value));
@@ -88,106 +92,115 @@ proptest! {
 }
 
 #[test]
-fn a_deed_is_told_when_it_has_ended_or_was_given_up_and_denied_ones_in_any_case() {
-    let log = log();
-    let forbidden = || Denial::Forbidden { user: "bob".to_owned(), needed: String::new() };
-    let denials = [Denial::NoToken, forbidden()].map(RequestError::from);
-    for outcome in [Some(UNKNOWN), None] {
+fn event_is_logged_on_drop_and_denials_are_always_logged() {
+    let log = new_audit_log_without_writer();
+    let forbidden =
+        || AccessError::Forbidden { user: "bob".to_owned(), restriction: String::new() };
+    let denials = [AccessError::MissingCredentials, forbidden()].map(RequestError::from);
+    for outcome in [Some(OUTCOME_UNKNOWN), None] {
         for error in [None, Some(&denials[0]), Some(&denials[1])] {
-            let mut deed = Deed::new(&log, "put", None);
-            deed.outcome = outcome;
-            deed.end(error);
+            let mut event = AuditEvent::new(&log, "put", None);
+            event.outcome = outcome;
+            event.set_outcome(error);
         }
-        Deed::new(&log, "get", None).outcome = outcome;
+        AuditEvent::new(&log, "get", None).outcome = outcome;
     }
-    let told = lines(&log).into_iter().map(|line| format!("{} {}", line["user"], line["outcome"]));
-    let unauthenticated = format!("null {:?}", REFUSALS[1]);
+    let logged = take_json_lines(&log)
+        .into_iter()
+        .map(|line| format!("{} {}", line["user"], line["outcome"]));
+    let unauthenticated = format!("null {:?}", REJECTION_OUTCOMES[1]);
     let denied = r#""bob" "permission_denied""#;
     let all = [r#"null "done""#, &unauthenticated, denied, r#"null "unknown""#];
     let expected: Vec<&str> = all.into_iter().chain([&*unauthenticated, denied]).collect();
-    assert_eq!(told.collect::<Vec<_>>(), expected);
+    assert_eq!(logged.collect::<Vec<_>>(), expected);
 }
 
 #[test]
-fn a_transaction_has_a_line_for_each_key() {
-    let log = log();
-    Deed::new(&log, "transact", None).keys = vec![Key::from("a"), Key::from("b")];
-    let keys: Vec<Value> = lines(&log).iter().map(|line| line["key"].clone()).collect();
+fn transaction_logs_one_line_per_key() {
+    let log = new_audit_log_without_writer();
+    AuditEvent::new(&log, "transact", None).keys = vec![Key::from("a"), Key::from("b")];
+    let keys: Vec<Value> = take_json_lines(&log).iter().map(|line| line["key"].clone()).collect();
     assert_eq!(keys, ["a", "b"]);
 }
 
 #[test]
-fn a_denied_request_has_one_line_however_many_keys_it_has() {
-    let log = log();
-    let mut deed = Deed::new(&log, "transact", None);
-    deed.keys = vec![Key::from("a"); 1000];
-    deed.end(Some(&Denial::NoToken.into()));
-    drop(deed);
-    let told = lines(&log);
-    assert_eq!((told.len(), &told[0]["key"], &told[0]["keys"]), (1, &json!("a"), &json!(1000)));
+fn denied_request_logs_a_single_line() {
+    let log = new_audit_log_without_writer();
+    let mut event = AuditEvent::new(&log, "transact", None);
+    event.keys = vec![Key::from("a"); 1000];
+    event.set_outcome(Some(&AccessError::MissingCredentials.into()));
+    drop(event);
+    let logged = take_json_lines(&log);
+    assert_eq!(
+        (logged.len(), &logged[0]["key"], &logged[0]["keys"]),
+        (1, &json!("a"), &json!(1000))
+    );
 }
 
 #[test]
-fn lines_without_room_are_counted_and_told_once_there_is_some() {
-    let log = log();
-    let long = "x".repeat(QUEUE_BYTES_MAX / 2);
+fn dropped_lines_are_counted_and_reported() {
+    let log = new_audit_log_without_writer();
+    let long = "x".repeat(MAX_QUEUE_BYTES / 2);
     for _ in 0..4 {
-        Deed::new(&log, "put", None).user = Some(long.clone());
+        AuditEvent::new(&log, "put", None).user = Some(long.clone());
     }
-    assert_eq!(log.counts(), (1, 3));
-    let told = lines(&log);
-    assert_eq!((told.len(), &told[1]["event"], &told[1]["count"]), (2, &json!(GAPS[0]), &json!(3)));
+    assert_eq!(log.queued_and_dropped_line_counts(), (1, 3));
+    let logged = take_json_lines(&log);
+    assert_eq!(
+        (logged.len(), &logged[1]["event"], &logged[1]["count"]),
+        (2, &json!(GAP_EVENTS[0]), &json!(3))
+    );
     log.queue.lock().is_closed = true;
-    assert_eq!(lines(&log), [] as [Value; 0]);
+    assert_eq!(take_json_lines(&log), [] as [Value; 0]);
 }
 
 #[test]
-fn refusals_have_few_lines_in_a_second_and_the_rest_is_counted() {
-    let log = log();
+fn rejections_are_rate_limited_and_counted() {
+    let log = new_audit_log_without_writer();
     let mut queue = log.queue.lock();
     let mut admitted = |user, second| {
-        (0..25).filter(|_| queue.admits_refusal((user, false), second)).count() as u64
+        (0..25).filter(|_| queue.should_log_rejection(user, false, second)).count() as u64
     };
     let counts = [admitted("", 7), admitted("bob", 7), admitted("bob", 8)];
-    assert_eq!(counts, [REFUSALS_PER_SECOND; 3]);
+    assert_eq!(counts, [MAX_REJECTIONS_PER_SECOND; 3]);
     drop(queue);
-    let told = lines(&log);
-    assert_eq!((&told[0]["event"], &told[0]["count"]), (&json!(GAPS[1]), &json!(45)));
+    let logged = take_json_lines(&log);
+    assert_eq!((&logged[0]["event"], &logged[0]["count"]), (&json!(GAP_EVENTS[1]), &json!(45)));
 }
 
 #[test]
-fn no_burst_of_other_refusals_hides_a_refused_call_of_an_operator() {
-    let log = log();
-    let refused = |event| Deed::new(&log, event, None).outcome = Some(REFUSED);
-    for event in ["get", "Enrol", "LogIn", "connect"] {
-        (0..REFUSALS_PER_SECOND).for_each(|_| refused(event));
+fn rejection_flood_does_not_hide_rejected_admin_call() {
+    let log = new_audit_log_without_writer();
+    let reject = |event| AuditEvent::new(&log, event, None).outcome = Some(OUTCOME_REJECTED);
+    for event in ["get", "Enroll", "LogIn", "connect"] {
+        (0..MAX_REJECTIONS_PER_SECOND).for_each(|_| reject(event));
     }
-    refused("CreateToken");
-    assert!(lines(&log).iter().any(|line| line["event"] == "CreateToken"));
+    reject("CreateToken");
+    assert!(take_json_lines(&log).iter().any(|line| line["event"] == "CreateToken"));
 }
 
 #[test]
-fn a_file_that_is_moved_away_is_made_anew_and_takes_whole_lines() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let [path, old] = ["log", "old"].map(|name| folder.path().join(name));
-    let mut target = Target::open(&path).expect("opened");
-    let mode = fs::metadata(&path).expect("a file").permissions().mode();
+fn rotated_file_is_recreated_with_complete_lines() {
+    let dir = tempfile::tempdir().expect("create temp dir");
+    let [path, old] = ["log", "old"].map(|name| dir.path().join(name));
+    let mut target = AuditFile::open(&path).expect("open");
+    let mode = fs::metadata(&path).expect("stat").permissions().mode();
     assert_eq!(mode & 0o777, 0o600);
     let lines = b"one\ntwo\n";
-    let mut at = 0;
-    target.append(&lines[..6], &mut at).expect("written");
-    fs::rename(&path, &old).expect("moved");
-    target.append(lines, &mut at).expect("written");
-    let read = |path| fs::read_to_string(path).expect("text");
-    assert_eq!((read(&old).as_str(), read(&path).as_str(), at), ("one\ntw", "two\n", 8));
+    let mut offset = 0;
+    target.append(&lines[..6], &mut offset).expect("append");
+    fs::rename(&path, &old).expect("rename");
+    target.append(lines, &mut offset).expect("append");
+    let read = |path| fs::read_to_string(path).expect("read file");
+    assert_eq!((read(&old).as_str(), read(&path).as_str(), offset), ("one\ntw", "two\n", 8));
 }
 
 #[tokio::test]
-async fn a_disk_that_takes_nothing_holds_up_nobody_and_is_told() {
-    let env: Arc<dyn Env> = Arc::new(Machine::new());
-    let log = AuditLog::open(Path::new("/dev/full"), "n1", &env).expect("opened");
-    drop(Deed::new(&log, "put", None));
+async fn full_disk_is_reported_without_blocking() {
+    let env: Arc<dyn Env> = Arc::new(SystemEnv::new());
+    let log = AuditLog::open(Path::new("/dev/full"), "n1", &env).expect("open");
+    drop(AuditEvent::new(&log, "put", None));
     log.close().await;
-    let Activity { state, detail, .. } = log.activity();
+    let ActivityStatus { state, detail, .. } = log.activity_status();
     assert!(state == "failed" && detail.contains("No space left"), "{detail}");
 }

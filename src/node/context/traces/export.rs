@@ -1,7 +1,8 @@
-//! Sends finished spans to a collector, by OTLP over HTTP with JSON (decision 0028).
+//! Exports finished spans to a collector using OTLP over HTTP with JSON (decision 0028).
 //!
-//! Requests only append to a bounded queue. One task sends it in batches. A batch that the
-//! collector does not take is dropped and counted: traces are not worth a node's memory.
+//! Requests only append spans to a bounded queue. One task sends the queued spans in batches. If
+//! the collector does not accept a batch, the batch is dropped and counted, so that tracing cannot
+//! exhaust memory.
 
 use std::borrow::Cow;
 use std::collections::VecDeque;
@@ -15,84 +16,87 @@ use ureq::Agent;
 use ureq::tls::TlsConfig;
 
 use crate::node::context::env::{Env, run_blocking};
-use crate::node::context::status::Activity;
+use crate::node::context::status::ActivityStatus;
 use crate::protocol::membership::MemberSet;
 use crate::protocol::trace::TraceParent;
 use crate::telemetry::Metrics;
-use crate::tls::public::trust;
+use crate::tls::public::external_tls_config;
 use crate::types::NodeId;
 
-/// Finished spans that wait to be sent: about 3 MiB.
-const QUEUED_MAX: usize = 16 << 10;
+/// Maximum number of spans waiting to be exported (about 3 MiB).
+const MAX_QUEUED_SPANS: usize = 16 << 10;
 
-/// Spans in one request to the collector, as in OpenTelemetry's own libraries.
-const BATCH_MAX: usize = 512;
+/// Maximum number of spans per export request, as in the OpenTelemetry SDKs.
+const MAX_BATCH_SPANS: usize = 512;
 
-/// How long spans gather unless they fill a batch.
+/// How long to wait before exporting a partial batch.
 const EXPORT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long the collector may take for one batch. A node that stops waits for it.
-const EXPORT_TIME_MAX: Duration = Duration::from_secs(3);
+/// Timeout of an export request. Shutdown waits for the request in flight.
+const EXPORT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The status of a span that failed, by its number in OTLP.
+/// The OTLP status code of a failed span.
 const STATUS_ERROR: u8 = 2;
 
-/// The kind of a span, by its number in OTLP.
+/// The OTLP span kind.
 #[derive(Clone, Copy)]
-pub(super) enum Kind {
+pub(super) enum SpanKind {
     Internal = 1,
     Server = 2,
     Client = 3,
 }
 
-/// All that a span tells. It has no room for a key or a value.
+/// The exported data of a span. It deliberately has no field for a stored key or value, so that
+/// user data is never sent to the trace collector.
 #[derive(Clone)]
-pub(super) struct Record {
-    /// The trace, and the span above this one: 0 if there is none.
+pub(super) struct SpanRecord {
+    /// The trace ID and the parent span ID, which is 0 for a root span.
     pub(super) parent: TraceParent,
     pub(super) id: u64,
     pub(super) name: &'static str,
-    pub(super) kind: Kind,
-    /// Microseconds since 1970.
-    pub(super) began_us: u64,
-    pub(super) took: Option<Duration>,
+    pub(super) kind: SpanKind,
+    /// Start time, in microseconds since the Unix epoch.
+    pub(super) start_us: u64,
+    pub(super) duration: Option<Duration>,
     pub(super) keyspace: Option<String>,
-    /// The node at the other end.
+    /// The other node in the replica request that this span covers. `None` for local work.
     pub(super) peer: Option<NodeId>,
-    /// The result of a client request, as in the metrics.
+    /// The result code of a client request: `ok` or an error code, with the same values as the
+    /// labels of the request metrics.
     pub(super) result: Option<&'static str>,
     pub(super) error: Option<Cow<'static, str>>,
 }
 
-/// Finished spans, and the collector that they go to.
+/// A queue of finished spans, and the client that exports them.
 pub(crate) struct SpanQueue {
     pub(super) env: Arc<dyn Env>,
     pub(super) metrics: Arc<Metrics>,
     url: String,
     agent: Agent,
-    /// The attributes of this node.
+    /// The OTLP resource attributes of this node.
     resource: Value,
-    records: Mutex<VecDeque<Record>>,
+    records: Mutex<VecDeque<SpanRecord>>,
     batch_full: Notify,
-    /// Why the last batch was not taken.
-    trouble: Mutex<Option<String>>,
+    /// The error of the last export, if it failed.
+    last_error: Mutex<Option<String>>,
 }
 
 impl SpanQueue {
-    /// An empty queue for the collector at `endpoint`. Fails if that needs TLS, and the system has
-    /// no authorities.
+    /// Creates a queue for the collector at `endpoint`. Fails if the endpoint uses TLS and the
+    /// system has no root certificates.
     pub(crate) fn new(
         endpoint: &str,
-        (node, name): (NodeId, &str),
+        node: NodeId,
+        name: &str,
         env: Arc<dyn Env>,
         metrics: Arc<Metrics>,
     ) -> Result<SpanQueue, String> {
         let tls = match endpoint.starts_with("https:") {
-            true => trust(std::env::var("SSL_CERT_FILE").ok(), "SSL_CERT_FILE")?,
+            true => external_tls_config(std::env::var("SSL_CERT_FILE").ok(), "SSL_CERT_FILE")?,
             false => TlsConfig::default(),
         };
-        let config = Agent::config_builder().tls_config(tls).timeout_global(Some(EXPORT_TIME_MAX));
-        let resource = attributes([
+        let config = Agent::config_builder().tls_config(tls).timeout_global(Some(EXPORT_TIMEOUT));
+        let resource = to_otlp_attributes([
             ("service.name", Some("coterie")),
             ("service.version", Some(env!("CARGO_PKG_VERSION"))),
             ("service.instance.id", Some(&node.to_string())),
@@ -107,39 +111,42 @@ impl SpanQueue {
             resource,
             records: Mutex::default(),
             batch_full: Notify::new(),
-            trouble: Mutex::default(),
+            last_error: Mutex::default(),
         })
     }
 
-    pub(super) fn push(&self, record: Record) {
+    /// Queues a finished span for export, or drops it if the queue is full.
+    pub(super) fn push(&self, record: SpanRecord) {
         let mut records = self.records.lock();
-        if records.len() >= QUEUED_MAX {
+        if records.len() >= MAX_QUEUED_SPANS {
             self.metrics.trace_spans_dropped.inc();
             return;
         }
         records.push_back(record);
-        if records.len() == BATCH_MAX {
+        if records.len() == MAX_BATCH_SPANS {
             self.batch_full.notify_one();
         }
     }
 
-    /// Resolves when it is time to send. After a failure that is never before the interval is over.
-    pub(crate) async fn due(&self) {
-        let works = self.trouble.lock().is_none();
-        if works && self.records.lock().len() >= BATCH_MAX {
+    /// Waits until a full batch of spans is queued or [`EXPORT_INTERVAL`] has passed. If the last
+    /// export failed, waits the whole interval even if a batch is full.
+    pub(crate) async fn wait_for_batch(&self) {
+        let is_healthy = self.last_error.lock().is_none();
+        if is_healthy && self.records.lock().len() >= MAX_BATCH_SPANS {
             return;
         }
         tokio::select! { biased;
-            () = self.batch_full.notified(), if works => {}
+            () = self.batch_full.notified(), if is_healthy => {}
             () = self.env.sleep_until(self.env.now() + EXPORT_INTERVAL) => {}
         }
     }
 
-    /// Sends the oldest spans as one batch. Peers get their names from `members`.
+    /// Sends the oldest queued spans to the collector as one batch. `members` is used to look up
+    /// the node names that the spans refer to.
     pub(crate) async fn send_batch(self: &Arc<Self>, members: MemberSet) {
-        let batch: Vec<Record> = {
+        let batch: Vec<SpanRecord> = {
             let mut records = self.records.lock();
-            let count = records.len().min(BATCH_MAX);
+            let count = records.len().min(MAX_BATCH_SPANS);
             records.drain(..count).collect()
         };
         if batch.is_empty() {
@@ -147,51 +154,58 @@ impl SpanQueue {
         }
         let queue = Arc::clone(self);
         let count = batch.len() as u64;
-        let trouble = run_blocking(&*self.env, move || queue.post(&batch, &members)).await.err();
+        let last_error =
+            run_blocking(&*self.env, move || queue.post_to_collector(&batch, &members)).await.err();
         let Metrics { trace_spans_sent: sent, trace_spans_dropped: dropped, .. } = &*self.metrics;
-        if trouble.is_none() { sent } else { dropped }.inc_by(count);
-        let before = std::mem::replace(&mut *self.trouble.lock(), trouble.clone());
-        if let (None, Some(error)) = (before, trouble) {
-            tracing::warn!(url = %self.url, %error, "the collector takes no traces");
+        if last_error.is_none() { sent } else { dropped }.inc_by(count);
+        let before = std::mem::replace(&mut *self.last_error.lock(), last_error.clone());
+        if let (None, Some(error)) = (before, last_error) {
+            tracing::warn!(url = %self.url, %error,
+                "failed to export traces; check the collector at --otlp-endpoint");
         }
     }
 
-    /// The line of `coterie status`.
-    pub(crate) fn activity(&self) -> Activity {
+    /// Returns the exporter's entry in `coterie status`.
+    pub(crate) fn activity_status(&self) -> ActivityStatus {
         let url = &self.url;
         let queued = self.records.lock().len();
         let sent = self.metrics.trace_spans_sent.get();
         let dropped = self.metrics.trace_spans_dropped.get();
         let counts = format!("{sent} spans sent, {queued} queued, {dropped} dropped");
-        let (state, detail) = match &*self.trouble.lock() {
-            Some(error) => ("waiting", format!("{url} takes no spans ({error}); {counts}")),
+        let (state, detail) = match &*self.last_error.lock() {
+            Some(error) => ("waiting", format!("cannot export to {url} ({error}); {counts}")),
             None => (if queued > 0 { "busy" } else { "idle" }, format!("to {url}: {counts}")),
         };
-        Activity { name: "traces", state, detail }
+        ActivityStatus { name: "traces", state, detail }
     }
 
-    fn post(&self, batch: &[Record], members: &MemberSet) -> Result<(), String> {
-        let spans: Vec<Value> = batch.iter().map(|record| record.json(members)).collect();
+    fn post_to_collector(&self, batch: &[SpanRecord], members: &MemberSet) -> Result<(), String> {
+        let spans: Vec<Value> = batch.iter().map(|record| record.to_json(members)).collect();
         let mut body = json!({ "resourceSpans": [{
             "resource": { "attributes": self.resource },
             "scopeSpans": [{ "scope": { "name": "coterie" } }],
         }] });
         body["resourceSpans"][0]["scopeSpans"][0]["spans"] = spans.into();
         let request = self.agent.post(&self.url).content_type("application/json");
-        let mut answer = request.send(body.to_string()).map_err(|error| error.to_string())?;
-        // The connection is used again only if the answer was read.
-        let _unread = answer.body_mut().read_to_vec();
-        let status = answer.status();
-        if status.is_success() { Ok(()) } else { Err(format!("http status: {status}")) }
+        let mut response = request.send(body.to_string()).map_err(|error| error.to_string())?;
+        // The connection is reused only if the response body has been read.
+        let _unread = response.body_mut().read_to_vec();
+        let status = response.status();
+        if status.is_success() {
+            Ok(())
+        } else {
+            Err(format!("the collector responded with http status: {status}"))
+        }
     }
 }
 
-impl Record {
-    /// The span in OTLP's JSON, which has ids in hexadecimal and 64-bit numbers as strings.
-    fn json(&self, members: &MemberSet) -> Value {
+impl SpanRecord {
+    /// Encodes the span as OTLP JSON, which uses hexadecimal IDs and strings for 64-bit integers.
+    fn to_json(&self, members: &MemberSet) -> Value {
         let TraceParent { trace: [high, low], span: parent, .. } = self.parent;
-        let began_ns = u128::from(self.began_us) * 1000;
-        let status = self.error.as_ref().map(|it| json!({ "code": STATUS_ERROR, "message": it }));
+        let start_ns = u128::from(self.start_us) * 1000;
+        let status =
+            self.error.as_ref().map(|message| json!({ "code": STATUS_ERROR, "message": message }));
         let peer = self.peer.and_then(|peer| members.get(peer));
         json!({
             "traceId": format!("{high:016x}{low:016x}"),
@@ -199,9 +213,9 @@ impl Record {
             "parentSpanId": if parent == 0 { String::new() } else { format!("{parent:016x}") },
             "name": self.name,
             "kind": self.kind as u8,
-            "startTimeUnixNano": began_ns.to_string(),
-            "endTimeUnixNano": (began_ns + self.took.unwrap_or_default().as_nanos()).to_string(),
-            "attributes": attributes([
+            "startTimeUnixNano": start_ns.to_string(),
+            "endTimeUnixNano": (start_ns + self.duration.unwrap_or_default().as_nanos()).to_string(),
+            "attributes": to_otlp_attributes([
                 ("db.namespace", self.keyspace.as_deref()),
                 ("coterie.result", self.result),
                 ("coterie.peer.id", self.peer.map(|peer| peer.to_string()).as_deref()),
@@ -212,7 +226,7 @@ impl Record {
     }
 }
 
-fn attributes<const N: usize>(pairs: [(&str, Option<&str>); N]) -> Value {
+fn to_otlp_attributes<const N: usize>(pairs: [(&str, Option<&str>); N]) -> Value {
     let attribute = |(key, value): (&str, Option<&str>)| {
         Some(json!({ "key": key, "value": { "stringValue": value? } }))
     };

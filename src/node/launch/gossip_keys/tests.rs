@@ -6,16 +6,16 @@ use std::process::Command;
 use super::*;
 use crate::config::Config;
 use crate::net::gossip::tests::free_address;
-use crate::node::launch::launch;
+use crate::node::launch::launch_node;
 use crate::protocol::access::ADMIN_ROLE;
 use crate::tls::NODE_NAME;
-use crate::tls::tests::Authority;
+use crate::tls::tests::TestCa;
 
-/// Generous: only a failing test waits this long.
-const DEADLINE: Duration = Duration::from_secs(60);
+/// How long to wait for a condition before failing the test. A passing test never waits this long.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A node that keeps its data here, at addresses of its own.
-async fn start(authority: &Authority, directory: &Path, seeds: &[String]) -> Arc<Node> {
+/// Starts a node on free ports, with its data in `directory`.
+async fn start_node(ca: &TestCa, directory: &Path, seeds: &[String]) -> Arc<Node> {
     let config = Config {
         name: directory.file_name().unwrap().display().to_string(),
         data_dir: directory.to_owned(),
@@ -23,95 +23,109 @@ async fn start(authority: &Authority, directory: &Path, seeds: &[String]) -> Arc
         peer_listen: free_address(),
         partitions: 8,
         seeds: seeds.to_vec(),
-        tls: authority.sign(NODE_NAME),
+        tls: ca.issue_certificate(NODE_NAME),
         ..Config::default()
     };
-    launch(config).await.unwrap()
+    launch_node(config).await.unwrap()
 }
 
-/// Waits until this holds at a node; looks whenever it hears a decision, or of a node.
-async fn until(node: &Node, holds: impl Fn(&Attached, &SystemState) -> bool) {
+/// Waits until `condition` holds on `node`, checking it after every topology change.
+async fn wait_until(node: &Node, condition: impl Fn(&ClusterComponents, &SystemState) -> bool) {
     let attached = loop {
         match node.dispatcher.attached.get() {
             Some(attached) => break attached,
             None => tokio::task::yield_now().await,
         }
     };
-    let mut topologies = attached.topology.follow();
-    let holding = async {
-        while !attached.groups.gateway.system().is_some_and(|state| holds(attached, &state)) {
+    let mut topologies = attached.topology.subscribe();
+    let wait = async {
+        while !attached
+            .groups
+            .gateway
+            .durable_system_state()
+            .is_some_and(|state| condition(attached, &state))
+        {
             topologies.changed().await.unwrap();
         }
     };
-    let in_time = tokio::time::timeout(DEADLINE, holding).await.is_ok();
-    assert!(in_time, "{:?}", attached.members.gossip());
+    let in_time = tokio::time::timeout(TIMEOUT, wait).await.is_ok();
+    assert!(in_time, "{:?}", attached.members.gossip_health());
 }
 
-/// A node that has left the founder alone gossips on with keys that are good no more.
-async fn is_ready_though_strangers_gossip(founder: &Node) {
-    let attached = founder.dispatcher.attached.get().unwrap();
-    let in_clear = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
-    while attached.members.gossip().trouble.is_none() {
-        in_clear.send_to(&[0x53, 0xb0, 0, 3], founder.facts().peer_address).unwrap();
+/// Checks that invalid datagrams do not affect the readiness of a single-node cluster. They can
+/// come from a removed node that still gossips with expired keys.
+async fn assert_ready_despite_invalid_gossip(bootstrap_node: &Node) {
+    let attached = bootstrap_node.dispatcher.attached.get().unwrap();
+    let plaintext_socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+    while attached.members.gossip_health().problem.is_none() {
+        plaintext_socket
+            .send_to(&[0x53, 0xb0, 0, 3], bootstrap_node.initial_gossip_metadata().peer_address)
+            .unwrap();
         tokio::task::yield_now().await;
     }
-    assert!(!founder.serving().reason.contains("datagrams"), "{:?}", founder.serving());
+    assert!(
+        !bootstrap_node.readiness().reason.contains("datagrams"),
+        "{:?}",
+        bootstrap_node.readiness()
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn gossip_is_sealed_once_rights_are_checked_and_a_node_that_was_away_finds_back() {
-    let authority = Authority::new();
-    let folder = tempfile::tempdir().unwrap();
-    let start = async |name: &str, seeds: &[String]| {
-        start(&authority, &folder.path().join(name), seeds).await
-    };
-    let founder = start("a", &[]).await;
-    until(&founder, |_, _| true).await;
+async fn gossip_is_sealed_with_auth_and_node_with_expired_keys_rejoins() {
+    let ca = TestCa::new();
+    let dir = tempfile::tempdir().unwrap();
+    let start =
+        async |name: &str, seeds: &[String]| start_node(&ca, &dir.path().join(name), seeds).await;
+    let bootstrap_node = start("a", &[]).await;
+    wait_until(&bootstrap_node, |_, _| true).await;
+    // Enabling authentication creates the first gossip keys.
     let admin = AccessCommand::ChangeUser {
         name: "root".to_owned(),
         create: true,
         grant: BTreeSet::from([ADMIN_ROLE.to_owned()]),
         revoke: BTreeSet::new(),
     };
-    founder.change_access(admin).await.unwrap();
-    founder.enforce_rights().await.unwrap();
-    until(&founder, |_, state| state.access().gossip_keys().made() == 3).await;
+    bootstrap_node.apply_access_command(admin).await.unwrap();
+    bootstrap_node.enable_auth().await.unwrap();
+    wait_until(&bootstrap_node, |_, state| state.access().gossip_keys().generation() == 3).await;
 
-    is_ready_though_strangers_gossip(&founder).await;
-    let seeds = [founder.facts().peer_address.to_string()];
+    assert_ready_despite_invalid_gossip(&bootstrap_node).await;
+    let seeds = [bootstrap_node.initial_gossip_metadata().peer_address.to_string()];
     let others = [start("b", &seeds).await, start("c", &seeds).await];
-    let is_whole = |attached: &Attached, state: &SystemState| {
+    let all_up = |attached: &ClusterComponents, state: &SystemState| {
         state.members().len() == 3 && attached.topology.load().up.len() == 3
     };
-    for node in [&founder, &others[0], &others[1]] {
-        until(node, is_whole).await;
+    for node in [&bootstrap_node, &others[0], &others[1]] {
+        wait_until(node, all_up).await;
     }
 
-    // The other two move on by more keys than are good at a time, while one is away.
-    let [other, away] = others;
-    let id = away.local.identity.node_id();
-    away.stop().await;
-    drop(away);
-    until(&founder, |attached, _| !attached.topology.load().up.contains(&id)).await;
+    // Stop one node, and add enough new gossip keys that none of the keys it knows is valid
+    // anymore.
+    let [other, stopped] = others;
+    let id = stopped.local.identity.node_id();
+    stopped.stop().await;
+    drop(stopped);
+    wait_until(&bootstrap_node, |attached, _| !attached.topology.load().up.contains(&id)).await;
     for number in 4..8 {
         let key = GossipKey([number; 4]);
-        let command = AccessCommand::AddGossipKey { number, key, made_ms: u64::MAX };
-        founder.change_access(command).await.unwrap();
+        let command = AccessCommand::AddGossipKey { number, key, created_ms: u64::MAX };
+        bootstrap_node.apply_access_command(command).await.unwrap();
     }
-    // A directory is locked until the process ends.
-    let places = ["c", "d"].map(|name| folder.path().join(name));
-    assert!(Command::new("cp").arg("-r").args(places).status().unwrap().success());
-    let back = start("d", &seeds).await;
-    for node in [&founder, &other, &back] {
-        until(node, |attached, state| {
+    // The data directory stays locked until the process exits, so restart from a copy.
+    let paths = ["c", "d"].map(|name| dir.path().join(name));
+    assert!(Command::new("cp").arg("-r").args(paths).status().unwrap().success());
+    let restarted = start("d", &seeds).await;
+    for node in [&bootstrap_node, &other, &restarted] {
+        wait_until(node, |attached, state| {
             let known = state.members().get(&id).map(|known| known.member.peer_address);
-            is_whole(attached, state) && known == Some(back.facts().peer_address)
+            all_up(attached, state)
+                && known == Some(restarted.initial_gossip_metadata().peer_address)
         })
         .await;
     }
-    let gossip = founder.dispatcher.attached.get().unwrap().members.gossip();
-    assert!(gossip.refused > 0 && gossip.restarts == 0, "{gossip:?}");
-    for node in [founder, other, back] {
+    let gossip = bootstrap_node.dispatcher.attached.get().unwrap().members.gossip_health();
+    assert!(gossip.rejected > 0 && gossip.restarts == 0, "{gossip:?}");
+    for node in [bootstrap_node, other, restarted] {
         node.stop().await;
     }
 }

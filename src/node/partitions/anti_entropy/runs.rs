@@ -1,90 +1,101 @@
-//! Repairs that somebody asked for, and how far they are.
+//! Tracks the progress of on-demand repairs.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::node::partitions::anti_entropy::{Broken, Outcome};
-use crate::protocol::exchange::Pair;
+use crate::node::partitions::anti_entropy::{ExchangeError, ExchangeStats};
+use crate::protocol::exchange::schedule::ReplicaPair;
 use crate::types::{KeyspaceId, PartitionId};
 
-/// Runs that are remembered.
-const RUNS_MAX: usize = 32;
-/// Attempts after which a pair counts as failed although the next one may succeed.
-const ATTEMPTS_MAX: u32 = 5;
+/// The number of recent on-demand repairs whose progress is kept.
+const MAX_RUNS: usize = 32;
+/// The maximum number of attempts that a repair makes to compare one replica pair. If every attempt
+/// ends in a transient error, the pair counts as failed.
+const MAX_ATTEMPTS: u32 = 5;
 
 /// The keyspaces and partitions to repair.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct RepairWish {
-    /// Of this keyspace; of all leaderless ones without.
+pub(crate) struct RepairScope {
+    /// The keyspace to repair, or `None` for all quorum keyspaces.
     pub(crate) keyspace: Option<KeyspaceId>,
-    /// This partition; all of them without.
+    /// The partition to repair, or `None` for all partitions.
     pub(crate) partition: Option<PartitionId>,
 }
 
-impl RepairWish {
-    pub(super) fn names(&self, pair: &Pair) -> bool {
+impl RepairScope {
+    pub(super) fn contains(&self, pair: &ReplicaPair) -> bool {
         self.keyspace.is_none_or(|keyspace| keyspace == pair.keyspace)
             && self.partition.is_none_or(|partition| partition == pair.partition)
     }
 }
 
-/// How far a run is. Pairs are those of a partition and another replica of it.
+/// The progress of a repair run. A pair is a local partition and one other replica of it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RepairProgress {
-    /// The run's number.
+    /// The ID of this repair, with which its progress can be polled.
     pub run: u64,
-    /// Pairs that were to be compared, those included whose partitions move.
+    /// The total number of replica pairs that the repair covers, including those whose partition is
+    /// being transferred.
     pub pairs: u64,
-    /// Pairs that were compared.
+    /// The number of replica pairs that were compared successfully.
     pub compared: u64,
-    /// Pairs that could not be compared; they are tried again later.
+    /// The number of replica pairs that could not be compared. Background anti-entropy retries them
+    /// later.
     pub failed: u64,
-    /// Rows that differed.
+    /// The number of rows that differed between replicas.
     pub differing: u64,
-    /// Rows that the other replicas got.
+    /// Rows that were sent to other replicas.
     pub sent: u64,
-    /// Rows that this node got.
+    /// Rows that were fetched from other replicas.
     pub fetched: u64,
-    /// Why a pair could not be compared, and how many could not because of that.
+    /// The number of failed pairs for each error message.
     pub failures: BTreeMap<String, u64>,
 }
 
 impl RepairProgress {
-    /// Whether every pair has had its turn.
+    /// Returns true if every pair has been compared or has failed.
     pub fn is_done(&self) -> bool {
         self.compared + self.failed == self.pairs
     }
 
-    fn fail(&mut self, broken: Broken) {
+    fn record_failed_pair(&mut self, error: ExchangeError) {
         self.failed += 1;
-        *self.failures.entry(broken.to_string()).or_default() += 1;
+        *self.failures.entry(error.to_string()).or_default() += 1;
     }
 }
 
+/// The state of one on-demand repair.
 #[derive(Debug, Default)]
-struct Run {
-    /// With the attempts that each has had.
-    left: BTreeMap<Pair, u32>,
+struct RepairRun {
+    /// The replica pairs that still have to be compared, each with the number of attempts so far.
+    remaining: BTreeMap<ReplicaPair, u32>,
     progress: RepairProgress,
 }
 
+/// Tracks the progress of recent on-demand repairs by run number.
 #[derive(Debug, Default)]
-pub(super) struct Runs {
+pub(super) struct RepairRunTracker {
     last: u64,
-    runs: BTreeMap<u64, Run>,
+    runs: BTreeMap<u64, RepairRun>,
 }
 
-impl Runs {
-    /// Begins a run of these pairs, and notes which others move and so are left out.
-    pub(super) fn begin(&mut self, left: Vec<Pair>, moving: Vec<Pair>) -> RepairProgress {
+impl RepairRunTracker {
+    /// Starts tracking a repair that compares the `remaining` replica pairs. The `moving` pairs,
+    /// whose partitions are being transferred, cannot be compared and count as failed from the
+    /// start.
+    pub(super) fn start(
+        &mut self,
+        remaining: Vec<ReplicaPair>,
+        moving: Vec<ReplicaPair>,
+    ) -> RepairProgress {
         self.last += 1;
-        if self.runs.len() == RUNS_MAX {
+        if self.runs.len() == MAX_RUNS {
             self.runs.pop_first();
         }
-        let pairs = (left.len() + moving.len()) as u64;
+        let pairs = (remaining.len() + moving.len()) as u64;
         let progress = RepairProgress { run: self.last, pairs, ..Default::default() };
-        let left = left.into_iter().map(|pair| (pair, 0)).collect();
-        let mut run = Run { left, progress };
-        moving.iter().for_each(|_| run.progress.fail(Broken::Moving));
+        let remaining = remaining.into_iter().map(|pair| (pair, 0)).collect();
+        let mut run = RepairRun { remaining, progress };
+        moving.iter().for_each(|_| run.progress.record_failed_pair(ExchangeError::Moving));
         let progress = run.progress.clone();
         self.runs.insert(self.last, run);
         progress
@@ -94,38 +105,48 @@ impl Runs {
         self.runs.get(&run).map(|run| run.progress.clone())
     }
 
-    pub(super) fn left(&self) -> (u64, u64) {
-        let open = self.runs.values().filter(|run| !run.left.is_empty());
-        open.fold((0, 0), |(left, all), run| {
-            (left + run.left.len() as u64, all + run.progress.pairs)
+    /// Returns how many replica pairs the unfinished repairs still have to compare, and how many
+    /// they cover in total.
+    pub(super) fn remaining_and_total_pairs(&self) -> (u64, u64) {
+        let open = self.runs.values().filter(|run| !run.remaining.is_empty());
+        open.fold((0, 0), |(remaining, total), run| {
+            (remaining + run.remaining.len() as u64, total + run.progress.pairs)
         })
     }
 
-    /// These are all pairs that there are: partitions of others have set out, or lie elsewhere.
-    pub(super) fn retain(&mut self, pairs: &BTreeSet<Pair>) {
-        for Run { left, progress } in self.runs.values_mut() {
-            let before = left.len();
-            left.retain(|pair, _| pairs.contains(pair));
-            (left.len()..before).for_each(|_| progress.fail(Broken::Moving));
+    /// Marks a repair's pending replica pairs as failed if they are no longer in `pairs`. `pairs`
+    /// is the set that this node can currently compare. A pair drops out of that set when its
+    /// partition starts to move to other nodes.
+    pub(super) fn fail_pairs_not_in(&mut self, pairs: &BTreeSet<ReplicaPair>) {
+        for RepairRun { remaining, progress } in self.runs.values_mut() {
+            let before = remaining.len();
+            remaining.retain(|pair, _| pairs.contains(pair));
+            (remaining.len()..before)
+                .for_each(|_| progress.record_failed_pair(ExchangeError::Moving));
         }
     }
 
-    pub(super) fn on_attended(&mut self, pair: Pair, outcome: Result<Outcome, Broken>) {
-        for Run { left, progress } in self.runs.values_mut() {
-            let Some(attempts) = left.get_mut(&pair) else { continue };
+    /// Records the outcome of an exchange in every repair that still has to compare `pair`.
+    pub(super) fn on_exchange_finished(
+        &mut self,
+        pair: ReplicaPair,
+        outcome: Result<ExchangeStats, ExchangeError>,
+    ) {
+        for RepairRun { remaining, progress } in self.runs.values_mut() {
+            let Some(attempts) = remaining.get_mut(&pair) else { continue };
             *attempts += 1;
-            if *attempts < ATTEMPTS_MAX && outcome.is_err_and(Broken::passes) {
+            if *attempts < MAX_ATTEMPTS && outcome.is_err_and(ExchangeError::is_transient) {
                 continue;
             }
-            left.remove(&pair);
+            remaining.remove(&pair);
             match outcome {
-                Ok(Outcome { differing, sent, fetched }) => {
+                Ok(ExchangeStats { differing, sent, fetched }) => {
                     progress.compared += 1;
                     progress.differing += differing;
                     progress.sent += sent;
                     progress.fetched += fetched;
                 }
-                Err(broken) => progress.fail(broken),
+                Err(error) => progress.record_failed_pair(error),
             }
         }
     }
@@ -134,23 +155,29 @@ impl Runs {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::protocol::message::Refusal;
+    use crate::protocol::message::ReplicaRejection;
     use crate::types::NodeId;
 
-    fn pair(partition: u16) -> Pair {
+    fn replica_pair(partition: u16) -> ReplicaPair {
         let keyspace = KeyspaceId::DEFAULT;
-        Pair { keyspace, partition: PartitionId(partition), peer: NodeId(1) }
+        ReplicaPair { keyspace, partition: PartitionId(partition), peer: NodeId(1) }
     }
 
     #[test]
-    fn a_run_is_done_when_every_pair_has_had_its_turn() {
-        let mut runs = Runs::default();
-        let run = runs.begin(vec![pair(1), pair(2)], Vec::new()).run;
-        runs.on_attended(pair(1), Ok(Outcome { differing: 3, sent: 1, fetched: 2 }));
-        runs.on_attended(pair(1), Ok(Outcome { differing: 3, sent: 1, fetched: 2 }));
-        assert!(!runs.progress(run).expect("it is there").is_done());
-        runs.on_attended(pair(2), Err(Broken::Unconnected));
-        let progress = runs.progress(run).expect("it is there");
+    fn repair_is_done_when_every_replica_pair_has_an_outcome() {
+        let mut runs = RepairRunTracker::default();
+        let run = runs.start(vec![replica_pair(1), replica_pair(2)], Vec::new()).run;
+        runs.on_exchange_finished(
+            replica_pair(1),
+            Ok(ExchangeStats { differing: 3, sent: 1, fetched: 2 }),
+        );
+        runs.on_exchange_finished(
+            replica_pair(1),
+            Ok(ExchangeStats { differing: 3, sent: 1, fetched: 2 }),
+        );
+        assert!(!runs.progress(run).expect("run is tracked").is_done());
+        runs.on_exchange_finished(replica_pair(2), Err(ExchangeError::NotConnected));
+        let progress = runs.progress(run).expect("run is tracked");
         assert!(progress.is_done());
         assert_eq!((progress.compared, progress.failed, progress.differing), (1, 1, 3));
         assert_eq!((progress.sent, progress.fetched, progress.failures.len()), (1, 2, 1));
@@ -158,57 +185,57 @@ mod tests {
     }
 
     #[test]
-    fn partitions_that_move_are_told_as_not_compared() {
-        let mut runs = Runs::default();
-        let begun = runs.begin(vec![pair(1), pair(2)], vec![pair(3)]);
-        assert_eq!((begun.pairs, begun.failed, begun.is_done()), (3, 1, false));
-        runs.on_attended(pair(1), Ok(Outcome::default()));
-        // Nobody compares the second any more once it has set out.
-        runs.retain(&BTreeSet::from([pair(1)]));
-        let progress = runs.progress(begun.run).expect("it is there");
+    fn repair_counts_partitions_in_transfer_as_failed() {
+        let mut runs = RepairRunTracker::default();
+        let started = runs.start(vec![replica_pair(1), replica_pair(2)], vec![replica_pair(3)]);
+        assert_eq!((started.pairs, started.failed, started.is_done()), (3, 1, false));
+        runs.on_exchange_finished(replica_pair(1), Ok(ExchangeStats::default()));
+        // The second partition starts to move, so it is no longer compared.
+        runs.fail_pairs_not_in(&BTreeSet::from([replica_pair(1)]));
+        let progress = runs.progress(started.run).expect("run is tracked");
         assert!(progress.is_done());
-        assert_eq!(progress.failures, BTreeMap::from([(Broken::Moving.to_string(), 2)]));
+        assert_eq!(progress.failures, BTreeMap::from([(ExchangeError::Moving.to_string(), 2)]));
     }
 
     #[test]
-    fn a_pair_for_which_the_ring_has_changed_is_tried_again() {
-        let stale = Err(Broken::Refused(Refusal::StaleRing));
-        let mut runs = Runs::default();
-        let once = runs.begin(vec![pair(1)], Vec::new()).run;
-        runs.on_attended(pair(1), stale);
-        assert!(!runs.progress(once).expect("it is there").is_done());
-        runs.on_attended(pair(1), Ok(Outcome::default()));
-        let progress = runs.progress(once).expect("it is there");
+    fn stale_ring_rejection_is_retried() {
+        let stale = Err(ExchangeError::Rejected(ReplicaRejection::StaleRing));
+        let mut runs = RepairRunTracker::default();
+        let once = runs.start(vec![replica_pair(1)], Vec::new()).run;
+        runs.on_exchange_finished(replica_pair(1), stale);
+        assert!(!runs.progress(once).expect("run is tracked").is_done());
+        runs.on_exchange_finished(replica_pair(1), Ok(ExchangeStats::default()));
+        let progress = runs.progress(once).expect("run is tracked");
         assert_eq!((progress.compared, progress.failed), (1, 0));
-        let never = runs.begin(vec![pair(2)], Vec::new()).run;
-        (0..ATTEMPTS_MAX).for_each(|_| runs.on_attended(pair(2), stale));
-        assert_eq!(runs.progress(never).expect("it is there").failed, 1);
+        let never = runs.start(vec![replica_pair(2)], Vec::new()).run;
+        (0..MAX_ATTEMPTS).for_each(|_| runs.on_exchange_finished(replica_pair(2), stale));
+        assert_eq!(runs.progress(never).expect("run is tracked").failed, 1);
     }
 
     #[test]
-    fn old_runs_are_forgotten_and_empty_ones_are_done() {
-        let mut runs = Runs::default();
-        let first = runs.begin(Vec::new(), Vec::new());
+    fn old_repairs_are_evicted_and_empty_repair_is_done() {
+        let mut runs = RepairRunTracker::default();
+        let first = runs.start(Vec::new(), Vec::new());
         assert!(first.is_done());
-        for _ in 0..RUNS_MAX {
-            runs.begin(Vec::new(), Vec::new());
+        for _ in 0..MAX_RUNS {
+            runs.start(Vec::new(), Vec::new());
         }
         assert_eq!(runs.progress(first.run), None);
     }
 
     #[test]
-    fn a_wish_names_what_it_says() {
-        let of = |keyspace, partition| RepairWish {
+    fn repair_scope_filters_by_keyspace_and_partition() {
+        let scope_of = |keyspace, partition| RepairScope {
             keyspace: Option::map(keyspace, KeyspaceId),
             partition: Option::map(partition, PartitionId),
         };
-        for (wish, named) in [
-            (of(None, None), true),
-            (of(Some(0), Some(1)), true),
-            (of(Some(1), None), false),
-            (of(None, Some(2)), false),
+        for (scope, expected) in [
+            (scope_of(None, None), true),
+            (scope_of(Some(0), Some(1)), true),
+            (scope_of(Some(1), None), false),
+            (scope_of(None, Some(2)), false),
         ] {
-            assert_eq!(wish.names(&pair(1)), named, "{wish:?}");
+            assert_eq!(scope.contains(&replica_pair(1)), expected, "{scope:?}");
         }
     }
 }

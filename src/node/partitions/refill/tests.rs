@@ -1,81 +1,113 @@
-//! Tests of the sources that a node must hear before it is complete.
+//! Tests of which sources a node must copy before its refill is complete.
 
 use super::*;
-use crate::node::partitions::copying::Heard;
-use crate::node::topology::tests::{asked, create, decided, topology};
-use crate::protocol::system::keyspace::{Mode, ReplicationAsked};
+use crate::node::partitions::copying::SourceCopyResult;
+use crate::node::topology::tests::{
+    build_test_topology, create_keyspace_command, new_replication_options, state_after_commands,
+};
+use crate::protocol::system::keyspace::{Mode, ReplicationOptions};
 use crate::types::KeyspaceId;
 
-const OWN: NodeId = NodeId(1);
+const LOCAL_ID: NodeId = NodeId(1);
 
-/// Four nodes, the default keyspace of N = 3 and W = 2, and these.
-fn plan(others: &[ReplicationAsked]) -> (Topology, Plan) {
+/// Plans a refill on four nodes, with the default keyspace (N = 3, W = 2) and the given keyspaces.
+fn plan_refill_with_keyspaces(others: &[ReplicationOptions]) -> (Topology, RefillPlan) {
     let names = (0..others.len()).map(|number| format!("k{number}"));
-    let commands = names.zip(others).map(|(name, asked)| create(&name, Mode::Quorum, Some(*asked)));
-    let topology = topology(decided(commands.collect()), 4);
-    let plan = planned(&topology, OWN);
+    let commands = names.zip(others).map(|(name, replication)| {
+        create_keyspace_command(&name, Mode::Quorum, Some(*replication))
+    });
+    let topology = build_test_topology(state_after_commands(commands.collect()), 4);
+    let plan = plan_refill(&topology, LOCAL_ID);
     (topology, plan)
 }
 
-fn wanted(plan: &Plan, keyspace: u32) -> impl Iterator<Item = &Wanted> {
-    let of_keyspace = move |((of, _), _): &(&Place, &Wanted)| *of == KeyspaceId(keyspace);
-    plan.iter().filter(of_keyspace).map(|(_, wanted)| wanted)
+fn copy_sources_for_keyspace(
+    plan: &RefillPlan,
+    keyspace: u32,
+) -> impl Iterator<Item = &CopySources> {
+    let of_keyspace = move |((keyspace_id, _), _): &(&KeyspacePartition, &CopySources)| {
+        *keyspace_id == KeyspaceId(keyspace)
+    };
+    plan.iter().filter(of_keyspace).map(|(_, sources)| sources)
 }
 
 #[test]
-fn each_keyspace_is_heard_where_the_node_is_a_primary_of_it() {
-    let (topology, plan) = plan(&[asked(1, 1, 1), asked(4, 2, 3)]);
+fn refill_plan_covers_partitions_where_node_is_primary() {
+    let (topology, plan) = plan_refill_with_keyspaces(&[
+        new_replication_options(1, 1, 1),
+        new_replication_options(4, 2, 3),
+    ]);
     for (keyspace, placement) in topology.placements() {
-        let own: Vec<PartitionId> = placement.ring.partitions_of(OWN).collect();
-        let planned = plan.keys().filter(|(of, _)| *of == keyspace);
-        assert_eq!(planned.map(|(_, partition)| *partition).collect::<Vec<_>>(), own);
+        let owned: Vec<PartitionId> = placement.ring.partitions_of(LOCAL_ID).collect();
+        let planned = plan.keys().filter(|(keyspace_id, _)| *keyspace_id == keyspace);
+        assert_eq!(planned.map(|(_, partition)| *partition).collect::<Vec<_>>(), owned);
     }
-    let count = |keyspace| wanted(&plan, keyspace).count();
+    let count = |keyspace| copy_sources_for_keyspace(&plan, keyspace).count();
     assert!(0 < count(1) && count(1) < count(0) && count(0) < count(2));
-    assert_eq!(count(2), 16, "with as many replicas as nodes, each node has everything");
+    assert_eq!(count(2), 16, "every node has every partition when N equals the cluster size");
 }
 
-/// It once heard one of two, and a quorum of it and the other missed what the silent one knew.
+/// Regression test: with N = 3 and W = 2, a refilling node must copy both other primaries. It used
+/// to copy only one. The refilled node and that primary could then form a read quorum, and the read
+/// missed writes that only the third primary had.
 #[test]
-fn after_a_loss_the_node_does_not_count_itself_among_those_who_know() {
+fn refilling_node_does_not_count_itself_as_copy_source() {
     for (nodes, expected) in [(1, (0, 0)), (2, (1, 1)), (3, (2, 2)), (4, (2, 2)), (5, (2, 2))] {
-        let plan = planned(&topology(decided(Vec::new()), nodes), OWN);
-        for wanted in wanted(&plan, 0) {
-            let counted = (wanted.holders.len(), wanted.enough);
+        let plan =
+            plan_refill(&build_test_topology(state_after_commands(Vec::new()), nodes), LOCAL_ID);
+        for sources in copy_sources_for_keyspace(&plan, 0) {
+            let counted = (sources.holders.len(), sources.required);
             assert_eq!(counted, expected, "{nodes} nodes");
-            assert!(wanted.holders.is_subset(&wanted.sources));
+            assert!(sources.holders.is_subset(&sources.sources));
         }
     }
-    let keyspaces = || decided(vec![create("k", Mode::Quorum, Some(asked(4, 1, 4)))]);
-    let plan = planned(&topology(keyspaces(), 5), OWN);
-    assert!(wanted(&plan, 1).all(|wanted| (wanted.holders.len(), wanted.enough) == (3, 1)));
+    let keyspaces = || {
+        state_after_commands(vec![create_keyspace_command(
+            "k",
+            Mode::Quorum,
+            Some(new_replication_options(4, 1, 4)),
+        )])
+    };
+    let plan = plan_refill(&build_test_topology(keyspaces(), 5), LOCAL_ID);
+    assert!(
+        copy_sources_for_keyspace(&plan, 1)
+            .all(|sources| (sources.holders.len(), sources.required) == (3, 1))
+    );
 }
 
 #[test]
-fn sources_that_refill_themselves_count_only_once_nobody_else_is_left() {
+fn refilling_source_counts_only_when_all_sources_are_copied() {
     let node = NodeId;
     let sources = [node(2), node(3), node(4)].into();
     let holders = [node(2), node(3)].into();
-    let wanted = Wanted { sources, holders, enough: 1, leaving: BTreeSet::new() };
-    let check = |heard: &[(u64, bool)], connected: &[u64]| {
-        let told = |complete| if complete { Heard::Sound } else { Heard::Partial };
-        let heard: BTreeMap<NodeId, Heard> =
-            heard.iter().map(|(n, complete)| (node(*n), told(*complete))).collect();
+    let copy_sources = CopySources { sources, holders, required: 1, leaving: BTreeSet::new() };
+    let check = |results: &[(u64, bool)], connected: &[u64]| {
+        let to_result = |complete| {
+            if complete { SourceCopyResult::Complete } else { SourceCopyResult::Partial }
+        };
+        let results: BTreeMap<NodeId, SourceCopyResult> =
+            results.iter().map(|(n, complete)| (node(*n), to_result(*complete))).collect();
         let connected: BTreeSet<NodeId> = connected.iter().copied().map(NodeId).collect();
-        wanted.is_satisfied(|n| heard.get(&n).copied(), |n| connected.contains(&n))
+        copy_sources.is_copy_complete(|n| results.get(&n).copied(), |n| connected.contains(&n))
     };
     assert!(!check(&[], &[]));
-    assert!(!check(&[(4, true)], &[]), "it is no holder");
-    assert!(!check(&[(2, false)], &[]), "it does not know all itself");
+    assert!(!check(&[(4, true)], &[]), "node 4 is not a holder");
+    assert!(!check(&[(2, false)], &[]), "a partial source does not count");
     assert!(check(&[(2, true)], &[]));
-    assert!(!check(&[(2, true)], &[3]), "whoever can be heard is heard");
-    assert!(check(&[(2, false), (3, false), (4, true)], &[2, 3, 4]), "nobody knows more");
+    assert!(!check(&[(2, true)], &[3]), "every connected source must be copied");
+    assert!(
+        check(&[(2, false), (3, false), (4, true)], &[2, 3, 4]),
+        "the copy is complete once all sources are copied"
+    );
 }
 
 #[test]
-fn a_keyspace_that_is_heard_of_later_makes_another_plan() {
-    let (_, before) = plan(&[]);
-    let (_, after) = plan(&[asked(2, 1, 2)]);
+fn new_keyspace_extends_refill_plan() {
+    let (_, before) = plan_refill_with_keyspaces(&[]);
+    let (_, after) = plan_refill_with_keyspaces(&[new_replication_options(2, 1, 2)]);
     assert_ne!(before, after);
-    assert!(pieces(&before).all(|piece| pieces(&after).any(|other| other == piece)));
+    assert!(
+        partition_source_pairs(&before)
+            .all(|task| partition_source_pairs(&after).any(|other| other == task))
+    );
 }

@@ -1,230 +1,271 @@
-//! Two groups of one node, of which one meets what cannot be.
+//! Tests of a `GroupHost` that runs two Raft groups: fault isolation, batching and backpressure.
 
 use std::sync::Arc;
 
 use tokio::sync::oneshot;
 
 use super::*;
-use crate::node::raft::open::new_group;
-use crate::protocol::group::command::{Action, Command, Operation, Step};
+use crate::node::raft::open::initial_state_for_new_replica;
+use crate::protocol::group::command::{Action, Command, Operation, TxnOp};
 use crate::protocol::raft::entry::{Entry, LogPosition, Payload};
 use crate::protocol::raft::membership::Membership;
 use crate::protocol::raft::message::{Append, Body, Message};
 use crate::storage::memory::{MemoryDisk, MemoryEngine};
 use crate::types::{KeyspaceId, LogIndex, Term, Timestamp};
 
-const OWN: ReplicaId = ReplicaId(1);
+const LOCAL_REPLICA: ReplicaId = ReplicaId(1);
 const GROUPS: [GroupId; 2] = [GroupId(3), GroupId(4)];
 
-/// The only voter of both groups, with a log that is durable at once.
-struct Node {
-    host: Host,
+/// A node that is the only voter of both test groups. Its WAL writes are immediately durable.
+struct TestNode {
+    host: GroupHost,
     store: Store,
 }
 
-impl Node {
-    fn new() -> Node {
+impl TestNode {
+    fn new() -> TestNode {
         let store = Store::new(Arc::new(MemoryEngine::open(MemoryDisk::new()))).unwrap();
-        let options = Options {
+        let options = RaftOptions {
             election_ticks: 4,
             heartbeat_ticks: 1,
-            append_bytes_max: 1 << 20,
-            appends_in_flight_max: 4,
-            uncommitted_bytes_max: 1 << 20,
+            max_append_bytes: 1 << 20,
+            max_appends_in_flight: 4,
+            max_uncommitted_bytes: 1 << 20,
             lease_reads: false,
         };
-        let mut host = Host::new(options, GroupOptions::default(), 1, 0);
+        let mut host = GroupHost::new(options, GroupOptions::default(), 1, 0);
         for id in GROUPS {
-            let founders = Membership::founding(BTreeMap::from([(OWN, NodeId(1))]));
-            host.host(new_group(id, OWN, founders, &store).unwrap());
+            let voters = Membership::initial(BTreeMap::from([(LOCAL_REPLICA, NodeId(1))]));
+            host.add_group(
+                initial_state_for_new_replica(id, LOCAL_REPLICA, voters, &store).unwrap(),
+            );
         }
-        let mut node = Node { host, store };
+        let mut node = TestNode { host, store };
         for tick in 1..20 {
             node.host.tick(tick);
-            assert_eq!(node.settle(), []);
+            assert_eq!(node.run_until_idle(), []);
         }
         node
     }
 
-    /// Lets the groups do what they want; those that stop, and why.
-    fn settle(&mut self) -> Vec<(GroupId, String)> {
+    /// Steps the groups until they are idle. Returns those that stopped, with the reason.
+    fn run_until_idle(&mut self) -> Vec<(GroupId, String)> {
         let mut stopped = Vec::new();
-        while self.host.is_touched() {
-            let effects = self.host.pass(&self.store);
-            for (asker, answer) in effects.answers {
-                if let Asker::Own(waiter) = asker {
-                    waiter.send(answer).unwrap();
+        while self.host.has_work() {
+            let effects = self.host.step_pending_groups(&self.store);
+            for (requester, response) in effects.responses {
+                if let Requester::Local(waiter) = requester {
+                    waiter.send(response).unwrap();
                 }
             }
             stopped.extend(effects.stopped);
-            while self.host.take_batch().is_some() {
-                self.host.on_written();
+            while self.host.take_wal_batch().is_some() {
+                self.host.on_wal_batch_written();
             }
         }
         stopped
     }
 
-    fn propose(&mut self, group: GroupId) -> oneshot::Receiver<Answer> {
-        self.write(group, Vec::new())
+    fn propose_empty_write(&mut self, group: GroupId) -> oneshot::Receiver<GroupResult> {
+        self.propose_write(group, Vec::new())
     }
 
-    fn write(&mut self, group: GroupId, steps: Vec<Step>) -> oneshot::Receiver<Answer> {
+    fn propose_write(
+        &mut self,
+        group: GroupId,
+        operations: Vec<TxnOp>,
+    ) -> oneshot::Receiver<GroupResult> {
         let (sender, receiver) = oneshot::channel();
-        let operation = Operation::Write(steps);
-        let stamp = Timestamp(1);
-        let value_bytes_max = u32::MAX;
-        let command = Command { stamp, value_bytes_max, session: None, operation };
-        let ask = Ask::Propose(command.encode());
-        let asker = Asker::Own(sender);
-        if let Some((Asker::Own(waiter), answer)) = self.host.ask(group, ask, asker) {
-            waiter.send(answer).unwrap();
+        let operation = Operation::Write(operations);
+        let timestamp = Timestamp(1);
+        let max_value_bytes = u32::MAX;
+        let command = Command { timestamp, max_value_bytes, session: None, operation };
+        let request = GroupRequest::Propose(command.encode());
+        let requester = Requester::Local(sender);
+        if let Some((Requester::Local(waiter), response)) =
+            self.host.handle_request(group, request, requester)
+        {
+            waiter.send(response).unwrap();
         }
         receiver
     }
 }
 
 #[test]
-fn a_group_that_cannot_go_on_stops_alone() {
-    let [broken, sound] = GROUPS;
-    let mut node = Node::new();
-    let mut committed = node.propose(broken);
-    node.settle();
+fn fatal_error_stops_only_the_affected_group() {
+    let [broken, healthy] = GROUPS;
+    let mut node = TestNode::new();
+    let mut committed = node.propose_empty_write(broken);
+    node.run_until_idle();
     assert!(committed.try_recv().unwrap().is_ok());
-    let mut lost = node.propose(broken);
+    let mut lost = node.propose_empty_write(broken);
 
-    // What is committed here was something else, says one who claims to lead.
+    // A bogus leader sends an entry that conflicts with a committed one.
     let term = Term(node.host.group(broken).unwrap().raft.term().0 + 1);
     let entries = vec![Entry { term, index: LogIndex(1), payload: Payload::Empty }];
     let previous = LogPosition::default();
     let commit = LogIndex(1);
     let body = Body::Append(Append { previous, entries, commit, round: 1 });
-    let message = Message { from: ReplicaId(2), to: OWN, term, body };
+    let message = Message { from: ReplicaId(2), to: LOCAL_REPLICA, term, body };
     node.host.on_message(NodeId(2), GroupMessage { group: broken, message });
-    let stopped = node.settle();
+    let stopped = node.run_until_idle();
     let [(group, reason)] = stopped.as_slice() else { panic!("{stopped:?}") };
-    assert!(*group == broken && reason.contains("entry 1 is committed"), "{reason}");
+    assert!(
+        *group == broken
+            && reason.contains("entry 1 conflicts with the leader's log but is committed"),
+        "{reason}"
+    );
 
-    assert_eq!(lost.try_recv().unwrap(), Err(ForwardRefusal::Unknown));
-    assert_eq!(node.propose(broken).try_recv().unwrap(), Err(ForwardRefusal::NotReplica));
-    assert!(node.host.is_stopped(broken) && node.host.replica(broken).is_none());
-    let mut served = node.propose(sound);
+    assert_eq!(lost.try_recv().unwrap(), Err(ForwardRejection::Unknown));
+    assert_eq!(
+        node.propose_empty_write(broken).try_recv().unwrap(),
+        Err(ForwardRejection::NotReplica)
+    );
+    assert!(node.host.is_group_stopped(broken) && node.host.replica_id(broken).is_none());
+    let mut served = node.propose_empty_write(healthy);
     node.host.tick(30);
-    assert_eq!(node.settle(), []);
+    assert_eq!(node.run_until_idle(), []);
     assert!(served.try_recv().unwrap().is_ok());
 }
 
-/// It once filled a batch of its own, and the next entries waited for two syncs.
+/// Regression test: applied row changes used to get their own WAL batch, so the next log entries
+/// had to wait for two syncs.
 #[test]
-fn an_outcome_goes_with_the_next_entries_or_once_a_tick_has_passed() {
+fn applied_changes_are_written_with_next_entries_or_after_a_tick() {
     let [one, other] = GROUPS;
-    let mut node = Node::new();
-    let mut first = node.propose(one);
-    node.settle();
-    assert!(first.try_recv().unwrap().is_ok(), "it is answered before its outcome is durable");
-    assert!(!node.host.is_written(one));
+    let mut node = TestNode::new();
+    let mut first = node.propose_empty_write(one);
+    node.run_until_idle();
+    assert!(
+        first.try_recv().unwrap().is_ok(),
+        "the response does not wait for the applied changes to be durable"
+    );
+    assert!(!node.host.has_written_all_rows(one));
 
-    let _second = node.propose(other);
-    node.host.pass(&node.store);
-    let batch = node.host.take_batch().expect("entries go at once");
-    assert!(matches!(batch.records.first(), Some(LogRecord::Rows(_))), "{batch:?}");
-    assert!(batch.writers.contains(&(other, OWN)));
-    node.host.on_written();
-    assert!(node.host.is_written(one));
+    let _second = node.propose_empty_write(other);
+    node.host.step_pending_groups(&node.store);
+    let batch = node.host.take_wal_batch().expect("entries are written immediately");
+    assert!(matches!(batch.records.first(), Some(WalRecord::Rows(_))), "{batch:?}");
+    assert!(batch.writers.contains(&(other, LOCAL_REPLICA)));
+    node.host.on_wal_batch_written();
+    assert!(node.host.has_written_all_rows(one));
 
-    node.settle();
-    assert!(node.host.take_batch().is_none(), "nobody waits for what is left");
-    let due = node.host.outcomes_due().expect("it goes though nobody waits for it");
-    assert_eq!(due, node.host.now + 1);
-    node.host.tick(due);
-    assert!(node.host.take_batch().expect("its time has come").writers.is_empty());
-    assert_eq!(node.host.outcomes_due(), None, "one batch at a time");
-    node.host.on_written();
-    assert!(node.host.is_written(other));
+    node.run_until_idle();
+    assert!(node.host.take_wal_batch().is_none(), "applied changes alone do not trigger a write");
+    let deadline =
+        node.host.deadline_for_writing_applied_changes().expect("applied changes have a deadline");
+    assert_eq!(deadline, node.host.now + 1);
+    node.host.tick(deadline);
+    assert!(node.host.take_wal_batch().expect("the deadline has passed").writers.is_empty());
+    assert_eq!(
+        node.host.deadline_for_writing_applied_changes(),
+        None,
+        "only one batch is in flight"
+    );
+    node.host.on_wal_batch_written();
+    assert!(node.host.has_written_all_rows(other));
 }
 
-/// The next replica once counted as written from its start, and kept all rows in memory until it
-/// had applied something by itself.
+/// A replica that replaces another on the same node must track its predecessor's unwritten rows.
+///
+/// Regression test: the new replica used to be treated as having no unwritten rows, and it kept the
+/// inherited rows in memory until it applied an entry itself.
 #[test]
-fn a_replica_that_takes_the_place_of_another_waits_for_what_that_one_has_applied() {
+fn replacement_replica_waits_for_unwritten_rows_of_previous_replica() {
     let [one, _] = GROUPS;
-    let mut node = Node::new();
-    let _first = node.propose(one);
-    node.settle();
-    let (before, _) = node.host.drop_group(one).unwrap();
-    node.host.host(before.succeeded_by(ReplicaId(2)));
-    assert!(!node.host.is_written(one));
+    let mut node = TestNode::new();
+    let _first = node.propose_empty_write(one);
+    node.run_until_idle();
+    let (previous, _) = node.host.remove_group(one).unwrap();
+    node.host.add_group(previous.into_replacement_state(ReplicaId(2)));
+    assert!(!node.host.has_written_all_rows(one));
 
     node.host.tick(node.host.now + 1);
-    assert!(node.host.take_batch().is_some());
-    assert!(!node.host.is_written(one), "it is on its way");
-    node.host.on_written();
-    assert!(node.host.is_written(one));
+    assert!(node.host.take_wal_batch().is_some());
+    assert!(!node.host.has_written_all_rows(one), "the batch is still in flight");
+    node.host.on_wal_batch_written();
+    assert!(node.host.has_written_all_rows(one));
     let group = node.host.group(one).unwrap();
-    assert_eq!(group.overlay.published, group.machine.applied().revision);
+    assert_eq!(group.overlay.published, group.machine.applied_state().revision);
 }
 
-/// Groups used to write on, however many rows waited in memory for the engine.
+/// Regression test: groups used to keep writing regardless of the flush backlog.
 #[test]
-fn groups_take_no_more_while_the_engine_is_behind() {
+fn groups_reject_writes_while_flush_backlog_is_over_limit() {
     let [led, followed] = GROUPS;
-    let mut node = Node::new();
-    node.host.backlog = Share { used: 101, max: 100 };
-    assert_eq!(node.propose(led).try_recv().unwrap(), Err(ForwardRefusal::Overloaded));
+    let mut node = TestNode::new();
+    node.host.flush_backlog = Utilization { used: 101, max: 100 };
+    assert_eq!(
+        node.propose_empty_write(led).try_recv().unwrap(),
+        Err(ForwardRejection::Overloaded)
+    );
     assert!(!node.host.is_engine_behind(GroupId::SYSTEM));
 
     let raft = &node.host.group(followed).unwrap().raft;
-    let previous = raft.log().last();
+    let previous = raft.log().last_position();
     let term = Term(raft.term().0 + 1);
     let entry = Entry { term, index: previous.index.next(), payload: Payload::Empty };
-    for (used, is_taken) in [(160, false), (140, true)] {
-        node.host.backlog.used = used;
+    for (used, is_accepted) in [(160, false), (140, true)] {
+        node.host.flush_backlog.used = used;
         let entries = vec![entry.clone()];
         let commit = previous.index;
         let body = Body::Append(Append { previous, entries, commit, round: 1 });
-        let message = Message { from: ReplicaId(2), to: OWN, term, body };
+        let message = Message { from: ReplicaId(2), to: LOCAL_REPLICA, term, body };
         node.host.on_message(NodeId(2), GroupMessage { group: followed, message });
-        let last = node.host.group(followed).unwrap().raft.log().last();
-        assert_eq!(last == entry.position(), is_taken, "{used}");
+        let last = node.host.group(followed).unwrap().raft.log().last_position();
+        assert_eq!(last == entry.position(), is_accepted, "{used}");
     }
 
-    node.host.backlog.used = 100;
-    let mut served = node.propose(led);
-    node.settle();
+    node.host.flush_backlog.used = 100;
+    let mut served = node.propose_empty_write(led);
+    node.run_until_idle();
     assert!(served.try_recv().unwrap().is_ok());
 }
 
-/// A hundred small appends to large values used to be applied at once, and took gigabytes.
+/// Regression test: a hundred small appends to large values used to be applied in one step, which
+/// took gigabytes of memory.
 #[test]
-fn groups_apply_entries_only_as_fast_as_their_rows_are_written_and_take_turns() {
+fn apply_is_throttled_and_resumes_in_fifo_order() {
     let [first, second] = GROUPS;
-    let mut node = Node::new();
+    let mut node = TestNode::new();
     let put = || {
         let action = Action::Put(vec![7; 300 << 10].into());
-        vec![Step { keyspace: KeyspaceId(4), key: "k".into(), action }]
+        vec![TxnOp { keyspace: KeyspaceId(4), key: "k".into(), action }]
     };
-    let mut answers = vec![node.write(second, put())];
-    // The engine falls far behind while this is committed.
-    node.host.backlog = Share { used: 1000, max: 100 };
-    node.settle();
-    node.host.backlog.used = 0;
+    let mut responses = vec![node.propose_write(second, put())];
+    // Simulate a large flush backlog while the entry is being committed, so that the group cannot
+    // apply it.
+    node.host.flush_backlog = Utilization { used: 1000, max: 100 };
+    node.run_until_idle();
+    node.host.flush_backlog.used = 0;
     node.host.tick(node.host.now + 1);
-    answers.push(node.write(first, put()));
-    node.host.backlog.used = 1000;
-    node.settle();
-    assert!(answers.iter_mut().all(|answer| answer.try_recv().is_err()), "nothing is applied");
+    responses.push(node.propose_write(first, put()));
+    node.host.flush_backlog.used = 1000;
+    node.run_until_idle();
+    assert!(
+        responses.iter_mut().all(|response| response.try_recv().is_err()),
+        "nothing is applied"
+    );
 
-    // Now the engine has caught up, but the log has room for the rows of one entry only.
-    node.host.backlog.used = 0;
-    node.host.gathering.outcome_bytes = UNWRITTEN_BYTES_MAX - 1;
-    node.host.tick(node.host.now + ticks(HELD_BACK_MAX) + 1);
-    assert_eq!(node.propose(first).try_recv().unwrap(), Err(ForwardRefusal::Overloaded));
-    assert!(node.host.is_touched());
-    let applied = node.host.pass(&node.store).applied;
+    // The engine has caught up, but the memory limit for unwritten rows leaves capacity to apply
+    // only one entry.
+    node.host.flush_backlog.used = 0;
+    node.host.next_batch.applied_bytes = MAX_UNWRITTEN_BYTES - 1;
+    node.host.tick(node.host.now + duration_to_ticks(MAX_THROTTLE_TIME) + 1);
+    assert_eq!(
+        node.propose_empty_write(first).try_recv().unwrap(),
+        Err(ForwardRejection::Overloaded)
+    );
+    assert!(node.host.has_work());
+    let applied = node.host.step_pending_groups(&node.store).applied;
     assert_eq!(applied.iter().map(|(id, ..)| *id).collect::<Vec<_>>(), [second]);
-    assert!(!node.host.is_touched(), "the other one waits for the log");
-    node.host.take_batch();
-    node.host.on_written();
-    node.settle();
-    assert!(answers[1].try_recv().unwrap().is_ok());
-    assert!(node.propose(first).try_recv().is_err(), "it is taken");
+    assert!(!node.host.has_work(), "the other group waits for the WAL");
+    node.host.take_wal_batch();
+    node.host.on_wal_batch_written();
+    node.run_until_idle();
+    assert!(responses[1].try_recv().unwrap().is_ok());
+    assert!(
+        node.propose_empty_write(first).try_recv().is_err(),
+        "the proposal is accepted and pending"
+    );
 }

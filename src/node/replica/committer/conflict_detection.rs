@@ -1,43 +1,54 @@
-//! Finds versions that rows of a commit meet here and that their writers had not seen.
+//! Detects last-write-wins conflicts. A write has a conflict if the key has a stored version that
+//! the writing client had not read.
 //!
-//! Only rows whose writers gave a context are looked up, before any row of the commit is visible.
-//! Commits follow one another, so each row meets exactly what the rows before it left. A row that
-//! cannot be read counts as absent.
+//! A write is checked only if its client supplied the version that it had read. The check runs
+//! before any row of the commit becomes visible. Commits are sequential, so each write is compared
+//! with exactly the state that the preceding writes left. A stored row that cannot be read counts
+//! as absent.
 
 use std::collections::BTreeMap;
 
-use crate::node::replica::committer::queue::Placed;
-use crate::protocol::version::lww::unseen;
+use crate::node::replica::committer::queue::RowMeta;
+use crate::protocol::version::lww::find_conflicting_version;
 use crate::storage::store::Store;
-use crate::storage::wal::LogRecord;
+use crate::storage::wal::WalRecord;
 use crate::types::{Key, KeyspaceId, Version};
 
-/// The versions that single rows met and their writers had not seen, by reply.
-pub(super) fn versions_met(
+/// Finds the conflicting writes in a commit. A write conflicts with an existing version of its key
+/// if the client had not seen that version. Returns that version for each such write, keyed by the
+/// write's index in the batch's `replies`.
+pub(super) fn find_conflicts(
     store: &Store,
-    records: &[LogRecord],
-    placed: &[Placed],
+    records: &[WalRecord],
+    metas: &[RowMeta],
 ) -> BTreeMap<usize, Version> {
-    let mut met = BTreeMap::new();
-    let mut before: BTreeMap<(KeyspaceId, &Key), Version> = BTreeMap::new();
-    // Of rows behind the last whose writer told, nothing is to be known.
-    let told = placed.iter().rposition(|it| it.seen.is_some()).map_or(0, |last| last + 1);
+    let mut conflicts = BTreeMap::new();
+    // The highest version of each key among the earlier rows of this commit.
+    let mut earlier_versions: BTreeMap<(KeyspaceId, &Key), Version> = BTreeMap::new();
+    // A row is checked only if its client supplied the version that it had read, and is compared
+    // only with earlier rows. The rows after the last checked row are irrelevant, so skip them.
+    let checked_len =
+        metas.iter().rposition(|entry| entry.seen.is_some()).map_or(0, |last| last + 1);
     let rows = records.iter().filter_map(|record| match record {
-        LogRecord::Row(row) => Some(row),
+        WalRecord::Row(row) => Some(row),
         _ => None,
     });
-    for (placed, row) in placed[..told].iter().zip(rows) {
+    for (meta, row) in metas[..checked_len].iter().zip(rows) {
         let key = (row.keyspace, &row.key);
         let version = row.record.version;
-        if let Some(seen) = placed.seen {
-            let stored = store.read((row.keyspace, placed.partition), &row.key).ok().flatten();
-            let held = stored.map(|record| record.version).max(before.get(&key).copied());
-            met.extend(unseen(version, seen, held).map(|it| (placed.reply, it)));
+        if let Some(seen) = meta.seen {
+            let stored = store.read((row.keyspace, meta.partition), &row.key).ok().flatten();
+            let current =
+                stored.map(|record| record.version).max(earlier_versions.get(&key).copied());
+            conflicts.extend(
+                find_conflicting_version(version, seen, current)
+                    .map(|conflict| (meta.reply, conflict)),
+            );
         }
-        let known = before.entry(key).or_insert(version);
+        let known = earlier_versions.entry(key).or_insert(version);
         *known = version.max(*known);
     }
-    met
+    conflicts
 }
 
 #[cfg(test)]
@@ -47,60 +58,74 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::node::replica::committer::queue::Origin;
+    use crate::node::replica::committer::queue::RowOrigin;
     use crate::storage::memory::{MemoryDisk, MemoryEngine};
     use crate::types::{Incarnation, Lsn, Moment, PartitionId, Record, Row, Timestamp};
 
     const PARTITION: PartitionId = PartitionId(0);
 
-    fn version(stamp: u64) -> Version {
-        Version { timestamp: Timestamp(stamp), incarnation: Incarnation(1) }
+    fn version_at(timestamp: u64) -> Version {
+        Version { timestamp: Timestamp(timestamp), incarnation: Incarnation(1) }
     }
 
-    fn row(key: &str, stamp: u64) -> Row {
-        let record = Record::new(version(stamp), Some(Bytes::from_static(b"v")));
+    fn row_at_timestamp(key: &str, timestamp: u64) -> Row {
+        let record = Record::new(version_at(timestamp), Some(Bytes::from_static(b"v")));
         Row { keyspace: KeyspaceId::DEFAULT, key: Key::from(key), record }
     }
 
-    fn store(rows: Vec<Row>) -> Store {
+    fn store_with_rows(rows: Vec<Row>) -> Store {
         let engine = MemoryEngine::open(MemoryDisk::new());
-        let store = Store::new(Arc::new(engine)).expect("a store");
-        store.create_keyspace(KeyspaceId::DEFAULT).expect("a keyspace");
-        store.publish(Lsn(1), rows.into_iter().map(|row| (PARTITION, row)), Moment(0));
+        let store = Store::new(Arc::new(engine)).expect("store opens");
+        store.create_keyspace(KeyspaceId::DEFAULT).expect("keyspace is created");
+        store.publish_rows(Lsn(1), rows.into_iter().map(|row| (PARTITION, row)), Moment(0));
         store
     }
 
-    /// Rows of a commit: key, stamp, and what the writer had seen, if it told.
-    fn met(store: &Store, commit: &[(&str, u64, Option<u64>)]) -> Vec<(usize, Version)> {
-        let records: Vec<LogRecord> =
-            commit.iter().map(|(key, stamp, _)| LogRecord::Row(row(key, *stamp))).collect();
-        let placed = commit.iter().enumerate().map(|(at, (_, _, seen))| {
+    /// Returns the conflicts of a commit. Each row is a key, a timestamp, and the timestamp that
+    /// its client had seen, if any.
+    fn conflicts_in_commit(
+        store: &Store,
+        commit: &[(&str, u64, Option<u64>)],
+    ) -> Vec<(usize, Version)> {
+        let records: Vec<WalRecord> = commit
+            .iter()
+            .map(|(key, timestamp, _)| WalRecord::Row(row_at_timestamp(key, *timestamp)))
+            .collect();
+        let metas = commit.iter().enumerate().map(|(index, (_, _, seen))| {
             let partition = PARTITION;
-            let origin = Origin::Writer;
-            let reply = at + 10;
-            Placed { partition, origin, reply, seen: seen.map(version), mint: None }
+            let origin = RowOrigin::ClientWrite;
+            let reply = index + 10;
+            RowMeta { partition, origin, reply, seen: seen.map(version_at), update: None }
         });
-        let placed: Vec<Placed> = placed.collect();
-        versions_met(store, &records, &placed).into_iter().collect()
+        let metas: Vec<RowMeta> = metas.collect();
+        find_conflicts(store, &records, &metas).into_iter().collect()
     }
 
     #[test]
-    fn a_row_meets_what_the_store_holds() {
-        let store = store(vec![row("a", 5)]);
-        assert_eq!(met(&store, &[("a", 9, Some(5))]), []);
-        assert_eq!(met(&store, &[("a", 9, Some(4))]), [(10, version(5))]);
-        assert_eq!(met(&store, &[("a", 3, Some(2))]), [(10, version(5))]);
-        assert_eq!(met(&store, &[("b", 9, Some(4))]), []);
-        assert_eq!(met(&store, &[("a", 5, Some(4))]), [], "its own repetition");
-        assert_eq!(met(&store, &[("a", 9, None)]), [], "its writer told nothing");
+    fn write_conflicts_with_stored_version_that_its_client_has_not_seen() {
+        let store = store_with_rows(vec![row_at_timestamp("a", 5)]);
+        assert_eq!(conflicts_in_commit(&store, &[("a", 9, Some(5))]), []);
+        assert_eq!(conflicts_in_commit(&store, &[("a", 9, Some(4))]), [(10, version_at(5))]);
+        assert_eq!(conflicts_in_commit(&store, &[("a", 3, Some(2))]), [(10, version_at(5))]);
+        assert_eq!(conflicts_in_commit(&store, &[("b", 9, Some(4))]), []);
+        assert_eq!(
+            conflicts_in_commit(&store, &[("a", 5, Some(4))]),
+            [],
+            "a retry does not conflict with itself"
+        );
+        assert_eq!(
+            conflicts_in_commit(&store, &[("a", 9, None)]),
+            [],
+            "a write without a context has no conflicts"
+        );
     }
 
     #[test]
-    fn a_row_meets_the_rows_before_it_in_its_commit_and_none_behind_it() {
-        let store = store(vec![row("a", 5)]);
+    fn within_one_commit_write_conflicts_only_with_earlier_writes() {
+        let store = store_with_rows(vec![row_at_timestamp("a", 5)]);
         let both = [("a", 8, Some(5)), ("b", 1, None), ("a", 9, Some(5))];
-        assert_eq!(met(&store, &both), [(12, version(8))]);
-        let silent = [("a", 8, None), ("a", 7, Some(5))];
-        assert_eq!(met(&store, &silent), [(11, version(8))]);
+        assert_eq!(conflicts_in_commit(&store, &both), [(12, version_at(8))]);
+        let without_context = [("a", 8, None), ("a", 7, Some(5))];
+        assert_eq!(conflicts_in_commit(&store, &without_context), [(11, version_at(8))]);
     }
 }

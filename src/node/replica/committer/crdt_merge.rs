@@ -1,14 +1,16 @@
-//! Rows of keyspaces that keep siblings: each is joined with what this node holds before it goes
-//! into the log, and writes are minted into that.
+//! Merges incoming CRDT rows with the stored ones before they are written to the WAL, and applies
+//! local CRDT updates.
 //!
-//! Commits follow one another, and each is visible before the next begins: so joins of one key
-//! follow one another too, whoever sends the rows, and no lock is needed. A row that adds nothing
-//! to what is here is not written once more, and of a key that a commit changes several times the
-//! log gets what it has come to.
+//! Commits are sequential and each is visible before the next starts, so merges of a key are
+//! serialized without a lock. A row that changes nothing is not written again. If a commit changes
+//! a key several times, only the final row is written.
 //!
-//! This is also where the invariant of [`crate::protocol::version::dvv`] is kept, that a row knows
-//! all that a life wrote to it before: the pen begins a new life as soon as rows were given up, or
-//! a row is seen that knows more of the pen's life than this node does.
+//! Each write is identified by a dot: a timestamp and the writer's ID, called its incarnation.
+//! Dotted version vectors ([`crate::protocol::version::dvv`]) assume that a writer's row includes
+//! all of that writer's earlier writes to the key. If this node may have lost one of its own
+//! writes, the assumption no longer holds, so the [`DotGenerator`] switches to a new incarnation.
+//! That happens when rows are dropped or corrupt, and when an incoming row contains a write by this
+//! node that the stored row lacks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,229 +18,277 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::node::context::clock::Clock;
 use crate::node::context::env::Env;
-use crate::node::replica::committer::queue::{Mint, Placed};
-use crate::protocol::message::Refusal;
-use crate::protocol::planted::{Planted, planted};
-use crate::protocol::version::dvv::{Context, LIVES_MAX, Siblings};
-use crate::protocol::version::merging::{Change, is_sound, joined};
+use crate::node::replica::committer::queue::{ClientCrdtUpdate, RowMeta};
+use crate::protocol::message::ReplicaRejection;
+use crate::protocol::planted::{PlantedBug, planted};
+use crate::protocol::version::dvv::{Context, MAX_INCARNATIONS, Siblings};
+use crate::protocol::version::merging::{CrdtChange, is_valid_record, merge_records};
 use crate::protocol::version::{counter, set};
 use crate::storage::store::{Store, StoreError};
-use crate::storage::wal::LogRecord;
-use crate::types::{Incarnation, Key, Place, Record, Row, Timestamp, Version};
+use crate::storage::wal::WalRecord;
+use crate::types::{Incarnation, Key, KeyspacePartition, Record, Row, Timestamp, Version};
 
-/// Creates the events that this node's writes add to joined rows.
-pub(crate) struct Pen {
+/// Assigns dots to the CRDT updates that this node applies. A dot is the unique ID of a write: a
+/// timestamp and the writer's incarnation.
+pub(crate) struct DotGenerator {
     env: Arc<dyn Env>,
     clock: Arc<Clock>,
-    /// Bytes of key and value that a row may come to by joining.
-    row_bytes_max: usize,
-    life: AtomicU64,
+    /// The maximum size of a merged row, including its key.
+    max_row_bytes: usize,
+    incarnation: AtomicU64,
 }
 
-impl Pen {
-    pub(crate) fn new(env: Arc<dyn Env>, clock: Arc<Clock>, row_bytes_max: usize) -> Pen {
-        let life = AtomicU64::new(env.random());
-        Pen { env, clock, row_bytes_max, life }
+impl DotGenerator {
+    pub(crate) fn new(env: Arc<dyn Env>, clock: Arc<Clock>, max_row_bytes: usize) -> DotGenerator {
+        let incarnation = AtomicU64::new(env.random());
+        DotGenerator { env, clock, max_row_bytes, incarnation }
     }
 
-    fn life(&self) -> Incarnation {
-        Incarnation(self.life.load(Ordering::Relaxed))
+    fn incarnation(&self) -> Incarnation {
+        Incarnation(self.incarnation.load(Ordering::Relaxed))
     }
 
-    /// An event of this life, stamped above what it follows.
-    fn dot(&self, above: Option<Timestamp>) -> Version {
-        Version { timestamp: self.clock.stamp(above), incarnation: self.life() }
+    /// Returns a new dot (unique write ID) under this node's current writer ID, with a timestamp
+    /// later than `above`.
+    fn next_dot(&self, above: Option<Timestamp>) -> Version {
+        Version { timestamp: self.clock.next_timestamp(above), incarnation: self.incarnation() }
     }
 
     pub(super) fn time_ms(&self) -> u64 {
-        self.clock.time_ms()
+        self.clock.corrected_wall_ms()
     }
 
-    fn begin_new_life(&self) {
-        if !planted(Planted::LifeGoesOn) {
-            self.life.store(self.env.random(), Ordering::Relaxed);
+    /// Switches to a new writer ID, so that later writes do not appear to supersede writes that
+    /// this replica has lost.
+    fn start_new_incarnation(&self) {
+        if !planted(PlantedBug::IncarnationReused) {
+            self.incarnation.store(self.env.random(), Ordering::Relaxed);
         }
     }
 }
 
-pub(super) type Joined = Result<Record, Refusal>;
+/// The key's value and version after a merge, or the reason that the write was rejected.
+pub(super) type MergeResult = Result<Record, ReplicaRejection>;
 
+/// The result of merging the rows of one commit.
 #[derive(Default)]
-pub(super) struct Settled {
-    /// Records that go into the log.
-    pub(super) records: Vec<LogRecord>,
-    pub(super) placed: Vec<Placed>,
-    /// Outcomes of the rows that were to be joined, by reply.
-    pub(super) outcomes: BTreeMap<usize, Joined>,
+pub(super) struct MergedBatch {
+    /// The records to write to the WAL.
+    pub(super) records: Vec<WalRecord>,
+    pub(super) metas: Vec<RowMeta>,
+    /// The merge result of each CRDT row, keyed by the row's index in the batch's `replies`.
+    pub(super) outcomes: BTreeMap<usize, MergeResult>,
     /// Set when the storage engine failed.
-    pub(super) broken: Option<StoreError>,
+    pub(super) engine_error: Option<StoreError>,
 }
 
-/// The state of a commit whose rows are still being joined.
-struct Under<'s> {
+/// The working state while the rows of one commit are merged.
+struct BatchMerger<'s> {
     store: &'s Store,
-    pen: &'s Pen,
-    /// Rows of this commit, each with its place in the log.
-    rows: BTreeMap<(Place, Key), (Record, usize)>,
+    dot_generator: &'s DotGenerator,
+    /// The latest merged record of each CRDT key that this commit writes, with the index of its
+    /// entry in `MergedBatch::records`.
+    rows: BTreeMap<(KeyspacePartition, Key), (Record, usize)>,
     /// Partitions that this commit has dropped.
-    dropped: BTreeSet<Place>,
+    dropped: BTreeSet<KeyspacePartition>,
 }
 
-/// Joins the rows of a commit with what the store holds and with one another.
-pub(super) fn settle(
-    (store, pen): (&Store, &Pen),
-    records: Vec<LogRecord>,
-    placed: Vec<Placed>,
-) -> Settled {
+/// Merges the CRDT rows of a commit with the stored rows and with each other. Other records pass
+/// through unchanged.
+pub(super) fn merge_batch(
+    store: &Store,
+    dot_generator: &DotGenerator,
+    records: Vec<WalRecord>,
+    metas: Vec<RowMeta>,
+) -> MergedBatch {
     let rows = BTreeMap::new();
     let dropped = BTreeSet::new();
-    let mut under = Under { store, pen, rows, dropped };
-    let mut settled = Settled::default();
-    let mut placed = placed.into_iter();
+    let mut merger = BatchMerger { store, dot_generator, rows, dropped };
+    let mut batch = MergedBatch::default();
+    let mut metas = metas.into_iter();
     for record in records {
         let row = match record {
-            LogRecord::Row(row) => row,
+            WalRecord::Row(row) => row,
             other => {
-                under.note(&other);
-                settled.records.push(other);
+                merger.track_partition_drop(&other);
+                batch.records.push(other);
                 continue;
             }
         };
-        let Some(at_home) = placed.next() else { continue };
-        if row.keyspace.merge().joins() {
-            let reply = at_home.reply;
-            let outcome = under.take(&mut settled, at_home, row);
-            settled.outcomes.insert(reply, outcome);
+        let Some(meta) = metas.next() else { continue };
+        if row.keyspace.merge_strategy().is_crdt() {
+            let reply = meta.reply;
+            let outcome = merger.merge_row(&mut batch, meta, row);
+            batch.outcomes.insert(reply, outcome);
         } else {
-            settled.records.push(LogRecord::Row(row));
-            settled.placed.push(at_home);
+            batch.records.push(WalRecord::Row(row));
+            batch.metas.push(meta);
         }
     }
-    settled
+    batch
 }
 
-impl Under<'_> {
-    fn note(&mut self, record: &LogRecord) {
-        if let LogRecord::DropPartition(keyspace, partition) = record {
-            let place = (*keyspace, *partition);
-            self.rows.retain(|(at, _), _| *at != place);
-            self.dropped.insert(place);
-            // Rows go that lives have written into.
-            if keyspace.merge().joins() {
-                self.pen.begin_new_life();
+impl BatchMerger<'_> {
+    /// Tracks partition drops, so that later rows of the commit do not merge with dropped data.
+    fn track_partition_drop(&mut self, record: &WalRecord) {
+        if let WalRecord::DropPartition(keyspace, partition) = record {
+            let partition_key = (*keyspace, *partition);
+            self.rows.retain(|(row_partition, _), _| *row_partition != partition_key);
+            self.dropped.insert(partition_key);
+            // The dropped rows may contain writes by this node. On other replicas, a later write
+            // under the same writer ID (incarnation) would wrongly supersede those writes, so
+            // switch to a new ID.
+            if keyspace.merge_strategy().is_crdt() {
+                self.dot_generator.start_new_incarnation();
             }
         }
     }
 
-    /// Takes the joined record of a key. It goes into the log, unless it is held already.
-    fn take(&mut self, settled: &mut Settled, mut placed: Placed, row: Row) -> Joined {
-        let place = (row.keyspace, placed.partition);
-        let mint = placed.mint.take();
-        if mint.is_none() && !is_sound(row.keyspace.merge(), &row.record) {
-            return Err(Refusal::Corrupt);
+    /// Merges a row or applies an update, and returns the resulting record. The record is added to
+    /// the WAL batch unless it equals the stored one.
+    fn merge_row(&mut self, batch: &mut MergedBatch, mut meta: RowMeta, row: Row) -> MergeResult {
+        let partition_key = (row.keyspace, meta.partition);
+        let update = meta.update.take();
+        if update.is_none() && !is_valid_record(row.keyspace.merge_strategy(), &row.record) {
+            return Err(ReplicaRejection::Corrupt);
         }
-        let held = match self.held(place, &row.key) {
-            // The copy that arrives mends it; what it knew of this life is gone. What has mended it
-            // before lies in memory, and the damage is still beneath.
-            Err(StoreError::Corrupt { .. }) if mint.is_none() => {
-                self.pen.begin_new_life();
-                self.store.in_memory(place, &row.key)
+        let stored = match self.read_current_record(partition_key, &row.key) {
+            // The stored row is corrupt, and the incoming row repairs it.
+            //
+            // The corrupt row may have contained writes by this node that are now lost, so switch
+            // to a new writer ID (incarnation).
+            //
+            // An earlier repair of this key may already be in the memtable while the engine still
+            // has the corrupt row. Merge the incoming row with the memtable's version, so that the
+            // earlier repair is kept.
+            Err(StoreError::Corrupt { .. }) if update.is_none() => {
+                self.dot_generator.start_new_incarnation();
+                self.store.read_from_memtables(partition_key, &row.key)
             }
-            Err(StoreError::Corrupt { .. }) => return Err(Refusal::Corrupt),
+            Err(StoreError::Corrupt { .. }) => return Err(ReplicaRejection::Corrupt),
             Err(error) => {
-                settled.broken = Some(error);
-                return Err(Refusal::Storage);
+                batch.engine_error = Some(error);
+                return Err(ReplicaRejection::Storage);
             }
-            Ok(held) => held,
+            Ok(stored) => stored,
         };
-        let after = match mint {
-            Some(mint) => minted(self.pen, held.as_ref(), mint)?,
-            None => self.joined(held.clone(), &row),
+        let after = match update {
+            Some(update) => apply_update(self.dot_generator, stored.as_ref(), update)?,
+            None => self.merge_with_stored_record(stored.clone(), &row),
         };
-        if held.as_ref() != Some(&after) {
-            if after.value_len() + row.key.0.len() > self.pen.row_bytes_max {
-                return Err(Refusal::TooManySiblings);
+        if stored.as_ref() != Some(&after) {
+            if after.value_len() + row.key.0.len() > self.dot_generator.max_row_bytes {
+                return Err(ReplicaRejection::TooManySiblings);
             }
-            self.log(settled, placed, Row { record: after.clone(), ..row });
+            self.push_row(batch, meta, Row { record: after.clone(), ..row });
         }
         Ok(after)
     }
 
-    /// Puts a row into the log, in the place of what this commit had made of its key before.
-    fn log(&mut self, settled: &mut Settled, placed: Placed, row: Row) {
-        let slot = ((row.keyspace, placed.partition), row.key.clone());
+    /// Adds a row to the WAL batch, replacing any earlier row of its key in this commit.
+    fn push_row(&mut self, batch: &mut MergedBatch, meta: RowMeta, row: Row) {
+        let row_key = ((row.keyspace, meta.partition), row.key.clone());
         let record = row.record.clone();
-        let at = match self.rows.get(&slot) {
-            Some((_, at)) => {
-                settled.records[*at] = LogRecord::Row(row);
-                *at
+        let index = match self.rows.get(&row_key) {
+            Some((_, index)) => {
+                batch.records[*index] = WalRecord::Row(row);
+                *index
             }
             None => {
-                settled.records.push(LogRecord::Row(row));
-                settled.placed.push(placed);
-                settled.records.len() - 1
+                batch.records.push(WalRecord::Row(row));
+                batch.metas.push(meta);
+                batch.records.len() - 1
             }
         };
-        self.rows.insert(slot, (record, at));
+        self.rows.insert(row_key, (record, index));
     }
 
-    fn held(&self, place: Place, key: &Key) -> Result<Option<Record>, StoreError> {
-        match self.rows.get(&(place, key.clone())) {
+    /// Returns the current record of a key, including the changes of this commit.
+    fn read_current_record(
+        &self,
+        partition_key: KeyspacePartition,
+        key: &Key,
+    ) -> Result<Option<Record>, StoreError> {
+        match self.rows.get(&(partition_key, key.clone())) {
             Some((record, _)) => Ok(Some(record.clone())),
-            None if self.dropped.contains(&place) => Ok(None),
-            None => self.store.read(place, key),
+            None if self.dropped.contains(&partition_key) => Ok(None),
+            None => self.store.read(partition_key, key),
         }
     }
 
-    fn joined(&self, held: Option<Record>, row: &Row) -> Record {
-        let life = self.pen.life();
-        let heard = |record: &Record| Siblings::of_record(record).ok()?.heard_of(life);
-        if heard(&row.record) > held.as_ref().and_then(heard) {
-            self.pen.begin_new_life();
+    /// Merges an incoming row with the stored record.
+    fn merge_with_stored_record(&self, stored: Option<Record>, row: &Row) -> Record {
+        let incarnation = self.dot_generator.incarnation();
+        let latest_local = |record: &Record| {
+            Siblings::from_record(record).ok()?.latest_timestamp_from(incarnation)
+        };
+        // The incoming row may contain one of this node's own writes. If the stored row lacks that
+        // write, this node has lost it. A later write under the same writer ID (incarnation) would
+        // wrongly supersede the lost one, so switch to a new ID.
+        if latest_local(&row.record) > stored.as_ref().and_then(latest_local) {
+            self.dot_generator.start_new_incarnation();
         }
-        let theirs = row.record.clone();
-        match held {
-            Some(ours) if !planted(Planted::RowsReplacedUnjoined) => {
-                joined(row.keyspace.merge(), ours, theirs)
+        let incoming = row.record.clone();
+        match stored {
+            Some(stored) if !planted(PlantedBug::RowsReplacedWithoutMerge) => {
+                merge_records(row.keyspace.merge_strategy(), stored, incoming)
             }
-            _ => theirs,
+            _ => incoming,
         }
     }
 }
 
-/// The row that a write makes of what is held.
-fn minted(pen: &Pen, held: Option<&Record>, mint: Mint) -> Result<Record, Refusal> {
-    let row = held.map(Siblings::of_record).transpose().map_err(|_| Refusal::Corrupt)?;
+/// Applies a client's CRDT update to the stored record and returns the new record. The update is
+/// identified by a newly generated dot.
+fn apply_update(
+    dot_generator: &DotGenerator,
+    stored: Option<&Record>,
+    update: ClientCrdtUpdate,
+) -> Result<Record, ReplicaRejection> {
+    let row =
+        stored.map(Siblings::from_record).transpose().map_err(|_| ReplicaRejection::Corrupt)?;
     let row = row.unwrap_or_default();
-    let Mint { change, context } = mint;
-    let context = context.filter(|_| !planted(Planted::MintIgnoresContext));
-    let latest = context.as_ref().and_then(Context::latest);
-    let above = latest.max(held.map(|record| record.version.timestamp));
-    let dot = pen.dot(above);
+    let ClientCrdtUpdate { change, context } = update;
+    let context = context.filter(|_| !planted(PlantedBug::CrdtUpdateIgnoresContext));
+    let latest = context.as_ref().and_then(Context::latest_timestamp);
+    // The new write's dot (unique write ID) must have a later timestamp than every write in the
+    // stored row and in the client's causal context.
+    let above = latest.max(stored.map(|record| record.version.timestamp));
+    let dot = dot_generator.next_dot(above);
     let seen = context.unwrap_or_default();
-    let written = |value| row.written(dot, value, &seen).map_err(|_| Refusal::TooManySiblings);
+    let write =
+        |value| row.with_write(dot, value, &seen).map_err(|_| ReplicaRejection::TooManySiblings);
     let after = match change {
-        Change::Put(value) => written(Some(value))?,
-        Change::Delete => written(None)?,
-        Change::Add(by) => counter::added(&row, dot, by).map_err(|_| Refusal::OutOfRange)?,
-        Change::Elements { added, removed } => {
-            if !removed.is_empty() && !seen.is_within(&row) {
-                // It could not cover what it has not heard of.
-                return Err(Refusal::ContextUnheard);
+        CrdtChange::Put(value) => write(Some(value))?,
+        CrdtChange::Delete => write(None)?,
+        CrdtChange::Add(by) => {
+            counter::apply_increment(&row, dot, by).map_err(|_| ReplicaRejection::OutOfRange)?
+        }
+        CrdtChange::Elements { added, removed } => {
+            if !removed.is_empty() && !seen.is_seen_by(&row) {
+                // The client's context includes additions that this replica has not received yet,
+                // so the replica cannot remove them. Reject the update.
+                return Err(ReplicaRejection::ContextNotReached);
             }
+            // Generate the dots (unique write IDs) for this set update: the first identifies the
+            // removal, and each added element gets one more.
             let mut dots = vec![dot];
-            for at in 0..added.len() {
-                dots.push(pen.dot(Some(dots[at].timestamp)));
+            for index in 0..added.len() {
+                dots.push(dot_generator.next_dot(Some(dots[index].timestamp)));
             }
-            let after = set::changed(&row, dots, (&added, &removed), &seen);
-            match set::is_beyond_limits(&after, &row) {
-                true => return Err(Refusal::TooManySiblings),
+            let after = set::apply_set_update(&row, dots, &added, &removed, &seen);
+            match set::update_exceeds_set_limits(&after, &row) {
+                true => return Err(ReplicaRejection::TooManySiblings),
                 false => after,
             }
         }
     };
-    // It has the event that was just written, so it is a row.
-    after.pruned(&row, LIVES_MAX).to_record().ok_or(Refusal::Corrupt)
+    // `to_record` only fails for a row without any write. This row contains the write that was just
+    // applied, so the error cannot occur.
+    after
+        .with_pruned_version_vector(&row, MAX_INCARNATIONS)
+        .to_record()
+        .ok_or(ReplicaRejection::Corrupt)
 }
 
 #[cfg(test)]

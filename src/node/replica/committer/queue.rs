@@ -1,190 +1,217 @@
-//! The queue before the log, and the batch that one commit makes of it: rows, writes that are to be
-//! minted, and records of Raft groups. Each has an address for the outcome.
+//! The commit queue and the batches built from it. An entry is a row, a CRDT update or a list of
+//! Raft records, with a destination for its outcome.
 
 use std::collections::BTreeMap;
 
 use tokio::sync::oneshot;
 
-use crate::node::peers::pending::Owner;
-use crate::protocol::message::{Rank, Refusal, RequestId, Stored};
+use crate::node::peers::pending::RequestKind;
+use crate::protocol::message::{ReplicaRejection, RequestId, VersionRank, WriteAck};
 use crate::protocol::version::dvv::{Context, Siblings};
-use crate::protocol::version::merging::Change;
-use crate::storage::wal::LogRecord;
+use crate::protocol::version::merging::CrdtChange;
+use crate::storage::wal::WalRecord;
 use crate::types::{Moment, NodeId, PartitionId, Record, Row, Version};
 
-/// The address for the outcome of a row, or of records of groups.
+/// The recipient of a queued write's outcome, once the write is committed or rejected.
 #[derive(Debug)]
 pub(crate) enum ReplyTo {
-    /// An operation that this node coordinates; where its writer told which version it had seen,
-    /// it is to hear of another one that the row meets.
-    Own(RequestId, Option<Version>),
-    /// A peer's request; the same.
+    /// The outcome goes to a request that this node coordinates. The second field is the version
+    /// that the client had seen, if any. It is used to detect conflicting writes.
+    Local(RequestId, Option<Version>),
+    /// The outcome goes to the peer that sent this write request. The last field is the version
+    /// that the client had seen, if any.
     Peer(NodeId, RequestId, Option<Version>),
-    /// A peer's request to mint a write.
-    Minted(NodeId, RequestId),
-    /// A task of this node that has a write minted.
-    Writer(oneshot::Sender<Result<Record, Refusal>>),
-    /// A task of this node.
-    Waiter(oneshot::Sender<Result<(), Refusal>>),
-    /// Nobody: another row of the same page is waited for.
-    Nobody,
+    /// The outcome goes to the peer that sent this CRDT update request.
+    PeerCrdtUpdate(NodeId, RequestId),
+    /// A local task that waits for the row resulting from a CRDT update.
+    LocalCrdtUpdate(oneshot::Sender<Result<Record, ReplicaRejection>>),
+    /// A local task that waits for the commit.
+    Waiter(oneshot::Sender<Result<(), ReplicaRejection>>),
+    /// The outcome is discarded, for example because the caller waits for another row of the same
+    /// batch.
+    Discard,
 }
 
 impl ReplyTo {
-    /// Whether the row is a client's write on its way to its replicas, and not a copy of one.
-    pub(crate) fn is_writer(&self) -> bool {
-        self.owner() == Some(Owner::Write)
+    /// Returns true if the row is a new client write, and not a repair, hint or other copy.
+    pub(crate) fn is_client_write(&self) -> bool {
+        self.request_kind() == Some(RequestKind::Write)
     }
 
-    fn owner(&self) -> Option<Owner> {
-        let (ReplyTo::Own(request, _) | ReplyTo::Peer(_, request, _)) = self else { return None };
-        Owner::of(*request).map(|(owner, _)| owner)
+    fn request_kind(&self) -> Option<RequestKind> {
+        let (ReplyTo::Local(request, _) | ReplyTo::Peer(_, request, _)) = self else { return None };
+        RequestKind::split_request_id(*request).map(|(request_kind, _)| request_kind)
     }
 
-    pub(super) fn seen(&self) -> Option<Version> {
-        let (ReplyTo::Own(_, seen) | ReplyTo::Peer(_, _, seen)) = self else { return None };
+    pub(super) fn version_seen_by_client(&self) -> Option<Version> {
+        let (ReplyTo::Local(_, seen) | ReplyTo::Peer(_, _, seen)) = self else { return None };
         *seen
     }
 }
 
-/// A client's change to a row that is joined.
+/// A client's CRDT update, which this replica applies to its stored row and labels with a new dot
+/// (unique write ID).
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Mint {
-    pub(crate) change: Change,
-    /// The versions that the writer had seen, if it gave any.
+pub(crate) struct ClientCrdtUpdate {
+    pub(crate) change: CrdtChange,
+    /// The causal context that the client supplied, if any.
     pub(crate) context: Option<Context>,
 }
 
+/// A row that is queued for commit.
 #[derive(Debug)]
-pub(crate) struct Submission {
+pub(crate) struct RowSubmission {
     pub(crate) row: Row,
-    /// The change that is to be minted here, if there is one. It takes the place of the row's
-    /// record.
-    pub(crate) mint: Option<Mint>,
+    /// The CRDT update to apply, if any. If set, `row` only identifies the key, and its value and
+    /// version are ignored.
+    pub(crate) update: Option<ClientCrdtUpdate>,
     pub(crate) partition: PartitionId,
-    /// When nobody waits for it any more.
-    pub(crate) expires: Moment,
+    /// The deadline after which the row is rejected instead of committed.
+    pub(crate) deadline: Moment,
     pub(crate) reply_to: ReplyTo,
 }
 
-impl Submission {
-    /// Bytes that it stands for against limits.
-    pub(super) fn cost_bytes(&self) -> usize {
-        match &self.mint {
-            Some(mint) => self.row.key.0.len() + mint.change.size_bytes(),
+impl RowSubmission {
+    /// Returns the number of bytes that this submission counts toward the commit queue's size
+    /// limit.
+    pub(super) fn queue_cost_bytes(&self) -> usize {
+        match &self.update {
+            Some(update) => self.row.key.0.len() + update.change.size_bytes(),
             None => self.row.cost_bytes(),
         }
     }
 }
 
-/// One entry of the queue, which is in order of arrival.
+/// An entry of the commit queue.
 #[derive(Debug)]
-pub(super) enum Queued {
-    Row(Submission),
-    Groups(Vec<LogRecord>, ReplyTo),
+pub(super) enum QueueEntry {
+    Row(RowSubmission),
+    Groups(Vec<WalRecord>, ReplyTo),
 }
 
-impl Queued {
-    /// Whether it leaves less than there was, so that a full disk takes it: a delete.
-    pub(super) fn frees_room(&self) -> bool {
+impl QueueEntry {
+    /// Returns true if the entry is accepted on a nearly full disk. That applies to deletes and
+    /// Raft records.
+    pub(super) fn is_allowed_when_disk_full(&self) -> bool {
         match self {
-            Queued::Row(Submission { mint: Some(mint), .. }) => match &mint.change {
-                Change::Delete => true,
-                Change::Elements { added, .. } => added.is_empty(),
-                Change::Put(_) | Change::Add(_) => false,
+            QueueEntry::Row(RowSubmission { update: Some(update), .. }) => match &update.change {
+                CrdtChange::Delete => true,
+                CrdtChange::Elements { added, .. } => added.is_empty(),
+                CrdtChange::Put(_) | CrdtChange::Add(_) => false,
             },
-            Queued::Row(Submission { row, .. }) if row.keyspace.merge().joins() => {
-                Siblings::of_record(&row.record).is_ok_and(|row| row.values().next().is_none())
+            QueueEntry::Row(RowSubmission { row, .. })
+                if row.keyspace.merge_strategy().is_crdt() =>
+            {
+                Siblings::from_record(&row.record).is_ok_and(|row| row.values().next().is_none())
             }
-            Queued::Row(Submission { row, .. }) => row.record.value.is_none(),
-            Queued::Groups(..) => true,
+            QueueEntry::Row(RowSubmission { row, .. }) => row.record.value.is_none(),
+            QueueEntry::Groups(..) => true,
         }
     }
 }
 
+/// The entries waiting for the next commit, in arrival order.
 #[derive(Default)]
-pub(super) struct Queue {
-    pub(super) waiting: Vec<Queued>,
-    /// Records of all that waits.
+pub(super) struct CommitQueue {
+    pub(super) waiting: Vec<QueueEntry>,
+    /// The total number of WAL records in `waiting`.
     pub(super) records: usize,
-    /// Whether records of groups are among them.
-    pub(super) has_gathered: bool,
-    /// Bytes of the rows that were submitted one by one.
+    /// Whether `waiting` contains Raft records, which are committed without delay.
+    pub(super) has_raft_records: bool,
+    /// The total size in bytes of the `QueueEntry::Row` entries in `waiting`. Raft records are not
+    /// counted.
     pub(super) bytes: usize,
     pub(super) closed: bool,
 }
 
-/// The outcome of a submission that is durable and visible.
+/// The outcome of a write that was committed, and so is durable and visible to reads.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Committed {
-    pub(crate) stored: Stored,
-    /// Of a row of siblings: what is held now.
+pub(crate) struct CommittedWrite {
+    pub(crate) stored: WriteAck,
+    /// For a write to a CRDT keyspace, the key's value and version after the write was merged.
     pub(crate) record: Option<Record>,
 }
 
-/// Where a row of a commit lies, and how it came. Single rows have theirs in the order of the rows.
+/// Metadata of a row in a commit. A batch has one for each of its `WalRecord::Row` records, in the
+/// same order.
 #[derive(Debug)]
-pub(super) struct Placed {
+pub(super) struct RowMeta {
     pub(super) partition: PartitionId,
-    pub(super) origin: Origin,
-    /// Which of the replies tells of it.
+    pub(super) origin: RowOrigin,
+    /// The index of the row's entry in `CommitBatch::replies`.
     pub(super) reply: usize,
-    /// The version that its writer had seen, if it told.
+    /// The version of the key that the client had read before this write, if it supplied one. Used
+    /// to detect conflicting writes.
     pub(super) seen: Option<Version>,
-    /// Set for a write that is minted here; the row names its key only.
-    pub(super) mint: Option<Mint>,
+    /// The CRDT update to apply, if any. If set, the row only identifies the key.
+    pub(super) update: Option<ClientCrdtUpdate>,
 }
 
+/// The source of a committed row. It determines whether the replica reports the row's rank, that
+/// is, whether the row is the newest version of its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Origin {
-    /// From its writer, who is told how it stands.
-    Writer,
-    /// From a reader that may be waiting to answer with it, and is told how it stands.
-    Reader,
-    /// From another replica.
+pub(super) enum RowOrigin {
+    /// A client write. The replica reports whether it is the newest version of its key.
+    ClientWrite,
+    /// A read repair, which a read may be waiting for. The replica reports whether it is the newest
+    /// version of its key.
+    ReadRepair,
+    /// A row copied from another replica, for example by a hint, anti-entropy or a transfer.
     Copy,
-    /// As one that is joined, or with others of a group: how it stands is nobody's question.
+    /// A CRDT row or a row written by a Raft group. There is no need to check whether it is the
+    /// newest version of its key.
     Other,
 }
 
+/// The contents of one commit.
 #[derive(Default)]
-pub(super) struct Batch {
-    pub(super) records: Vec<LogRecord>,
-    pub(super) placed: Vec<Placed>,
+pub(super) struct CommitBatch {
+    pub(super) records: Vec<WalRecord>,
+    pub(super) metas: Vec<RowMeta>,
     pub(super) replies: Vec<ReplyTo>,
 }
 
-/// The outcome of a commit, by reply.
+/// The outcomes of the writes in one commit. Each map is keyed by the write's index in
+/// `CommitBatch::replies`.
 #[derive(Default)]
-pub(super) struct Outcomes {
-    pub(super) met: BTreeMap<usize, Version>,
-    /// How rows stand that are not the newest of their keys.
-    pub(super) ranks: BTreeMap<usize, Rank>,
-    pub(super) joined: BTreeMap<usize, Result<Record, Refusal>>,
+pub(super) struct CommitOutcomes {
+    /// For each write that had a conflict, the existing version that its client had not seen.
+    pub(super) conflicts: BTreeMap<usize, Version>,
+    /// For each write that is not known to be the newest version of its key, the version that
+    /// supersedes it, or `Unknown`.
+    pub(super) ranks: BTreeMap<usize, VersionRank>,
+    pub(super) crdt_results: BTreeMap<usize, Result<Record, ReplicaRejection>>,
 }
 
-impl Outcomes {
-    pub(super) fn of(&mut self, reply: usize) -> Result<Committed, Refusal> {
-        let record = self.joined.remove(&reply).transpose()?;
+impl CommitOutcomes {
+    /// Removes and returns the outcome of the write at index `reply`.
+    pub(super) fn take_outcome(
+        &mut self,
+        reply: usize,
+    ) -> Result<CommittedWrite, ReplicaRejection> {
+        let record = self.crdt_results.remove(&reply).transpose()?;
         let rank = self.ranks.get(&reply).copied().unwrap_or_default();
-        Ok(Committed { stored: Stored { met: self.met.get(&reply).copied(), rank }, record })
+        Ok(CommittedWrite {
+            stored: WriteAck { conflict: self.conflicts.get(&reply).copied(), rank },
+            record,
+        })
     }
 }
 
-impl Batch {
-    pub(super) fn add_row(&mut self, submission: Submission) {
-        let Submission { row, mint, partition, reply_to, .. } = submission;
-        let joins = row.keyspace.merge().joins();
-        let origin = match reply_to.owner() {
-            _ if joins => Origin::Other,
-            Some(Owner::Write) => Origin::Writer,
-            Some(Owner::Read) => Origin::Reader,
-            _ => Origin::Copy,
+impl CommitBatch {
+    pub(super) fn add_row(&mut self, submission: RowSubmission) {
+        let RowSubmission { row, update, partition, reply_to, .. } = submission;
+        let is_crdt = row.keyspace.merge_strategy().is_crdt();
+        let origin = match reply_to.request_kind() {
+            _ if is_crdt => RowOrigin::Other,
+            Some(RequestKind::Write) => RowOrigin::ClientWrite,
+            Some(RequestKind::Read) => RowOrigin::ReadRepair,
+            _ => RowOrigin::Copy,
         };
         let reply = self.replies.len();
-        let seen = reply_to.seen().filter(|_| !joins);
-        self.placed.push(Placed { partition, origin, reply, seen, mint });
-        self.records.push(LogRecord::Row(row));
+        let seen = reply_to.version_seen_by_client().filter(|_| !is_crdt);
+        self.metas.push(RowMeta { partition, origin, reply, seen, update });
+        self.records.push(WalRecord::Row(row));
         self.replies.push(reply_to);
     }
 }

@@ -1,140 +1,188 @@
-//! How the rows of a commit stand beside others of their keys: what a writer has to know before its
-//! write can be said to replace what was there.
+//! Determines the rank of each committed row: whether the row is the newest version of its key on
+//! this replica, or is superseded by a newer one. The coordinator uses the rank to learn whether a
+//! write took effect, or must be retried with a later timestamp.
 //!
-//! A row that is stamped above all that has left the table in memory needs no look-up: the table
-//! tells whether it holds something newer. Only rows with earlier stamps, of nodes whose clocks
-//! are behind, are looked up in the engine.
+//! If a row's timestamp is above everything that has been flushed, the memtable alone shows whether
+//! a newer version exists. Only rows with earlier timestamps, from nodes whose clocks are behind,
+//! need a storage engine lookup.
 //!
-//! A write's own message may come after others have copied its row here, read it, and replaced it;
-//! and it comes twice if the ring changes meanwhile. Then the write was the newest here at its
-//! time, and must not be made again on top of those who have replaced it. So rows that were the
-//! newest when they came, and versions that writers had seen, are remembered for longer than a
-//! message is on its way.
+//! A write request can arrive late. By then, its row may already have reached this replica through
+//! a repair, been read, and been overwritten. A request can also arrive twice if the ring changes.
+//! Reporting such a write as superseded would make the coordinator retry it, although it has
+//! already taken effect, and the retry would overwrite newer writes.
+//!
+//! To prevent this, the replica remembers the versions that were the newest on arrival or that
+//! clients have seen, and never reports them as superseded. It keeps them for longer than a request
+//! can be in flight.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::node::replica::committer::queue::{Origin, Placed};
-use crate::protocol::message::Rank;
-use crate::protocol::planted::{Planted, planted};
-use crate::storage::store::{Outranked, Store};
+use crate::node::replica::committer::queue::{RowMeta, RowOrigin};
+use crate::protocol::message::VersionRank;
+use crate::protocol::planted::{PlantedBug, planted};
+use crate::storage::store::{Store, SupersededRow};
 use crate::types::{Key, KeyspaceId, PartitionId, Row, Version};
 
-/// Versions are remembered for one to two times as long, in milliseconds: longer than clients wait.
-const MEMORY_MS: u64 = 60_000;
+/// How long a replica remembers a recently written version, in milliseconds. The actual time is up
+/// to twice this long. It exceeds the time that clients wait for a write.
+const VERSION_RETENTION_MS: u64 = 60_000;
 
-/// Versions that are remembered at most, twice.
-const MEMORY_MAX: usize = 100_000;
+/// The maximum number of versions in each of the two sets (current and previous) of
+/// `RecentVersions`.
+const MAX_RECENT_VERSIONS: usize = 100_000;
 
-/// A row of which it matters how it stands.
+/// A committed row for which the replica must determine whether it is the newest version of its
+/// key.
 #[derive(Debug)]
-pub(super) struct Contender {
-    /// Its number among the rows that are published together.
-    number: usize,
-    origin: Origin,
+pub(super) struct RankCandidate {
+    /// The row's index among the rows that this commit adds to the store.
+    index: usize,
+    origin: RowOrigin,
     reply: usize,
-    place: (KeyspaceId, PartitionId),
+    partition_key: (KeyspaceId, PartitionId),
     key: Key,
     version: Version,
 }
 
-pub(super) fn contenders(rows: &[(Placed, Row)], now_ms: u64) -> Vec<Contender> {
+/// Selects the committed rows that need a rank check, which determines whether a row is the newest
+/// version of its key.
+///
+/// All client writes are selected. A row from another replica is selected only if it is so recent
+/// that the original client write may still arrive here.
+pub(super) fn select_rank_candidates(rows: &[(RowMeta, Row)], now_ms: u64) -> Vec<RankCandidate> {
     let numbered = rows.iter().enumerate();
-    let contending = numbered.filter(|(_, (placed, row))| match placed.origin {
-        Origin::Writer => true,
-        Origin::Reader | Origin::Copy => is_recent(row.record.version, now_ms),
-        Origin::Other => false,
+    let selected = numbered.filter(|(_, (meta, row))| match meta.origin {
+        RowOrigin::ClientWrite => true,
+        RowOrigin::ReadRepair | RowOrigin::Copy => {
+            may_write_be_in_flight(row.record.version, now_ms)
+        }
+        RowOrigin::Other => false,
     });
-    contending
-        .map(|(number, (placed, row))| Contender {
-            number,
-            origin: placed.origin,
-            reply: placed.reply,
-            place: (row.keyspace, placed.partition),
+    selected
+        .map(|(index, (meta, row))| RankCandidate {
+            index,
+            origin: meta.origin,
+            reply: meta.reply,
+            partition_key: (row.keyspace, meta.partition),
             key: row.key.clone(),
             version: row.record.version,
         })
         .collect()
 }
 
-/// Whether the version's own message may still be on its way.
-fn is_recent(version: Version, now_ms: u64) -> bool {
-    version.timestamp.wall_ms() + MEMORY_MS > now_ms
+/// Returns true if the write request for this version may still be in flight.
+fn may_write_be_in_flight(version: Version, now_ms: u64) -> bool {
+    version.timestamp.wall_ms() + VERSION_RETENTION_MS > now_ms
 }
 
-/// Splits off those that the engine has to be asked about, and says how each of the others stands.
-pub(super) fn rank(
-    contenders: Vec<Contender>,
-    outranked: Vec<(usize, Outranked)>,
-) -> (Vec<Contender>, Vec<(Contender, Rank)>) {
-    let outranked: BTreeMap<usize, Outranked> = outranked.into_iter().collect();
-    let mut doubtful = Vec::new();
-    let mut ranked = Vec::with_capacity(contenders.len());
-    for contender in contenders {
-        match outranked.get(&contender.number) {
-            None => ranked.push((contender, Rank::Newest)),
-            Some(Outranked::By(newer)) => ranked.push((contender, Rank::Below(*newer))),
-            Some(Outranked::Perhaps) if planted(Planted::EngineUnasked) => {
-                ranked.push((contender, Rank::Newest));
+/// Determines, from the memtable alone, which candidates are the newest version of their key.
+/// `superseded` lists the rows for which a newer version exists or may exist.
+///
+/// Returns two lists: the candidates that still need a storage engine lookup, and the decided
+/// candidates, each with its result.
+pub(super) fn rank_versions_using_memtable(
+    candidates: Vec<RankCandidate>,
+    superseded: Vec<(usize, SupersededRow)>,
+) -> (Vec<RankCandidate>, Vec<(RankCandidate, VersionRank)>) {
+    let superseded: BTreeMap<usize, SupersededRow> = superseded.into_iter().collect();
+    let mut unresolved = Vec::new();
+    let mut ranked = Vec::with_capacity(candidates.len());
+    for candidate in candidates {
+        match superseded.get(&candidate.index) {
+            None => ranked.push((candidate, VersionRank::Newest)),
+            Some(SupersededRow::By(newer)) => {
+                ranked.push((candidate, VersionRank::SupersededBy(*newer)))
             }
-            Some(Outranked::Perhaps) => doubtful.push(contender),
+            Some(SupersededRow::Possibly) if planted(PlantedBug::EngineLookupSkipped) => {
+                ranked.push((candidate, VersionRank::Newest));
+            }
+            Some(SupersededRow::Possibly) => unresolved.push(candidate),
         }
     }
-    (doubtful, ranked)
+    (unresolved, ranked)
 }
 
-/// Looks rows up that were published a moment ago. Blocks.
-pub(super) fn look_up(store: &Store, doubtful: Vec<Contender>) -> Vec<(Contender, Rank)> {
-    let ranked = doubtful.into_iter().map(|contender| {
-        let (keyspace, partition) = contender.place;
-        let rank = match store.read((keyspace, partition), &contender.key) {
-            Ok(Some(held)) if held.version > contender.version => Rank::Below(held.version),
-            Ok(_) => Rank::Newest,
-            // What it was cannot be told any more.
-            Err(_) => Rank::Unknown,
+/// Determines whether each candidate is the newest version of its key by reading the key from the
+/// store. May block on the disk.
+pub(super) fn rank_versions_using_store(
+    store: &Store,
+    unresolved: Vec<RankCandidate>,
+) -> Vec<(RankCandidate, VersionRank)> {
+    let ranked = unresolved.into_iter().map(|candidate| {
+        let (keyspace, partition) = candidate.partition_key;
+        let rank = match store.read((keyspace, partition), &candidate.key) {
+            Ok(Some(stored)) if stored.version > candidate.version => {
+                VersionRank::SupersededBy(stored.version)
+            }
+            Ok(_) => VersionRank::Newest,
+            // The stored version is unreadable and may be newer.
+            Err(_) => VersionRank::Unknown,
         };
-        (contender, rank)
+        (candidate, rank)
     });
     ranked.collect()
 }
 
-/// Versions that were the newest of their keys here once.
+/// Versions that were recently the newest of their key on this replica. To bound memory, they are
+/// kept in two sets: when the current set is full or old, it replaces the previous one.
 #[derive(Debug, Default)]
-pub(super) struct Forerunners {
-    now: BTreeSet<Version>,
-    before: BTreeSet<Version>,
+pub(super) struct RecentVersions {
+    current: BTreeSet<Version>,
+    previous: BTreeSet<Version>,
     since_ms: u64,
 }
 
-impl Forerunners {
-    /// Notes what the writers of rows had seen, where the rows met nothing beyond that.
-    pub(super) fn note_seen(
+impl RecentVersions {
+    /// For each write without a conflict, remembers the version that the client had read before
+    /// writing.
+    ///
+    /// If a client has read a version, that version has taken effect. The write request for that
+    /// version may still arrive here late. The replica must not report the request as superseded,
+    /// or the coordinator would retry it.
+    pub(super) fn remember_versions_seen_by_clients(
         &mut self,
-        placed: &[Placed],
-        met: &BTreeMap<usize, Version>,
+        metas: &[RowMeta],
+        conflicts: &BTreeMap<usize, Version>,
         now_ms: u64,
     ) {
-        let all_seen = placed.iter().filter(|it| !met.contains_key(&it.reply));
-        for version in all_seen.filter_map(|it| it.seen).filter(|it| is_recent(*it, now_ms)) {
-            self.note(version, now_ms);
+        let all_seen = metas.iter().filter(|entry| !conflicts.contains_key(&entry.reply));
+        for version in all_seen
+            .filter_map(|entry| entry.seen)
+            .filter(|entry| may_write_be_in_flight(*entry, now_ms))
+        {
+            self.remember(version, now_ms);
         }
     }
 
-    /// How the rows of writers and readers stand, by reply, where they are not the newest. Notes
-    /// the newest. While the replica refills, what it lacks may come back on top of what is the
-    /// newest now.
-    pub(super) fn settle(
+    /// Returns the ranks that must be reported as superseded or unknown, for both client writes and
+    /// read repairs. Each rank is keyed by its write's index in the batch's `replies`. If a row is
+    /// the newest version of its key, it is remembered instead.
+    ///
+    /// If `is_refilling` is set, the replica is still copying its rows back from other replicas
+    /// after data loss. It may then lack a newer version, so it reports `Unknown` instead of
+    /// `Newest`.
+    pub(super) fn resolve_version_ranks(
         &mut self,
-        ranked: Vec<(Contender, Rank)>,
-        refills: bool,
+        ranked: Vec<(RankCandidate, VersionRank)>,
+        is_refilling: bool,
         now_ms: u64,
-    ) -> BTreeMap<usize, Rank> {
+    ) -> BTreeMap<usize, VersionRank> {
         let mut ranks = BTreeMap::new();
-        for (contender, rank) in ranked {
-            let rank = if refills && rank == Rank::Newest { Rank::Unknown } else { rank };
-            match contender.origin {
-                _ if rank == Rank::Newest => self.note(contender.version, now_ms),
-                Origin::Writer | Origin::Reader if !self.knows(contender.version) => {
-                    ranks.insert(contender.reply, rank);
+        for (candidate, rank) in ranked {
+            let rank = if is_refilling && rank == VersionRank::Newest {
+                VersionRank::Unknown
+            } else {
+                rank
+            };
+            match candidate.origin {
+                _ if rank == VersionRank::Newest => self.remember(candidate.version, now_ms),
+                // If the version is in the set of recent versions, it was the newest of its key
+                // earlier. Its write has taken effect and must not be retried, so do not report it
+                // as superseded.
+                RowOrigin::ClientWrite | RowOrigin::ReadRepair
+                    if !self.contains(candidate.version) =>
+                {
+                    ranks.insert(candidate.reply, rank);
                 }
                 _ => {}
             }
@@ -142,16 +190,18 @@ impl Forerunners {
         ranks
     }
 
-    fn knows(&self, version: Version) -> bool {
-        self.now.contains(&version) || self.before.contains(&version)
+    fn contains(&self, version: Version) -> bool {
+        self.current.contains(&version) || self.previous.contains(&version)
     }
 
-    fn note(&mut self, version: Version, now_ms: u64) {
-        if self.now.len() >= MEMORY_MAX || self.since_ms + MEMORY_MS < now_ms {
-            self.before = std::mem::take(&mut self.now);
+    fn remember(&mut self, version: Version, now_ms: u64) {
+        if self.current.len() >= MAX_RECENT_VERSIONS
+            || self.since_ms + VERSION_RETENTION_MS < now_ms
+        {
+            self.previous = std::mem::take(&mut self.current);
             self.since_ms = now_ms;
         }
-        self.now.insert(version);
+        self.current.insert(version);
     }
 }
 
@@ -166,99 +216,146 @@ mod tests {
     const PARTITION: PartitionId = PartitionId(3);
     const NOW_MS: u64 = 1_000_000;
 
-    struct Replica {
+    struct RankingTestReplica {
         store: Store,
-        forerunners: Forerunners,
+        recent_versions: RecentVersions,
         commits: u64,
     }
 
-    fn version(ms: u64) -> Version {
+    fn version_at_offset_ms(ms: u64) -> Version {
         Version { timestamp: Timestamp::from_wall_ms(NOW_MS + ms), incarnation: Incarnation(1) }
     }
 
-    impl Replica {
-        /// A replica whose engine has a row of key `old` with this stamp.
-        fn with(old_ms: u64) -> Replica {
+    impl RankingTestReplica {
+        /// Creates a replica whose storage engine contains a flushed row with the key `old`,
+        /// timestamped `old_ms` milliseconds after `NOW_MS`.
+        fn with_flushed_row(old_ms: u64) -> RankingTestReplica {
             let store = Store::new(Arc::new(MemoryEngine::open(MemoryDisk::new()))).unwrap();
             store.create_keyspace(KeyspaceId::DEFAULT).unwrap();
-            let mut replica = Replica { store, forerunners: Forerunners::default(), commits: 0 };
-            replica.take("old", old_ms, Origin::Other, false);
-            assert!(replica.store.freeze());
-            while !replica.store.feed(10).unwrap().done {}
+            let mut replica = RankingTestReplica {
+                store,
+                recent_versions: RecentVersions::default(),
+                commits: 0,
+            };
+            replica.commit_and_rank_row("old", old_ms, RowOrigin::Other, false);
+            assert!(replica.store.freeze_memtable());
+            while !replica.store.flush_batch(10).unwrap().done {}
             replica
         }
 
-        /// Commits a row, and returns the rank that its writer is told, or would be told.
-        fn take(&mut self, key: &str, ms: u64, origin: Origin, refills: bool) -> Rank {
-            let record = Record::new(version(ms), None);
+        /// Commits a row and returns its rank: whether the replica reports it as the newest version
+        /// of its key.
+        fn commit_and_rank_row(
+            &mut self,
+            key: &str,
+            ms: u64,
+            origin: RowOrigin,
+            is_refilling: bool,
+        ) -> VersionRank {
+            let record = Record::new(version_at_offset_ms(ms), None);
             let row = Row { keyspace: KeyspaceId::DEFAULT, key: Key::from(key), record };
             let partition = PARTITION;
             let reply = 7;
             let seen = None;
-            let mint = None;
-            let rows = vec![(Placed { partition, origin, reply, seen, mint }, row)];
-            let contending = contenders(&rows, NOW_MS);
+            let update = None;
+            let rows = vec![(RowMeta { partition, origin, reply, seen, update }, row)];
+            let selected = select_rank_candidates(&rows, NOW_MS);
             self.commits += 1;
-            let rows = rows.into_iter().map(|(placed, row)| (placed.partition, row));
-            let outranked = self.store.publish(Lsn(self.commits), rows, Moment(0));
-            let (doubtful, mut ranked) = rank(contending, outranked);
-            ranked.extend(look_up(&self.store, doubtful));
-            let ranks = self.forerunners.settle(ranked, refills, NOW_MS);
+            let rows = rows.into_iter().map(|(meta, row)| (meta.partition, row));
+            let superseded = self.store.publish_rows(Lsn(self.commits), rows, Moment(0));
+            let (unresolved, mut ranked) = rank_versions_using_memtable(selected, superseded);
+            ranked.extend(rank_versions_using_store(&self.store, unresolved));
+            let ranks = self.recent_versions.resolve_version_ranks(ranked, is_refilling, NOW_MS);
             ranks.get(&7).copied().unwrap_or_default()
         }
     }
 
-    const WRITER: Origin = Origin::Writer;
+    const WRITER: RowOrigin = RowOrigin::ClientWrite;
 
     #[test]
-    fn a_row_is_compared_with_memory_and_with_the_engine() {
-        let mut replica = Replica::with(50);
-        assert_eq!(replica.take("old", 40, WRITER, false), Rank::Below(version(50)));
-        assert_eq!(replica.take("new", 40, WRITER, false), Rank::Newest);
-        assert_eq!(replica.take("new", 30, WRITER, false), Rank::Below(version(40)));
-        assert_eq!(replica.take("new", 40, WRITER, false), Rank::Newest, "its own repetition");
-        assert_eq!(replica.take("old", 60, WRITER, false), Rank::Newest);
-        assert_eq!(replica.take("new", 50, WRITER, false), Rank::Newest);
+    fn newest_version_check_consults_memtable_and_engine() {
+        let mut replica = RankingTestReplica::with_flushed_row(50);
         assert_eq!(
-            replica.take("new", 40, WRITER, false),
-            Rank::Newest,
-            "sent again when replaced"
+            replica.commit_and_rank_row("old", 40, WRITER, false),
+            VersionRank::SupersededBy(version_at_offset_ms(50))
+        );
+        assert_eq!(replica.commit_and_rank_row("new", 40, WRITER, false), VersionRank::Newest);
+        assert_eq!(
+            replica.commit_and_rank_row("new", 30, WRITER, false),
+            VersionRank::SupersededBy(version_at_offset_ms(40))
+        );
+        assert_eq!(
+            replica.commit_and_rank_row("new", 40, WRITER, false),
+            VersionRank::Newest,
+            "a duplicate is still the newest"
+        );
+        assert_eq!(replica.commit_and_rank_row("old", 60, WRITER, false), VersionRank::Newest);
+        assert_eq!(replica.commit_and_rank_row("new", 50, WRITER, false), VersionRank::Newest);
+        assert_eq!(
+            replica.commit_and_rank_row("new", 40, WRITER, false),
+            VersionRank::Newest,
+            "a duplicate of an overwritten write is still reported as the newest"
         );
     }
 
     #[test]
-    fn a_replica_that_refills_cannot_tell_that_a_row_is_the_newest() {
-        let mut replica = Replica::with(50);
-        assert_eq!(replica.take("new", 60, WRITER, true), Rank::Unknown);
-        assert_eq!(replica.take("new", 55, WRITER, true), Rank::Below(version(60)));
+    fn replica_recovering_its_data_cannot_tell_whether_write_is_newest() {
+        let mut replica = RankingTestReplica::with_flushed_row(50);
+        assert_eq!(replica.commit_and_rank_row("new", 60, WRITER, true), VersionRank::Unknown);
+        assert_eq!(
+            replica.commit_and_rank_row("new", 55, WRITER, true),
+            VersionRank::SupersededBy(version_at_offset_ms(60))
+        );
     }
 
     #[test]
-    fn a_write_that_was_copied_and_replaced_before_its_message_came_was_the_newest() {
-        let mut replica = Replica::with(1);
-        assert_eq!(replica.take("k", 20, Origin::Copy, false), Rank::Newest);
-        assert_eq!(replica.take("k", 30, WRITER, false), Rank::Newest);
-        assert_eq!(replica.take("k", 20, Origin::Reader, false), Rank::Newest);
-        assert_eq!(replica.take("k", 15, Origin::Reader, false), Rank::Below(version(30)));
-        assert_eq!(replica.take("k", 20, WRITER, false), Rank::Newest, "it was replaced since");
-        assert_eq!(replica.take("k", 10, WRITER, false), Rank::Below(version(30)));
+    fn late_write_counts_as_newest_if_its_copy_arrived_earlier() {
+        let mut replica = RankingTestReplica::with_flushed_row(1);
+        assert_eq!(
+            replica.commit_and_rank_row("k", 20, RowOrigin::Copy, false),
+            VersionRank::Newest
+        );
+        assert_eq!(replica.commit_and_rank_row("k", 30, WRITER, false), VersionRank::Newest);
+        assert_eq!(
+            replica.commit_and_rank_row("k", 20, RowOrigin::ReadRepair, false),
+            VersionRank::Newest
+        );
+        assert_eq!(
+            replica.commit_and_rank_row("k", 15, RowOrigin::ReadRepair, false),
+            VersionRank::SupersededBy(version_at_offset_ms(30))
+        );
+        assert_eq!(
+            replica.commit_and_rank_row("k", 20, WRITER, false),
+            VersionRank::Newest,
+            "the write was the newest before it was overwritten"
+        );
+        assert_eq!(
+            replica.commit_and_rank_row("k", 10, WRITER, false),
+            VersionRank::SupersededBy(version_at_offset_ms(30))
+        );
     }
 
     #[test]
-    fn a_write_that_another_writer_had_seen_was_the_newest() {
-        let mut replica = Replica::with(1);
-        let meeting = |seen, reply| {
+    fn write_already_read_by_another_client_counts_as_newest() {
+        let mut replica = RankingTestReplica::with_flushed_row(1);
+        let meta_with_context = |seen, reply| {
             let partition = PARTITION;
             let origin = WRITER;
             let seen = Some(seen);
-            let mint = None;
-            Placed { partition, origin, reply, seen, mint }
+            let update = None;
+            RowMeta { partition, origin, reply, seen, update }
         };
-        let met = BTreeMap::from([(2, version(25))]);
-        let all = [meeting(version(20), 1), meeting(version(15), 2)];
-        replica.forerunners.note_seen(&all, &met, NOW_MS);
-        replica.take("k", 30, WRITER, false);
-        assert_eq!(replica.take("k", 20, WRITER, false), Rank::Newest);
-        assert_eq!(replica.take("k", 15, WRITER, false), Rank::Below(version(30)));
+        let conflicts = BTreeMap::from([(2, version_at_offset_ms(25))]);
+        let all = [
+            meta_with_context(version_at_offset_ms(20), 1),
+            meta_with_context(version_at_offset_ms(15), 2),
+        ];
+        replica.recent_versions.remember_versions_seen_by_clients(&all, &conflicts, NOW_MS);
+        replica.commit_and_rank_row("k", 30, WRITER, false);
+        assert_eq!(replica.commit_and_rank_row("k", 20, WRITER, false), VersionRank::Newest);
+        assert_eq!(
+            replica.commit_and_rank_row("k", 15, WRITER, false),
+            VersionRank::SupersededBy(version_at_offset_ms(30))
+        );
     }
 }

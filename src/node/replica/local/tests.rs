@@ -1,5 +1,4 @@
-//! Tests of the state that a node's storage keeps of Raft groups, from the queue before the log to
-//! the next start.
+//! Tests of a node's storage for Raft groups and keyspaces, from the commit queue through restarts.
 
 use std::time::Duration;
 
@@ -7,15 +6,17 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 
 use super::*;
-use crate::node::context::env::Machine;
-use crate::node::context::tasks::Tasks;
-use crate::node::replica::Lookup;
-use crate::node::replica::committer::Committed;
-use crate::node::replica::committer::{Completions, ReplyTo, Submission};
-use crate::protocol::message::{Class, Found, Refusal, RequestId, Scan, ScanPage, Want};
+use crate::node::context::env::SystemEnv;
+use crate::node::context::tasks::NodeTasks;
+use crate::node::replica::KeyLookup;
+use crate::node::replica::committer::CommittedWrite;
+use crate::node::replica::committer::{CommitListener, ReplyTo, RowSubmission};
+use crate::protocol::message::{
+    ReadMode, ReplicaReadResult, ReplicaRejection, RequestId, Scan, ScanPage, TrafficClass,
+};
 use crate::protocol::raft::entry::{Entry, HardState, LogPosition, LogStart, Payload};
 use crate::protocol::raft::membership::Membership;
-use crate::storage::encryption::tests::cipher;
+use crate::storage::encryption::tests::fixed_key_cipher;
 use crate::storage::files::testing::MemoryFiles;
 use crate::storage::group_log::StoredLog;
 use crate::storage::memory::{MemoryDisk, MemoryEngine};
@@ -26,348 +27,418 @@ const GROUP: GroupId = GroupId(3);
 const REPLICA: ReplicaId = ReplicaId(30);
 const PARTITION: PartitionId = PartitionId(3);
 
-/// A disk, and the node's storage on it.
-struct Bench {
+/// A node's storage on an in-memory disk.
+struct LocalStorageFixture {
     files: MemoryFiles,
     disk: Arc<MemoryDisk>,
-    local: Arc<Replica>,
-    tasks: Tasks,
+    replica: Arc<LocalNode>,
+    tasks: NodeTasks,
 }
 
-/// Tells those who wait.
-struct Waiters;
+/// Forwards commit outcomes to waiting tasks.
+struct CommitOutcomeForwarder;
 
-impl Completions for Waiters {
-    fn on_committed(&self, reply_to: ReplyTo, outcome: Result<Committed, Refusal>) {
-        let ReplyTo::Waiter(waiter) = reply_to else { panic!("{reply_to:?} was not given") };
+impl CommitListener for CommitOutcomeForwarder {
+    fn on_committed(&self, reply_to: ReplyTo, outcome: Result<CommittedWrite, ReplicaRejection>) {
+        let ReplyTo::Waiter(waiter) = reply_to else {
+            panic!("unexpected reply destination: {reply_to:?}")
+        };
         waiter.send(outcome.map(drop)).unwrap();
     }
 }
 
-impl Bench {
-    fn new() -> Bench {
-        Bench::open(MemoryFiles::default(), MemoryDisk::new())
+impl LocalStorageFixture {
+    fn new() -> LocalStorageFixture {
+        LocalStorageFixture::open(MemoryFiles::default(), MemoryDisk::new())
     }
 
-    fn open(files: MemoryFiles, disk: Arc<MemoryDisk>) -> Bench {
+    fn open(files: MemoryFiles, disk: Arc<MemoryDisk>) -> LocalStorageFixture {
         let interval = Config::default().storage.group_commit_interval;
-        Bench::gathering(files, disk, interval)
+        LocalStorageFixture::with_commit_interval(files, disk, interval)
     }
 
-    /// Rows that come in numbers gather for so long, unless there are enough of them.
-    fn gathering(files: MemoryFiles, disk: Arc<MemoryDisk>, interval: Duration) -> Bench {
+    /// Opens the storage with the given group commit interval.
+    fn with_commit_interval(
+        files: MemoryFiles,
+        disk: Arc<MemoryDisk>,
+        interval: Duration,
+    ) -> LocalStorageFixture {
         let mut config = Config::default();
         config.storage.wal_segment_bytes = 4096;
-        config.storage.wal_queue_bytes_max = 1000;
+        config.storage.max_wal_queue_bytes = 1000;
         config.storage.group_commit_interval = interval;
-        let parts = Parts {
-            env: Arc::new(Machine::new()),
+        let resources = NodeResources {
+            env: Arc::new(SystemEnv::new()),
             files: Arc::new(files.clone()),
             engine: Arc::new(MemoryEngine::open(Arc::clone(&disk))),
             engine_lost: None,
         };
-        let local = Replica::open(&config, parts, None).unwrap();
-        Bench { files, disk, local, tasks: Tasks::new() }
+        let replica = LocalNode::open(&config, resources, None).unwrap();
+        LocalStorageFixture { files, disk, replica, tasks: NodeTasks::new() }
     }
 
-    /// Starts what commits.
-    fn start(&self) {
-        let committer = Arc::clone(&self.local.committer);
+    /// Starts the commit task.
+    fn start_committer(&self) {
+        let committer = Arc::clone(&self.replica.committer);
         let stop = self.tasks.stop_signal();
-        self.tasks.spawn(async move { committer.run(Arc::new(Waiters), stop).await });
+        self.tasks
+            .spawn(async move { committer.run(Arc::new(CommitOutcomeForwarder), stop).await });
     }
 
-    /// The process ends; what the engine has not made durable is gone.
-    async fn restart(self) -> Bench {
+    /// Simulates a process restart, which loses everything that the engine has not made durable.
+    async fn restart(self) -> LocalStorageFixture {
         self.tasks.stop().await;
-        let Bench { files, disk, local, .. } = self;
-        drop(local);
-        let again = Bench::open(files, disk);
-        again.start();
-        again
+        let LocalStorageFixture { files, disk, replica, .. } = self;
+        drop(replica);
+        let restarted = LocalStorageFixture::open(files, disk);
+        restarted.start_committer();
+        restarted
     }
 
-    async fn commit(&self, records: Vec<LogRecord>) -> Result<(), Refusal> {
+    async fn commit(&self, records: Vec<WalRecord>) -> Result<(), ReplicaRejection> {
         let (sender, outcome) = oneshot::channel();
-        self.local.committer.submit_group(records, ReplyTo::Waiter(sender))?;
+        self.replica.committer.submit_raft_records(records, ReplyTo::Waiter(sender))?;
         outcome.await.unwrap()
     }
 
-    fn value(&self, row: &Row) -> Option<Bytes> {
-        let record = self.local.store.read((row.keyspace, PARTITION), &row.key).unwrap();
+    fn stored_value(&self, row: &Row) -> Option<Bytes> {
+        let record = self.replica.store.read((row.keyspace, PARTITION), &row.key).unwrap();
         record.and_then(|record| record.value)
     }
 
-    fn restored(&self) -> Option<StoredLog> {
-        self.local.committer.group_logs.lock().restored(GROUP).cloned()
+    fn stored_raft_log(&self) -> Option<StoredLog> {
+        self.replica.committer.group_logs.lock().get(GROUP).cloned()
     }
 }
 
-fn row(number: u64) -> Row {
+fn numbered_row(number: u64) -> Row {
     let version = Version { timestamp: Timestamp(number), incarnation: Incarnation(1) };
     let value = Some(Bytes::from(format!("value {number}").repeat(20)));
     let record = Record::new(version, value);
     Row { keyspace: KeyspaceId::DEFAULT, key: Key::from(format!("key {number}")), record }
 }
 
-fn rows(numbers: [u64; 2]) -> LogRecord {
-    LogRecord::Rows(numbers.map(|number| (PARTITION, row(number))).into())
+fn numbered_rows_record(numbers: [u64; 2]) -> WalRecord {
+    WalRecord::Rows(numbers.map(|number| (PARTITION, numbered_row(number))).into())
 }
 
-fn start() -> LogStart {
+fn empty_log_start() -> LogStart {
     let position = LogPosition::default();
     LogStart { position, membership: Membership::default(), membership_index: LogIndex(0) }
 }
 
-fn entry(index: u64) -> Entry {
+fn raft_entry_at(index: u64) -> Entry {
     let payload = Payload::Command(Bytes::from(format!("command {index}")));
     Entry { term: Term(1), index: LogIndex(index), payload }
 }
 
-fn founding() -> LogRecord {
-    LogRecord::Group(GroupRecord::founding(GROUP, REPLICA, HardState::default(), start()))
+fn initial_raft_group_record() -> WalRecord {
+    WalRecord::Group(GroupRecord::for_new_replica(
+        GROUP,
+        REPLICA,
+        HardState::default(),
+        empty_log_start(),
+    ))
 }
 
-fn append(entries: Vec<Entry>) -> LogRecord {
+fn raft_append_record(entries: Vec<Entry>) -> WalRecord {
     let change = GroupChange::Entries(entries);
-    LogRecord::Group(GroupRecord { group: GROUP, replica: REPLICA, change })
+    WalRecord::Group(GroupRecord { group: GROUP, replica: REPLICA, change })
 }
 
-/// The group with entries up to that index.
-fn log_through(last: u64) -> StoredLog {
-    let entries = (1..=last).map(entry).collect();
-    StoredLog { replica: REPLICA, hard_state: HardState::default(), start: start(), entries }
+/// Returns the expected group log with entries up to index `last`.
+fn expected_raft_log_up_to(last: u64) -> StoredLog {
+    let entries = (1..=last).map(raft_entry_at).collect();
+    StoredLog {
+        replica: REPLICA,
+        hard_state: HardState::default(),
+        start: empty_log_start(),
+        entries,
+    }
 }
 
 #[tokio::test]
-async fn what_groups_remember_outlives_the_log_segments_that_first_held_it() {
-    let bench = Bench::new();
-    bench.start();
-    bench.commit(vec![founding(), append(vec![entry(1), entry(2)])]).await.unwrap();
+async fn raft_state_survives_wal_truncation() {
+    let fixture = LocalStorageFixture::new();
+    fixture.start_committer();
+    fixture
+        .commit(vec![
+            initial_raft_group_record(),
+            raft_append_record(vec![raft_entry_at(1), raft_entry_at(2)]),
+        ])
+        .await
+        .unwrap();
+    // Fill several segments, then checkpoint so that the first ones are deleted.
     for number in (0..60).step_by(2) {
-        bench.commit(vec![rows([number, number + 1])]).await.unwrap();
+        fixture.commit(vec![numbered_rows_record([number, number + 1])]).await.unwrap();
     }
-    let segments = bench.local.committer.wal.lock().stats().segments;
+    let segments = fixture.replica.committer.wal.lock().stats().segments;
     assert!(segments > 3, "{segments} segments");
-    bench.local.close().await;
-    assert_eq!(bench.local.health.failure(), None);
-    assert!(bench.local.committer.wal.lock().stats().segments < segments);
-    let bench = bench.restart().await;
-    assert_eq!(bench.restored(), Some(log_through(2)));
-    bench.commit(vec![append(vec![entry(3)])]).await.unwrap();
-    let bench = bench.restart().await;
-    assert_eq!(bench.restored(), Some(log_through(3)));
+    fixture.replica.flush_and_close_wal().await;
+    assert_eq!(fixture.replica.health.failure_cause(), None);
+    assert!(fixture.replica.committer.wal.lock().stats().segments < segments);
+    // The Raft log must survive both the truncation and a later append.
+    let fixture = fixture.restart().await;
+    assert_eq!(fixture.stored_raft_log(), Some(expected_raft_log_up_to(2)));
+    fixture.commit(vec![raft_append_record(vec![raft_entry_at(3)])]).await.unwrap();
+    let fixture = fixture.restart().await;
+    assert_eq!(fixture.stored_raft_log(), Some(expected_raft_log_up_to(3)));
     for number in 0..60 {
-        assert_eq!(bench.value(&row(number)), row(number).record.value, "{number}");
+        assert_eq!(
+            fixture.stored_value(&numbered_row(number)),
+            numbered_row(number).record.value,
+            "{number}"
+        );
     }
 }
 
-/// The log ends in a record that makes no row, and none follows by which the engine would cover it.
+/// The WAL ends with a Raft record that contains no row, and the node receives no further writes.
+/// Its plaintext WAL segments must still be deleted after encryption is enabled, although no new
+/// row moves the engine's checkpoint past that record.
 #[tokio::test]
-async fn an_idle_node_that_was_given_a_key_lets_go_of_its_log_in_clear() {
-    let mut bench = Bench::new();
-    bench.start();
-    bench.commit(vec![founding(), rows([1, 2])]).await.unwrap();
-    bench.local.close().await;
-    bench.commit(vec![append(vec![entry(1)])]).await.unwrap();
-    bench.files = bench.files.encrypted_by(Some(cipher()));
-    let bench = bench.restart().await;
-    let is_partly_clear = || bench.local.committer.wal.lock().is_partly_clear();
-    assert!(is_partly_clear());
-    bench.tasks.spawn(Arc::clone(&bench.local).feed_engine(bench.tasks.stop_signal()));
-    let letting_go = async {
-        while is_partly_clear() {
+async fn idle_node_deletes_plaintext_wal_after_enabling_encryption() {
+    let mut fixture = LocalStorageFixture::new();
+    fixture.start_committer();
+    fixture.commit(vec![initial_raft_group_record(), numbered_rows_record([1, 2])]).await.unwrap();
+    fixture.replica.flush_and_close_wal().await;
+    fixture.commit(vec![raft_append_record(vec![raft_entry_at(1)])]).await.unwrap();
+    fixture.files = fixture.files.with_cipher(Some(fixed_key_cipher()));
+    let fixture = fixture.restart().await;
+    let has_plaintext = || fixture.replica.committer.wal.lock().has_leftover_plaintext_segments();
+    assert!(has_plaintext());
+    fixture.tasks.spawn(Arc::clone(&fixture.replica).run_flusher(fixture.tasks.stop_signal()));
+    let deletion = async {
+        while has_plaintext() {
             tokio::task::yield_now().await;
         }
     };
-    let in_time = tokio::time::timeout(Duration::from_secs(10), letting_go).await;
-    assert!(in_time.is_ok(), "it keeps {:?}", bench.local.committer.wal.lock().stats());
-    assert_eq!(bench.restored(), Some(log_through(1)));
+    let result = tokio::time::timeout(Duration::from_secs(10), deletion).await;
+    assert!(
+        result.is_ok(),
+        "plaintext WAL segments remain: {:?}",
+        fixture.replica.committer.wal.lock().stats()
+    );
+    assert_eq!(fixture.stored_raft_log(), Some(expected_raft_log_up_to(1)));
 }
 
 #[tokio::test]
-async fn rows_of_a_command_are_visible_once_committed_and_come_back_from_the_log_alone() {
-    let bench = Bench::new();
-    bench.start();
-    bench.commit(vec![founding(), append(vec![entry(1)]), rows([1, 2])]).await.unwrap();
-    assert_eq!(bench.value(&row(2)), row(2).record.value);
-    let bench = bench.restart().await;
+async fn rows_of_raft_commands_are_visible_and_recovered_from_wal() {
+    let fixture = LocalStorageFixture::new();
+    fixture.start_committer();
+    fixture
+        .commit(vec![
+            initial_raft_group_record(),
+            raft_append_record(vec![raft_entry_at(1)]),
+            numbered_rows_record([1, 2]),
+        ])
+        .await
+        .unwrap();
+    assert_eq!(fixture.stored_value(&numbered_row(2)), numbered_row(2).record.value);
+    let fixture = fixture.restart().await;
     for number in [1, 2] {
-        assert_eq!(bench.value(&row(number)), row(number).record.value);
+        assert_eq!(fixture.stored_value(&numbered_row(number)), numbered_row(number).record.value);
     }
-    assert_eq!(bench.restored(), Some(log_through(1)));
-    assert!(bench.local.clock.last() >= Timestamp(2), "stamps stay above those of the log");
+    assert_eq!(fixture.stored_raft_log(), Some(expected_raft_log_up_to(1)));
+    assert!(
+        fixture.replica.clock.highest_timestamp() >= Timestamp(2),
+        "the clock must start above the timestamps in the WAL"
+    );
 }
 
-fn row_in(keyspace: u32, number: u64) -> Row {
-    Row { keyspace: KeyspaceId(keyspace), ..row(number) }
+fn row_in_keyspace(keyspace: u32, number: u64) -> Row {
+    Row { keyspace: KeyspaceId(keyspace), ..numbered_row(number) }
 }
 
-impl Bench {
-    fn write(&self, row: Row) -> Result<(), Refusal> {
+impl LocalStorageFixture {
+    fn write(&self, row: Row) -> Result<(), ReplicaRejection> {
         let time_left = Duration::from_secs(60);
-        self.local.write(row, None, PARTITION, (Class::Client, time_left), ReplyTo::Nobody)
+        self.replica.write(row, None, PARTITION, TrafficClass::Client, time_left, ReplyTo::Discard)
     }
 
-    fn read(&self, keyspace: u32) -> Result<Found, Refusal> {
+    fn read(&self, keyspace: u32) -> Result<ReplicaReadResult, ReplicaRejection> {
         let key = Key::from("key 1");
         let keyspace = KeyspaceId(keyspace);
         let partition = PARTITION;
-        let lookup = Lookup {
+        let lookup = KeyLookup {
             keyspace,
             partition,
             key,
-            want: Want::Version,
+            want: ReadMode::Version,
             epoch: Epoch(0),
             deadline: Moment(u64::MAX),
         };
-        self.local.read(&lookup)
+        self.replica.read(&lookup)
     }
 
-    fn scan(&self, keyspace: u32) -> Result<ScanPage, Refusal> {
-        self.local.scan(&Scan {
+    fn scan(&self, keyspace: u32) -> Result<ScanPage, ReplicaRejection> {
+        self.replica.scan_partition_page(&Scan {
             request: RequestId(1),
             keyspace: KeyspaceId(keyspace),
             partition: PARTITION,
             after: None,
             epoch: crate::types::Epoch(0),
             compare: None,
-            page_bytes_max: 1000,
+            max_page_bytes: 1000,
         })
     }
 
-    /// Feeds the engine; the node must not have failed over it.
-    async fn feed(&self) {
+    /// Flushes all memtables and checks that the node has not failed.
+    async fn flush(&self) {
         for _ in 0..2 {
-            self.local.store.freeze();
-            while !self.local.store.feed(100).unwrap().done {}
+            self.replica.store.freeze_memtable();
+            while !self.replica.store.flush_batch(100).unwrap().done {}
         }
-        self.local.store.checkpoint().unwrap();
-        assert_eq!(self.local.health.failure(), None);
+        self.replica.store.checkpoint().unwrap();
+        assert_eq!(self.replica.health.failure_cause(), None);
     }
 }
 
 #[tokio::test]
-async fn a_keyspace_that_was_never_made_is_refused_and_harms_nobody() {
-    let bench = Bench::new();
-    bench.start();
-    assert_eq!(bench.write(row_in(7, 1)), Err(Refusal::NotServing));
-    assert_eq!(bench.read(7), Err(Refusal::NotServing));
-    assert_eq!(bench.scan(7), Err(Refusal::NotServing));
-    // Groups do not ask: an entry may come before this node has heard of its keyspace.
-    let rows = LogRecord::Rows(vec![(PARTITION, row_in(7, 1))]);
-    bench.commit(vec![rows]).await.unwrap();
-    bench.feed().await;
-    assert_eq!(bench.value(&row_in(7, 1)), row(1).record.value);
-    bench.local.store.create_keyspace(KeyspaceId(8)).unwrap();
-    assert_eq!(bench.write(row_in(8, 1)), Ok(()));
-    assert!(bench.read(8).is_ok() && bench.scan(8).is_ok());
+async fn unknown_keyspace_is_rejected_without_failing_node() {
+    let fixture = LocalStorageFixture::new();
+    fixture.start_committer();
+    assert_eq!(fixture.write(row_in_keyspace(7, 1)), Err(ReplicaRejection::NotServing));
+    assert_eq!(fixture.read(7), Err(ReplicaRejection::NotServing));
+    assert_eq!(fixture.scan(7), Err(ReplicaRejection::NotServing));
+    // A Raft group's rows are accepted even for an unknown keyspace, because a Raft entry may
+    // arrive before the node learns about the entry's keyspace.
+    let rows = WalRecord::Rows(vec![(PARTITION, row_in_keyspace(7, 1))]);
+    fixture.commit(vec![rows]).await.unwrap();
+    fixture.flush().await;
+    assert_eq!(fixture.stored_value(&row_in_keyspace(7, 1)), numbered_row(1).record.value);
+    fixture.replica.store.create_keyspace(KeyspaceId(8)).unwrap();
+    assert_eq!(fixture.write(row_in_keyspace(8, 1)), Ok(()));
+    assert!(fixture.read(8).is_ok() && fixture.scan(8).is_ok());
 }
 
 #[tokio::test]
-async fn rows_of_a_keyspace_come_back_from_the_log_though_the_engine_forgot_it() {
-    let bench = Bench::new();
-    bench.start();
-    bench.local.store.create_keyspace(KeyspaceId(7)).unwrap();
-    bench.commit(vec![LogRecord::Rows(vec![(PARTITION, row_in(7, 1))])]).await.unwrap();
-    let bench = bench.restart().await;
-    assert!(!bench.local.store.has_keyspace(KeyspaceId(7)), "no checkpoint had covered it");
-    bench.feed().await;
-    assert_eq!(bench.value(&row_in(7, 1)), row(1).record.value);
-    assert!(bench.local.store.has_keyspace(KeyspaceId(7)));
+async fn keyspace_missing_from_engine_is_recovered_from_wal() {
+    let fixture = LocalStorageFixture::new();
+    fixture.start_committer();
+    fixture.replica.store.create_keyspace(KeyspaceId(7)).unwrap();
+    fixture.commit(vec![WalRecord::Rows(vec![(PARTITION, row_in_keyspace(7, 1))])]).await.unwrap();
+    let fixture = fixture.restart().await;
+    assert!(
+        !fixture.replica.store.has_keyspace(KeyspaceId(7)),
+        "no checkpoint has persisted the keyspace yet"
+    );
+    fixture.flush().await;
+    assert_eq!(fixture.stored_value(&row_in_keyspace(7, 1)), numbered_row(1).record.value);
+    assert!(fixture.replica.store.has_keyspace(KeyspaceId(7)));
 }
 
 #[tokio::test]
-async fn a_dropped_keyspace_is_refused_and_stays_away_after_a_restart() {
-    let bench = Bench::new();
-    bench.start();
-    bench.local.store.create_keyspace(KeyspaceId(7)).unwrap();
-    bench.commit(vec![LogRecord::Rows(vec![(PARTITION, row_in(7, 1))])]).await.unwrap();
-    bench.feed().await;
-    bench.commit(vec![LogRecord::DropKeyspace(KeyspaceId(7))]).await.unwrap();
-    assert_eq!(bench.write(row_in(7, 2)), Err(Refusal::KeyspaceDropped));
-    assert_eq!(bench.read(7), Err(Refusal::KeyspaceDropped));
-    assert_eq!(bench.scan(7), Err(Refusal::KeyspaceDropped));
-    let bench = bench.restart().await;
-    assert_eq!(bench.read(7), Err(Refusal::KeyspaceDropped), "the log says so");
-    bench.feed().await;
-    let bench = bench.restart().await;
-    assert_eq!(bench.value(&row_in(7, 1)), None);
-    assert!(!bench.local.store.keyspaces().contains(&KeyspaceId(7)));
+async fn dropped_keyspace_stays_dropped_after_restart() {
+    let fixture = LocalStorageFixture::new();
+    fixture.start_committer();
+    fixture.replica.store.create_keyspace(KeyspaceId(7)).unwrap();
+    fixture.commit(vec![WalRecord::Rows(vec![(PARTITION, row_in_keyspace(7, 1))])]).await.unwrap();
+    fixture.flush().await;
+    fixture.commit(vec![WalRecord::DropKeyspace(KeyspaceId(7))]).await.unwrap();
+    assert_eq!(fixture.write(row_in_keyspace(7, 2)), Err(ReplicaRejection::KeyspaceDropped));
+    assert_eq!(fixture.read(7), Err(ReplicaRejection::KeyspaceDropped));
+    assert_eq!(fixture.scan(7), Err(ReplicaRejection::KeyspaceDropped));
+    let fixture = fixture.restart().await;
+    assert_eq!(
+        fixture.read(7),
+        Err(ReplicaRejection::KeyspaceDropped),
+        "the drop must be replayed from the WAL"
+    );
+    fixture.flush().await;
+    let fixture = fixture.restart().await;
+    assert_eq!(fixture.stored_value(&row_in_keyspace(7, 1)), None);
+    assert!(!fixture.replica.store.keyspaces().contains(&KeyspaceId(7)));
 }
 
 #[tokio::test]
-async fn groups_are_queued_when_rows_are_refused_and_until_the_log_fails() {
-    let bench = Bench::new();
+async fn raft_records_bypass_queue_limit_until_wal_fails() {
+    let fixture = LocalStorageFixture::new();
     let (sender, _outcome) = oneshot::channel();
     let mut reply_to = Some(ReplyTo::Waiter(sender));
     let mut submit = |number| {
-        let reply_to = reply_to.take().unwrap_or(ReplyTo::Nobody);
-        let row = row(number);
-        let mint = None;
+        let reply_to = reply_to.take().unwrap_or(ReplyTo::Discard);
+        let row = numbered_row(number);
+        let update = None;
         let partition = PARTITION;
-        let expires = Moment(u64::MAX);
-        bench.local.committer.submit([Submission { row, mint, partition, expires, reply_to }])
+        let deadline = Moment(u64::MAX);
+        fixture.replica.committer.submit([RowSubmission {
+            row,
+            update,
+            partition,
+            deadline,
+            reply_to,
+        }])
     };
-    let refused = (0..100).find_map(|number| submit(number).err());
-    assert_eq!(refused, Some(Refusal::Overloaded));
-    let queued = bench.local.committer.queued_records();
-    let of_group = || vec![founding(), append(vec![entry(1)])];
-    bench.local.committer.submit_group(of_group(), ReplyTo::Nobody).unwrap();
-    assert_eq!(bench.local.committer.queued_records(), queued + 2);
-    bench.local.health.fail("a test".to_owned());
-    let refused = bench.local.committer.submit_group(of_group(), ReplyTo::Nobody);
-    assert_eq!(refused, Err(Refusal::LogFailed));
+    let rejected = (0..100).find_map(|number| submit(number).err());
+    assert_eq!(rejected, Some(ReplicaRejection::Overloaded));
+    let queued = fixture.replica.committer.queued_record_count();
+    let group_records =
+        || vec![initial_raft_group_record(), raft_append_record(vec![raft_entry_at(1)])];
+    fixture.replica.committer.submit_raft_records(group_records(), ReplyTo::Discard).unwrap();
+    assert_eq!(fixture.replica.committer.queued_record_count(), queued + 2);
+    fixture.replica.health.mark_failed("a test".to_owned());
+    let rejected = fixture.replica.committer.submit_raft_records(group_records(), ReplyTo::Discard);
+    assert_eq!(rejected, Err(ReplicaRejection::LogFailed));
 }
 
-/// It once waited for more, which never came.
+/// Regression test: at a high write rate, Raft records must be committed immediately. They used to
+/// wait out the group commit interval for further writes that never arrived.
 #[tokio::test]
-async fn records_of_groups_are_committed_at_once_although_rows_gather() {
+async fn raft_records_skip_group_commit_delay() {
     let hour = Duration::from_secs(3600);
-    let bench = Bench::gathering(MemoryFiles::default(), MemoryDisk::new(), hour);
-    bench.start();
-    // Long enough for the committer to see that rows come in numbers.
-    while bench.local.env.now() < Moment(100_000) {
+    let fixture =
+        LocalStorageFixture::with_commit_interval(MemoryFiles::default(), MemoryDisk::new(), hour);
+    fixture.start_committer();
+    // Write long enough for the committer to measure a high write rate.
+    while fixture.replica.env.now() < Moment(100_000) {
         let (submissions, outcomes): (Vec<_>, Vec<_>) = (0..20)
             .map(|number| {
                 let (sender, outcome) = oneshot::channel();
-                let row = row(number);
+                let row = numbered_row(number);
                 let reply_to = ReplyTo::Waiter(sender);
-                let mint = None;
+                let update = None;
                 let partition = PARTITION;
-                let expires = Moment(u64::MAX);
-                (Submission { row, mint, partition, expires, reply_to }, outcome)
+                let deadline = Moment(u64::MAX);
+                (RowSubmission { row, update, partition, deadline, reply_to }, outcome)
             })
             .unzip();
-        bench.local.committer.submit(submissions).unwrap();
+        fixture.replica.committer.submit(submissions).unwrap();
         for outcome in outcomes {
             outcome.await.unwrap().unwrap();
         }
     }
-    let committed = bench.commit(vec![founding()]);
-    let in_time = tokio::time::timeout(Duration::from_secs(10), committed).await;
-    in_time.expect("it does not gather").unwrap();
+    let committed = fixture.commit(vec![initial_raft_group_record()]);
+    let result = tokio::time::timeout(Duration::from_secs(10), committed).await;
+    result.expect("Raft records must not wait for the group commit interval").unwrap();
 }
 
 #[tokio::test]
-async fn a_record_that_does_not_fit_ends_the_nodes_promises() {
-    let bench = Bench::new();
-    bench.start();
-    let gap = append(vec![entry(5)]);
-    assert_eq!(bench.commit(vec![founding(), gap]).await, Err(Refusal::InDoubt));
-    let failure = bench.local.health.failure().unwrap();
-    assert!(failure.contains("group 3 has entries up to 0; one at 5 cannot follow"), "{failure}");
+async fn gap_in_raft_log_fails_the_node() {
+    let fixture = LocalStorageFixture::new();
+    fixture.start_committer();
+    let gap = raft_append_record(vec![raft_entry_at(5)]);
+    assert_eq!(
+        fixture.commit(vec![initial_raft_group_record(), gap]).await,
+        Err(ReplicaRejection::InDoubt)
+    );
+    let failure = fixture.replica.health.failure_cause().unwrap();
+    assert!(
+        failure.contains("gap in the Raft log of group 3: entry 5 follows entry 0"),
+        "{failure}"
+    );
 }
 
-/// A node that is told apart from its copy refuses to serve beside it.
+/// Each start from the same identity file must get a different generation number, even if the
+/// stored generation is ahead of the clock. This lets a node detect another process running from a
+/// copy of its data directory, and avoid serving alongside it.
 #[test]
-fn a_copy_has_a_generation_of_its_own_though_the_clock_was_ahead() {
+fn node_started_from_copied_directory_gets_distinct_generation() {
     let files = MemoryFiles::default();
-    let env = Machine::new();
-    let mut identity = load_identity(&env, &files, None).unwrap();
+    let env = SystemEnv::new();
+    let mut identity = load_or_create_identity(&env, &files, None).unwrap();
     identity.generation = env.wall_ms() + 300_000;
     identity.store(&files).unwrap();
-    let starts = (0..20).map(|_| load_identity(&env, &files, None).unwrap().generation);
+    let starts = (0..20).map(|_| load_or_create_identity(&env, &files, None).unwrap().generation);
     let starts: std::collections::BTreeSet<u64> = starts.collect();
     assert!(starts.len() > 15, "{starts:?}");
     assert!(starts.first().is_some_and(|first| *first > identity.generation));

@@ -1,153 +1,180 @@
-//! Scheduled backups, made by the node that leads the system group.
+//! Scheduled backups, which the leader of the system group runs.
 //!
-//! Their names follow from when they were due, so the next leader goes on with what one has begun.
+//! The name of a scheduled backup is derived from its scheduled time, so a new leader resumes the
+//! backup that its predecessor started.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use crate::backup::BackupRequest;
-use crate::backup::catalogue::{SCHEDULED, name_at, surplus};
-use crate::config::units::{about_time, show_duration};
-use crate::node::context::status::Activity;
-use crate::node::context::tasks::Stop;
+use crate::backup::catalog::{SCHEDULED_PREFIX, backup_name_for_time, backups_to_prune};
+use crate::config::units::{format_duration, human_millis};
+use crate::node::context::status::ActivityStatus;
+use crate::node::context::tasks::StopSignal;
 use crate::node::service::Node;
 use crate::protocol::kv::RequestError;
-use crate::protocol::system::backups::{BackupCommand, Schedule};
+use crate::protocol::system::backups::{BackupCommand, BackupSchedule};
 use crate::protocol::system::{SystemCommand, SystemState};
 use crate::types::GroupId;
 
-/// How often it is looked whether a backup is due, and after how long one is tried again that has
-/// failed.
-const LOOK_INTERVAL: Duration = Duration::from_secs(5);
-const RETRY_AFTER: Duration = Duration::from_secs(60);
+/// How often to check whether a backup is due.
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Makes the backups that are due, until asked to stop.
-pub(crate) async fn follow(node: Weak<Node>, mut stop: Stop) {
-    let following = async {
+/// Delay before a failed backup is retried.
+const RETRY_BACKOFF: Duration = Duration::from_secs(60);
+
+/// Runs scheduled backups until the node stops.
+pub(crate) async fn run_scheduler(node: Weak<Node>, mut stop: StopSignal) {
+    let scheduler = async {
         while let Some(node) = node.upgrade() {
-            let rest = if node.make_due_backups().await { LOOK_INTERVAL } else { RETRY_AFTER };
+            let delay = if node.run_due_backups().await { POLL_INTERVAL } else { RETRY_BACKOFF };
             drop(node);
-            tokio::time::sleep(rest).await;
+            tokio::time::sleep(delay).await;
         }
     };
-    stop.or(following).await;
+    stop.run_until_stopped(scheduler).await;
 }
 
 impl Node {
-    /// Has a schedule set or dropped. Its destination must be one that the members can use.
+    /// Sets or removes the backup schedule for a destination.
     ///
     /// # Errors
-    /// [`RequestError::Unfinished`] when they cannot, else as [`Node::decide`].
-    pub(crate) async fn schedule_backups(
+    /// [`RequestError::Unfinished`] if the members cannot access the destination. Otherwise the
+    /// same as [`Node::propose`].
+    pub(crate) async fn set_backup_schedule(
         &self,
         destination: String,
-        schedule: Option<Schedule>,
+        schedule: Option<BackupSchedule>,
     ) -> Result<(), RequestError> {
         if schedule.is_some() {
+            // List the destination now, so that an unusable one fails this request and not a later
+            // scheduled backup.
             self.list_backups(&destination).await?;
         }
         let expected = schedule.is_some();
-        let command = BackupCommand::Schedule { destination: destination.clone(), schedule };
-        let is_so = |_: &_, state: &SystemState| {
-            let is_there = state.backups().schedules.contains_key(&destination);
-            (is_there == expected).then_some(())
+        let command = BackupCommand::BackupSchedule { destination: destination.clone(), schedule };
+        let is_applied = |_: &_, state: &SystemState| {
+            let exists = state.backups().schedules.contains_key(&destination);
+            (exists == expected).then_some(())
         };
-        self.decide_here(SystemCommand::Backup(command), None, is_so).await
+        self.propose_and_wait_until_applied(SystemCommand::Backup(command), None, is_applied).await
     }
 
-    /// Makes what is due while this node leads the system group; whether nothing has failed.
-    async fn make_due_backups(&self) -> bool {
-        let Ok(attached) = self.attached() else { return true };
+    /// Runs the backups that are due, if this node leads the system group. Returns `false` if any
+    /// failed.
+    async fn run_due_backups(&self) -> bool {
+        let Ok(attached) = self.require_cluster_components() else { return true };
         let gateway = &attached.groups.gateway;
-        let leads = || gateway.leader(GroupId::SYSTEM) == Some(attached.gate.own);
-        let Some(state) = gateway.system().filter(|_| leads()) else { return true };
-        let mut is_well = true;
+        let is_leader =
+            || gateway.known_leader_of(GroupId::SYSTEM) == Some(attached.ownership.local_id);
+        let Some(state) = gateway.durable_system_state().filter(|_| is_leader()) else {
+            return true;
+        };
+        let mut all_succeeded = true;
         for (destination, schedule) in &state.backups().schedules {
-            let Some(due_ms) = schedule.due_ms(self.local.clock.time_ms()) else { continue };
-            let loss = async {
-                while leads() {
-                    tokio::time::sleep(LOOK_INTERVAL).await;
+            let Some(scheduled_ms) =
+                schedule.due_backup_time_ms(self.local.clock.corrected_wall_ms())
+            else {
+                continue;
+            };
+            // Abandon the backup if leadership is lost. The new leader resumes it.
+            let leadership_lost = async {
+                while is_leader() {
+                    tokio::time::sleep(POLL_INTERVAL).await;
                 }
             };
             let error = tokio::select! { biased;
-                made = self.make_scheduled(destination, schedule, due_ms) => made.err(),
-                () = loss => return true,
+                result = self.run_scheduled_backup(destination, schedule, scheduled_ms) => result.err(),
+                () = leadership_lost => return true,
             };
             let error = error.map(|error| error.to_string());
             if let Some(error) = &error {
-                is_well = false;
+                all_succeeded = false;
                 self.local.metrics.backup_failures.inc();
-                tracing::warn!(destination, error, "a scheduled backup has failed");
+                tracing::warn!(destination, error, "scheduled backup failed");
             }
+            // Record the result, unless it only repeats the error that is already recorded.
             if error.is_none() || error != schedule.error {
-                let made = BackupCommand::Made { destination: destination.clone(), due_ms, error };
-                // Else it is found to be made, or fails again, and is told of then.
-                is_well &= self.decide(SystemCommand::Backup(made)).await.is_ok();
+                let command = BackupCommand::RecordResult {
+                    destination: destination.clone(),
+                    scheduled_ms,
+                    error,
+                };
+                // If the result cannot be stored in the cluster metadata, the backup remains due
+                // and is attempted again. That attempt stores its own result.
+                all_succeeded &= self.propose(SystemCommand::Backup(command)).await.is_ok();
             }
         }
-        is_well
+        all_succeeded
     }
 
-    async fn make_scheduled(
+    /// Runs one scheduled backup, then deletes the backups that exceed the retention count.
+    async fn run_scheduled_backup(
         &self,
         destination: &str,
-        schedule: &Schedule,
-        due_ms: u64,
+        schedule: &BackupSchedule,
+        scheduled_ms: u64,
     ) -> Result<(), RequestError> {
-        let order = BackupRequest {
-            work: "create".to_owned(),
-            place: destination.to_owned(),
-            name: format!("{SCHEDULED}{}", name_at(due_ms)),
+        let request = BackupRequest {
+            action: "create".to_owned(),
+            destination: destination.to_owned(),
+            name: format!("{SCHEDULED_PREFIX}{}", backup_name_for_time(scheduled_ms)),
             keyspaces: schedule.keyspaces.iter().cloned().collect(),
-            incremental: !schedule.is_full(due_ms),
-            resumes: true,
+            incremental: !schedule.is_full_backup(scheduled_ms),
+            is_retry: true,
             ..BackupRequest::default()
         };
-        self.run_backup(&order, &Arc::default()).await?;
-        let state = self.known_system()?;
+        self.run_backup_operation(&request, &Arc::default()).await?;
+        let state = self.require_system_state()?;
         if !state.backups().restoring.is_empty() {
-            // Any of them may be what is restored, or all that has the missing rows.
+            // Delete no old backups while a restore is unfinished. Any backup may be the source of
+            // that restore, or the only copy of the rows that are still missing.
             return Ok(());
         }
         let cluster_id = state.settings().cluster_id.to_string();
         let backups = self.list_backups(destination).await?;
-        for name in surplus(&backups, &cluster_id, schedule.keep as usize) {
+        for name in backups_to_prune(&backups, &cluster_id, schedule.keep as usize) {
             self.delete_backup(destination, &name).await?;
         }
         Ok(())
     }
 
-    /// The line of `coterie status`, if there are schedules.
-    pub(in crate::node::service) fn backup_activity(&self) -> Option<Activity> {
-        let state = self.system()?;
-        let now_ms = self.local.clock.time_ms();
+    /// Returns the `backups` line of `coterie status`, if any schedule exists.
+    pub(in crate::node::service) fn backup_activity(&self) -> Option<ActivityStatus> {
+        let state = self.system_state()?;
+        let now_ms = self.local.clock.corrected_wall_ms();
         let schedules = &state.backups().schedules;
-        let each = schedules.iter().map(|(destination, schedule)| {
-            let every = show_duration(Duration::from_millis(schedule.every_ms));
-            let last = match schedule.made_ms.map(|due_ms| now_ms.saturating_sub(due_ms)) {
-                Some(age_ms) => format!("the last one made was due {} ago", about_time(age_ms)),
-                None => "none is made yet".to_owned(),
+        let descriptions = schedules.iter().map(|(destination, schedule)| {
+            let interval = format_duration(Duration::from_millis(schedule.interval_ms));
+            let last = match schedule
+                .last_success_ms
+                .map(|scheduled_ms| now_ms.saturating_sub(scheduled_ms))
+            {
+                Some(age_ms) => {
+                    format!("the last successful backup was scheduled {} ago", human_millis(age_ms))
+                }
+                None => "no successful backup yet".to_owned(),
             };
-            format!("to {destination} every {every}, {last}")
+            format!("to {destination} every {interval}, {last}")
         });
-        let detail = each.collect::<Vec<_>>().join("; ");
-        let has_failed = schedules.values().any(|it| it.error.is_some());
+        let detail = descriptions.collect::<Vec<_>>().join("; ");
+        let has_failed = schedules.values().any(|schedule| schedule.error.is_some());
         let state = if has_failed { "failed" } else { "idle" };
-        (!schedules.is_empty()).then_some(Activity { name: "backups", state, detail })
+        (!schedules.is_empty()).then_some(ActivityStatus { name: "backups", state, detail })
     }
 
-    /// Failed backups, and keyspaces that lack rows.
+    /// Returns warnings about failed scheduled backups and incomplete restores.
     pub(in crate::node::service) fn backup_warnings(&self) -> Vec<String> {
-        let Some(state) = self.system() else { return Vec::new() };
-        let failed = |(destination, schedule): (&String, &Schedule)| {
+        let Some(state) = self.system_state() else { return Vec::new() };
+        let failed = |(destination, schedule): (&String, &BackupSchedule)| {
             let error = schedule.error.as_ref()?;
-            Some(format!("the scheduled backup to {destination} has failed: {error}"))
+            Some(format!("scheduled backup to {destination} failed: {error}"))
         };
         let restoring = state.backups().restoring.iter().filter_map(|(id, backup)| {
             let name = &state.keyspace(*id)?.name;
             Some(format!(
-                "not all rows of keyspace {name} are restored from {backup}; if no `coterie \
-                 restore` is under way, the same command goes on"
+                "keyspace {name} is only partially restored from {backup}; if `coterie restore` \
+                 is not running, run the same command again to resume"
             ))
         });
         state.backups().schedules.iter().filter_map(failed).chain(restoring).collect()

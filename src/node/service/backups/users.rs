@@ -1,4 +1,7 @@
-//! Users and roles in a backup: restored apart from data, without tokens, and never over others.
+//! Users and roles in a backup.
+//!
+//! They are restored separately from the data and never overwrite existing users or roles. Tokens
+//! are not backed up.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,89 +11,101 @@ use crate::protocol::access::{AccessCommand, BUILT_IN_ROLES, Grant, User};
 use crate::protocol::system::SystemState;
 use crate::types::KeyspaceId;
 
-/// Users with their roles, and roles with their grants.
+/// The backed-up users with their roles, and the custom roles with their grants.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct UsersCopy {
+pub(super) struct UsersSnapshot {
     users: BTreeMap<String, User>,
     roles: BTreeMap<String, BTreeSet<Grant>>,
-    /// The names of keyspaces: another cluster has other ids for them.
+    /// Keyspace names by ID. Grants refer to keyspaces by ID, but IDs may differ in the cluster
+    /// that the backup is restored into. A restore therefore looks up each keyspace by name to find
+    /// its new ID.
     keyspaces: BTreeMap<KeyspaceId, String>,
 }
 
-/// The users and roles of a cluster.
-pub(super) fn copy(state: &SystemState) -> UsersCopy {
+/// Copies the users and custom roles from the system state.
+pub(super) fn snapshot_users_and_roles(state: &SystemState) -> UsersSnapshot {
     let is_built_in = |name: &str| BUILT_IN_ROLES.iter().any(|(built_in, _)| *built_in == name);
     let roles = state.access().roles().filter(|(name, _)| !is_built_in(name));
-    UsersCopy {
+    UsersSnapshot {
         users: state.access().users().clone(),
         roles: roles.map(|(name, grants)| (name.to_owned(), grants)).collect(),
-        keyspaces: state.keyspaces().map(|it| (it.id, it.name.clone())).collect(),
+        keyspaces: state.keyspaces().map(|keyspace| (keyspace.id, keyspace.name.clone())).collect(),
     }
 }
 
-impl UsersCopy {
-    /// The commands that make those which a cluster lacks, and the names of the others.
-    pub(super) fn missing_in(
+impl UsersSnapshot {
+    /// Returns the commands that create the backed-up users and roles. Users and roles that already
+    /// exist in `state` are skipped, and their names are returned too.
+    pub(super) fn into_restore_commands(
         self,
         state: &SystemState,
     ) -> Result<(Vec<AccessCommand>, Vec<String>), String> {
         let mut commands = Vec::new();
-        let mut present = Vec::new();
+        let mut existing = Vec::new();
         let create = true;
+        // Create the roles first, because users refer to them.
         for (name, grants) in self.roles {
-            if state.access().roles().any(|(known, _)| known == name) {
-                present.push(name);
+            if state.access().roles().any(|(existing_name, _)| existing_name == name) {
+                existing.push(name);
                 continue;
             }
-            let here = |grant: Grant| -> Result<Grant, String> {
+            let remap = |grant: Grant| -> Result<Grant, String> {
                 let Some(id) = grant.keyspace else { return Ok(grant) };
-                let of = self.keyspaces.get(&id).map_or("", String::as_str);
-                let missing =
-                    || format!("the role {name:?} is about {of:?}: restore that keyspace first");
-                let keyspace = Some(state.keyspace_named(of).ok_or_else(missing)?.id);
+                let keyspace_name = self.keyspaces.get(&id).map_or("", String::as_str);
+                let missing = || {
+                    format!(
+                        "role {name:?} refers to keyspace {keyspace_name:?}, which does not exist; restore \
+                         that keyspace first"
+                    )
+                };
+                let keyspace = Some(state.keyspace_named(keyspace_name).ok_or_else(missing)?.id);
                 Ok(Grant { keyspace, ..grant })
             };
-            let grant = grants.into_iter().map(here).collect::<Result<_, _>>()?;
+            let grant = grants.into_iter().map(remap).collect::<Result<_, _>>()?;
             let revoke = BTreeSet::new();
             commands.push(AccessCommand::ChangeRole { name, create, grant, revoke });
         }
         for (name, User { roles: grant }) in self.users {
             if state.access().users().contains_key(&name) {
-                present.push(name);
+                existing.push(name);
                 continue;
             }
             let revoke = BTreeSet::new();
             commands.push(AccessCommand::ChangeUser { name, create, grant, revoke });
         }
-        Ok((commands, present))
+        Ok((commands, existing))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::protocol::access::Right;
+    use crate::protocol::access::Permission;
     use crate::protocol::system::SystemCommand;
+    use crate::protocol::system::fixtures;
     use crate::protocol::system::keyspace::Mode;
-    use crate::protocol::system::samples;
-    use crate::types::Merge;
+    use crate::types::MergeStrategy;
 
-    fn keyspace(name: &str) -> SystemCommand {
+    fn create_keyspace_command(name: &str) -> SystemCommand {
         SystemCommand::CreateKeyspace {
             name: name.to_owned(),
             mode: Mode::Quorum,
-            merge: Merge::Lww,
+            merge: MergeStrategy::Lww,
             replication: None,
             limits: Default::default(),
         }
     }
 
     #[test]
-    fn users_come_back_with_rights_on_keyspaces_of_the_same_names() {
-        let orders = samples::decided([keyspace("orders")]).keyspace_named("orders").unwrap().id;
+    fn restored_grants_are_matched_to_keyspaces_by_name() {
+        let orders = fixtures::state_after_commands([create_keyspace_command("orders")])
+            .keyspace_named("orders")
+            .unwrap()
+            .id;
         let create = true;
         let revoke = BTreeSet::new();
-        let grant = Grant { right: Right::Read, keyspace: Some(orders), prefix: "a".to_owned() };
+        let grant =
+            Grant { permission: Permission::Read, keyspace: Some(orders), prefix: "a".to_owned() };
         let grant = [grant].into();
         let name = "support".to_owned();
         let role = AccessCommand::ChangeRole { name, create, grant, revoke };
@@ -100,21 +115,34 @@ mod tests {
             AccessCommand::ChangeUser { name: name.to_owned(), create, grant, revoke }
         };
         let access = [role, user("alice"), user("bob")].map(SystemCommand::Access);
-        let before = samples::decided([keyspace("orders")].into_iter().chain(access));
-        let copied = copy(&before);
+        let before = fixtures::state_after_commands(
+            [create_keyspace_command("orders")].into_iter().chain(access),
+        );
+        let copied = snapshot_users_and_roles(&before);
 
-        let empty = samples::decided([]);
-        let refused = copied.clone().missing_in(&empty).unwrap_err();
-        assert!(refused.contains("\"support\" is about \"orders\""), "{refused}");
-        let other = samples::decided([keyspace("other"), keyspace("orders")]);
+        let empty = fixtures::state_after_commands([]);
+        let error = copied.clone().into_restore_commands(&empty).unwrap_err();
+        assert!(error.contains("\"support\" refers to keyspace \"orders\""), "{error}");
+        let other = fixtures::state_after_commands([
+            create_keyspace_command("other"),
+            create_keyspace_command("orders"),
+        ]);
         assert_ne!(other.keyspace_named("orders").unwrap().id, orders);
-        let (commands, present) = copied.clone().missing_in(&other).unwrap();
-        assert_eq!((commands.len(), present.len()), (3, 0));
+        let (commands, existing) = copied.clone().into_restore_commands(&other).unwrap();
+        assert_eq!((commands.len(), existing.len()), (3, 0));
         let commands = commands.into_iter().map(SystemCommand::Access);
-        let keyspaces = [keyspace("other"), keyspace("orders")].into_iter();
-        let after = samples::decided(keyspaces.chain(commands));
-        let in_first = |copy: UsersCopy| copy.missing_in(&samples::decided([keyspace("orders")]));
-        assert_eq!(in_first(copy(&after)), in_first(copied.clone()));
-        assert_eq!(copied.missing_in(&after).unwrap().1, ["support", "alice", "bob"]);
+        let keyspaces =
+            [create_keyspace_command("other"), create_keyspace_command("orders")].into_iter();
+        let after = fixtures::state_after_commands(keyspaces.chain(commands));
+        let commands_for_original = |users: UsersSnapshot| {
+            users.into_restore_commands(&fixtures::state_after_commands([create_keyspace_command(
+                "orders",
+            )]))
+        };
+        assert_eq!(
+            commands_for_original(snapshot_users_and_roles(&after)),
+            commands_for_original(copied.clone())
+        );
+        assert_eq!(copied.into_restore_commands(&after).unwrap().1, ["support", "alice", "bob"]);
     }
 }

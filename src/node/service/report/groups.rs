@@ -1,14 +1,15 @@
-//! The Raft groups in a node's status, metrics and warnings.
+//! Status lines and warnings about Raft groups and watches.
 
-use crate::node::context::status::{Activity, RaftStatus};
-use crate::node::raft::report::{Census, LEADERLESS_WARNED};
-use crate::node::service::{Attached, Node};
+use crate::node::context::status::{ActivityStatus, RaftStatus};
+use crate::node::raft::report::{GroupStats, LEADERLESS_WARNING_DELAY};
+use crate::node::service::{ClusterComponents, Node};
 use crate::types::GroupId;
 
-/// Groups that a warning names; of more it tells the number.
-const NAMED_MAX: usize = 8;
+/// Maximum number of Raft groups that the warning about leaderless groups lists by ID. Any further
+/// groups appear only as a count.
+const MAX_LISTED_GROUPS: usize = 8;
 
-pub(super) fn status(node: &Node, attached: Option<&Attached>) -> RaftStatus {
+pub(super) fn raft_status(node: &Node, attached: Option<&ClusterComponents>) -> RaftStatus {
     let Some(attached) = attached else { return RaftStatus::default() };
     let gateway = &attached.groups.gateway;
     let metrics = &node.local.metrics;
@@ -17,14 +18,14 @@ pub(super) fn status(node: &Node, attached: Option<&Attached>) -> RaftStatus {
         led: metrics.groups_led.get(),
         leaderless: metrics.groups_leaderless.get(),
         waiting: metrics.group_requests_waiting.get(),
-        installing: gateway.census().installing,
-        system_leader: gateway.leader(GroupId::SYSTEM),
+        installing: gateway.stats().installing,
+        system_leader: gateway.known_leader_of(GroupId::SYSTEM),
         snapshots_sent: metrics.group_snapshots_sent.get(),
         snapshots_installed: metrics.group_snapshots_installed.get(),
     }
 }
 
-pub(super) fn activity(status: &RaftStatus) -> Activity {
+pub(super) fn raft_activity_status(status: &RaftStatus) -> ActivityStatus {
     let state = if status.leaderless > 0 {
         "waiting"
     } else if status.waiting > 0 || status.installing > 0 {
@@ -33,8 +34,8 @@ pub(super) fn activity(status: &RaftStatus) -> Activity {
         "idle"
     };
     let detail = format!(
-        "{} groups, {} led here, {} without a leader, {} requests waiting, {} snapshots sent, {} \
-         installed",
+        "{} groups, {} led by this node, {} without a leader, {} requests waiting, {} snapshots \
+         sent, {} installed",
         status.groups,
         status.led,
         status.leaderless,
@@ -42,50 +43,52 @@ pub(super) fn activity(status: &RaftStatus) -> Activity {
         status.snapshots_sent,
         status.snapshots_installed
     );
-    Activity { name: "raft groups", state, detail }
+    ActivityStatus { name: "raft groups", state, detail }
 }
 
-pub(super) fn watch_activity(node: &Node) -> Activity {
+pub(super) fn watch_activity_status(node: &Node) -> ActivityStatus {
     let metrics = &node.local.metrics;
-    let open = node.watches.open();
+    let open = node.watches.open_count();
     let waiting = metrics.watches_waiting.get();
     let state = if open > 0 || waiting > 0 { "busy" } else { "idle" };
     let detail = format!(
-        "{open} open, {waiting} waiting for groups here, {} changes told, {} lost, {} changes of \
-         {} bytes kept",
+        "{open} open, {waiting} long polls waiting on this node, {} events delivered, {} watches \
+         fell behind, {} events ({} bytes) in history",
         metrics.watch_events.get(),
         metrics.watches_lost.get(),
         metrics.watch_history_events.get(),
         metrics.watch_history_bytes.get()
     );
-    Activity { name: "watches", state, detail }
+    ActivityStatus { name: "watches", state, detail }
 }
 
-/// Warnings for the operator about groups that have had no leader for long.
-pub(super) fn warnings(census: &Census) -> impl Iterator<Item = String> {
+/// Returns warnings about groups that have been without a leader for too long.
+pub(super) fn leaderless_group_warnings(stats: &GroupStats) -> impl Iterator<Item = String> {
     let (system, others): (Vec<GroupId>, Vec<GroupId>) =
-        census.leaderless_long.iter().partition(|group| **group == GroupId::SYSTEM);
-    let long = LEADERLESS_WARNED.as_secs();
+        stats.leaderless_long.iter().partition(|group| **group == GroupId::SYSTEM);
+    let seconds = LEADERLESS_WARNING_DELAY.as_secs();
     let system = system.first().map(|_| {
         format!(
-            "the system group has had no leader for {long} s: members and keyspaces cannot change; \
-             start or reach a majority of its voters, or, if most are lost for good: coterie raft \
-             recover"
+            "the system group has had no leader for {seconds} s, so members and keyspaces cannot be \
+             changed; restart or reconnect a majority of its voters, or run `coterie raft \
+             recover` if they are permanently lost"
         )
     });
     let others = (!others.is_empty()).then(|| {
         format!(
-            "{} groups have had no leader for {long} s, so that their keys in strong keyspaces \
-             cannot be served (if most of their nodes are lost for good: coterie raft recover): {}",
+            "{} groups have had no leader for {seconds} s, so their keys in strong keyspaces are \
+             unavailable; restart or reconnect their nodes, or run `coterie raft recover` if a \
+             majority is permanently lost; affected groups: {}",
             others.len(),
-            named(&others)
+            format_group_ids(&others)
         )
     });
     system.into_iter().chain(others)
 }
 
-fn named(groups: &[GroupId]) -> String {
-    let first: Vec<String> = groups.iter().take(NAMED_MAX).map(GroupId::to_string).collect();
+fn format_group_ids(groups: &[GroupId]) -> String {
+    let first: Vec<String> =
+        groups.iter().take(MAX_LISTED_GROUPS).map(GroupId::to_string).collect();
     let more = groups.len() - first.len();
     let first = first.join(", ");
     if more > 0 { format!("{first} and {more} more") } else { first }
@@ -96,9 +99,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn groups_without_a_leader_are_warned_of_by_number() {
+    fn leaderless_groups_are_named_in_warnings() {
         let leaderless = |groups: Vec<GroupId>| {
-            warnings(&Census { leaderless_long: groups, ..Census::default() }).collect::<Vec<_>>()
+            leaderless_group_warnings(&GroupStats {
+                leaderless_long: groups,
+                ..GroupStats::default()
+            })
+            .collect::<Vec<_>>()
         };
         assert!(leaderless(Vec::new()).is_empty());
         let all = leaderless((0..10).map(GroupId).chain([GroupId::SYSTEM]).collect());
@@ -109,12 +116,12 @@ mod tests {
     }
 
     #[test]
-    fn the_activity_says_what_holds_it_up() {
-        let state = |status: RaftStatus| activity(&status).state;
-        let all_well = RaftStatus { groups: 5, led: 2, ..RaftStatus::default() };
-        assert_eq!(state(all_well.clone()), "idle");
-        assert_eq!(state(RaftStatus { waiting: 1, ..all_well.clone() }), "busy");
-        assert_eq!(state(RaftStatus { installing: 1, ..all_well.clone() }), "busy");
-        assert_eq!(state(RaftStatus { leaderless: 1, waiting: 1, ..all_well }), "waiting");
+    fn raft_activity_status_reflects_pending_work() {
+        let state = |status: RaftStatus| raft_activity_status(&status).state;
+        let healthy = RaftStatus { groups: 5, led: 2, ..RaftStatus::default() };
+        assert_eq!(state(healthy.clone()), "idle");
+        assert_eq!(state(RaftStatus { waiting: 1, ..healthy.clone() }), "busy");
+        assert_eq!(state(RaftStatus { installing: 1, ..healthy.clone() }), "busy");
+        assert_eq!(state(RaftStatus { leaderless: 1, waiting: 1, ..healthy }), "waiting");
     }
 }

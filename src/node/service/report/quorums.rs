@@ -1,189 +1,232 @@
-//! How many partitions have a quorum of replicas that answer this node.
+//! Counts the partitions that have a quorum of replicas reachable from this node.
 //!
-//! A partition counts if it is served in every keyspace, so that one number says whether clients
-//! are served whichever key they ask for.
+//! A partition counts only if it is available in every keyspace, so that a single number shows
+//! whether a request for any key can succeed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crate::node::context::status::Quorums;
-use crate::node::service::report::reached;
-use crate::node::service::{Attached, Node};
-use crate::node::topology::{Access, Placement, Topology, WriteRings};
-use crate::overview::Shortage;
+use crate::node::context::status::QuorumAvailability;
+use crate::node::service::report::reachable_members;
+use crate::node::service::{ClusterComponents, Node};
+use crate::node::topology::{AccessKind, Placement, Topology, WriteRings};
+use crate::overview::DegradedPartitions;
 use crate::protocol::kv;
-use crate::protocol::quorum::level::{Level, majority};
+use crate::protocol::quorum::level::{Level, majority_size};
 use crate::protocol::ring::Ring;
 use crate::protocol::system::SystemState;
-use crate::protocol::system::placing::partition_ids;
+use crate::protocol::system::partition_map::partition_ids;
 use crate::types::{GroupId, NodeId, PartitionId};
 
 impl Node {
-    /// How many partitions have a quorum; `None` until the node has joined or founded a cluster.
-    pub fn quorums(&self) -> Option<Quorums> {
-        self.attached().ok().map(|attached| quorums(self, attached))
+    /// Returns how many partitions have a quorum, or `None` until the node belongs to a cluster.
+    pub fn partition_availability(&self) -> Option<QuorumAvailability> {
+        self.require_cluster_components().ok().map(|attached| quorum_availability(self, attached))
     }
 }
 
-/// The quorums as this node sees them now.
-pub(super) fn quorums(node: &Node, attached: &Attached) -> Quorums {
-    let reached = reached(attached);
-    among(node, attached, reached.clone(), reached).0
+/// Counts the partitions that have a read quorum and a write quorum among the members that this
+/// node can currently reach.
+pub(super) fn quorum_availability(node: &Node, attached: &ClusterComponents) -> QuorumAvailability {
+    let reachable = reachable_members(attached);
+    quorum_availability_among(node, attached, reachable.clone(), reachable).0
 }
 
-/// The quorums among the nodes that answer and those that take writes, and the partitions that lack
-/// replicas: those without a quorum first.
-pub(crate) fn among(
+/// Counts the partitions that have a read quorum among the nodes in `responding` and a write quorum
+/// among the nodes in `writers`.
+///
+/// Also returns the degraded partitions, which lack a replica or a quorum. Partitions without a
+/// quorum are listed first.
+pub(crate) fn quorum_availability_among(
     node: &Node,
-    attached: &Attached,
-    answering: BTreeSet<NodeId>,
+    attached: &ClusterComponents,
+    responding: BTreeSet<NodeId>,
     writers: BTreeSet<NodeId>,
-) -> (Quorums, Vec<Shortage>) {
+) -> (QuorumAvailability, Vec<DegradedPartitions>) {
     let topology = attached.topology.load();
-    let refills = |id: NodeId| match id == attached.gate.own {
+    let is_refilling = |id: NodeId| match id == attached.ownership.local_id {
         true => node.local.health.is_rebuilding(),
-        false => attached.members.sighting(id).is_some_and(|it| !it.facts.complete),
+        false => {
+            attached.members.discovered_node(id).is_some_and(|sighting| !sighting.metadata.complete)
+        }
     };
-    let readers = answering.into_iter().filter(|id| !refills(*id)).collect();
-    let leaderless = attached.groups.gateway.census().leaderless_long.into_iter().collect();
-    let replicas = Replicas { readers, writers, sloppy: node.config.sloppy, leaderless };
-    let state = attached.groups.gateway.system();
-    let (mut quorums, lacks) = replicas.count(&topology, state.as_deref());
-    let set = attached.members.set();
+    let readers = responding.into_iter().filter(|id| !is_refilling(*id)).collect();
+    let leaderless = attached.groups.gateway.stats().leaderless_long.into_iter().collect();
+    let replicas = AvailableNodes { readers, writers, sloppy: node.config.sloppy, leaderless };
+    let state = attached.groups.gateway.durable_system_state();
+    let (mut quorums, degraded) = replicas.count_available_partitions(&topology, state.as_deref());
+    let set = attached.members.member_set();
     let name = |id| set.get(id).map_or_else(|| id.to_string(), |member| member.name.clone());
     let names = |nodes: BTreeSet<NodeId>| {
         let mut names: Vec<String> = nodes.into_iter().map(name).collect();
         names.sort_unstable();
         names
     };
-    quorums.missing = names(lacks.keys().flat_map(|lack| lack.missing.clone()).collect());
-    let shortage = |(Lack { readable, writable, missing }, partitions)| Shortage {
-        missing: names(missing),
-        partitions,
-        readable,
-        writable,
+    quorums.missing =
+        names(degraded.keys().flat_map(|degradation| degradation.missing.clone()).collect());
+    let describe = |(PartitionDegradation { readable, writable, missing }, partitions)| {
+        DegradedPartitions { missing: names(missing), partitions, readable, writable }
     };
-    (quorums, lacks.into_iter().map(shortage).collect())
+    (quorums, degraded.into_iter().map(describe).collect())
 }
 
-/// The replicas that a partition lacks, and whether it is served without them.
+/// The unavailable replicas of a partition, and whether the partition can still be read and written
+/// without them.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct Lack {
+struct PartitionDegradation {
     readable: bool,
     writable: bool,
     missing: BTreeSet<NodeId>,
 }
 
-/// Nodes that answer.
-struct Replicas {
-    /// Those whose answers count for reads.
+/// The nodes that can currently take part in quorums.
+struct AvailableNodes {
+    /// Nodes whose responses count toward a read quorum.
     readers: BTreeSet<NodeId>,
-    /// Those that take writes.
+    /// Nodes that accept writes.
     writers: BTreeSet<NodeId>,
-    /// Whether fallbacks count for writes.
+    /// Whether sloppy quorums are enabled, so that fallback nodes count toward a write quorum.
     sloppy: bool,
-    /// Groups that have had no leader for long, whatever their replicas.
+    /// Raft groups that have been without a leader for too long. Their partitions count as
+    /// unavailable even if a majority of their replicas is up.
     leaderless: BTreeSet<GroupId>,
 }
 
-impl Replicas {
-    /// Counts the partitions, and finds the replicas that are missing.
-    fn count(
+impl AvailableNodes {
+    /// Counts the partitions that are readable and writable. Also returns the numbers of the
+    /// degraded partitions, grouped by which replicas they are missing.
+    fn count_available_partitions(
         &self,
         topology: &Topology,
         state: Option<&SystemState>,
-    ) -> (Quorums, BTreeMap<Lack, Vec<u32>>) {
-        // Keyspaces of the same N, R and W are served alike.
+    ) -> (QuorumAvailability, BTreeMap<PartitionDegradation, Vec<u32>>) {
+        // Keyspaces with the same N, R and W have the same availability, so check only one keyspace
+        // for each combination of N, R and W.
         let mut seen = BTreeSet::new();
-        let mut is_new = |it: &Placement| {
-            let r = it.replication.read_quorum;
-            let w = it.replication.write_quorum;
-            seen.insert((Arc::as_ptr(&it.ring), r, w))
+        let mut is_new = |placement: &Placement| {
+            let r = placement.replication.read_quorum;
+            let w = placement.replication.write_quorum;
+            seen.insert((Arc::as_ptr(&placement.ring), r, w))
         };
-        let placements: Vec<&Placement> =
-            topology.placements().map(|(_, it)| it).filter(|it| is_new(it)).collect();
-        let state = state.filter(|state| state.strong_factor().is_some());
-        let mut quorums = Quorums { partitions: topology.ring.partitions(), ..Quorums::default() };
-        let mut lacks = BTreeMap::<Lack, Vec<u32>>::new();
+        let placements: Vec<&Placement> = topology
+            .placements()
+            .map(|(_, placement)| placement)
+            .filter(|placement| is_new(placement))
+            .collect();
+        // Raft groups matter only if a strong keyspace exists.
+        let state = state.filter(|state| state.strong_keyspace_replication_factor().is_some());
+        let mut quorums = QuorumAvailability {
+            partitions: topology.ring.partition_count(),
+            ..QuorumAvailability::default()
+        };
+        let mut degraded = BTreeMap::<PartitionDegradation, Vec<u32>>::new();
         for partition in partition_ids(quorums.partitions) {
             let mut missing = BTreeSet::new();
-            let led = state.is_none_or(|state| self.leads(state, partition, &mut missing));
-            let readable = led && placements.iter().all(|it| self.reads(it, partition));
-            let writable = led && placements.iter().all(|it| self.writes(it, partition));
+            let has_leader =
+                state.is_none_or(|state| self.can_have_leader(state, partition, &mut missing));
+            let readable = has_leader
+                && placements.iter().all(|placement| self.is_readable(placement, partition));
+            let writable = has_leader
+                && placements.iter().all(|placement| self.is_writable(placement, partition));
             quorums.readable += u32::from(readable);
             quorums.writable += u32::from(writable);
-            let owners = placements.iter().flat_map(|it| it.keepers(partition));
-            let is_whole =
+            let owners = placements
+                .iter()
+                .flat_map(|placement| placement.targets_for_delayed_write(partition));
+            let is_available =
                 |node: &NodeId| self.readers.contains(node) && self.writers.contains(node);
-            missing.extend(owners.filter(|node| !is_whole(node)));
+            missing.extend(owners.filter(|node| !is_available(node)));
             if !(readable && writable && missing.is_empty()) {
-                let lack = Lack { readable, writable, missing };
-                lacks.entry(lack).or_default().push(partition.0.into());
+                let degradation = PartitionDegradation { readable, writable, missing };
+                degraded.entry(degradation).or_default().push(partition.0.into());
             }
         }
-        (quorums, lacks)
+        (quorums, degraded)
     }
 
-    fn reads(&self, placement: &Placement, partition: PartitionId) -> bool {
-        let ring = placement.read_ring(partition);
-        let heard = ring.primaries(partition).iter().filter(|it| self.readers.contains(it));
-        heard.count() >= required(|asked| placement.quorum(Access::Read, ring, asked))
+    fn is_readable(&self, placement: &Placement, partition: PartitionId) -> bool {
+        let ring = placement.ring_for_reads(partition);
+        let available = ring.primaries(partition).iter().filter(|node| self.readers.contains(node));
+        available.count()
+            >= required_replica_count(|requested| {
+                placement.quorum_size(AccessKind::Read, ring, requested)
+            })
     }
 
-    fn writes(&self, placement: &Placement, partition: PartitionId) -> bool {
-        let WriteRings { present, coming } = placement.write_rings(partition);
+    fn is_writable(&self, placement: &Placement, partition: PartitionId) -> bool {
+        let WriteRings { current, next: pending } = placement.rings_for_writes(partition);
         let has_quorum = |ring: &Ring| {
             let owners = ring.primaries(partition);
-            let takes = |it: &NodeId| self.writers.contains(it);
-            let present = owners.iter().filter(|it| takes(it)).count();
-            let absent = if self.sloppy { owners.len() - present } else { 0 };
-            let fallbacks = ring.fallbacks(partition).filter(takes).take(absent).count();
-            present + fallbacks >= required(|asked| placement.quorum(Access::Write, ring, asked))
+            let accepts_writes = |node: &NodeId| self.writers.contains(node);
+            let available = owners.iter().filter(|node| accepts_writes(node)).count();
+            let absent = if self.sloppy { owners.len() - available } else { 0 };
+            let fallbacks =
+                ring.fallback_nodes(partition).filter(accepts_writes).take(absent).count();
+            available + fallbacks
+                >= required_replica_count(|requested| {
+                    placement.quorum_size(AccessKind::Write, ring, requested)
+                })
         };
-        has_quorum(present) && coming.is_none_or(has_quorum)
+        // While a partition moves, a write needs a quorum of both its current owners and its new
+        // owners.
+        has_quorum(current) && pending.is_none_or(has_quorum)
     }
 
-    /// Whether the partition's group can have a leader.
-    fn leads(
+    /// Returns whether the partition's Raft group can have a leader, and adds its unavailable
+    /// voters to `missing`.
+    fn can_have_leader(
         &self,
         state: &SystemState,
         partition: PartitionId,
         missing: &mut BTreeSet<NodeId>,
     ) -> bool {
-        let id = GroupId::of(partition);
+        let id = GroupId::from_partition(partition);
         let Some(group) = state.groups().get(&id) else { return true };
         let voters: BTreeSet<NodeId> = group.replicas.values().copied().collect();
         let absent = voters.difference(&self.writers).count();
         missing.extend(voters.difference(&self.writers));
-        let has_majority = voters.len() - absent >= majority(voters.len() as u32) as usize;
+        let has_majority = voters.len() - absent >= majority_size(voters.len() as u32) as usize;
         has_majority && !self.leaderless.contains(&id)
     }
 }
 
-/// The larger of QUORUM and what requests need that name nothing.
-fn required<E>(of: impl Fn(Option<kv::Replicas>) -> Result<u32, E>) -> usize {
-    let quorum = Some(kv::Replicas::Level(Level::Quorum));
-    let needed = [quorum, None].into_iter().filter_map(|it| of(it).ok()).max();
+/// Returns how many replicas must be up for a partition to count as available: a majority or the
+/// keyspace's default quorum, whichever is larger.
+fn required_replica_count<E>(
+    quorum_for: impl Fn(Option<kv::QuorumSize>) -> Result<u32, E>,
+) -> usize {
+    let quorum = Some(kv::QuorumSize::Level(Level::Quorum));
+    let needed = [quorum, None].into_iter().filter_map(|replicas| quorum_for(replicas).ok()).max();
     needed.unwrap_or_default() as usize
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node::topology::tests::{asked, create, decided, topology};
+    use crate::node::topology::tests::{
+        build_test_topology, create_keyspace_command, new_replication_options, state_after_commands,
+    };
+    use crate::protocol::system::fixtures;
     use crate::protocol::system::keyspace::Mode;
-    use crate::protocol::system::samples;
 
-    /// Partitions that can be read and written, of 16, when only these of the nodes are up.
-    fn served(keyspaces: SystemState, nodes: u64, up: &[u64], sloppy: bool) -> (u32, u32) {
+    /// Returns how many of 16 partitions are readable and writable when only the nodes in `up` are
+    /// up.
+    fn count_readable_and_writable_partitions(
+        keyspaces: SystemState,
+        nodes: u64,
+        up: &[u64],
+        sloppy: bool,
+    ) -> (u32, u32) {
         let up: BTreeSet<NodeId> = up.iter().copied().map(NodeId).collect();
         let readers = up.clone();
         let writers = up.clone();
         let leaderless = BTreeSet::new();
-        let replicas = Replicas { readers, writers, sloppy, leaderless };
-        let (quorums, lacks) = replicas.count(&topology(keyspaces, nodes), None);
-        let missing: BTreeSet<NodeId> = lacks.keys().flat_map(|it| it.missing.clone()).collect();
-        let unreadable = lacks.iter().filter(|(lack, _)| !lack.readable);
+        let replicas = AvailableNodes { readers, writers, sloppy, leaderless };
+        let (quorums, degraded) =
+            replicas.count_available_partitions(&build_test_topology(keyspaces, nodes), None);
+        let missing: BTreeSet<NodeId> =
+            degraded.keys().flat_map(|degradation| degradation.missing.clone()).collect();
+        let unreadable = degraded.iter().filter(|(degradation, _)| !degradation.readable);
         let unreadable: usize = unreadable.map(|(_, partitions)| partitions.len()).sum();
         assert_eq!(quorums.readable as usize, 16 - unreadable);
         assert_eq!(missing, (1..=nodes).map(NodeId).filter(|node| !up.contains(node)).collect());
@@ -191,51 +234,97 @@ mod tests {
     }
 
     #[test]
-    fn a_partition_is_served_while_a_quorum_of_its_replicas_is_up() {
-        assert_eq!(served(decided(vec![]), 3, &[1, 2, 3], false), (16, 16));
-        assert_eq!(served(decided(vec![]), 3, &[1, 3], false), (16, 16));
-        assert_eq!(served(decided(vec![]), 3, &[2], false), (0, 0));
-        let ring = topology(decided(vec![]), 5).ring;
+    fn partition_is_available_while_quorum_is_up() {
+        assert_eq!(
+            count_readable_and_writable_partitions(
+                state_after_commands(vec![]),
+                3,
+                &[1, 2, 3],
+                false
+            ),
+            (16, 16)
+        );
+        assert_eq!(
+            count_readable_and_writable_partitions(state_after_commands(vec![]), 3, &[1, 3], false),
+            (16, 16)
+        );
+        assert_eq!(
+            count_readable_and_writable_partitions(state_after_commands(vec![]), 3, &[2], false),
+            (0, 0)
+        );
+        let ring = build_test_topology(state_after_commands(vec![]), 5).ring;
         let down = [NodeId(4), NodeId(5)];
-        let holds = |partition: &PartitionId| {
+        let has_quorum = |partition: &PartitionId| {
             down.iter().any(|node| !ring.primaries(*partition).contains(node))
         };
-        let whole = partition_ids(16).filter(holds).count() as u32;
-        assert!((1..16).contains(&whole), "{whole}");
-        assert_eq!(served(decided(vec![]), 5, &[1, 2, 3], false), (whole, whole));
-        assert_eq!(served(decided(vec![]), 5, &[1, 2, 3], true), (whole, 16), "fallbacks count");
+        let with_quorum = partition_ids(16).filter(has_quorum).count() as u32;
+        assert!((1..16).contains(&with_quorum), "{with_quorum}");
+        assert_eq!(
+            count_readable_and_writable_partitions(
+                state_after_commands(vec![]),
+                5,
+                &[1, 2, 3],
+                false
+            ),
+            (with_quorum, with_quorum)
+        );
+        assert_eq!(
+            count_readable_and_writable_partitions(
+                state_after_commands(vec![]),
+                5,
+                &[1, 2, 3],
+                true
+            ),
+            (with_quorum, 16),
+            "fallbacks count"
+        );
     }
 
     #[test]
-    fn a_keyspace_that_wants_more_replicas_counts_by_that() {
-        let all = || decided(vec![create("all", Mode::Quorum, Some(asked(3, 1, 3)))]);
-        assert_eq!(served(all(), 3, &[1, 2], false), (16, 0));
-        let single = || decided(vec![create("single", Mode::Quorum, Some(asked(1, 1, 1)))]);
-        let (readable, writable) = served(single(), 3, &[1, 2], false);
+    fn strictest_keyspace_determines_availability() {
+        let all = || {
+            state_after_commands(vec![create_keyspace_command(
+                "all",
+                Mode::Quorum,
+                Some(new_replication_options(3, 1, 3)),
+            )])
+        };
+        assert_eq!(count_readable_and_writable_partitions(all(), 3, &[1, 2], false), (16, 0));
+        let single = || {
+            state_after_commands(vec![create_keyspace_command(
+                "single",
+                Mode::Quorum,
+                Some(new_replication_options(1, 1, 1)),
+            )])
+        };
+        let (readable, writable) =
+            count_readable_and_writable_partitions(single(), 3, &[1, 2], false);
         assert!(readable == writable && (1..16).contains(&readable), "{readable}");
     }
 
     #[test]
-    fn a_group_needs_a_majority_of_its_voters() {
-        let mut cluster = samples::Cluster::sized(3);
-        cluster.apply(create("strong", Mode::Strong, None)).unwrap();
-        cluster.settle();
+    fn raft_group_needs_majority_of_voters_to_be_available() {
+        let mut cluster = fixtures::ClusterFixture::with_nodes(3);
+        cluster.apply(create_keyspace_command("strong", Mode::Strong, None)).unwrap();
+        cluster.complete_all_moves();
         let state = &cluster.state;
-        let leads_but = |up: &[u64], leaderless: &[GroupId]| {
+        let check_leader = |up: &[u64], leaderless: &[GroupId]| {
             let up: BTreeSet<NodeId> = up.iter().copied().map(NodeId).collect();
             let readers = up.clone();
             let leaderless = leaderless.iter().copied().collect();
-            let replicas = Replicas { readers, writers: up, sloppy: false, leaderless };
+            let replicas = AvailableNodes { readers, writers: up, sloppy: false, leaderless };
             let mut missing = BTreeSet::new();
-            (replicas.leads(state, PartitionId(0), &mut missing), missing.len())
+            (replicas.can_have_leader(state, PartitionId(0), &mut missing), missing.len())
         };
-        let leads = |up| leads_but(up, &[]);
+        let can_have_leader = |up| check_leader(up, &[]);
         assert_eq!(
-            [leads(&[1, 2, 3]), leads(&[1, 3]), leads(&[3])],
+            [can_have_leader(&[1, 2, 3]), can_have_leader(&[1, 3]), can_have_leader(&[3])],
             [(true, 0), (true, 1), (false, 2)]
         );
-        // Its old replicas are gone for good, and those that it was to get never heard of it.
-        let group = GroupId::of(PartitionId(0));
-        assert_eq!(leads_but(&[1, 2, 3], &[group]), (false, 0));
+        // A group that is reported as leaderless is unavailable even if all of its voters are up.
+        // This can happen when the group's previous replicas are permanently lost before their
+        // replacements have been initialized.
+        let group = GroupId::from_partition(PartitionId(0));
+        assert_eq!(check_leader(&[1, 2, 3], &[group]), (false, 0));
     }
 }

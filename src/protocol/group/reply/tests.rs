@@ -4,22 +4,22 @@ use proptest::prelude::*;
 use proptest::sample::select;
 
 use super::*;
-use crate::protocol::group::refusal::{SessionError, ValueProblem};
+use crate::protocol::group::rejection::{SessionError, ValueError};
 use crate::types::KeyspaceId;
 
-fn any_result() -> impl Strategy<Value = StepResult> {
-    let former = prop_oneof![3 => Just(None), 1 => option::of(vec(any::<u8>(), 0..40))];
-    let special = prop_oneof![3 => Just((false, 0_i64, 0_u32)), 1 => any::<(bool, i64, u32)>()];
+fn any_txn_op_result() -> impl Strategy<Value = TxnOpResult> {
+    let previous = prop_oneof![3 => Just(None), 1 => option::of(vec(any::<u8>(), 0..40))];
+    let extended = prop_oneof![3 => Just((false, 0_i64, 0_u32)), 1 => any::<(bool, i64, u32)>()];
     let numbers = (any::<bool>(), option::of(any::<u64>()), any::<u64>());
-    (numbers, former, special, any_end()).prop_map(
-        |((existed, created, value_bytes), former, (is_set, count, elements), expires_at)| {
+    (numbers, previous, extended, any_expiry()).prop_map(
+        |((existed, created, value_bytes), previous, (is_set, count, elements), expires_at)| {
             let created = created.map(Revision);
-            let former = former.map(Bytes::from);
-            StepResult {
+            let previous = previous.map(Bytes::from);
+            TxnOpResult {
                 existed,
                 created,
                 value_bytes,
-                former,
+                previous,
                 is_set,
                 count,
                 elements,
@@ -29,14 +29,14 @@ fn any_result() -> impl Strategy<Value = StepResult> {
     )
 }
 
-fn any_end() -> impl Strategy<Value = Option<Expiry>> {
+fn any_expiry() -> impl Strategy<Value = Option<Expiry>> {
     option::weighted(0.2, any::<u64>().prop_map(Expiry))
 }
 
-fn any_current() -> impl Strategy<Value = Stored> {
+fn any_stored_value() -> impl Strategy<Value = StoredValue> {
     let value = option::of(vec(any::<u8>(), 0..40));
-    (value, any::<(u64, u64)>(), any::<bool>(), any_end()).prop_map(
-        |(value, (created, modified), is_set, expires_at)| Stored {
+    (value, any::<(u64, u64)>(), any::<bool>(), any_expiry()).prop_map(
+        |(value, (created, modified), is_set, expires_at)| StoredValue {
             value: value.map(Bytes::from),
             created: Revision(created),
             modified: Revision(modified),
@@ -46,19 +46,19 @@ fn any_current() -> impl Strategy<Value = Stored> {
     )
 }
 
-fn any_refusal() -> impl Strategy<Value = WriteRefusal> {
+fn any_rejection() -> impl Strategy<Value = WriteRejection> {
     let numbers = || any::<(u64, u64)>();
     prop_oneof![
-        (0..100_usize, option::of(any_current()))
-            .prop_map(|(step, current)| WriteRefusal::ConditionFailed { step, current }),
-        (0..100_usize, numbers()).prop_map(|(step, (bytes, bytes_max))| {
-            WriteRefusal::ValueTooLarge { step, bytes, bytes_max }
+        (0..100_usize, option::of(any_stored_value()))
+            .prop_map(|(op_index, current)| WriteRejection::ConditionFailed { op_index, current }),
+        (0..100_usize, numbers()).prop_map(|(op_index, (bytes, max_bytes))| {
+            WriteRejection::ValueTooLarge { op_index, bytes, max_bytes }
         }),
-        (0..100_usize, any::<u32>()).prop_map(|(step, keyspace)| {
-            WriteRefusal::KeyspaceDropped { step, keyspace: KeyspaceId(keyspace) }
+        (0..100_usize, any::<u32>()).prop_map(|(op_index, keyspace)| {
+            WriteRejection::KeyspaceDropped { op_index, keyspace: KeyspaceId(keyspace) }
         }),
-        (0..100_usize, select(&ValueProblem::ALL[..]))
-            .prop_map(|(step, problem)| WriteRefusal::WrongValue { step, problem }),
+        (0..100_usize, select(&ValueError::ALL[..]))
+            .prop_map(|(op_index, problem)| WriteRejection::WrongValue { op_index, problem }),
         any::<u64>().prop_map(|sequence| SessionError::Unknown { sequence }.into()),
         any::<u64>().prop_map(|sequence| SessionError::Reused { sequence }.into()),
         numbers().prop_map(|(sequence, acknowledged)| {
@@ -67,94 +67,102 @@ fn any_refusal() -> impl Strategy<Value = WriteRefusal> {
         numbers().prop_map(|(sequence, acknowledged)| {
             SessionError::WindowExceeded { sequence, acknowledged }.into()
         }),
-        ".{0,20}".prop_map(|detail| WriteRefusal::Malformed { detail }),
+        ".{0,20}".prop_map(|detail| WriteRejection::Malformed { detail }),
     ]
 }
 
-/// Any reply at all.
-pub(in crate::protocol::group) fn any_reply() -> impl Strategy<Value = Reply> {
-    let written = (any::<u64>(), vec(any_result(), 0..5))
-        .prop_map(|(revision, results)| Reply::Written { revision: Revision(revision), results });
-    prop_oneof![written, any_refusal().prop_map(Reply::Refused)]
+/// Generates an arbitrary reply.
+pub(in crate::protocol::group) fn any_reply() -> impl Strategy<Value = CommandReply> {
+    let written = (any::<u64>(), vec(any_txn_op_result(), 0..5)).prop_map(|(revision, results)| {
+        CommandReply::Written { revision: Revision(revision), results }
+    });
+    prop_oneof![written, any_rejection().prop_map(CommandReply::Rejected)]
 }
 
 proptest! {
     #[test]
-    fn a_reply_survives_its_bytes(reply in any_reply()) {
-        prop_assert_eq!(Reply::decode(&reply.encode()), Ok(reply));
+    fn reply_round_trips(reply in any_reply()) {
+        prop_assert_eq!(CommandReply::decode(&reply.encode()), Ok(reply));
     }
 
     #[test]
-    fn a_reply_cut_short_is_found(reply in any_reply(), cut in any::<prop::sample::Index>()) {
+    fn incomplete_reply_is_rejected(reply in any_reply(), cut in any::<prop::sample::Index>()) {
         let bytes = reply.encode();
         let cut = cut.index(bytes.len());
-        prop_assert_eq!(Reply::decode(&bytes[..cut]), Err(DecodeError::EndsEarly));
+        prop_assert_eq!(CommandReply::decode(&bytes[..cut]), Err(DecodeError::UnexpectedEnd));
     }
 
     #[test]
-    fn no_bytes_panic(mut bytes in vec(any::<u8>(), 0..80), known in any::<bool>()) {
-        if known && !bytes.is_empty() {
+    fn decoding_arbitrary_bytes_does_not_panic(mut bytes in vec(any::<u8>(), 0..80), use_valid_version in any::<bool>()) {
+        if use_valid_version && !bytes.is_empty() {
             bytes[0] = VERSION;
         }
-        if let Ok(reply) = Reply::decode(&bytes) {
+        if let Ok(reply) = CommandReply::decode(&bytes) {
             prop_assert_eq!(&reply.encode()[..], &bytes[..]);
         }
     }
 
     #[test]
-    fn a_shortened_reply_is_small_and_of_the_same_outcome(
+    fn truncation_shrinks_reply_and_keeps_outcome(
         reply in any_reply(),
-        bytes_max in 0..100_usize,
+        max_bytes in 0..100_usize,
     ) {
-        let short = reply.clone().shortened(bytes_max);
-        let whole = reply.encode().len();
-        prop_assert!(short.encode().len() <= whole);
-        prop_assert_eq!(short == reply, whole <= bytes_max || short.encode().len() == whole);
-        prop_assert_eq!(std::mem::discriminant(&short), std::mem::discriminant(&reply));
-        prop_assert_eq!(short.clone().shortened(bytes_max), short);
+        let truncated = reply.clone().truncated_to_fit(max_bytes);
+        let full_len = reply.encode().len();
+        prop_assert!(truncated.encode().len() <= full_len);
+        prop_assert_eq!(truncated == reply, full_len <= max_bytes || truncated.encode().len() == full_len);
+        prop_assert_eq!(std::mem::discriminant(&truncated), std::mem::discriminant(&reply));
+        prop_assert_eq!(truncated.clone().truncated_to_fit(max_bytes), truncated);
     }
 }
 
 #[test]
-fn unknown_versions_and_kinds_are_named() {
-    let said = |bytes: &[u8]| Reply::decode(bytes).map_err(|error| error.to_string());
-    let expected = "a reply has version 2, which this program does not know";
-    assert_eq!(said(&[2, 1]), Err(expected.to_owned()));
-    assert_eq!(said(&[1, 99]), Err("a reply has the unknown kind 99".to_owned()));
+fn decode_error_reports_unknown_version_or_kind() {
+    let decode = |bytes: &[u8]| CommandReply::decode(bytes).map_err(|error| error.to_string());
+    let expected = "a reply has format version 2, which this binary does not support";
+    assert_eq!(decode(&[2, 1]), Err(expected.to_owned()));
+    assert_eq!(decode(&[1, 99]), Err("a reply has unknown kind 99".to_owned()));
 }
 
 #[test]
-fn a_shortened_refusal_keeps_the_revisions_and_says_that_the_value_is_left_out() {
-    let current = Stored {
+fn truncated_rejection_keeps_revisions_and_omits_value() {
+    let current = StoredValue {
         value: Some(Bytes::from_static(b"a long value")),
         created: Revision(3),
         modified: Revision(4),
-        ..Stored::default()
+        ..StoredValue::default()
     };
-    let refused = |current| Reply::Refused(WriteRefusal::ConditionFailed { step: 1, current });
-    let expected = refused(Some(Stored { value: None, ..current.clone() }));
-    assert_eq!(refused(Some(current)).shortened(0), expected);
-    assert_eq!(refused(None).shortened(0), refused(None), "no value is not one left out");
+    let rejected =
+        |current| CommandReply::Rejected(WriteRejection::ConditionFailed { op_index: 1, current });
+    let expected = rejected(Some(StoredValue { value: None, ..current.clone() }));
+    assert_eq!(rejected(Some(current)).truncated_to_fit(0), expected);
+    assert_eq!(
+        rejected(None).truncated_to_fit(0),
+        rejected(None),
+        "a missing value is distinct from an omitted one"
+    );
 }
 
 #[test]
-fn a_shortened_reply_leaves_values_out_before_the_results_of_steps() {
-    let written = |results| Reply::Written { revision: Revision(7), results };
-    let step = |former| StepResult { existed: true, former, ..StepResult::default() };
-    let told = written(vec![step(Some(Bytes::from_static(&[7; 100])))]);
-    assert_eq!(told.clone().shortened(50), written(vec![step(None)]));
-    assert_eq!(told.clone().shortened(200), told);
-    assert_eq!(told.shortened(20), written(Vec::new()));
+fn reply_truncation_drops_values_before_operation_results() {
+    let written = |results| CommandReply::Written { revision: Revision(7), results };
+    let op_result = |previous| TxnOpResult { existed: true, previous, ..TxnOpResult::default() };
+    let full = written(vec![op_result(Some(Bytes::from_static(&[7; 100])))]);
+    assert_eq!(full.clone().truncated_to_fit(50), written(vec![op_result(None)]));
+    assert_eq!(full.clone().truncated_to_fit(200), full);
+    assert_eq!(full.truncated_to_fit(20), written(Vec::new()));
 }
 
 #[test]
-fn replies_that_tell_nothing_new_are_written_as_they_were() {
-    let step = StepResult { existed: true, value_bytes: 5, ..StepResult::default() };
-    let reply = |step| Reply::Written { revision: Revision(7), results: vec![step] }.encode();
+fn existing_replies_keep_their_encoding() {
+    let op_result = TxnOpResult { existed: true, value_bytes: 5, ..TxnOpResult::default() };
+    let reply = |op_result| {
+        CommandReply::Written { revision: Revision(7), results: vec![op_result] }.encode()
+    };
     let revision: [u8; 12] = [7, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0];
     let result: [u8; 10] = [1, 0, 5, 0, 0, 0, 0, 0, 0, 0];
-    assert_eq!(reply(step.clone()), [&[1, 1][..], &revision, &result].concat());
-    let over = StepResult { former: Some(Bytes::from_static(b"v")), ..step };
-    let former = [1, 1, 0, 0, 0, b'v'];
-    assert_eq!(reply(over), [&[1, 9][..], &revision, &result, &former].concat());
+    assert_eq!(reply(op_result.clone()), [&[1, 1][..], &revision, &result].concat());
+    let with_previous = TxnOpResult { previous: Some(Bytes::from_static(b"v")), ..op_result };
+    let previous = [1, 1, 0, 0, 0, b'v'];
+    assert_eq!(reply(with_previous), [&[1, 9][..], &revision, &result, &previous].concat());
 }

@@ -1,4 +1,4 @@
-//! Random targets, logs and networks against what must always hold.
+//! Property tests that check the invariants of hint delivery under random logs and failures.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,103 +6,115 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// One random event: which kind, and to which of the hints in flight.
-type Step = (u8, usize);
+/// One random event in a test run. The first element selects the kind of event. The second selects
+/// the in-flight hint that the event affects, or the amount of time that passes.
+type RandomEvent = (u8, usize);
 
 const RATE: u64 = 100_000;
 
-fn setup() -> DeliverySetup {
-    DeliverySetup { in_flight_max: 8, window_bytes_max: 2_000, ..DeliverySetup::at_rate(RATE) }
+fn small_window_config() -> DeliveryConfig {
+    DeliveryConfig { max_in_flight: 8, max_window_bytes: 2_000, ..DeliveryConfig::with_rate(RATE) }
 }
 
-/// The log, the network and the target of one delivery.
-struct World {
-    delivery: Delivery,
+/// A simulation of the hint log, the network and the target node, which drives the hint delivery
+/// state machine under test.
+struct DeliverySimulation {
+    delivery: HintDelivery,
     now: Moment,
-    /// Hints of the log: id and bytes; those up to `acknowledged` were dropped.
+    /// The hint log, as the size of each hint by ID. Hints with IDs up to `acknowledged` stay in
+    /// this map, but count as dropped from the log.
     log: BTreeMap<u64, u64>,
     acknowledged: u64,
     in_flight: BTreeSet<u64>,
-    taken: BTreeSet<u64>,
+    delivered: BTreeSet<u64>,
     sent_bytes: u64,
     up: bool,
 }
 
-impl World {
+impl DeliverySimulation {
     fn new(sizes: &[u64]) -> Self {
-        let log = sizes.iter().enumerate().map(|(at, bytes)| (at as u64 * 2 + 1, *bytes)).collect();
-        let mut delivery = Delivery::new(setup(), 7, Moment(0));
-        delivery.on_queued(Moment(0));
-        World {
+        let log =
+            sizes.iter().enumerate().map(|(index, bytes)| (index as u64 * 2 + 1, *bytes)).collect();
+        let mut delivery = HintDelivery::new(small_window_config(), 7, Moment(0));
+        delivery.on_hint_queued(Moment(0));
+        DeliverySimulation {
             delivery,
             now: Moment(0),
             log,
             acknowledged: 0,
             in_flight: BTreeSet::new(),
-            taken: BTreeSet::new(),
+            delivered: BTreeSet::new(),
             sent_bytes: 0,
             up: false,
         }
     }
 
-    fn drain(&mut self) {
+    fn run_pending_effects(&mut self) {
         while let Some(effect) = self.delivery.poll() {
             match effect {
-                DeliveryEffect::Fetch { after, hints_max, bytes_max } => {
-                    self.fetch(after, hints_max, bytes_max);
+                DeliveryEffect::Fetch { after, max_hints, max_bytes } => {
+                    self.handle_fetch_effect(after, max_hints, max_bytes);
                 }
-                DeliveryEffect::Send { id } => self.send(id),
-                DeliveryEffect::Acknowledge { up_to } => self.acknowledge(up_to),
+                DeliveryEffect::Send { id } => self.handle_send_effect(id),
+                DeliveryEffect::Acknowledge { up_to } => self.handle_acknowledge_effect(up_to),
             }
         }
     }
 
-    fn fetch(&mut self, after: u64, hints_max: usize, bytes_max: u64) {
-        assert!(self.up && hints_max > 0 && hints_max <= setup().in_flight_max);
+    fn handle_fetch_effect(&mut self, after: u64, max_hints: usize, max_bytes: u64) {
+        assert!(self.up && max_hints > 0 && max_hints <= small_window_config().max_in_flight);
         let mut hints = Vec::new();
         let mut bytes_read = 0;
         for (&id, &bytes) in self.log.range(after + 1..) {
-            if hints.len() == hints_max || (bytes_read > 0 && bytes_read >= bytes_max) {
+            if hints.len() == max_hints || (bytes_read > 0 && bytes_read >= max_bytes) {
                 break;
             }
             bytes_read += bytes;
             hints.push(FetchedHint { id, bytes, time_left: Some(Duration::from_secs(3_600)) });
         }
         let last = hints.last().map(|hint| hint.id);
-        self.delivery.on_fetched(&hints, last == self.log.keys().last().copied(), self.now);
+        self.delivery.on_hints_fetched(&hints, last == self.log.keys().last().copied(), self.now);
     }
 
-    fn send(&mut self, id: u64) {
-        assert!(self.up, "the target is down");
+    fn handle_send_effect(&mut self, id: u64) {
+        assert!(self.up, "hint sent while the target is down");
         assert!(self.log.contains_key(&id) && id > self.acknowledged);
-        assert!(self.in_flight.insert(id), "{id} is in flight already");
-        assert!(self.in_flight.len() <= setup().in_flight_max);
+        assert!(self.in_flight.insert(id), "hint {id} is already in flight");
+        assert!(self.in_flight.len() <= small_window_config().max_in_flight);
         let allowed = RATE * (self.now.0 + BURST.as_micros() as u64) / 1_000_000;
-        assert!(self.sent_bytes <= allowed + 1, "{} sent of {allowed}", self.sent_bytes);
+        assert!(
+            self.sent_bytes <= allowed + 1,
+            "sent {} bytes, but the rate allows {allowed}",
+            self.sent_bytes
+        );
         self.sent_bytes += self.log[&id];
     }
 
-    fn acknowledge(&mut self, up_to: u64) {
+    fn handle_acknowledge_effect(&mut self, up_to: u64) {
         assert!(up_to > self.acknowledged);
         let dropped: BTreeSet<u64> = self.log.range(..=up_to).map(|(id, _)| *id).collect();
-        assert!(dropped.is_subset(&self.taken), "a hint is dropped that the target lacks");
+        assert!(
+            dropped.is_subset(&self.delivered),
+            "dropped a hint that the target has not stored"
+        );
         self.acknowledged = up_to;
     }
 
-    fn step(&mut self, (kind, index): Step) {
+    fn apply_random_event(&mut self, step: RandomEvent) {
+        let (kind, index) = step;
         match kind {
-            0 => self.set_up(true),
-            1 => self.set_up(false),
+            0 => self.set_target_up(true),
+            1 => self.set_target_up(false),
             2 => self.now = self.now + Duration::from_millis(index as u64 % 200),
             3 => self.now = self.delivery.next_deadline().unwrap_or(self.now).max(self.now),
-            _ => self.arrive(kind, index),
+            _ => self.complete_send(kind, index),
         }
         self.delivery.on_tick(self.now);
-        self.forget_resent();
-        self.drain();
+        self.forget_timed_out_hints();
+        self.run_pending_effects();
     }
 
-    fn set_up(&mut self, up: bool) {
+    fn set_target_up(&mut self, up: bool) {
         if up && !self.up {
             self.delivery.on_target_up(self.now);
         } else if self.up && !up {
@@ -112,25 +124,28 @@ impl World {
         self.up = up;
     }
 
-    /// Forgets hints that were unanswered for too long: they are due to be sent again.
-    fn forget_resent(&mut self) {
+    /// Removes the hints that have timed out from the model's in-flight set, because the state
+    /// machine will send them again.
+    fn forget_timed_out_hints(&mut self) {
         let delivery = &self.delivery;
         self.in_flight.retain(|id| delivery.window.in_flight.contains_key(id));
     }
 
-    fn arrive(&mut self, kind: u8, index: usize) {
+    /// Ends one in-flight send with a rejection, a lost connection or acknowledgments, as selected
+    /// by `kind`.
+    fn complete_send(&mut self, kind: u8, index: usize) {
         let Some(&id) = self.in_flight.iter().nth(index % self.in_flight.len().max(1)) else {
             return;
         };
         self.in_flight.remove(&id);
         match kind {
-            4..=6 => self.delivery.on_failure(id, self.now),
+            4..=6 => self.delivery.on_send_failed(id, self.now),
             7 => {
                 self.in_flight.clear();
-                self.delivery.on_lost(self.now);
+                self.delivery.on_connection_lost(self.now);
             }
             _ => {
-                self.taken.insert(id);
+                self.delivered.insert(id);
                 (7..kind).for_each(|_| self.delivery.on_ack(id, self.now));
             }
         }
@@ -141,23 +156,24 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(1_000))]
 
     #[test]
-    fn whatever_happens_every_hint_arrives_once_faults_stop(
+    fn every_hint_is_delivered_after_faults_stop(
         sizes in prop::collection::vec(1u64..1_500, 0..60),
         steps in prop::collection::vec((0u8..12, any::<usize>()), 0..150),
     ) {
-        let mut world = World::new(&sizes);
-        steps.into_iter().for_each(|step| world.step(step));
-        world.step((0, 0));
-        // Each round delivers something or waits for the next deadline; the slowest hint may be
-        // unanswered for as long as a pause, and all may have been.
+        let mut model = DeliverySimulation::new(&sizes);
+        steps.into_iter().for_each(|step| model.apply_random_event(step));
+        model.apply_random_event((0, 0));
+        // Stop injecting faults, and let delivery finish. Each iteration acknowledges one in-flight
+        // hint and advances time to the next deadline. There are enough iterations for every hint
+        // to wait for a full backoff.
         for _ in 0..sizes.len() * 8 + 20 {
-            world.step((8, 0));
-            world.step((3, 0));
+            model.apply_random_event((8, 0));
+            model.apply_random_event((3, 0));
         }
-        prop_assert!(world.delivery.is_idle());
-        prop_assert_eq!(world.taken.len(), sizes.len());
-        prop_assert_eq!(world.delivery.next_deadline(), None);
-        let last = world.log.keys().last().copied().unwrap_or(0);
-        prop_assert_eq!(world.acknowledged, last, "the log is empty");
+        prop_assert!(model.delivery.is_idle());
+        prop_assert_eq!(model.delivered.len(), sizes.len());
+        prop_assert_eq!(model.delivery.next_deadline(), None);
+        let last = model.log.keys().last().copied().unwrap_or(0);
+        prop_assert_eq!(model.acknowledged, last, "the whole log must be truncated");
     }
 }

@@ -2,33 +2,36 @@ use bytes::Bytes;
 use proptest::prelude::*;
 
 use super::*;
-use crate::protocol::quorum::is_refused_for;
+use crate::protocol::quorum::has_rejection;
 use crate::protocol::version::lww::supersedes;
 use crate::types::{Incarnation, Timestamp, Version};
 
 const DEADLINE: Moment = Moment(1_000_000);
 
-fn record(stamp: u64) -> Record {
-    let version = Version { timestamp: Timestamp(stamp), incarnation: Incarnation(1) };
-    let value = (!stamp.is_multiple_of(3)).then(|| Bytes::copy_from_slice(&stamp.to_be_bytes()));
+fn record_at_timestamp(timestamp: u64) -> Record {
+    let version = Version { timestamp: Timestamp(timestamp), incarnation: Incarnation(1) };
+    let value =
+        (!timestamp.is_multiple_of(3)).then(|| Bytes::copy_from_slice(&timestamp.to_be_bytes()));
     Record::new(version, value)
 }
 
-/// `a1 b2 | b`: two rows with their stamps, complete up to `b`; without a bar, to the end.
-fn page(text: &str) -> ListPage {
+/// Builds a page from a compact notation. For example, `a1 b2 | b` has key `a` at timestamp 1 and
+/// key `b` at timestamp 2, and is complete up to key `b`. A page without `|` is complete to the end
+/// of the range.
+fn parse_page(text: &str) -> ListPage {
     let (rows, reached) = match text.split_once('|') {
         Some((rows, reached)) => (rows, Some(Key::from(reached.trim()))),
         None => (text, None),
     };
     let row = |word: &str| {
-        let (key, stamp) = word.split_at(1);
-        (Key::from(key), record(stamp.parse().expect("a stamp")))
+        let (key, timestamp) = word.split_at(1);
+        (Key::from(key), record_at_timestamp(timestamp.parse().expect("valid timestamp")))
     };
     ListPage { rows: rows.split_whitespace().map(row).collect(), reached }
 }
 
 #[test]
-fn pages_merge_up_to_the_least_complete_key() {
+fn merged_page_ends_at_last_key_covered_by_all_pages() {
     let cases: [(&[&str], &str, &str); 8] = [
         (&["a1 b2", "a1 b2"], "a1 b2", ""),
         (&["a1 b2", "a4"], "a4 b2", "a b"),
@@ -40,154 +43,164 @@ fn pages_merge_up_to_the_least_complete_key() {
         (&["a1", "a2", "a2"], "a2", "a"),
     ];
     for (pages, merged, stale) in cases {
-        let got = merge(Merge::Lww, pages.iter().map(|text| page(text)).collect());
-        let ListPage { rows, reached } = page(merged);
+        let actual =
+            merge_pages(MergeStrategy::Lww, pages.iter().map(|text| parse_page(text)).collect());
+        let ListPage { rows, reached: complete_up_to } = parse_page(merged);
         let stale = stale.split_whitespace().map(Key::from).collect();
-        assert_eq!(got, Merged { rows, reached, stale }, "{pages:?}");
+        assert_eq!(actual, MergedPage { rows, complete_up_to, stale }, "{pages:?}");
     }
 }
 
 #[test]
-fn merging_beyond_the_least_complete_key_can_be_planted() {
-    Planted::set(Some(Planted::ListedBeyondComplete));
-    let merged = merge(Merge::Lww, vec![page("a1 b2 | b"), page("a1 c5 | c")]);
-    Planted::set(None);
-    assert_eq!(merged.reached, Some(Key::from("c")));
+fn planted_bug_merges_past_complete_key() {
+    PlantedBug::set(Some(PlantedBug::ListedBeyondComplete));
+    let merged =
+        merge_pages(MergeStrategy::Lww, vec![parse_page("a1 b2 | b"), parse_page("a1 c5 | c")]);
+    PlantedBug::set(None);
+    assert_eq!(merged.complete_up_to, Some(Key::from("c")));
 }
 
-fn setup(reachable: &[bool], required: u32) -> ListSetup {
-    let primary = |(at, reachable): (usize, &bool)| Primary {
-        node: NodeId(at as u64 + 1),
+fn list_params(reachable: &[bool], required: u32) -> ListParams {
+    let primary = |(index, reachable): (usize, &bool)| PrimaryReplica {
+        node: NodeId(index as u64 + 1),
         reachable: *reachable,
     };
-    ListSetup {
+    ListParams {
         primaries: reachable.iter().enumerate().map(primary).collect(),
-        merge: Merge::Lww,
+        merge: MergeStrategy::Lww,
         required,
         hedge_after: Some(Duration::from_millis(10)),
         deadline: DEADLINE,
     }
 }
 
-fn effects(list: &mut ListQuorum) -> Vec<ListEffect> {
+fn drain_effects(list: &mut ListQuorum) -> Vec<ListEffect> {
     std::iter::from_fn(|| list.poll()).collect()
 }
 
-fn ask(node: u64) -> ListEffect {
-    ListEffect::Ask(NodeId(node))
+fn send_request_effect(node: u64) -> ListEffect {
+    ListEffect::SendRequest(NodeId(node))
 }
 
 #[test]
-fn as_many_are_asked_as_must_answer() {
-    let mut list = ListQuorum::new(setup(&[true; 3], 2), Moment(0));
-    assert_eq!(effects(&mut list), [ask(1), ask(2)]);
-    list.on_page(NodeId(1), page("a1"), Moment(1));
-    list.on_page(NodeId(1), page("a2"), Moment(1));
-    list.on_page(NodeId(3), page("a2"), Moment(1));
-    assert_eq!(effects(&mut list), [], "neither a second answer nor one that nobody asked for");
-    list.on_page(NodeId(2), page("a1"), Moment(2));
-    let merged = Merged { rows: page("a1").rows, ..Merged::default() };
-    assert_eq!(effects(&mut list), [ListEffect::Answer(Ok(merged))]);
+fn listing_contacts_only_required_replicas() {
+    let mut list = ListQuorum::new(list_params(&[true; 3], 2), Moment(0));
+    assert_eq!(drain_effects(&mut list), [send_request_effect(1), send_request_effect(2)]);
+    list.on_page(NodeId(1), parse_page("a1"), Moment(1));
+    list.on_page(NodeId(1), parse_page("a2"), Moment(1));
+    list.on_page(NodeId(3), parse_page("a2"), Moment(1));
+    assert_eq!(drain_effects(&mut list), [], "duplicate and unsolicited pages must be ignored");
+    list.on_page(NodeId(2), parse_page("a1"), Moment(2));
+    let merged = MergedPage { rows: parse_page("a1").rows, ..MergedPage::default() };
+    assert_eq!(drain_effects(&mut list), [ListEffect::Respond(Ok(merged))]);
     list.on_tick(DEADLINE);
-    assert_eq!(effects(&mut list), [], "it ends with its answer");
+    assert_eq!(drain_effects(&mut list), [], "no effects may follow the response");
 }
 
 #[test]
-fn whoever_refuses_or_is_lost_or_slow_is_made_up_for() {
+fn failed_or_slow_replica_is_replaced() {
     let events: [fn(&mut ListQuorum); 3] = [
-        |list| list.on_refusal(NodeId(2), Refusal::Corrupt, Moment(5)),
-        |list| list.on_lost(NodeId(2), Moment(5)),
+        |list| list.on_rejection(NodeId(2), ReplicaRejection::Corrupt, Moment(5)),
+        |list| list.on_request_lost(NodeId(2), Moment(5)),
         |list| list.on_tick(Moment(10_000)),
     ];
     for event in events {
-        let mut list = ListQuorum::new(setup(&[true; 3], 2), Moment(0));
-        list.on_page(NodeId(1), page("a1"), Moment(1));
-        effects(&mut list);
+        let mut list = ListQuorum::new(list_params(&[true; 3], 2), Moment(0));
+        list.on_page(NodeId(1), parse_page("a1"), Moment(1));
+        drain_effects(&mut list);
         assert_eq!(list.next_deadline(), Moment(10_000));
         event(&mut list);
-        assert_eq!(effects(&mut list), [ask(3)]);
-        assert_eq!(list.next_deadline(), DEADLINE, "nobody is left to be asked");
-        list.on_page(NodeId(3), page("b1"), Moment(6));
-        let [ListEffect::Answer(Ok(merged))] = &effects(&mut list)[..] else { panic!("no answer") };
-        assert_eq!(merged.rows, page("a1 b1").rows);
+        assert_eq!(drain_effects(&mut list), [send_request_effect(3)]);
+        assert_eq!(list.next_deadline(), DEADLINE, "no replica is left to hedge to");
+        list.on_page(NodeId(3), parse_page("b1"), Moment(6));
+        let [ListEffect::Respond(Ok(merged))] = &drain_effects(&mut list)[..] else {
+            panic!("expected a successful response")
+        };
+        assert_eq!(merged.rows, parse_page("a1 b1").rows);
     }
 }
 
 #[test]
-fn a_silent_replica_that_is_made_up_for_wakes_nobody_again() {
-    let mut list = ListQuorum::new(setup(&[true; 4], 2), Moment(0));
-    list.on_page(NodeId(1), page("a1"), Moment(1));
+fn slow_replica_triggers_only_one_hedged_request() {
+    let mut list = ListQuorum::new(list_params(&[true; 4], 2), Moment(0));
+    list.on_page(NodeId(1), parse_page("a1"), Moment(1));
     list.on_tick(Moment(10_000));
-    assert_eq!(list.next_deadline(), Moment(20_000), "the third has its time, too");
+    assert_eq!(list.next_deadline(), Moment(20_000), "the third replica gets its own hedge delay");
 }
 
 #[test]
-fn a_quorum_that_cannot_be_met_is_an_error() {
-    let unavailable = RequestError::QuorumUnavailable { required: 2, reachable: 1 };
-    let mut list = ListQuorum::new(setup(&[true, false, false], 2), Moment(0));
-    assert_eq!(effects(&mut list), [ListEffect::Answer(Err(unavailable))]);
+fn unreachable_quorum_is_an_error() {
+    // Too few replicas are reachable.
+    let unavailable = RequestError::quorum_unavailable(2, 1);
+    let mut list = ListQuorum::new(list_params(&[true, false, false], 2), Moment(0));
+    assert_eq!(drain_effects(&mut list), [ListEffect::Respond(Err(unavailable))]);
 
-    let mut list = ListQuorum::new(setup(&[true, true, false], 2), Moment(0));
-    effects(&mut list);
-    list.on_refusal(NodeId(1), Refusal::StaleRing, Moment(1));
-    let refusals = vec![(NodeId(1), Refusal::StaleRing)];
+    // A rejection leaves too few replicas.
+    let mut list = ListQuorum::new(list_params(&[true, true, false], 2), Moment(0));
+    drain_effects(&mut list);
+    list.on_rejection(NodeId(1), ReplicaRejection::StaleRing, Moment(1));
+    let rejections = vec![(NodeId(1), ReplicaRejection::StaleRing)];
     let required = 2;
     let received = 0;
     let outcome = Outcome::NotAttempted;
-    let failed = RequestError::QuorumFailed { required, received, refusals, outcome };
-    assert!(is_refused_for(&failed, Refusal::StaleRing));
-    assert_eq!(effects(&mut list), [ListEffect::Answer(Err(failed))]);
+    let failed = RequestError::quorum_failed(required, received, rejections, outcome);
+    assert!(has_rejection(&failed, ReplicaRejection::StaleRing));
+    assert_eq!(drain_effects(&mut list), [ListEffect::Respond(Err(failed))]);
 
-    let mut list = ListQuorum::new(setup(&[true; 2], 2), Moment(0));
-    effects(&mut list);
-    list.on_page(NodeId(2), page(""), Moment(1));
+    // The second page does not arrive before the deadline.
+    let mut list = ListQuorum::new(list_params(&[true; 2], 2), Moment(0));
+    drain_effects(&mut list);
+    list.on_page(NodeId(2), parse_page(""), Moment(1));
     list.on_tick(DEADLINE);
-    let timeout = timed_out((required, 1), outcome);
-    assert_eq!(effects(&mut list), [ListEffect::Answer(Err(timeout))]);
+    let timeout = timeout_error(required, 1, outcome);
+    assert_eq!(drain_effects(&mut list), [ListEffect::Respond(Err(timeout))]);
 }
 
-/// A replica's rows: one key in sixteen, with a stamp.
-fn replica() -> impl Strategy<Value = BTreeMap<u8, u64>> {
+/// Generates a replica's rows: up to 16 keys, each with a timestamp.
+fn any_replica_rows() -> impl Strategy<Value = BTreeMap<u8, u64>> {
     proptest::collection::btree_map(0..16_u8, 1..20_u64, 0..16)
 }
 
-fn key(number: u8) -> Key {
+fn single_byte_key(number: u8) -> Key {
     Key(Bytes::copy_from_slice(&[number]))
 }
 
-/// Lists a replica's rows above `after`, at most `rows_max` of them.
-fn listed(rows: &BTreeMap<u8, u64>, after: Option<&Key>, rows_max: usize) -> ListPage {
-    let above = |it: &(&u8, &u64)| after.is_none_or(|after| key(*it.0) > *after);
-    let mut rest = rows.iter().filter(above).map(|(at, stamp)| (key(*at), record(*stamp)));
-    let rows: Vec<(Key, Record)> = rest.by_ref().take(rows_max).collect();
+/// Lists a replica's rows above `after`, at most `max_rows` of them.
+fn list_page(rows: &BTreeMap<u8, u64>, after: Option<&Key>, max_rows: usize) -> ListPage {
+    let above = |entry: &(&u8, &u64)| after.is_none_or(|after| single_byte_key(*entry.0) > *after);
+    let mut rest = rows
+        .iter()
+        .filter(above)
+        .map(|(number, timestamp)| (single_byte_key(*number), record_at_timestamp(*timestamp)));
+    let rows: Vec<(Key, Record)> = rest.by_ref().take(max_rows).collect();
     let reached = rest.next().and_then(|_| rows.last().map(|(key, _)| key.clone()));
     ListPage { rows, reached }
 }
 
 proptest! {
-    /// Page by page, with pages of other lengths on each replica, comes out what merging all rows
-    /// at once gives: nothing is missed, nothing twice, nothing older than what was heard.
+    /// Listing page by page, with a different page size on each replica, gives the same result as
+    /// merging all rows in one step: no key is missing, duplicated or stale.
     #[test]
-    fn pages_add_up_to_all_that_the_replicas_have(
-        replicas in proptest::collection::vec((replica(), 1..5_usize), 1..4),
+    fn paged_listing_equals_full_merge(
+        replicas in proptest::collection::vec((any_replica_rows(), 1..5_usize), 1..4),
     ) {
         let mut model: BTreeMap<Key, Record> = BTreeMap::new();
-        for (at, stamp) in replicas.iter().flat_map(|(rows, _)| rows) {
-            let record = record(*stamp);
-            match model.get(&key(*at)) {
-                Some(held) if !supersedes(&record, held) => {}
-                _ => drop(model.insert(key(*at), record)),
+        for (number, timestamp) in replicas.iter().flat_map(|(rows, _)| rows) {
+            let record = record_at_timestamp(*timestamp);
+            match model.get(&single_byte_key(*number)) {
+                Some(existing) if !supersedes(&record, existing) => {}
+                _ => drop(model.insert(single_byte_key(*number), record)),
             }
         }
         let mut after = None;
         let mut all = Vec::new();
         let mut stale = BTreeSet::new();
         loop {
-            let pages = replicas.iter().map(|(rows, max)| listed(rows, after.as_ref(), *max));
-            let merged = merge(Merge::Lww, pages.collect());
+            let pages = replicas.iter().map(|(rows, max)| list_page(rows, after.as_ref(), *max));
+            let merged = merge_pages(MergeStrategy::Lww, pages.collect());
             all.extend(merged.rows);
             stale.extend(merged.stale);
-            match merged.reached {
+            match merged.complete_up_to {
                 Some(reached) => {
                     prop_assert!(after.is_none_or(|after| after < reached), "no progress");
                     after = Some(reached);
@@ -196,11 +209,11 @@ proptest! {
             }
         }
         prop_assert_eq!(&all, &model.clone().into_iter().collect::<Vec<_>>());
-        for (at, newest) in model {
+        for (row_key, newest) in model {
             let holds = |(rows, _): &(BTreeMap<u8, u64>, usize)| {
-                rows.get(&at.0[0]).is_some_and(|stamp| record(*stamp) == newest)
+                rows.get(&row_key.0[0]).is_some_and(|timestamp| record_at_timestamp(*timestamp) == newest)
             };
-            prop_assert_eq!(stale.contains(&at), !replicas.iter().all(holds));
+            prop_assert_eq!(stale.contains(&row_key), !replicas.iter().all(holds));
         }
     }
 }

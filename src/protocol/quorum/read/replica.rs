@@ -1,259 +1,291 @@
-//! One replica as a read sees it: its question, its answer, its repair.
+//! Per-replica state of a read: its request, its response and its repair.
 
 use std::time::Duration;
 
-use crate::protocol::message::{Found, Holding, Rank, Want};
-use crate::protocol::quorum::level::Primary;
+use crate::protocol::message::{ReadMode, RecordOrVersion, ReplicaReadResult, VersionRank};
+use crate::protocol::quorum::level::PrimaryReplica;
 use crate::types::{Moment, NodeId, Version};
 
-/// Answers that may fall short before a replica is not asked again.
-const SHORTFALLS_MAX: u32 = 16;
+/// The limit on outdated responses from one replica, after which the read stops contacting that
+/// replica. A response is outdated if its version is older than one that the replica is known to
+/// store.
+const MAX_OUTDATED_RESPONSES: u32 = 16;
 
-/// The question that a replica is to be asked or owes an answer to.
+/// The state of the read request to a replica: none, waiting to be sent, or in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Question {
+pub(super) enum RequestState {
     None,
-    Due { want: Want, since: Moment },
-    Open { want: Want, since: Moment, slow: bool },
+    Queued { want: ReadMode, since: Moment },
+    InFlight { want: ReadMode, since: Moment, slow: bool },
 }
 
-/// The kind of answer that a replica has given so far.
+/// The kind of response that a replica has returned so far.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Heard {
-    Nothing,
-    /// It answered, but refills after a loss.
+pub(super) enum ResponseState {
+    None,
+    /// The replica responded, but it is still copying lost data from other replicas, so it does not
+    /// count toward R.
     Incomplete,
+    /// The replica responded and counts toward R.
     Counted,
 }
 
-/// How far the repair of a replica is.
+/// The progress of a replica's repair.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Repair {
+pub(super) enum RepairState {
     None,
-    Due,
+    Queued,
     Sent(Version),
-    /// The replica has what it was sent.
+    /// The replica acknowledged the repair.
     Done,
-    /// The replica refused, or the repair was lost or never sent.
+    /// The repair was rejected, lost or never sent.
     Failed,
 }
 
 /// The role of a replica in a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Part {
-    /// Its answer counts.
-    Answers,
-    /// It must hold what is answered, for reads that will ask it.
-    Alongside,
+pub(super) enum ReadRole {
+    /// The replica's response counts toward R.
+    Responder,
+    /// The replica belongs to the set of owners that does not serve this read during a partition
+    /// transfer. It must store the result, because later reads may be sent to that set.
+    SecondOwner,
 }
 
-impl Part {
-    pub(super) const BOTH: [Part; 2] = [Part::Answers, Part::Alongside];
+impl ReadRole {
+    pub(super) const ALL: [ReadRole; 2] = [ReadRole::Responder, ReadRole::SecondOwner];
 }
 
+/// The progress of a quorum read on one replica: its request, its response and any repair.
 #[derive(Clone, Debug)]
-pub(super) struct Replica {
+pub(super) struct ReadReplicaState {
     pub(super) node: NodeId,
-    /// Whether it has each [`Part`].
-    parts: [bool; 2],
+    /// Whether the replica has each [`ReadRole`].
+    roles: [bool; 2],
     reachable: bool,
-    /// Whether it was ever sent a question.
-    asked: bool,
-    pub(super) question: Question,
-    pub(super) heard: Heard,
-    /// The newest version that it is known to hold.
-    pub(super) holds: Option<Version>,
-    /// Whether its copy failed the checksum.
+    /// Whether the replica was ever sent a request.
+    contacted: bool,
+    pub(super) request: RequestState,
+    pub(super) response: ResponseState,
+    /// The newest version that the replica is known to store.
+    pub(super) version: Option<Version>,
+    /// Whether the replica's record failed its checksum.
     corrupt: bool,
-    /// The newest version that it has answered with; less than `holds` if a repair told more.
+    /// The newest version that the replica returned in a read response. It is lower than `version`
+    /// if a repair acknowledgment revealed a newer one.
     reported: Option<Version>,
-    /// How often it answered with less than it was known to hold.
-    pub(super) shortfalls: u32,
-    /// Whether it failed to answer a question once; it is not asked again.
-    closed: bool,
-    pub(super) repair: Repair,
+    /// The number of times that the replica returned an older version than it was known to store.
+    pub(super) outdated_responses: u32,
+    /// Whether a request to the replica failed. If so, it gets no further requests.
+    excluded: bool,
+    pub(super) repair: RepairState,
 }
 
-impl Replica {
-    pub(super) fn new(primary: &Primary, parts: [bool; 2]) -> Self {
-        Replica {
+impl ReadReplicaState {
+    pub(super) fn new(primary: &PrimaryReplica, roles: [bool; 2]) -> Self {
+        ReadReplicaState {
             node: primary.node,
-            parts,
+            roles,
             reachable: primary.reachable,
-            asked: false,
-            question: Question::None,
-            heard: Heard::Nothing,
-            holds: None,
+            contacted: false,
+            request: RequestState::None,
+            response: ResponseState::None,
+            version: None,
             corrupt: false,
             reported: None,
-            shortfalls: 0,
-            closed: false,
-            repair: Repair::None,
+            outdated_responses: 0,
+            excluded: false,
+            repair: RepairState::None,
         }
     }
 
-    pub(super) fn has(&self, part: Part) -> bool {
-        self.parts[part as usize]
+    pub(super) fn has_role(&self, role: ReadRole) -> bool {
+        self.roles[role as usize]
     }
 
-    pub(super) fn is_counted(&self) -> bool {
-        self.heard == Heard::Counted
+    pub(super) fn counts_toward_quorum(&self) -> bool {
+        self.response == ResponseState::Counted
     }
 
-    pub(super) fn is_unasked(&self) -> bool {
-        self.reachable && !self.asked && self.question == Question::None
+    /// Returns whether the replica is reachable and has no request queued or sent yet.
+    pub(super) fn is_uncontacted(&self) -> bool {
+        self.reachable && !self.contacted && self.request == RequestState::None
     }
 
-    /// Whether it is known what it holds.
-    pub(super) fn is_known(&self) -> bool {
-        self.heard != Heard::Nothing || self.corrupt
+    /// Returns whether the read knows which version the replica stores. A replica with a corrupt
+    /// record is treated as storing no version.
+    pub(super) fn is_version_known(&self) -> bool {
+        self.response != ResponseState::None || self.corrupt
     }
 
-    pub(super) fn is_question_due(&self) -> bool {
-        matches!(self.question, Question::Due { .. })
+    pub(super) fn is_request_queued(&self) -> bool {
+        matches!(self.request, RequestState::Queued { .. })
     }
 
-    /// Whether a reply to a question is owed, or will be once the question is sent.
-    pub(super) fn owes_answer(&self) -> bool {
-        self.question != Question::None
+    /// Returns true if a request is queued or in flight.
+    pub(super) fn has_pending_request(&self) -> bool {
+        self.request != RequestState::None
     }
 
-    /// The part that it was asked for, unless it is slow to answer.
-    pub(super) fn prompt_want(&self) -> Option<Want> {
-        match self.question {
-            Question::Due { want, .. } | Question::Open { want, slow: false, .. } => Some(want),
+    /// Returns whether the pending request asks for the value or only the version. Returns `None`
+    /// if there is no pending request, or if it has exceeded the hedge delay.
+    pub(super) fn pending_read_mode_unless_slow(&self) -> Option<ReadMode> {
+        match self.request {
+            RequestState::Queued { want, .. }
+            | RequestState::InFlight { want, slow: false, .. } => Some(want),
             _ => None,
         }
     }
 
-    /// When it was asked the question that it owes an answer to.
-    pub(super) fn asked_at(&self) -> Option<Moment> {
-        match self.question {
-            Question::Open { since, .. } => Some(since),
+    /// Returns the time at which the request in flight was sent.
+    pub(super) fn sent_at(&self) -> Option<Moment> {
+        match self.request {
+            RequestState::InFlight { since, .. } => Some(since),
             _ => None,
         }
     }
 
-    /// When it was asked the question that it is not yet slow to answer.
-    pub(super) fn prompt_since(&self) -> Option<Moment> {
-        match self.question {
-            Question::Open { since, slow: false, .. } => Some(since),
+    /// Returns the time at which the in-flight request was sent. Returns `None` if no request is in
+    /// flight, or if the request has exceeded the hedge delay.
+    pub(super) fn sent_at_unless_slow(&self) -> Option<Moment> {
+        match self.request {
+            RequestState::InFlight { since, slow: false, .. } => Some(since),
             _ => None,
         }
     }
 
-    pub(super) fn mark_slow(&mut self, now: Moment, after: Duration) {
-        if let Question::Open { since, slow, .. } = &mut self.question {
+    /// Marks the request in flight as slow if it was sent at least `after` before `now`.
+    pub(super) fn mark_slow_if_overdue(&mut self, now: Moment, after: Duration) {
+        if let RequestState::InFlight { since, slow, .. } = &mut self.request {
             *slow |= now >= *since + after;
         }
     }
 
-    /// Whether it has answered and may be asked for its value.
-    pub(super) fn can_be_asked_again(&self) -> bool {
-        self.heard != Heard::Nothing && !self.closed && self.question == Question::None
+    /// Returns true if the replica has responded and can be sent another request to fetch its
+    /// value.
+    pub(super) fn can_fetch_value(&self) -> bool {
+        self.response != ResponseState::None && !self.excluded && self.request == RequestState::None
     }
 
-    pub(super) fn poll_question(&mut self) -> Option<(NodeId, Want)> {
-        let Question::Due { want, since } = self.question else { return None };
-        self.asked = true;
-        self.question = Question::Open { want, since, slow: false };
+    /// Marks the queued request, if any, as in flight, and returns its destination and read mode.
+    pub(super) fn poll_request(&mut self) -> Option<(NodeId, ReadMode)> {
+        let RequestState::Queued { want, since } = self.request else { return None };
+        self.contacted = true;
+        self.request = RequestState::InFlight { want, since, slow: false };
         Some((self.node, want))
     }
 
-    /// Whether an answer from it can be believed: even one that comes after its stream was lost.
-    pub(super) fn takes_answers(&self) -> bool {
-        self.asked && !self.corrupt
+    /// Returns true if a response from this replica should be processed: the replica was sent a
+    /// request and has not reported corruption. This stays true after its connection is lost.
+    pub(super) fn accepts_responses(&self) -> bool {
+        self.contacted && !self.corrupt
     }
 
-    pub(super) fn note(&mut self, found: &Found) {
-        let version = found.holding.as_ref().map(Holding::version);
-        if !self.is_repetition(found, version) {
-            if version < self.holds && self.owes_answer() {
-                // What it held and no longer reports, it cannot be asked for. But an answer from
-                // before a repair may come after it.
-                self.shortfalls += 1;
-                self.closed |= self.reported == self.holds || self.shortfalls > SHORTFALLS_MAX;
+    /// Records a response from the replica.
+    pub(super) fn record_response(&mut self, found: &ReplicaReadResult) {
+        let version = found.record.as_ref().map(RecordOrVersion::version);
+        if !self.is_duplicate_response(found, version) {
+            if version < self.version && self.has_pending_request() {
+                // The replica returned an older version than it was known to store. There are two
+                // cases:
+                // - An earlier read response had the newer version. The replica has lost it, so
+                //   stop contacting it.
+                // - Only a repair acknowledgment had the newer version. This response may predate
+                //   that repair, so allow a few retries.
+                self.outdated_responses += 1;
+                self.excluded |= self.reported == self.version
+                    || self.outdated_responses > MAX_OUTDATED_RESPONSES;
             }
-            self.question = Question::None;
+            self.request = RequestState::None;
         }
-        self.holds = self.holds.max(version);
+        self.version = self.version.max(version);
         self.reported = self.reported.max(version);
         if found.complete {
-            self.heard = Heard::Counted;
-        } else if self.heard == Heard::Nothing {
-            self.heard = Heard::Incomplete;
+            self.response = ResponseState::Counted;
+        } else if self.response == ResponseState::None {
+            self.response = ResponseState::Incomplete;
         }
     }
 
-    /// Whether this is its earlier answer again, while its value is being asked for.
-    fn is_repetition(&self, found: &Found, version: Option<Version>) -> bool {
-        self.heard != Heard::Nothing
-            && version == self.holds
-            && matches!(self.question, Question::Open { want: Want::Value, .. })
-            && !matches!(found.holding, Some(Holding::Record(_)))
+    /// Returns true if `found` is a duplicate of an earlier version-only response, and so does not
+    /// answer the in-flight request for the value.
+    fn is_duplicate_response(&self, found: &ReplicaReadResult, version: Option<Version>) -> bool {
+        self.response != ResponseState::None
+            && version == self.version
+            && matches!(self.request, RequestState::InFlight { want: ReadMode::Value, .. })
+            && !matches!(found.record, Some(RecordOrVersion::Record(_)))
     }
 
-    pub(super) fn close_question(&mut self) {
-        if self.owes_answer() {
-            self.question = Question::None;
-            self.asked = true;
-            self.closed = true;
+    /// Fails the pending request, if any, and excludes the replica from further requests.
+    pub(super) fn fail_request(&mut self) {
+        if self.has_pending_request() {
+            self.request = RequestState::None;
+            self.contacted = true;
+            self.excluded = true;
         }
     }
 
-    /// Its copy is damaged: whatever it answered before no longer counts, and it needs a repair.
+    /// Marks the replica's record as corrupt. Its earlier response no longer counts, and it needs a
+    /// repair.
     pub(super) fn mark_corrupt(&mut self) {
         self.corrupt = true;
-        self.heard = Heard::Nothing;
-        (self.holds, self.reported) = (None, None);
+        self.response = ResponseState::None;
+        self.version = None;
+        self.reported = None;
     }
 
-    /// Plans a repair of a replica that is known to be stale. An awaited repair follows another
-    /// only once that was acknowledged; behind the answer each newer record is sent once.
+    /// Schedules a repair of a stale replica.
+    ///
+    /// Before the client has its response, a repair is sent only after the previous one was
+    /// acknowledged. Afterward (`decided`), each newer record is sent once, without waiting for an
+    /// acknowledgment.
     pub(super) fn plan_repair(&mut self, newest: Option<Version>, decided: bool) {
         let may_send = match self.repair {
-            Repair::None | Repair::Due | Repair::Done => true,
-            Repair::Sent(version) => decided && Some(version) < newest,
-            Repair::Failed => false,
+            RepairState::None | RepairState::Queued | RepairState::Done => true,
+            RepairState::Sent(version) => decided && Some(version) < newest,
+            RepairState::Failed => false,
         };
         if may_send {
-            self.repair = Repair::Due;
+            self.repair = RepairState::Queued;
         }
     }
 
+    /// Marks the queued repair, if any, as in flight, and returns the node to send it to.
     pub(super) fn poll_repair(&mut self, version: Version) -> Option<NodeId> {
-        if self.repair != Repair::Due {
+        if self.repair != RepairState::Queued {
             return None;
         }
-        self.repair = Repair::Sent(version);
+        self.repair = RepairState::Sent(version);
         Some(self.node)
     }
 
-    /// Notes that it has what it was sent; what it holds now, if a repair was awaited.
-    pub(super) fn note_repaired(&mut self, rank: Rank) -> Option<Version> {
-        let Repair::Sent(sent) = self.repair else { return None };
-        let held = if let Rank::Below(newer) = rank { newer.max(sent) } else { sent };
-        self.holds = self.holds.max(Some(held));
-        self.repair = Repair::Done;
-        Some(held)
+    /// Records a repair acknowledgment. Returns the version that the replica now stores, or `None`
+    /// if no repair was in flight.
+    pub(super) fn record_repair_ack(&mut self, rank: VersionRank) -> Option<Version> {
+        let RepairState::Sent(sent) = self.repair else { return None };
+        let stored =
+            if let VersionRank::SupersededBy(newer) = rank { newer.max(sent) } else { sent };
+        self.version = self.version.max(Some(stored));
+        self.repair = RepairState::Done;
+        Some(stored)
     }
 
-    /// Expects no acknowledgement of a repair any more; false if none was expected.
-    pub(super) fn give_up_repair(&mut self) -> bool {
-        let sent = matches!(self.repair, Repair::Sent(_));
+    /// Marks the repair in flight as failed. Returns false if there was none.
+    pub(super) fn fail_repair(&mut self) -> bool {
+        let sent = matches!(self.repair, RepairState::Sent(_));
         if sent {
-            self.repair = Repair::Failed;
+            self.repair = RepairState::Failed;
         }
         sent
     }
 
-    /// Takes back what was to be sent and has not been.
-    pub(super) fn cancel_unsent(&mut self) {
-        if self.is_question_due() {
-            self.question = Question::None;
+    /// Cancels the request and the repair if they are queued but not yet sent.
+    pub(super) fn cancel_unsent_messages(&mut self) {
+        if self.is_request_queued() {
+            self.request = RequestState::None;
         }
-        if self.repair == Repair::Due {
-            self.repair = Repair::None;
+        if self.repair == RepairState::Queued {
+            self.repair = RepairState::None;
         }
     }
 }

@@ -1,41 +1,55 @@
-mod alongside;
 mod at_least;
 mod repair;
+mod transfer;
 
 use bytes::Bytes;
 
 use super::*;
-use crate::protocol::quorum::script::{self, DEADLINE, Scripted};
+use crate::protocol::quorum::script::{self, DEADLINE, ScriptedStateMachine};
 use crate::types::{Incarnation, Timestamp};
 
-/// A read and the script's clock.
-struct Reading {
+/// A quorum read under test, together with the current time in its test script.
+struct ScriptedRead {
     read: ReadQuorum,
     now: Moment,
 }
 
-impl Scripted for Reading {
+impl ScriptedStateMachine for ScriptedRead {
     fn on_event(&mut self, event: &str) {
         let mut words = event.split_whitespace();
-        let verb = words.next().expect("an event");
+        let verb = words.next().expect("event name");
         let argument = words.next();
         let now = self.now;
         let read = &mut self.read;
         match verb {
             "found" | "incomplete" => {
-                let found = found(words.next().expect("a holding"), verb == "found");
-                read.on_found(script::node(argument), found, now);
+                let found = parse_replica_response(
+                    words.next().expect("record or version"),
+                    verb == "found",
+                );
+                read.on_response(script::parse_node(argument), found, now);
             }
-            "refuse" => read.on_refusal(script::node(argument), script::refusal(words.next()), now),
-            "unsent" => read.on_unsent(script::node(argument), now),
-            "lost" => read.on_lost(script::node(argument), now),
+            "reject" => read.on_rejection(
+                script::parse_node(argument),
+                script::parse_rejection(words.next()),
+                now,
+            ),
+            "unsent" => read.on_send_failed(script::parse_node(argument), now),
+            "lost" => read.on_connection_lost(script::parse_node(argument), now),
             "repaired" => {
-                let newer = words.next().map(|stamp| stamp.parse().expect("a newer version"));
-                let rank = newer.map_or(Rank::Newest, |it| Rank::Below(stamped(it)));
-                read.on_repaired(script::node(argument), rank, now);
+                let newer =
+                    words.next().map(|timestamp| timestamp.parse().expect("valid timestamp"));
+                let rank = newer.map_or(VersionRank::Newest, |timestamp| {
+                    VersionRank::SupersededBy(version_at(timestamp))
+                });
+                read.on_repair_ack(script::parse_node(argument), rank, now);
             }
             "unrepaired" => {
-                read.on_repair_refused(script::node(argument), script::refusal(words.next()), now);
+                read.on_repair_rejected(
+                    script::parse_node(argument),
+                    script::parse_rejection(words.next()),
+                    now,
+                );
             }
             "wait" => {
                 let ms = argument.and_then(|word| word.parse().ok()).expect("milliseconds");
@@ -43,24 +57,24 @@ impl Scripted for Reading {
                 read.on_tick(self.now);
             }
             "deadline" => read.on_tick(DEADLINE),
-            _ => panic!("{event} is no event"),
+            _ => panic!("unknown event: {event}"),
         }
     }
 
-    fn poll_text(&mut self) -> Option<String> {
+    fn poll_effect_as_text(&mut self) -> Option<String> {
         Some(match self.read.poll()? {
-            ReadEffect::Ask { to, want } => format!("ask {} {want:?}", to.0).to_lowercase(),
-            ReadEffect::Repair { to, record, awaited } => {
-                let kind = if awaited { "mend" } else { "repair" };
-                format!("{kind} {} {}", to.0, text(&record))
+            ReadEffect::SendRequest { to, want } => format!("get {} {want:?}", to.0).to_lowercase(),
+            ReadEffect::Repair { to, record, blocking } => {
+                let kind = if blocking { "sync-repair" } else { "repair" };
+                format!("{kind} {} {}", to.0, format_record(&record))
             }
-            ReadEffect::Answer(Ok(success)) => format!(
+            ReadEffect::Respond(Ok(success)) => format!(
                 "ok {} {}{}",
-                success.record.as_ref().map_or("none".to_owned(), text),
-                script::nodes(&success.answered),
-                script::named("repaired", &success.repaired),
+                success.record.as_ref().map_or("none".to_owned(), format_record),
+                script::format_nodes(&success.responded),
+                script::format_labeled_nodes("repaired", &success.repaired),
             ),
-            ReadEffect::Answer(Err(error)) => script::error(&error),
+            ReadEffect::Respond(Err(error)) => script::format_error(&error),
         })
     }
 
@@ -69,106 +83,114 @@ impl Scripted for Reading {
     }
 }
 
-/// `v5` is a record, `t5` a tombstone, `#5` a version alone, `none` no record.
-fn found(text: &str, complete: bool) -> Found {
-    let (kind, stamp) = text.split_at(1);
-    let version = |stamp: &str| stamped(stamp.parse().expect("a version"));
-    let holding = match kind {
+/// Parses a replica's response from its script notation. `v5` is a value with timestamp 5, `t5` is
+/// a tombstone, `#5` is a version without the value, and `none` means that the replica has no
+/// record.
+fn parse_replica_response(text: &str, complete: bool) -> ReplicaReadResult {
+    let (kind, timestamp) = text.split_at(1);
+    let version = |timestamp: &str| version_at(timestamp.parse().expect("valid timestamp"));
+    let record = match kind {
         "v" => {
-            let value = Some(Bytes::copy_from_slice(stamp.as_bytes()));
-            Some(Holding::Record(Record::new(version(stamp), value)))
+            let value = Some(Bytes::copy_from_slice(timestamp.as_bytes()));
+            Some(RecordOrVersion::Record(Record::new(version(timestamp), value)))
         }
-        "t" => Some(Holding::Record(Record::new(version(stamp), None))),
-        "#" => Some(Holding::Version(version(stamp))),
+        "t" => Some(RecordOrVersion::Record(Record::new(version(timestamp), None))),
+        "#" => Some(RecordOrVersion::Version(version(timestamp))),
         _ => None,
     };
-    Found { holding, complete }
+    ReplicaReadResult { record, complete }
 }
 
-fn stamped(stamp: u64) -> Version {
-    Version { timestamp: Timestamp(stamp), incarnation: Incarnation(1) }
+fn version_at(timestamp: u64) -> Version {
+    Version { timestamp: Timestamp(timestamp), incarnation: Incarnation(1) }
 }
 
-fn text(record: &Record) -> String {
+fn format_record(record: &Record) -> String {
     let kind = if record.value.is_some() { "v" } else { "t" };
     format!("{kind}{}", record.version.timestamp.0)
 }
 
-fn begin(setup: &str) -> Reading {
-    let read = ReadSetup {
-        primaries: script::primaries(setup),
-        required: script::number(setup, "r").expect("r") as u32,
-        at_least: script::number(setup, "least").map(stamped),
-        merge: Merge::Lww,
+fn start_read(setup: &str) -> ScriptedRead {
+    let read = ReadParams {
+        primaries: script::parse_primaries(setup),
+        required: script::first_number_after_keyword(setup, "r").expect("r") as u32,
+        at_least: script::first_number_after_keyword(setup, "least").map(version_at),
+        merge: MergeStrategy::Lww,
         seen: None,
         blocking_repair: setup.contains("blocking"),
-        alongside: script::number(setup, "answering").map(|answering| SecondOwners {
-            first: answering as usize,
-            owners: script::numbers(setup, "alongside").iter().map(|n| NodeId(*n as u64)).collect(),
-            required: script::number(setup, "hold").expect("how many hold it") as u32,
+        second_owners: script::first_number_after_keyword(setup, "first").map(|first_set_len| {
+            TransferOwnerSet {
+                first_set_len: first_set_len as usize,
+                owners: script::numbers_after_keyword(setup, "second")
+                    .iter()
+                    .map(|n| NodeId(*n as u64))
+                    .collect(),
+                required: script::first_number_after_keyword(setup, "hold")
+                    .expect("quorum size of the second owner set") as u32,
+            }
         }),
-        hedge_after: script::number(setup, "hedge").map(Duration::from_millis),
+        hedge_after: script::first_number_after_keyword(setup, "hedge").map(Duration::from_millis),
         deadline: DEADLINE,
     };
-    Reading { read: ReadQuorum::new(read, Moment(0)), now: Moment(0) }
+    ScriptedRead { read: ReadQuorum::new(read, Moment(0)), now: Moment(0) }
 }
 
-fn check(text: &str) {
-    script::check(text, begin);
+fn run_read_script(text: &str) {
+    script::run_script(text, start_read);
 }
 
 #[test]
-fn one_asks_the_nearest_reachable_for_its_value_and_answers_with_it() {
-    check(
-        "primaries 1 2 3 r 1 > ask 1 value
+fn read_at_level_one_contacts_nearest_reachable_replica() {
+    run_read_script(
+        "primaries 1 2 3 r 1 > get 1 value
          found 1 v5 > ok v5 [1]; done",
     );
-    check(
-        "primaries -1 2 3 r 1 > ask 2 value
+    run_read_script(
+        "primaries -1 2 3 r 1 > get 2 value
          found 2 none > ok none [2]; done",
     );
 }
 
 #[test]
-fn a_quorum_that_agrees_needs_one_value_and_no_repair() {
-    check(
-        "primaries 1 2 3 r 2 blocking > ask 1 value; ask 2 version
+fn agreeing_replicas_send_value_once_and_need_no_repair() {
+    run_read_script(
+        "primaries 1 2 3 r 2 blocking > get 1 value; get 2 version
          found 2 #5 > -
          found 1 v5 > ok v5 [1 2]; done",
     );
 }
 
 #[test]
-fn nothing_anywhere_is_an_answer_without_repair() {
-    check(
-        "primaries 1 2 3 r 2 blocking > ask 1 value; ask 2 version
+fn missing_key_needs_no_repair() {
+    run_read_script(
+        "primaries 1 2 3 r 2 blocking > get 1 value; get 2 version
          found 1 none > -
          found 2 none > ok none [1 2]; done",
     );
 }
 
 #[test]
-fn a_tombstone_is_a_record_like_any_other() {
-    check(
-        "primaries 1 2 3 r 2 blocking > ask 1 value; ask 2 version
+fn tombstone_is_returned_and_repaired() {
+    run_read_script(
+        "primaries 1 2 3 r 2 blocking > get 1 value; get 2 version
          found 1 t7 > -
-         found 2 #5 > mend 2 t7
+         found 2 #5 > sync-repair 2 t7
          repaired 2 > ok t7 [1 2] repaired [2]; done",
     );
 }
 
 #[test]
-fn too_few_reachable_is_unavailable_and_nobody_is_asked() {
-    check("primaries 1 -2 -3 r 2 > unavailable 1/2; done");
-    check("primaries -1 r 0 > unavailable 0/1; done");
+fn read_without_reachable_quorum_sends_no_requests() {
+    run_read_script("primaries 1 -2 -3 r 2 > unavailable 1/2; done");
+    run_read_script("primaries -1 r 0 > unavailable 0/1; done");
 }
 
 #[test]
-fn one_that_fails_is_made_up_for_by_the_next_at_once() {
-    for event in ["refuse 2 Overloaded", "unsent 2", "lost 2"] {
-        check(&format!(
-            "primaries 1 2 3 r 2 > ask 1 value; ask 2 version
-             {event} > ask 3 version
+fn failed_replica_is_replaced_immediately() {
+    for event in ["reject 2 Overloaded", "unsent 2", "lost 2"] {
+        run_read_script(&format!(
+            "primaries 1 2 3 r 2 > get 1 value; get 2 version
+             {event} > get 3 version
              found 1 v5 > -
              found 3 #5 > ok v5 [1 3]; done"
         ));
@@ -176,37 +198,37 @@ fn one_that_fails_is_made_up_for_by_the_next_at_once() {
 }
 
 #[test]
-fn whoever_replaces_the_value_holder_is_asked_for_its_value() {
-    check(
-        "primaries 1 2 3 r 2 > ask 1 value; ask 2 version
-         lost 1 > ask 3 value
+fn replica_that_replaces_failed_value_request_is_asked_for_value() {
+    run_read_script(
+        "primaries 1 2 3 r 2 > get 1 value; get 2 version
+         lost 1 > get 3 value
          found 3 v5 > -
          found 2 #5 > ok v5 [2 3]; done",
     );
-    check(
-        "primaries 1 2 3 r 1 > ask 1 value
-         refuse 1 Storage > ask 2 value
-         unsent 2 > ask 3 value
+    run_read_script(
+        "primaries 1 2 3 r 1 > get 1 value
+         reject 1 Storage > get 2 value
+         unsent 2 > get 3 value
          found 3 v5 > ok v5 [3]; done",
     );
 }
 
 #[test]
-fn when_the_value_holder_fails_a_holder_that_answered_sends_the_value() {
-    check(
-        "primaries 1 2 3 r 2 > ask 1 value; ask 2 version
+fn value_is_fetched_from_another_replica_after_failure() {
+    run_read_script(
+        "primaries 1 2 3 r 2 > get 1 value; get 2 version
          found 2 #5 > -
-         lost 1 > ask 2 value; ask 3 version
+         lost 1 > get 2 value; get 3 version
          found 3 #5 > -
          found 2 v5 > ok v5 [2 3]; done",
     );
 }
 
 #[test]
-fn a_late_answer_from_a_lost_stream_still_counts() {
-    check(
-        "primaries 1 2 3 r 2 > ask 1 value; ask 2 version
-         lost 2 > ask 3 version
+fn late_response_from_lost_connection_counts_toward_quorum() {
+    run_read_script(
+        "primaries 1 2 3 r 2 > get 1 value; get 2 version
+         lost 2 > get 3 version
          found 2 #5 > -
          found 1 v5 > ok v5 [1 2]
          found 3 #5 > done",
@@ -214,12 +236,12 @@ fn a_late_answer_from_a_lost_stream_still_counts() {
 }
 
 #[test]
-fn a_slow_replica_is_hedged_once() {
-    check(
-        "primaries 1 2 3 r 2 hedge 10 > ask 1 value; ask 2 version
+fn slow_replica_triggers_only_one_hedged_request() {
+    run_read_script(
+        "primaries 1 2 3 r 2 hedge 10 > get 1 value; get 2 version
          found 1 v5 > -
          wait 9 > -
-         wait 1 > ask 3 version
+         wait 1 > get 3 version
          wait 100 > -
          found 3 #5 > ok v5 [1 3]
          found 2 #5 > done",
@@ -227,19 +249,19 @@ fn a_slow_replica_is_hedged_once() {
 }
 
 #[test]
-fn a_slow_value_holder_is_hedged_at_one_who_answered_too() {
-    check(
-        "primaries 1 2 3 r 2 hedge 10 > ask 1 value; ask 2 version
+fn slow_value_request_is_hedged() {
+    run_read_script(
+        "primaries 1 2 3 r 2 hedge 10 > get 1 value; get 2 version
          found 2 #5 > -
-         wait 10 > ask 2 value; ask 3 version
+         wait 10 > get 2 value; get 3 version
          found 3 #5 > -
          found 2 v5 > ok v5 [2 3]
          deadline > done",
     );
-    check(
-        "primaries 1 2 3 r 1 hedge 10 > ask 1 value
-         wait 10 > ask 2 value
-         wait 10 > ask 3 value
+    run_read_script(
+        "primaries 1 2 3 r 1 hedge 10 > get 1 value
+         wait 10 > get 2 value
+         wait 10 > get 3 value
          found 2 v5 > ok v5 [2]
          found 1 v5 > -
          found 3 v4 > repair 3 v5; done",
@@ -247,11 +269,11 @@ fn a_slow_value_holder_is_hedged_at_one_who_answered_too() {
 }
 
 #[test]
-fn every_slow_one_is_hedged() {
-    check(
-        "primaries 1 2 3 4 5 r 3 hedge 10 > ask 1 value; ask 2 version; ask 3 version
+fn every_slow_replica_is_hedged() {
+    run_read_script(
+        "primaries 1 2 3 4 5 r 3 hedge 10 > get 1 value; get 2 version; get 3 version
          found 3 none > -
-         wait 10 > ask 4 value; ask 5 version
+         wait 10 > get 4 value; get 5 version
          found 4 v2 > -
          found 5 none > ok v2 [3 4 5]; repair 3 v2; repair 5 v2
          found 1 v3 > repair 3 v3; repair 4 v3; repair 5 v3
@@ -260,79 +282,79 @@ fn every_slow_one_is_hedged() {
 }
 
 #[test]
-fn the_newest_version_is_fetched_and_never_an_older_value_answered() {
-    check(
-        "primaries 1 2 3 r 2 > ask 1 value; ask 2 version
+fn value_of_newest_version_is_fetched() {
+    run_read_script(
+        "primaries 1 2 3 r 2 > get 1 value; get 2 version
          found 1 v4 > -
-         found 2 #5 > ask 2 value
+         found 2 #5 > get 2 value
          found 2 v5 > ok v5 [1 2]; repair 1 v5; done",
     );
 }
 
 #[test]
-fn a_fetched_value_may_turn_out_newer_still() {
-    check(
-        "primaries 1 2 3 r 2 blocking > ask 1 value; ask 2 version
+fn value_request_may_return_newer_version() {
+    run_read_script(
+        "primaries 1 2 3 r 2 blocking > get 1 value; get 2 version
          found 1 v4 > -
-         found 2 #5 > ask 2 value
-         found 2 v6 > mend 1 v6
+         found 2 #5 > get 2 value
+         found 2 v6 > sync-repair 1 v6
          repaired 1 > ok v6 [1 2] repaired [1]; done",
     );
 }
 
 #[test]
-fn a_newer_version_is_fetched_without_waiting_for_an_older_fetch() {
-    check(
-        "primaries 1 2 3 r 3 > ask 1 value; ask 2 version; ask 3 version
+fn value_request_for_newer_version_does_not_wait_for_older_one() {
+    run_read_script(
+        "primaries 1 2 3 r 3 > get 1 value; get 2 version; get 3 version
          found 1 v4 > -
-         found 2 #5 > ask 2 value
-         found 3 #6 > ask 3 value
+         found 2 #5 > get 2 value
+         found 3 #6 > get 3 value
          found 3 v6 > ok v6 [1 2 3]; repair 1 v6; repair 2 v6
          found 2 v5 > done",
     );
 }
 
 #[test]
-fn a_fetch_that_fails_goes_to_another_holder_then_to_one_unasked() {
-    check(
-        "primaries 1 2 3 4 r 3 > ask 1 value; ask 2 version; ask 3 version
+fn failed_value_request_tries_other_up_to_date_replica_then_unqueried_one() {
+    run_read_script(
+        "primaries 1 2 3 4 r 3 > get 1 value; get 2 version; get 3 version
          found 1 v4 > -
-         found 2 #5 > ask 2 value
+         found 2 #5 > get 2 value
          found 3 #5 > -
-         lost 2 > ask 3 value
-         refuse 3 Overloaded > ask 4 value
+         lost 2 > get 3 value
+         reject 3 Overloaded > get 4 value
          found 4 v5 > ok v5 [1 2 3 4]; repair 1 v5; done",
     );
 }
 
 #[test]
-fn a_value_that_nobody_can_give_is_an_error_not_an_older_value() {
-    check(
-        "primaries 1 2 r 2 > ask 1 value; ask 2 version
+fn unavailable_newest_value_fails_the_read() {
+    run_read_script(
+        "primaries 1 2 r 2 > get 1 value; get 2 version
          found 1 v4 > -
-         found 2 #5 > ask 2 value
+         found 2 #5 > get 2 value
          lost 2 > failed 1/2 unknown []; done",
     );
-    check(
-        "primaries 1 2 r 2 > ask 1 value; ask 2 version
+    run_read_script(
+        "primaries 1 2 r 2 > get 1 value; get 2 version
          found 1 v4 > -
-         found 2 #5 > ask 2 value
+         found 2 #5 > get 2 value
          deadline > timeout 1/2 unknown; done",
     );
-    check(
-        "primaries 1 2 r 2 > ask 1 value; ask 2 version
+    run_read_script(
+        "primaries 1 2 r 2 > get 1 value; get 2 version
          found 1 v4 > -
-         found 2 #5 > ask 2 value
+         found 2 #5 > get 2 value
          found 2 none > failed 1/2 unknown []; done",
     );
 }
 
 #[test]
-fn a_repeated_answer_is_not_taken_for_the_fetched_value() {
-    check(
-        "primaries 1 2 3 r 2 > ask 1 value; ask 2 version
+fn duplicate_response_does_not_complete_value_request() {
+    run_read_script(
+        "primaries 1 2 3 r 2 > get 1 value; get 2 version
          found 1 v4 > -
-         found 2 #5 > ask 2 value
+         found 2 #5 > get 2 value
          found 2 #5 > -
          found 1 v4 > -
          found 9 v9 > -
@@ -342,49 +364,49 @@ fn a_repeated_answer_is_not_taken_for_the_fetched_value() {
 }
 
 #[test]
-fn a_replica_that_refills_is_merged_but_does_not_count() {
-    check(
-        "primaries 1 2 3 r 2 blocking > ask 1 value; ask 2 version
-         incomplete 1 v5 > ask 3 value
+fn response_of_replica_with_incomplete_data_is_merged_but_not_counted() {
+    run_read_script(
+        "primaries 1 2 3 r 2 blocking > get 1 value; get 2 version
+         incomplete 1 v5 > get 3 value
          found 2 #5 > -
          found 3 v5 > ok v5 [2 3]; done",
     );
-    check(
-        "primaries 1 2 3 r 1 > ask 1 value
-         incomplete 1 v5 > ask 2 value
+    run_read_script(
+        "primaries 1 2 3 r 1 > get 1 value
+         incomplete 1 v5 > get 2 value
          found 2 v4 > ok v5 [2]; repair 2 v5; done",
     );
-    check(
-        "primaries 1 2 3 r 1 > ask 1 value
-         incomplete 1 none > ask 2 value
+    run_read_script(
+        "primaries 1 2 3 r 1 > get 1 value
+         incomplete 1 none > get 2 value
          found 2 v4 > ok v4 [2]; repair 1 v4; done",
     );
-    check(
-        "primaries 1 2 r 2 > ask 1 value; ask 2 version
+    run_read_script(
+        "primaries 1 2 r 2 > get 1 value; get 2 version
          incomplete 1 v5 > failed 0/2 unknown []
          found 2 none > repair 2 v5; done",
     );
 }
 
 #[test]
-fn refused_by_all_is_failed_and_by_some_unknown() {
-    check(
-        "primaries 1 2 -3 r 1 > ask 1 value
-         unsent 1 > ask 2 value
-         refuse 2 NotServing > failed 0/1 failed [2:NotServing]; done",
+fn read_fails_definitely_only_if_all_replicas_reject() {
+    run_read_script(
+        "primaries 1 2 -3 r 1 > get 1 value
+         unsent 1 > get 2 value
+         reject 2 NotServing > failed 0/1 failed [2:NotServing]; done",
     );
-    check(
-        "primaries 1 2 3 r 2 > ask 1 value; ask 2 version
-         refuse 1 Storage > ask 3 value
+    run_read_script(
+        "primaries 1 2 3 r 2 > get 1 value; get 2 version
+         reject 1 Storage > get 3 value
          lost 3 > failed 0/2 unknown [1:Storage]
          found 2 none > done",
     );
 }
 
 #[test]
-fn silence_times_out() {
-    check(
-        "primaries 1 2 3 r 2 > ask 1 value; ask 2 version
+fn read_times_out_if_response_is_missing() {
+    run_read_script(
+        "primaries 1 2 3 r 2 > get 1 value; get 2 version
          found 2 #5 > -
          deadline > timeout 1/2 unknown; done
          found 1 v5 > -",
@@ -392,30 +414,30 @@ fn silence_times_out() {
 }
 
 #[test]
-fn an_answer_that_arrives_with_the_deadline_counts() {
-    check(
-        "primaries 1 r 1 > ask 1 value
+fn response_at_deadline_counts_toward_quorum() {
+    run_read_script(
+        "primaries 1 r 1 > get 1 value
          wait 999 > -
          found 1 v5 > ok v5 [1]; done",
     );
-    let mut reading = begin("primaries 1 r 1");
-    while reading.read.poll().is_some() {}
-    reading.read.on_found(NodeId(1), found("v5", true), DEADLINE);
-    assert_eq!(reading.poll_text().as_deref(), Some("ok v5 [1]"));
-    assert!(reading.read.is_done());
+    let mut scripted = start_read("primaries 1 r 1");
+    while scripted.read.poll().is_some() {}
+    scripted.read.on_response(NodeId(1), parse_replica_response("v5", true), DEADLINE);
+    assert_eq!(scripted.poll_effect_as_text().as_deref(), Some("ok v5 [1]"));
+    assert!(scripted.read.is_done());
 }
 
 #[test]
-fn the_machine_asks_to_be_woken_for_hedges_and_the_deadline() {
-    let mut read = begin("primaries 1 2 3 r 1 hedge 10").read;
+fn next_deadline_is_earlier_of_next_hedge_and_timeout() {
+    let mut read = start_read("primaries 1 2 3 r 1 hedge 10").read;
     while read.poll().is_some() {}
     assert_eq!(read.next_deadline(), Some(Moment(10_000)));
     read.on_tick(Moment(12_000));
     while read.poll().is_some() {}
     assert_eq!(read.next_deadline(), Some(Moment(22_000)));
-    read.on_found(NodeId(2), found("v5", true), Moment(13_000));
+    read.on_response(NodeId(2), parse_replica_response("v5", true), Moment(13_000));
     while read.poll().is_some() {}
-    assert_eq!(read.next_deadline(), Some(DEADLINE), "the first may yet reply");
-    read.on_found(NodeId(1), found("v5", true), Moment(14_000));
+    assert_eq!(read.next_deadline(), Some(DEADLINE), "the first replica may still reply");
+    read.on_response(NodeId(1), parse_replica_response("v5", true), Moment(14_000));
     assert_eq!(read.next_deadline(), None);
 }

@@ -1,44 +1,54 @@
 use super::*;
-use crate::protocol::quorum::script::{self, DEADLINE, Scripted};
+use crate::protocol::quorum::script::{self, DEADLINE, ScriptedStateMachine};
 use crate::types::{Incarnation, Timestamp};
 
-impl Scripted for WriteQuorum {
+impl ScriptedStateMachine for WriteQuorum {
     fn on_event(&mut self, event: &str) {
         let mut words = event.split_whitespace();
-        let verb = words.next().expect("an event");
+        let verb = words.next().expect("event name");
         let now = Moment(1);
         match verb {
-            "ack" => self.on_ack(script::node(words.next()), rank(words.next()), now),
-            "refuse" => {
-                self.on_refusal(script::node(words.next()), script::refusal(words.next()), now);
+            "ack" => {
+                self.on_ack(script::parse_node(words.next()), parse_version_rank(words.next()), now)
             }
-            "unsent" => self.on_unsent(script::node(words.next()), now),
-            "lost" => self.on_lost(script::node(words.next()), now),
+            "reject" => {
+                self.on_rejection(
+                    script::parse_node(words.next()),
+                    script::parse_rejection(words.next()),
+                    now,
+                );
+            }
+            "unsent" => self.on_send_failed(script::parse_node(words.next()), now),
+            "lost" => self.on_connection_lost(script::parse_node(words.next()), now),
             "tick" => self.on_tick(now),
             "deadline" => self.on_tick(DEADLINE),
-            "late-ack" => self.on_ack(script::node(words.next()), Rank::Newest, DEADLINE),
-            "later" => self.on_tick(now + RANKING_TIME),
-            _ => panic!("{event} is no event"),
+            "late-ack" => {
+                self.on_ack(script::parse_node(words.next()), VersionRank::Newest, DEADLINE)
+            }
+            "later" => self.on_tick(now + SUPERSEDED_GRACE_PERIOD),
+            _ => panic!("unknown event: {event}"),
         }
     }
 
-    fn poll_text(&mut self) -> Option<String> {
+    fn poll_effect_as_text(&mut self) -> Option<String> {
         Some(match self.poll()? {
             WriteEffect::Send { to, hint_for: None } => format!("send {}", to.0),
             WriteEffect::Send { to, hint_for: Some(target) } => {
                 format!("send {} for {}", to.0, target.0)
             }
             WriteEffect::Hint { target } => format!("hint {}", target.0),
-            WriteEffect::Answer(Ok(success)) => format!(
+            WriteEffect::Respond(Ok(success)) => format!(
                 "ok {}{}{}",
-                script::nodes(&success.acknowledged),
-                script::named("hinted", &success.hinted),
-                script::named("fallbacks", &success.fallbacks),
+                script::format_nodes(&success.acknowledged),
+                script::format_labeled_nodes("hinted", &success.hinted),
+                script::format_labeled_nodes("fallbacks", &success.fallbacks),
             ),
-            WriteEffect::Answer(Err((error, None))) => script::error(&error),
-            WriteEffect::Answer(Err((error, Some(newer)))) => {
+            WriteEffect::Respond(Err((error, None))) => script::format_error(&error),
+            WriteEffect::Respond(Err((error, Some(newer)))) => {
                 let by = format!("by {}", newer.timestamp.0);
-                script::error(&error).replace("timeout", "outranked").replace("unknown", &by)
+                script::format_error(&error)
+                    .replace("timeout", "superseded")
+                    .replace("unknown", &by)
             }
         })
     }
@@ -48,46 +58,52 @@ impl Scripted for WriteQuorum {
     }
 }
 
-/// `below:7`, `unknown`, or nothing for the newest.
-fn rank(word: Option<&str>) -> Rank {
-    let Some(word) = word else { return Rank::Newest };
-    let stamp = word.strip_prefix("below:").and_then(|stamp| stamp.parse().ok());
-    stamp.map_or(Rank::Unknown, |stamp| Rank::Below(version(stamp)))
+/// Parses the optional word in a script's acknowledgment event. The word says how the write
+/// compares with the replica's stored version. `below:7` means that the replica has a newer version
+/// with timestamp 7. `unknown` means that the replica cannot compare the versions. Without a word,
+/// the write is the newest version.
+fn parse_version_rank(word: Option<&str>) -> VersionRank {
+    let Some(word) = word else { return VersionRank::Newest };
+    let timestamp = word.strip_prefix("below:").and_then(|timestamp| timestamp.parse().ok());
+    timestamp
+        .map_or(VersionRank::Unknown, |timestamp| VersionRank::SupersededBy(version_at(timestamp)))
 }
 
-fn version(stamp: u64) -> Version {
-    Version { timestamp: Timestamp(stamp), incarnation: Incarnation(1) }
+fn version_at(timestamp: u64) -> Version {
+    Version { timestamp: Timestamp(timestamp), incarnation: Incarnation(1) }
 }
 
-fn begin(setup: &str) -> WriteQuorum {
-    let fallbacks = script::numbers(setup, "fallbacks");
-    let setup = WriteSetup {
-        coming: coming(setup),
-        primaries: script::primaries(setup),
+fn start_write(setup: &str) -> WriteQuorum {
+    let fallbacks = script::numbers_after_keyword(setup, "fallbacks");
+    let setup = WriteParams {
+        next_owners: parse_next_owners(setup),
+        primaries: script::parse_primaries(setup),
         fallbacks: fallbacks.into_iter().map(|n| NodeId(n.unsigned_abs())).collect(),
-        required: script::number(setup, "w").expect("w") as u32,
+        required: script::first_number_after_keyword(setup, "w").expect("w") as u32,
         sloppy: setup.contains("sloppy"),
         deadline: DEADLINE,
     };
     WriteQuorum::new(setup, Moment(0))
 }
 
-/// `present 3 coming 2 3 4 cw 2`: the first three primaries own the key now.
-fn coming(setup: &str) -> Option<SecondOwners> {
-    let first = script::number(setup, "present")? as usize;
-    let owners = script::numbers(setup, "coming");
+/// Parses the partition's next owners from a script's setup line. For example, `current 3 next 2 3
+/// 4 cw 2` means that the first three primaries are the current owners, that nodes 2, 3 and 4 are
+/// the next owners, and that two of those must also acknowledge the write.
+fn parse_next_owners(setup: &str) -> Option<TransferOwnerSet> {
+    let first_set_len = script::first_number_after_keyword(setup, "current")? as usize;
+    let owners = script::numbers_after_keyword(setup, "next");
     let owners = owners.into_iter().map(|n| NodeId(n.unsigned_abs())).collect();
-    let required = script::number(setup, "cw").expect("cw") as u32;
-    Some(SecondOwners { first, owners, required })
+    let required = script::first_number_after_keyword(setup, "cw").expect("cw") as u32;
+    Some(TransferOwnerSet { first_set_len, owners, required })
 }
 
-fn check(text: &str) {
-    script::check(text, begin);
+fn run_write_script(text: &str) {
+    script::run_script(text, start_write);
 }
 
 #[test]
-fn a_healthy_write_goes_to_all_and_is_answered_at_w() {
-    check(
+fn write_goes_to_all_and_responds_after_w_acks() {
+    run_write_script(
         "primaries 1 2 3 w 2 > send 1; send 2; send 3
          ack 2 > -
          ack 1 > ok [1 2]
@@ -96,46 +112,46 @@ fn a_healthy_write_goes_to_all_and_is_answered_at_w() {
 }
 
 #[test]
-fn a_write_to_a_partition_that_moves_needs_both_quorums() {
-    check(
-        "primaries 1 2 3 4 w 2 present 3 coming 2 3 4 cw 2 > send 1; send 2; send 3; send 4
+fn write_during_transfer_needs_both_quorums() {
+    run_write_script(
+        "primaries 1 2 3 4 w 2 current 3 next 2 3 4 cw 2 > send 1; send 2; send 3; send 4
          ack 1 > -
          ack 2 > -
          ack 4 > ok [1 2 4]
          ack 3 > done",
     );
-    check(
-        "primaries 1 2 3 4 5 6 w 2 present 3 coming 4 5 6 cw 2 > send 1; send 2; send 3; send 4; \
+    run_write_script(
+        "primaries 1 2 3 4 5 6 w 2 current 3 next 4 5 6 cw 2 > send 1; send 2; send 3; send 4; \
          send 5; send 6
          ack 1 > -
          ack 2 > -
-         refuse 4 Overloaded > -
-         refuse 5 Overloaded > failed 0/2 unknown [4:Overloaded 5:Overloaded]
+         reject 4 Overloaded > -
+         reject 5 Overloaded > failed 0/2 unknown [4:Overloaded 5:Overloaded]
          ack 3 > -
          ack 6 > done",
     );
-    check("primaries 1 2 3 -4 -5 w 2 present 3 coming 3 4 5 cw 2 > unavailable 1/2; done");
+    run_write_script("primaries 1 2 3 -4 -5 w 2 current 3 next 3 4 5 cw 2 > unavailable 1/2; done");
 }
 
 #[test]
-fn a_replica_that_holds_something_newer_does_not_count() {
-    check(
+fn ack_from_replica_with_newer_version_does_not_count_toward_quorum() {
+    run_write_script(
         "primaries 1 2 3 w 2 > send 1; send 2; send 3
          ack 1 below:7 > -
          ack 2 > -
          ack 3 > ok [2 3]; done",
     );
-    check(
+    run_write_script(
         "primaries 1 2 3 w 2 > send 1; send 2; send 3
          ack 1 below:7 > -
          ack 2 > -
-         ack 3 below:9 > outranked 1/2 by 9; done",
+         ack 3 below:9 > superseded 1/2 by 9; done",
     );
 }
 
 #[test]
-fn a_majority_proves_for_all_that_the_write_is_the_newest() {
-    check(
+fn write_at_level_all_must_be_newest_version_only_on_majority() {
+    run_write_script(
         "primaries 1 2 3 w 3 > send 1; send 2; send 3
          ack 1 below:7 > -
          ack 2 > -
@@ -144,30 +160,30 @@ fn a_majority_proves_for_all_that_the_write_is_the_newest() {
 }
 
 #[test]
-fn an_outranked_write_does_not_wait_for_the_silent_where_it_would_stand() {
-    check(
+fn superseded_write_does_not_wait_for_slow_replicas() {
+    run_write_script(
         "primaries 1 2 3 w 2 > send 1; send 2; send 3
          ack 1 below:7 > -
          later > -
          ack 2 > -
-         later > outranked 1/2 by 7
+         later > superseded 1/2 by 7
          deadline > hint 3; done",
     );
-    check(
+    run_write_script(
         "primaries 1 2 -3 w 2 > send 1; send 2
          ack 1 > hint 3
-         ack 2 below:7 > outranked 1/2 by 7; done",
+         ack 2 below:7 > superseded 1/2 by 7; done",
     );
-    check(
+    run_write_script(
         "primaries 1 2 w 2 > send 1; send 2
-         ack 1 below:7 > outranked 0/2 by 7
+         ack 1 below:7 > superseded 0/2 by 7
          ack 2 > done",
     );
 }
 
 #[test]
-fn a_replica_that_cannot_rank_the_write_does_not_count_and_gets_no_hint() {
-    check(
+fn ack_from_replica_that_cannot_compare_versions_is_not_counted_or_hinted() {
+    run_write_script(
         "primaries 1 2 -3 w 2 > send 1; send 2
          ack 1 > hint 3
          ack 2 unknown > failed 1/2 unknown [2:NotServing]; done",
@@ -175,9 +191,9 @@ fn a_replica_that_cannot_rank_the_write_does_not_count_and_gets_no_hint() {
 }
 
 #[test]
-fn coming_owners_need_not_rank_the_write() {
-    check(
-        "primaries 1 2 3 4 w 2 present 3 coming 2 3 4 cw 2 > send 1; send 2; send 3; send 4
+fn ack_of_superseded_write_counts_toward_quorum_of_next_owners() {
+    run_write_script(
+        "primaries 1 2 3 4 w 2 current 3 next 2 3 4 cw 2 > send 1; send 2; send 3; send 4
          ack 1 > -
          ack 2 > -
          ack 4 below:7 > ok [1 2 4]
@@ -186,34 +202,34 @@ fn coming_owners_need_not_rank_the_write() {
 }
 
 #[test]
-fn too_few_reachable_is_unavailable_and_nothing_else() {
-    check("primaries 1 -2 -3 w 2 > unavailable 1/2; done");
-    check("primaries 1 -2 -3 fallbacks 4 5 w 2 > unavailable 1/2; done");
-    check("primaries -1 -2 -3 fallbacks 4 w 2 sloppy > unavailable 1/2; done");
-    check("primaries 1 w 2 > unavailable 1/2; done");
+fn write_without_reachable_quorum_sends_no_requests() {
+    run_write_script("primaries 1 -2 -3 w 2 > unavailable 1/2; done");
+    run_write_script("primaries 1 -2 -3 fallbacks 4 5 w 2 > unavailable 1/2; done");
+    run_write_script("primaries -1 -2 -3 fallbacks 4 w 2 sloppy > unavailable 1/2; done");
+    run_write_script("primaries 1 w 2 > unavailable 1/2; done");
 }
 
 #[test]
-fn a_required_count_of_nothing_means_one() {
-    check("primaries -1 w 0 > unavailable 0/1; done");
+fn quorum_of_zero_is_treated_as_one() {
+    run_write_script("primaries -1 w 0 > unavailable 0/1; done");
 }
 
 #[test]
-fn an_unreachable_primary_is_hinted_once_the_write_exists_and_before_the_answer() {
-    check(
+fn unreachable_primary_is_hinted_after_first_ack() {
+    run_write_script(
         "primaries 1 2 -3 w 2 > send 1; send 2
          ack 1 > hint 3
          ack 2 > ok [1 2] hinted [3]; done",
     );
-    check(
+    run_write_script(
         "primaries 1 -2 -3 w 1 > send 1
          ack 1 > hint 2; hint 3; ok [1] hinted [2 3]; done",
     );
 }
 
 #[test]
-fn sloppy_fallbacks_stand_in_for_the_unreachable_and_count() {
-    check(
+fn sloppy_quorum_counts_fallbacks() {
+    run_write_script(
         "primaries 1 -2 -3 fallbacks 4 5 6 w 3 sloppy > send 1; send 4 for 2; send 5 for 3
          ack 5 > -
          ack 4 > -
@@ -222,8 +238,8 @@ fn sloppy_fallbacks_stand_in_for_the_unreachable_and_count() {
 }
 
 #[test]
-fn sloppy_with_too_few_fallbacks_hints_the_rest_here() {
-    check(
+fn sloppy_quorum_hints_locally_without_enough_fallbacks() {
+    run_write_script(
         "primaries 1 -2 -3 fallbacks 4 w 2 sloppy > send 1; send 4 for 2
          ack 4 > hint 3
          ack 1 > ok [1 4] hinted [2 3] fallbacks [4]; done",
@@ -231,8 +247,8 @@ fn sloppy_with_too_few_fallbacks_hints_the_rest_here() {
 }
 
 #[test]
-fn a_silent_primary_is_hinted_at_the_deadline_only() {
-    check(
+fn unresponsive_primary_is_hinted_at_deadline() {
+    run_write_script(
         "primaries 1 2 3 w 2 > send 1; send 2; send 3
          ack 1 > -
          ack 2 > ok [1 2]
@@ -242,8 +258,8 @@ fn a_silent_primary_is_hinted_at_the_deadline_only() {
 }
 
 #[test]
-fn a_late_ack_spares_the_hint_and_later_ones_are_harmless() {
-    check(
+fn no_hint_is_stored_for_primary_that_acks_late() {
+    run_write_script(
         "primaries 1 2 3 w 1 > send 1; send 2; send 3
          ack 1 > ok [1]
          ack 3 > -
@@ -254,8 +270,8 @@ fn a_late_ack_spares_the_hint_and_later_ones_are_harmless() {
 }
 
 #[test]
-fn an_ack_that_arrives_with_the_deadline_counts() {
-    check(
+fn ack_at_deadline_counts_toward_quorum() {
+    run_write_script(
         "primaries 1 2 w 2 > send 1; send 2
          ack 1 > -
          late-ack 2 > ok [1 2]; done",
@@ -263,8 +279,8 @@ fn an_ack_that_arrives_with_the_deadline_counts() {
 }
 
 #[test]
-fn duplicate_and_strange_acks_do_not_count() {
-    check(
+fn duplicate_and_unsolicited_acks_do_not_count() {
+    run_write_script(
         "primaries 1 2 -3 fallbacks 4 w 2 > send 1; send 2
          ack 1 > hint 3
          ack 1 > -
@@ -277,8 +293,8 @@ fn duplicate_and_strange_acks_do_not_count() {
 }
 
 #[test]
-fn a_primary_and_its_fallback_count_once() {
-    check(
+fn acks_from_primary_and_its_fallback_count_as_one() {
+    run_write_script(
         "primaries 1 2 3 fallbacks 4 w 3 sloppy > send 1; send 2; send 3
          lost 3 > send 4 for 3
          ack 4 > -
@@ -289,8 +305,8 @@ fn a_primary_and_its_fallback_count_once() {
 }
 
 #[test]
-fn a_primary_that_answers_after_all_makes_its_fallback_irrelevant() {
-    check(
+fn late_primary_ack_makes_fallback_unnecessary() {
+    run_write_script(
         "primaries 1 2 3 fallbacks 4 w 3 sloppy > send 1; send 2; send 3
          lost 3 > send 4 for 3
          ack 3 > -
@@ -300,8 +316,8 @@ fn a_primary_that_answers_after_all_makes_its_fallback_irrelevant() {
 }
 
 #[test]
-fn a_lost_primary_is_hinted_at_once_since_the_write_may_exist() {
-    check(
+fn disconnected_primary_is_hinted_immediately() {
+    run_write_script(
         "primaries 1 2 3 w 2 > send 1; send 2; send 3
          lost 3 > hint 3
          ack 1 > -
@@ -310,14 +326,14 @@ fn a_lost_primary_is_hinted_at_once_since_the_write_may_exist() {
 }
 
 #[test]
-fn an_unsent_primary_is_hinted_at_once_after_an_ack_but_not_before() {
-    check(
+fn hint_for_failed_send_is_stored_only_after_an_ack() {
+    run_write_script(
         "primaries 1 2 3 w 2 > send 1; send 2; send 3
          unsent 3 > -
          ack 1 > hint 3
          ack 2 > ok [1 2] hinted [3]; done",
     );
-    check(
+    run_write_script(
         "primaries 1 2 3 w 2 > send 1; send 2; send 3
          ack 1 > -
          unsent 3 > hint 3
@@ -326,18 +342,18 @@ fn an_unsent_primary_is_hinted_at_once_after_an_ack_but_not_before() {
 }
 
 #[test]
-fn only_some_refusals_are_hinted() {
-    for refusal in Refusal::ALL {
+fn rejection_reason_decides_whether_hint_is_stored() {
+    for rejection in ReplicaRejection::ALL {
         let never = ["Overloaded", "Expired", "ClockOffset", "KeyspaceDropped"];
-        let (hint, hinted) = if never.contains(&format!("{refusal:?}").as_str()) {
+        let (hint, hinted) = if never.contains(&format!("{rejection:?}").as_str()) {
             ("-", "")
         } else {
             ("hint 3", " hinted [3]")
         };
-        check(&format!(
+        run_write_script(&format!(
             "primaries 1 2 3 w 2 > send 1; send 2; send 3
              ack 1 > -
-             refuse 3 {refusal:?} > {hint}
+             reject 3 {rejection:?} > {hint}
              ack 2 > ok [1 2]{hinted}; done
              deadline > -"
         ));
@@ -345,22 +361,22 @@ fn only_some_refusals_are_hinted() {
 }
 
 #[test]
-fn sloppy_replaces_what_fails_but_never_an_overloaded_primary() {
-    check(
+fn overloaded_primary_gets_no_fallback() {
+    run_write_script(
         "primaries 1 2 3 fallbacks 4 5 w 2 sloppy > send 1; send 2; send 3
          unsent 1 > send 4 for 1
-         refuse 2 Overloaded > -
-         refuse 3 DiskFull > send 5 for 3
+         reject 2 Overloaded > -
+         reject 3 DiskFull > send 5 for 3
          ack 4 > -
          ack 5 > ok [4 5] hinted [1 3] fallbacks [4 5]; done",
     );
 }
 
 #[test]
-fn a_failing_fallback_makes_way_for_the_next_and_then_for_a_hint() {
-    check(
+fn failed_fallback_is_replaced_by_next_fallback_then_by_local_hint() {
+    run_write_script(
         "primaries 1 2 -3 fallbacks 4 5 6 w 2 sloppy > send 1; send 2; send 4 for 3
-         refuse 4 Overloaded > send 5 for 3
+         reject 4 Overloaded > send 5 for 3
          unsent 5 > send 6 for 3
          lost 6 > hint 3
          ack 1 > -
@@ -369,18 +385,18 @@ fn a_failing_fallback_makes_way_for_the_next_and_then_for_a_hint() {
 }
 
 #[test]
-fn after_the_answer_no_more_fallbacks_are_asked() {
-    check(
+fn no_fallback_is_contacted_after_response() {
+    run_write_script(
         "primaries 1 2 -3 fallbacks 4 5 w 1 sloppy > send 1; send 2; send 4 for 3
          ack 1 > ok [1]
-         refuse 4 HintNotAdmitted > hint 3
+         reject 4 HintNotAdmitted > hint 3
          lost 2 > hint 2; done",
     );
 }
 
 #[test]
-fn a_silent_fallback_leads_to_a_hint_at_the_deadline() {
-    check(
+fn unresponsive_fallback_causes_hint_at_deadline() {
+    run_write_script(
         "primaries 1 2 -3 fallbacks 4 w 2 sloppy > send 1; send 2; send 4 for 3
          ack 1 > -
          ack 2 > ok [1 2]
@@ -389,113 +405,118 @@ fn a_silent_fallback_leads_to_a_hint_at_the_deadline() {
 }
 
 #[test]
-fn refused_by_all_is_failed_and_leaves_no_hint() {
-    check(
+fn write_rejected_by_all_leaves_no_hint() {
+    run_write_script(
         "primaries 1 2 -3 w 2 > send 1; send 2
          unsent 1 > failed 0/2 unknown []
-         refuse 2 DiskFull > done
+         reject 2 DiskFull > done
          deadline > -",
     );
-    check(
+    run_write_script(
         "primaries 1 -2 -3 w 1 > send 1
-         refuse 1 DiskFull > failed 0/1 failed [1:DiskFull]; done
+         reject 1 DiskFull > failed 0/1 failed [1:DiskFull]; done
          deadline > -",
     );
-    check(
+    run_write_script(
         "primaries 1 2 3 w 1 > send 1; send 2; send 3
-         refuse 2 Storage > -
+         reject 2 Storage > -
          unsent 1 > -
-         refuse 3 Overloaded > failed 0/1 failed [2:Storage 3:Overloaded]; done",
+         reject 3 Overloaded > failed 0/1 failed [2:Storage 3:Overloaded]; done",
     );
 }
 
 #[test]
-fn a_failure_with_replies_outstanding_or_lost_is_unknown() {
-    check(
+fn failure_with_pending_or_lost_replies_has_unknown_outcome() {
+    run_write_script(
         "primaries 1 2 3 w 2 > send 1; send 2; send 3
          lost 1 > hint 1
-         refuse 2 DiskFull > hint 2; failed 0/2 unknown [2:DiskFull]
-         refuse 3 DiskFull > hint 3; done",
+         reject 2 DiskFull > hint 2; failed 0/2 unknown [2:DiskFull]
+         reject 3 DiskFull > hint 3; done",
     );
 }
 
-/// A log that failed while it took the row may show it after the next start.
+/// A replica rejects a write as `InDoubt` if its WAL failed while appending the row. The row may
+/// still appear after a restart, so the outcome must be unknown and the replica must get a hint.
 #[test]
-fn a_refusal_that_leaves_doubt_makes_a_failure_unknown_and_is_hinted() {
-    check(
+fn in_doubt_rejection_has_unknown_outcome_and_stores_hint() {
+    run_write_script(
         "primaries 1 w 1 > send 1
-         refuse 1 InDoubt > hint 1; failed 0/1 unknown [1:InDoubt]; done",
+         reject 1 InDoubt > hint 1; failed 0/1 unknown [1:InDoubt]; done",
     );
-    check(
+    run_write_script(
         "primaries 1 2 3 w 2 > send 1; send 2; send 3
-         refuse 1 InDoubt > hint 1
-         refuse 2 LogFailed > hint 2; failed 0/2 unknown [1:InDoubt 2:LogFailed]
-         refuse 3 LogFailed > hint 3; done",
+         reject 1 InDoubt > hint 1
+         reject 2 LogFailed > hint 2; failed 0/2 unknown [1:InDoubt 2:LogFailed]
+         reject 3 LogFailed > hint 3; done",
     );
 }
 
 #[test]
-fn a_failure_that_turns_out_to_exist_is_hinted_after_all() {
-    check(
+fn failed_write_is_hinted_once_a_node_may_have_applied_it() {
+    run_write_script(
         "primaries 1 2 -3 w 2 > send 1; send 2
-         refuse 1 DiskFull > failed 0/2 unknown [1:DiskFull]
+         reject 1 DiskFull > failed 0/2 unknown [1:DiskFull]
          ack 2 > hint 1; hint 3; done",
     );
-    check(
+    run_write_script(
         "primaries 1 2 -3 w 2 > send 1; send 2
-         refuse 1 DiskFull > failed 0/2 unknown [1:DiskFull]
+         reject 1 DiskFull > failed 0/2 unknown [1:DiskFull]
          deadline > hint 1; hint 2; hint 3; done",
     );
 }
 
 #[test]
-fn a_failure_after_acks_is_unknown_and_hinted() {
-    check(
+fn failure_after_acks_has_unknown_outcome_and_stores_hints() {
+    run_write_script(
         "primaries 1 2 -3 w 2 > send 1; send 2
          ack 1 > hint 3
-         refuse 2 Overloaded > failed 1/2 unknown [2:Overloaded]; done",
+         reject 2 Overloaded > failed 1/2 unknown [2:Overloaded]; done",
     );
 }
 
 #[test]
-fn a_timeout_is_unknown_and_hints_everybody_who_missed_it() {
-    check(
+fn timeout_has_unknown_outcome_and_hints_missing_primaries() {
+    run_write_script(
         "primaries 1 2 -3 w 2 > send 1; send 2
          ack 1 > hint 3
          deadline > hint 2; timeout 1/2 unknown; done",
     );
-    check(
+    run_write_script(
         "primaries 1 2 -3 w 2 > send 1; send 2
          deadline > hint 1; hint 2; hint 3; timeout 0/2 unknown; done",
     );
 }
 
 #[test]
-fn the_machine_asks_to_be_woken_at_its_deadline_until_it_is_done() {
-    let mut write = begin("primaries 1 2 w 1");
+fn write_has_next_deadline_until_it_is_done() {
+    let mut write = start_write("primaries 1 2 w 1");
     assert_eq!(write.next_deadline(), Some(DEADLINE));
     while write.poll().is_some() {}
-    write.on_ack(NodeId(1), Rank::Newest, Moment(1));
+    write.on_ack(NodeId(1), VersionRank::Newest, Moment(1));
     while write.poll().is_some() {}
-    assert_eq!(write.next_deadline(), Some(DEADLINE), "the second may yet reply");
-    write.on_ack(NodeId(2), Rank::Newest, Moment(2));
+    assert_eq!(write.next_deadline(), Some(DEADLINE), "the second replica may still reply");
+    write.on_ack(NodeId(2), VersionRank::Newest, Moment(2));
     assert_eq!(write.next_deadline(), None);
 }
 
 #[test]
-fn what_was_never_polled_is_not_sent_after_the_deadline() {
-    let mut write = begin("primaries 1 2 -3 w 2");
+fn queued_sends_are_dropped_at_deadline() {
+    let mut write = start_write("primaries 1 2 -3 w 2");
     write.on_tick(DEADLINE);
-    let error = timed_out((2, 0), Outcome::Failed);
-    assert_eq!(write.poll(), Some(WriteEffect::Answer(Err((error, None)))));
+    let error = timeout_error(2, 0, Outcome::Failed);
+    assert_eq!(write.poll(), Some(WriteEffect::Respond(Err((error, None)))));
     assert!(write.poll().is_none() && write.is_done());
 }
 
 #[test]
-fn a_fallback_that_was_not_sent_to_before_the_failure_is_left_out() {
-    let mut write = begin("primaries 1 2 fallbacks 4 w 2 sloppy");
+fn queued_fallback_send_is_canceled_on_failure() {
+    let mut write = start_write("primaries 1 2 fallbacks 4 w 2 sloppy");
     while write.poll().is_some() {}
-    let _ = [1, 2].map(|node| write.on_refusal(NodeId(node), Refusal::DiskFull, Moment(1)));
-    let answer = Some("failed 0/2 failed [1:DiskFull 2:DiskFull]");
-    assert_eq!((write.poll_text().as_deref(), write.poll(), write.is_done()), (answer, None, true));
+    let _ =
+        [1, 2].map(|node| write.on_rejection(NodeId(node), ReplicaRejection::DiskFull, Moment(1)));
+    let expected = Some("failed 0/2 failed [1:DiskFull 2:DiskFull]");
+    assert_eq!(
+        (write.poll_effect_as_text().as_deref(), write.poll(), write.is_done()),
+        (expected, None, true)
+    );
 }

@@ -1,88 +1,91 @@
-//! Quorums against their definition, over all sets of a few replicas.
+//! Property tests that check quorum calculations against their definition, over all subsets of six
+//! replicas.
 
 use proptest::prelude::*;
 
 use super::*;
 use crate::types::LogIndex;
 
-/// Replicas are the bits of a set.
-type Set = u8;
+/// A set of replicas as a bitmask, in which bit `n` stands for replica `n`.
+type ReplicaBitmask = u8;
 
 const UNIVERSE: u64 = 6;
-const ALL: Set = (1 << UNIVERSE) - 1;
+const ALL: ReplicaBitmask = (1 << UNIVERSE) - 1;
 
-fn members(set: Set) -> impl Iterator<Item = ReplicaId> {
+fn replicas_in_bitmask(set: ReplicaBitmask) -> impl Iterator<Item = ReplicaId> {
     (0..UNIVERSE).filter(move |n| set & (1 << n) != 0).map(ReplicaId)
 }
 
-fn has(set: Set, replica: ReplicaId) -> bool {
+fn contains_replica(set: ReplicaBitmask, replica: ReplicaId) -> bool {
     set & (1 << replica.0) != 0
 }
 
-fn target(voters: Set, learners: Set) -> Target {
-    let nodes = |set| members(set).map(|replica| (replica, NodeId(replica.0))).collect();
-    Target { voters: nodes(voters), learners: nodes(learners & !voters) }
+fn target_membership(voters: ReplicaBitmask, learners: ReplicaBitmask) -> TargetMembership {
+    let nodes =
+        |set| replicas_in_bitmask(set).map(|replica| (replica, NodeId(replica.0))).collect();
+    TargetMembership { voters: nodes(voters), learners: nodes(learners & !voters) }
 }
 
-/// Defines a quorum a second time, in other words: more than half of every set that decides.
-fn is_quorum(membership: &Membership, set: Set) -> bool {
-    let majority = |of: &BTreeSet<ReplicaId>| {
-        2 * of.iter().filter(|replica| has(set, **replica)).count() > of.len()
+/// Returns whether `set` contains more than half of each of the membership's voter sets. This is
+/// the reference definition of a quorum, written independently of the code under test.
+fn is_quorum(membership: &Membership, set: ReplicaBitmask) -> bool {
+    let majority = |voters: &BTreeSet<ReplicaId>| {
+        2 * voters.iter().filter(|replica| contains_replica(set, **replica)).count() > voters.len()
     };
     majority(&membership.voters)
         && (membership.outgoing.is_empty() || majority(&membership.outgoing))
 }
 
-fn quorums(membership: &Membership) -> Vec<Set> {
+fn all_quorums_of(membership: &Membership) -> Vec<ReplicaBitmask> {
     (0..=ALL).filter(|&set| is_quorum(membership, set)).collect()
 }
 
-fn all_meet(one: &Membership, other: &Membership) -> bool {
-    let others = quorums(other);
-    quorums(one).iter().all(|one| others.iter().all(|other| one & other != 0))
+fn quorums_intersect(one: &Membership, other: &Membership) -> bool {
+    let others = all_quorums_of(other);
+    all_quorums_of(one).iter().all(|one| others.iter().all(|other| one & other != 0))
 }
 
 prop_compose! {
-    fn targets()(voters in 1..=ALL, learners in 0..=ALL) -> Target {
-        target(voters, learners)
+    fn target_membership_strategy()(voters in 1..=ALL, learners in 0..=ALL) -> TargetMembership {
+        target_membership(voters, learners)
     }
 }
 
 prop_compose! {
-    fn simple()(target in targets()) -> Membership {
-        let founded = Membership::founding(target.voters.clone());
-        founded.begin_change(&target).expect("a fair target").unwrap_or(founded)
+    fn non_joint_membership_strategy()(target in target_membership_strategy()) -> Membership {
+        let initial = Membership::initial(target.voters.clone());
+        initial.next_membership_toward(&target).expect("the target is valid").unwrap_or(initial)
     }
 }
 
 prop_compose! {
-    /// Simple or joint.
-    fn memberships()(before in simple(), target in targets()) -> Membership {
-        before.begin_change(&target).expect("a fair target").unwrap_or(before)
+    /// Generates simple and joint memberships.
+    fn any_membership_strategy()(before in non_joint_membership_strategy(), target in target_membership_strategy()) -> Membership {
+        before.next_membership_toward(&target).expect("the target is valid").unwrap_or(before)
     }
 }
 
 proptest! {
     #[test]
-    fn any_two_quorums_of_one_membership_meet(membership in memberships()) {
-        prop_assert!(all_meet(&membership, &membership));
+    fn quorums_of_one_membership_intersect(membership in any_membership_strategy()) {
+        prop_assert!(quorums_intersect(&membership, &membership));
     }
 
     #[test]
-    fn quorums_meet_across_every_step_of_a_change(before in simple(), target in targets()) {
-        let Some(next) = before.begin_change(&target).expect("a fair target") else {
+    fn quorums_intersect_across_each_step_of_a_change(before in non_joint_membership_strategy(), target in target_membership_strategy()) {
+        let Some(next) = before.next_membership_toward(&target).expect("the target is valid") else {
             return Ok(());
         };
-        prop_assert!(all_meet(&before, &next));
-        let Some(after) = next.leave_joint() else { return Ok(()) };
-        prop_assert!(all_meet(&next, &after));
+        prop_assert!(quorums_intersect(&before, &next));
+        let Some(after) = next.membership_after_joint_consensus() else { return Ok(()) };
+        prop_assert!(quorums_intersect(&next, &after));
     }
 
     #[test]
-    fn a_change_arrives_at_its_target(before in simple(), target in targets()) {
-        let next = before.begin_change(&target).expect("a fair target").unwrap_or(before);
-        let after = next.leave_joint().unwrap_or_else(|| next.clone());
-        prop_assert_eq!(after.begin_change(&target), Ok(None));
+    fn membership_change_ends_at_the_target_membership(before in non_joint_membership_strategy(), target in target_membership_strategy()) {
+        let next = before.next_membership_toward(&target).expect("the target is valid").unwrap_or(before);
+        let after = next.membership_after_joint_consensus().unwrap_or_else(|| next.clone());
+        prop_assert_eq!(after.next_membership_toward(&target), Ok(None));
         for membership in [next, after] {
             let located: BTreeSet<ReplicaId> = membership.nodes.keys().copied().collect();
             prop_assert_eq!(located, membership.replicas());
@@ -90,36 +93,36 @@ proptest! {
     }
 
     #[test]
-    fn the_commit_index_is_the_highest_that_a_quorum_holds(
-        membership in memberships(),
+    fn quorum_index_is_the_highest_index_stored_by_a_quorum(
+        membership in any_membership_strategy(),
         matched in prop::collection::vec(0u64..8, UNIVERSE as usize),
     ) {
         let holders = |index: u64| (0..UNIVERSE)
             .filter(|n| matched[*n as usize] >= index)
             .fold(0, |set, n| set | (1 << n));
         let expected = (0..8).filter(|&index| is_quorum(&membership, holders(index))).max();
-        let index = membership.quorum_latest(|replica| LogIndex(matched[replica.0 as usize]));
+        let index = membership.highest_value_reached_by_quorum(|replica| LogIndex(matched[replica.0 as usize]));
         prop_assert_eq!(Some(index.0), expected);
     }
 
     #[test]
-    fn a_tally_is_what_every_completion_of_the_votes_says(
-        membership in memberships(),
+    fn vote_tally_matches_quorum_definition(
+        membership in any_membership_strategy(),
         granted in 0..=ALL,
-        refused in 0..=ALL,
+        rejected in 0..=ALL,
     ) {
-        let refused = refused & !granted;
-        let votes = |set: Set, vote: bool| members(set).map(move |replica| (replica, vote));
-        let known = votes(granted, true).chain(votes(refused, false)).collect();
-        let expected = match (is_quorum(&membership, granted), is_quorum(&membership, !refused)) {
-            (true, _) => Tally::Won,
-            (false, true) => Tally::Open,
-            (false, false) => Tally::Lost,
+        let rejected = rejected & !granted;
+        let votes = |set: ReplicaBitmask, vote: bool| replicas_in_bitmask(set).map(move |replica| (replica, vote));
+        let known = votes(granted, true).chain(votes(rejected, false)).collect();
+        let expected = match (is_quorum(&membership, granted), is_quorum(&membership, !rejected)) {
+            (true, _) => VoteResult::Won,
+            (false, true) => VoteResult::Pending,
+            (false, false) => VoteResult::Lost,
         };
-        prop_assert_eq!(membership.tally(&known), expected);
+        prop_assert_eq!(membership.tally_votes(&known), expected);
         prop_assert_eq!(
-            membership.has_quorum(|replica| has(granted, replica)),
-            expected == Tally::Won
+            membership.has_quorum(|replica| contains_replica(granted, replica)),
+            expected == VoteResult::Won
         );
     }
 }

@@ -1,260 +1,283 @@
-//! A leader's log and a follower's over a network that loses, repeats and reorders: what the
-//! leader believes is true at all times, and once the network is whole the follower catches up.
+//! Property test of replication over a network that loses, duplicates and reorders messages.
+//!
+//! The leader's [`FollowerProgress`] must always be accurate, and the follower must catch up once
+//! the network is reliable.
 
 use bytes::Bytes;
 use proptest::prelude::*;
 
 use super::*;
 use crate::protocol::raft::entry::{Entry, LogPosition, LogStart, Payload};
-use crate::protocol::raft::log::Log;
+use crate::protocol::raft::log::RaftLog;
 use crate::protocol::raft::membership::Membership;
 use crate::types::Term;
 
-const WINDOW: usize = 3;
+const MAX_APPENDS_IN_FLIGHT: usize = 3;
 
+/// A message in flight from the leader to the follower.
 #[derive(Clone, Debug)]
-enum Request {
+enum LeaderRequest {
     Append(LogPosition, Vec<Entry>),
     Heartbeat,
 }
 
+/// A message in flight from the follower to the leader.
 #[derive(Clone, Debug)]
-enum Reply {
+enum FollowerReply {
     Matches(LogIndex),
     Rejected(LogIndex, LogPosition),
-    Alive(LogIndex),
+    Heartbeat(LogIndex),
 }
 
-struct World {
-    leader: Log,
+/// A model of one leader that replicates its log to one follower over an unreliable network.
+struct ReplicationHarness {
+    leader: RaftLog,
     term: u64,
-    progress: Progress,
-    follower: Log,
-    requests: Vec<Request>,
-    replies: Vec<Reply>,
-    /// The log start that the snapshot under way brings.
+    progress: FollowerProgress,
+    follower: RaftLog,
+    requests: Vec<LeaderRequest>,
+    replies: Vec<FollowerReply>,
+    /// If a snapshot is being sent to the follower, the log position and membership that it covers.
     snapshot: Option<LogStart>,
 }
 
+/// One randomly generated action of the leader, the follower or the network.
 #[derive(Clone, Debug)]
-enum Step {
+enum ReplicationStep {
     Send,
     Heartbeat,
     Extend,
     Compact(u64),
-    /// A request arrives, and may arrive again.
-    Arrive(usize, bool),
+    /// Delivers the in-flight request that the number selects to the follower. If the flag is set,
+    /// a duplicate stays in the network.
+    DeliverRequest(usize, bool),
     LoseRequest(usize),
-    /// A reply arrives, and may arrive again.
-    Hear(usize, bool),
+    /// Delivers the in-flight reply that the number selects to the leader. If the flag is set, a
+    /// duplicate stays in the network.
+    DeliverReply(usize, bool),
     LoseReply(usize),
     Unreachable,
-    /// The snapshot under way arrives, or fails.
-    EndSnapshot(bool),
+    /// Completes the snapshot in flight, successfully if the flag is set.
+    FinishSnapshot(bool),
 }
 
-fn steps() -> impl Strategy<Value = Vec<Step>> {
+fn replication_steps_strategy() -> impl Strategy<Value = Vec<ReplicationStep>> {
     let step = prop_oneof![
-        8 => Just(Step::Send),
-        2 => Just(Step::Heartbeat),
-        3 => Just(Step::Extend),
-        1 => (0u64..20).prop_map(Step::Compact),
-        6 => (0usize..8, prop::bool::weighted(0.2)).prop_map(|(at, again)| Step::Arrive(at, again)),
-        2 => (0usize..8).prop_map(Step::LoseRequest),
-        6 => (0usize..8, prop::bool::weighted(0.2)).prop_map(|(at, again)| Step::Hear(at, again)),
-        2 => (0usize..8).prop_map(Step::LoseReply),
-        1 => Just(Step::Unreachable),
-        2 => any::<bool>().prop_map(Step::EndSnapshot),
+        8 => Just(ReplicationStep::Send),
+        2 => Just(ReplicationStep::Heartbeat),
+        3 => Just(ReplicationStep::Extend),
+        1 => (0u64..20).prop_map(ReplicationStep::Compact),
+        6 => (0usize..8, prop::bool::weighted(0.2)).prop_map(|(at, duplicate)| ReplicationStep::DeliverRequest(at, duplicate)),
+        2 => (0usize..8).prop_map(ReplicationStep::LoseRequest),
+        6 => (0usize..8, prop::bool::weighted(0.2)).prop_map(|(at, duplicate)| ReplicationStep::DeliverReply(at, duplicate)),
+        2 => (0usize..8).prop_map(ReplicationStep::LoseReply),
+        1 => Just(ReplicationStep::Unreachable),
+        2 => any::<bool>().prop_map(ReplicationStep::FinishSnapshot),
     ];
     prop::collection::vec(step, 0..80)
 }
 
-fn log(terms: &[u64]) -> Log {
+fn log_with_terms(terms: &[u64]) -> RaftLog {
     let start = LogStart {
         position: LogPosition::default(),
         membership: Membership::default(),
         membership_index: LogIndex(0),
     };
-    let mut log = Log::new(start, Vec::new());
-    terms.iter().for_each(|&term| extend(&mut log, term));
-    log.stable_to(log.last());
+    let mut log = RaftLog::new(start, Vec::new());
+    terms.iter().for_each(|&term| append_entry(&mut log, term));
+    log.mark_durable_through(log.last_position());
     log
 }
 
-fn extend(log: &mut Log, term: u64) {
+fn append_entry(log: &mut RaftLog, term: u64) {
     let payload = Payload::Command(Bytes::new());
     log.append(Entry { term: Term(term), index: log.last_index().next(), payload });
 }
 
-/// Takes a message out of the network, or a copy of it.
-fn take<T: Clone>(from: &mut Vec<T>, at: usize, copy: bool) -> Option<T> {
+/// Removes a message from the network, or clones it if `copy` is set.
+fn take_message<T: Clone>(from: &mut Vec<T>, at: usize, copy: bool) -> Option<T> {
     let at = at.checked_rem(from.len())?;
     Some(if copy { from[at].clone() } else { from.remove(at) })
 }
 
-impl World {
-    /// Both logs begin with `agreed` entries of term 1. Then the leader's has odd terms and the
-    /// follower's even ones, and a new leader's own term is above all of them.
-    fn new(agreed: usize, own: &[u64], others: &[u64]) -> World {
+impl ReplicationHarness {
+    /// Creates two logs that share `prefix_len` entries of term 1.
+    ///
+    /// After those, the leader's entries have odd terms and the follower's have even terms. The
+    /// current term is higher than all of them.
+    fn new(prefix_len: usize, leader_steps: &[u64], follower_steps: &[u64]) -> ReplicationHarness {
         let terms = |steps: &[u64], odd: u64| {
-            let behind = steps.iter().scan(2 + odd, |term, step| {
+            let suffix = steps.iter().scan(2 + odd, |term, step| {
                 *term += 2 * step;
                 Some(*term)
             });
-            [1].repeat(agreed).into_iter().chain(behind).collect::<Vec<u64>>()
+            [1].repeat(prefix_len).into_iter().chain(suffix).collect::<Vec<u64>>()
         };
-        let leader = log(&terms(own, 1));
-        World {
-            progress: Progress::new(leader.last_index().next(), WINDOW, 0),
+        let leader = log_with_terms(&terms(leader_steps, 1));
+        ReplicationHarness {
+            progress: FollowerProgress::new(leader.last_index().next(), MAX_APPENDS_IN_FLIGHT, 0),
             leader,
             term: 99,
-            follower: log(&terms(others, 0)),
+            follower: log_with_terms(&terms(follower_steps, 0)),
             requests: Vec::new(),
             replies: Vec::new(),
             snapshot: None,
         }
     }
 
-    fn step(&mut self, step: &Step) {
-        match *step {
-            Step::Send => self.send(),
-            Step::Heartbeat => self.requests.push(Request::Heartbeat),
-            Step::Extend => extend(&mut self.leader, self.term),
-            Step::Compact(index) => self.compact(LogIndex(index)),
-            Step::Arrive(at, copy) => {
-                let request = take(&mut self.requests, at, copy);
-                request.into_iter().for_each(|request| self.arrive(request));
+    fn apply_step(&mut self, event: &ReplicationStep) {
+        match *event {
+            ReplicationStep::Send => self.send_append(),
+            ReplicationStep::Heartbeat => self.requests.push(LeaderRequest::Heartbeat),
+            ReplicationStep::Extend => append_entry(&mut self.leader, self.term),
+            ReplicationStep::Compact(index) => self.compact_leader_log(LogIndex(index)),
+            ReplicationStep::DeliverRequest(at, copy) => {
+                let request = take_message(&mut self.requests, at, copy);
+                request.into_iter().for_each(|request| self.handle_request(request));
             }
-            Step::Hear(at, copy) => {
-                let reply = take(&mut self.replies, at, copy);
-                reply.into_iter().for_each(|reply| self.hear(reply));
+            ReplicationStep::DeliverReply(at, copy) => {
+                let reply = take_message(&mut self.replies, at, copy);
+                reply.into_iter().for_each(|reply| self.handle_reply(reply));
             }
-            Step::LoseRequest(at) => drop(take(&mut self.requests, at, false)),
-            Step::LoseReply(at) => drop(take(&mut self.replies, at, false)),
-            Step::Unreachable => self.progress.on_unreachable(),
-            Step::EndSnapshot(arrives) => self.end_snapshot(arrives),
+            ReplicationStep::LoseRequest(at) => drop(take_message(&mut self.requests, at, false)),
+            ReplicationStep::LoseReply(at) => drop(take_message(&mut self.replies, at, false)),
+            ReplicationStep::Unreachable => self.progress.on_unreachable(),
+            ReplicationStep::FinishSnapshot(arrives) => self.finish_snapshot(arrives),
         }
-        self.check();
+        self.check_invariants();
     }
 
-    /// As other replicas hold all of it, the leader may compact what this one lacks.
-    fn compact(&mut self, index: LogIndex) {
-        self.leader.stable_to(self.leader.last());
+    /// Compacts the leader's log. Other replicas are assumed to form the quorum, so this may
+    /// discard entries that the follower lacks.
+    fn compact_leader_log(&mut self, index: LogIndex) {
+        self.leader.mark_durable_through(self.leader.last_position());
         self.leader.commit_to(index);
         self.leader.compact(index);
     }
 
-    fn send(&mut self) {
+    fn send_append(&mut self) {
         let next = self.progress.next;
-        let idle = self.progress.state == State::Replicate && next > self.leader.last_index();
-        if idle || !self.progress.may_send() {
+        let idle =
+            self.progress.state == ProgressState::Replicate && next > self.leader.last_index();
+        if idle || !self.progress.can_send_append() {
             return;
         }
         let previous = LogIndex(next.0 - 1);
-        let known = self.leader.term_at(previous).zip(self.leader.slice(next, 70));
+        let known = self.leader.term_at(previous).zip(self.leader.entries_up_to_size(next, 70));
         let Some((term, entries)) = known else {
-            let start = self.leader.start().index;
-            self.progress.begin_snapshot(start);
-            self.snapshot = self.leader.start_at(start);
+            let start = self.leader.start_position().index;
+            self.progress.start_snapshot(start);
+            self.snapshot = self.leader.log_start_at(start);
             return;
         };
-        self.progress.on_sent(entries.last().map_or(previous, |last| last.index));
-        self.requests.push(Request::Append(LogPosition { index: previous, term }, entries));
+        self.progress.on_append_sent(entries.last().map_or(previous, |last| last.index));
+        self.requests.push(LeaderRequest::Append(LogPosition { index: previous, term }, entries));
     }
 
-    fn arrive(&mut self, request: Request) {
+    fn handle_request(&mut self, request: LeaderRequest) {
         let reply = match request {
-            Request::Heartbeat => Reply::Alive(self.follower.last_index()),
-            Request::Append(previous, entries) => {
+            LeaderRequest::Heartbeat => FollowerReply::Heartbeat(self.follower.last_index()),
+            LeaderRequest::Append(previous, entries) => {
                 match self.follower.try_append(previous, &entries) {
-                    Ok(index) => Reply::Matches(index),
-                    Err(hint) => Reply::Rejected(previous.index, hint),
+                    Ok(index) => FollowerReply::Matches(index),
+                    Err(hint) => FollowerReply::Rejected(previous.index, hint),
                 }
             }
         };
         self.replies.push(reply);
     }
 
-    fn hear(&mut self, reply: Reply) {
+    fn handle_reply(&mut self, reply: FollowerReply) {
         match reply {
-            Reply::Alive(last) => self.progress.on_heartbeat_reply(0, last),
-            Reply::Matches(index) => drop(self.progress.on_matched(index, 0)),
-            Reply::Rejected(previous, hint) => {
-                self.progress.on_rejected(previous, self.leader.find_conflict(hint).next());
+            FollowerReply::Heartbeat(last) => self.progress.on_heartbeat_reply(0, last),
+            FollowerReply::Matches(index) => drop(self.progress.on_append_accepted(index, 0)),
+            FollowerReply::Rejected(previous, hint) => {
+                self.progress.on_append_rejected(
+                    previous,
+                    self.leader.highest_possible_match_index(hint).next(),
+                );
             }
         }
     }
 
-    fn end_snapshot(&mut self, arrives: bool) {
+    fn finish_snapshot(&mut self, arrives: bool) {
         let Some(snapshot) = self.snapshot.take() else { return };
         let through = snapshot.position.index;
         if arrives {
-            self.follower.reset(snapshot);
+            self.follower.reset_to_snapshot(snapshot);
         }
-        self.progress.end_snapshot(arrives.then_some(through));
+        self.progress.finish_snapshot(arrives.then_some(through));
     }
 
-    fn check(&self) {
+    fn check_invariants(&self) {
         let progress = &self.progress;
         let matched = progress.matched;
         assert!(matched < progress.next && progress.next <= self.leader.last_index().next());
         let in_flight: Vec<LogIndex> = progress.in_flight.iter().copied().collect();
-        assert!(in_flight.len() <= WINDOW && in_flight.is_sorted_by(|one, other| one < other));
+        assert!(
+            in_flight.len() <= MAX_APPENDS_IN_FLIGHT
+                && in_flight.is_sorted_by(|one, other| one < other)
+        );
         assert!(in_flight.iter().all(|&last| last > matched && last < progress.next));
-        assert!(in_flight.is_empty() || progress.state == State::Replicate);
-        if let (Some(own), Some(other)) =
+        assert!(in_flight.is_empty() || progress.state == ProgressState::Replicate);
+        if let (Some(leader_term), Some(follower_term)) =
             (self.leader.term_at(matched), self.follower.term_at(matched))
         {
-            assert_eq!(own, other, "{matched} is said to match");
+            assert_eq!(leader_term, follower_term, "the logs differ at match index {matched}");
         }
-        assert!(self.follower.last_index() >= matched, "{matched} was taken back");
+        assert!(
+            self.follower.last_index() >= matched,
+            "the follower lost acknowledged entry {matched}"
+        );
     }
 
-    /// One interval of heartbeats in which everything arrives, in order.
-    fn whole_interval(&mut self) {
-        self.step(&Step::Heartbeat);
-        self.step(&Step::EndSnapshot(true));
+    /// Runs one heartbeat interval in which all messages are delivered in order.
+    fn run_heartbeat_interval_without_faults(&mut self) {
+        self.apply_step(&ReplicationStep::Heartbeat);
+        self.apply_step(&ReplicationStep::FinishSnapshot(true));
         loop {
-            (0..WINDOW).for_each(|_| self.step(&Step::Send));
+            (0..MAX_APPENDS_IN_FLIGHT).for_each(|_| self.apply_step(&ReplicationStep::Send));
             if self.requests.is_empty() && self.replies.is_empty() {
                 break;
             }
             while !self.requests.is_empty() {
-                self.step(&Step::Arrive(0, false));
+                self.apply_step(&ReplicationStep::DeliverRequest(0, false));
             }
             while !self.replies.is_empty() {
-                self.step(&Step::Hear(0, false));
+                self.apply_step(&ReplicationStep::DeliverReply(0, false));
             }
         }
     }
 }
 
 prop_compose! {
-    fn worlds()(
-        agreed in 0usize..6,
-        own in prop::collection::vec(0u64..2, 0..6),
-        others in prop::collection::vec(0u64..2, 0..6),
+    fn diverging_logs_strategy()(
+        prefix_len in 0usize..6,
+        leader_steps in prop::collection::vec(0u64..2, 0..6),
+        follower_steps in prop::collection::vec(0u64..2, 0..6),
     ) -> (usize, Vec<u64>, Vec<u64>) {
-        (agreed, own, others)
+        (prefix_len, leader_steps, follower_steps)
     }
 }
 
 proptest! {
     #[test]
-    fn a_follower_catches_up_once_messages_arrive(
-        (agreed, own, others) in worlds(),
-        steps in steps(),
+    fn follower_catches_up_once_network_is_reliable(
+        (prefix_len, leader_steps, follower_steps) in diverging_logs_strategy(),
+        steps in replication_steps_strategy(),
     ) {
-        let mut world = World::new(agreed, &own, &others);
-        extend(&mut world.leader, world.term);
-        steps.iter().for_each(|step| world.step(step));
-        // What is under way is lost, a snapshot too: the least that may be hoped for.
-        world.requests.clear();
-        world.replies.clear();
-        world.step(&Step::EndSnapshot(false));
-        // Two for an append to be given up, one to probe, one to ask for a snapshot, one behind it.
-        (0..5).for_each(|_| world.whole_interval());
-        prop_assert_eq!(world.progress.matched, world.leader.last_index());
-        prop_assert_eq!(world.follower.last(), world.leader.last());
+        let mut harness = ReplicationHarness::new(prefix_len, &leader_steps, &follower_steps);
+        append_entry(&mut harness.leader, harness.term);
+        steps.iter().for_each(|step| harness.apply_step(step));
+        // Worst case: everything in flight is lost, including a snapshot.
+        harness.requests.clear();
+        harness.replies.clear();
+        harness.apply_step(&ReplicationStep::FinishSnapshot(false));
+        // Five heartbeat intervals must be enough for the follower to catch up: two to detect a
+        // lost append, one to probe, one to request a snapshot, and one to replicate the entries
+        // after it.
+        (0..5).for_each(|_| harness.run_heartbeat_interval_without_faults());
+        prop_assert_eq!(harness.progress.matched, harness.leader.last_index());
+        prop_assert_eq!(harness.follower.last_position(), harness.leader.last_position());
     }
 }

@@ -4,118 +4,131 @@ use proptest::prelude::*;
 
 use super::*;
 
-fn served(tokens: &[u64], index: u64) -> Vec<ReadState> {
-    tokens.iter().map(|&token| ReadState { token, index: LogIndex(index) }).collect()
+fn confirmed_reads_at_index(tokens: &[u64], index: u64) -> Vec<ConfirmedRead> {
+    tokens.iter().map(|&token| ConfirmedRead { token, index: LogIndex(index) }).collect()
 }
 
-fn queue(tokens: &[u64]) -> ReadQueue {
+fn queue_with_reads(tokens: &[u64]) -> ReadQueue {
     let mut queue = ReadQueue::default();
     tokens.iter().for_each(|&token| queue.push(token));
     queue
 }
 
 #[test]
-fn reads_that_wait_share_a_round_and_its_commit_index() {
-    // Section 6.4.
-    let mut queue = queue(&[1, 2]);
-    assert!(queue.wants_round() && queue.begin(7, LogIndex(40)));
-    assert!(!queue.wants_round() && !queue.is_empty());
-    assert_eq!(queue.confirm(7), served(&[1, 2], 40));
+fn waiting_reads_share_one_heartbeat_round_and_read_index() {
+    // All reads that are waiting when a heartbeat round starts are confirmed by that round (Ongaro
+    // 2014, section 6.4).
+    let mut queue = queue_with_reads(&[1, 2]);
+    assert!(queue.needs_heartbeat_round() && queue.assign_waiting_reads_to_round(7, LogIndex(40)));
+    assert!(!queue.needs_heartbeat_round() && !queue.is_empty());
+    assert_eq!(queue.confirm_reads_through_round(7), confirmed_reads_at_index(&[1, 2], 40));
     assert!(queue.is_empty());
-    assert_eq!(queue.confirm(7), []);
+    assert_eq!(queue.confirm_reads_through_round(7), []);
 }
 
 #[test]
-fn a_round_begun_before_proves_nothing_and_one_begun_later_does() {
-    let mut queue = queue(&[1]);
-    queue.begin(7, LogIndex(40));
-    assert_eq!(queue.confirm(6), []);
-    assert_eq!(queue.confirm(8), served(&[1], 40));
+fn earlier_heartbeat_round_does_not_confirm_read() {
+    let mut queue = queue_with_reads(&[1]);
+    queue.assign_waiting_reads_to_round(7, LogIndex(40));
+    assert_eq!(queue.confirm_reads_through_round(6), []);
+    assert_eq!(queue.confirm_reads_through_round(8), confirmed_reads_at_index(&[1], 40));
 }
 
 #[test]
-fn reads_that_come_during_a_round_gather_for_the_next() {
-    let mut queue = queue(&[1]);
-    queue.begin(7, LogIndex(40));
+fn reads_arriving_during_a_heartbeat_round_wait_for_the_next() {
+    let mut queue = queue_with_reads(&[1]);
+    queue.assign_waiting_reads_to_round(7, LogIndex(40));
     queue.push(2);
     queue.push(3);
-    assert!(!queue.wants_round() && !queue.begin(8, LogIndex(41)), "one is under way");
-    assert_eq!(queue.confirm(8), served(&[1], 40), "2 and 3 came after round 7 began");
-    assert!(queue.wants_round() && queue.begin(9, LogIndex(42)));
-    assert_eq!(queue.confirm(9), served(&[2, 3], 42));
+    assert!(
+        !queue.needs_heartbeat_round() && !queue.assign_waiting_reads_to_round(8, LogIndex(41)),
+        "a batch is already in flight"
+    );
+    assert_eq!(
+        queue.confirm_reads_through_round(8),
+        confirmed_reads_at_index(&[1], 40),
+        "reads 2 and 3 arrived after round 7 started"
+    );
+    assert!(queue.needs_heartbeat_round() && queue.assign_waiting_reads_to_round(9, LogIndex(42)));
+    assert_eq!(queue.confirm_reads_through_round(9), confirmed_reads_at_index(&[2, 3], 42));
 }
 
 #[test]
-fn a_round_without_reads_is_none_of_theirs() {
+fn heartbeat_round_started_before_read_does_not_confirm_it() {
     let mut queue = ReadQueue::default();
-    assert!(!queue.wants_round() && !queue.begin(7, LogIndex(40)));
+    assert!(
+        !queue.needs_heartbeat_round() && !queue.assign_waiting_reads_to_round(7, LogIndex(40))
+    );
     queue.push(1);
-    assert_eq!(queue.confirm(7), [], "the read came after round 7 began");
+    assert_eq!(queue.confirm_reads_through_round(7), [], "the read arrived after round 7 started");
 }
 
 #[test]
-fn all_reads_are_given_back_when_leadership_is_lost() {
-    let mut queue = queue(&[1, 2]);
-    queue.begin(7, LogIndex(40));
+fn take_all_returns_every_pending_read() {
+    let mut queue = queue_with_reads(&[1, 2]);
+    queue.assign_waiting_reads_to_round(7, LogIndex(40));
     queue.push(3);
     assert_eq!(queue.take_all(), [1, 2, 3]);
     assert!(queue.is_empty());
-    assert_eq!((queue.confirm(9), queue.take_all()), (vec![], vec![]));
+    assert_eq!((queue.confirm_reads_through_round(9), queue.take_all()), (vec![], vec![]));
 }
 
+/// One randomly generated operation on the read queue.
 #[derive(Clone, Copy, Debug)]
-enum Step {
+enum ReadQueueStep {
     Push,
-    Begin,
-    /// Confirms a round so many before the latest.
+    StartRound,
+    /// A quorum confirms an earlier heartbeat round. The value is how many rounds before the latest
+    /// one it started.
     Confirm(u64),
-    Lose,
+    LoseLeadership,
 }
 
-fn steps() -> impl Strategy<Value = Vec<Step>> {
+fn read_queue_steps_strategy() -> impl Strategy<Value = Vec<ReadQueueStep>> {
     let step = prop_oneof![
-        4 => Just(Step::Push),
-        3 => Just(Step::Begin),
-        3 => (0u64..4).prop_map(Step::Confirm),
-        1 => Just(Step::Lose),
+        4 => Just(ReadQueueStep::Push),
+        3 => Just(ReadQueueStep::StartRound),
+        3 => (0u64..4).prop_map(ReadQueueStep::Confirm),
+        1 => Just(ReadQueueStep::LoseLeadership),
     ];
     prop::collection::vec(step, 1..60)
 }
 
 proptest! {
     #[test]
-    fn a_read_is_served_once_and_by_a_round_begun_after_it_came(steps in steps()) {
+    fn each_read_is_confirmed_once_by_a_later_heartbeat_round(steps in read_queue_steps_strategy()) {
         let mut queue = ReadQueue::default();
         let mut round = 0u64;
         let mut next_token = 0u64;
-        // The last round begun before each read that is not served.
-        let mut came: BTreeMap<u64, u64> = BTreeMap::new();
+        // For each pending read, the last heartbeat round that started before the read arrived.
+        let mut arrivals: BTreeMap<u64, u64> = BTreeMap::new();
         for step in steps {
             match step {
-                Step::Push => {
+                ReadQueueStep::Push => {
                     next_token += 1;
-                    came.insert(next_token, round);
+                    arrivals.insert(next_token, round);
                     queue.push(next_token);
                 }
-                // The commit index of a round is ten times its number here.
-                Step::Begin => {
+                // In this test, the commit index at the start of each heartbeat round is ten times
+                // the round's number.
+                ReadQueueStep::StartRound => {
                     round += 1;
-                    queue.begin(round, LogIndex(10 * round));
+                    queue.assign_waiting_reads_to_round(round, LogIndex(10 * round));
                 }
-                Step::Confirm(before) => {
+                ReadQueueStep::Confirm(before) => {
                     let confirmed = round.saturating_sub(before);
-                    for ReadState { token, index } in queue.confirm(confirmed) {
-                        let came = came.remove(&token).expect("served once");
-                        let begun = index.0 / 10;
-                        prop_assert!(came < begun && begun <= confirmed);
+                    for ConfirmedRead { token, index } in queue.confirm_reads_through_round(confirmed) {
+                        let arrival_round = arrivals.remove(&token).expect("each read is served once");
+                        let read_round = index.0 / 10;
+                        prop_assert!(arrival_round < read_round && read_round <= confirmed);
                     }
                 }
-                Step::Lose => {
-                    let open: Vec<u64> = std::mem::take(&mut came).into_keys().collect();
-                    prop_assert_eq!(queue.take_all(), open);
+                ReadQueueStep::LoseLeadership => {
+                    let pending: Vec<u64> = std::mem::take(&mut arrivals).into_keys().collect();
+                    prop_assert_eq!(queue.take_all(), pending);
                 }
             }
-            prop_assert_eq!(queue.is_empty(), came.is_empty());
+            prop_assert_eq!(queue.is_empty(), arrivals.is_empty());
         }
     }
 }

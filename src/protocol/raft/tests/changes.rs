@@ -1,189 +1,203 @@
-//! Changes of the membership (Ongaro 2014, chapter 4).
+//! Tests of membership changes (Ongaro 2014, chapter 4).
 
-use super::group::Group;
+use super::group::TestGroup;
 use super::*;
-use crate::protocol::raft::OrderError;
+use crate::protocol::raft::LeaderRequestError;
 
-fn change(raft: &mut Raft, to: Target) -> Option<LogPosition> {
+fn propose_membership_change(raft: &mut Raft, to: TargetMembership) -> Option<LogPosition> {
     let expected = raft.log().membership_index();
     raft.propose_membership(&to, expected).unwrap()
 }
 
-/// A leader of three in term 2, with an entry of its own term committed.
-fn established() -> Raft {
-    let mut raft = replica(&[1]);
-    lead(&mut raft);
-    tell(&mut raft, 2, 2, matches(2));
+/// Returns the leader of three voters in term 2, with its no-op entry committed.
+fn established_leader() -> Raft {
+    let mut raft = replica_with_log_terms(&[1]);
+    elect_as_leader(&mut raft);
+    deliver_and_collect_replies(&mut raft, 2, 2, accepted_append_reply(2));
     raft
 }
 
-/// Lets heartbeats tell everybody what is committed.
-fn spread(group: &mut Group) {
-    for _ in 0..2 * ELECTION {
+/// Runs the group long enough for heartbeats to propagate the commit index.
+fn propagate_commit(group: &mut TestGroup) {
+    for _ in 0..2 * ELECTION_TICKS {
         group.tick();
-        group.settle();
+        group.run_until_idle();
     }
 }
 
 #[test]
-fn a_change_needs_an_established_leader_that_is_not_leaving() {
-    let to = target(&[1, 2, 3, 4], &[]);
-    let mut raft = replica(&[1]);
-    let founding = LogIndex(0);
-    let refused = Err(OrderError::NotLeader { leader: None });
-    assert_eq!(raft.propose_membership(&to, founding), refused);
-    let term = lead(&mut raft);
-    let refused = Err(OrderError::NotEstablished);
-    assert_eq!(raft.propose_membership(&to, founding), refused);
-    tell(&mut raft, 2, term, matches(2));
+fn membership_change_requires_commit_in_current_term_and_no_leadership_transfer() {
+    let to = target_membership(&[1, 2, 3, 4], &[]);
+    let mut raft = replica_with_log_terms(&[1]);
+    let initial_index = LogIndex(0);
+    let expected_error = Err(LeaderRequestError::NotLeader { leader: None });
+    assert_eq!(raft.propose_membership(&to, initial_index), expected_error);
+    let term = elect_as_leader(&mut raft);
+    let expected_error = Err(LeaderRequestError::NoCommitInTerm);
+    assert_eq!(raft.propose_membership(&to, initial_index), expected_error);
+    deliver_and_collect_replies(&mut raft, 2, term, accepted_append_reply(2));
     raft.transfer_leader(id(3), false).unwrap();
-    let refused = Err(OrderError::Transferring);
-    assert_eq!(raft.propose_membership(&to, founding), refused);
+    let expected_error = Err(LeaderRequestError::Transferring);
+    assert_eq!(raft.propose_membership(&to, initial_index), expected_error);
 }
 
 #[test]
-fn one_change_at_a_time_and_none_that_was_meant_for_another_membership() {
-    let mut raft = established();
-    let to = target(&[1, 2, 3], &[4]);
+fn concurrent_and_stale_membership_changes_are_rejected() {
+    let mut raft = established_leader();
+    let to = target_membership(&[1, 2, 3], &[4]);
     let expected = LogIndex(1);
-    let in_force = LogIndex(0);
-    let refused = Err(OrderError::Stale { expected, in_force });
-    assert_eq!(raft.propose_membership(&to, expected), refused);
-    assert_eq!(change(&mut raft, target(&[1, 2, 3], &[])), None, "nothing to change");
+    let current = LogIndex(0);
+    let expected_error = Err(LeaderRequestError::StaleMembership { expected, current });
+    assert_eq!(raft.propose_membership(&to, expected), expected_error);
+    assert_eq!(
+        propose_membership_change(&mut raft, target_membership(&[1, 2, 3], &[])),
+        None,
+        "nothing to change"
+    );
 
-    assert_eq!(change(&mut raft, to.clone()), Some(at(3, 2)));
+    assert_eq!(propose_membership_change(&mut raft, to.clone()), Some(log_position(3, 2)));
     assert_eq!(raft.log().membership(), &membership(&[1, 2, 3], &[4]));
     let expected = LogIndex(0);
-    let in_force = LogIndex(3);
-    let refused = Err(OrderError::Stale { expected, in_force });
-    assert_eq!(raft.propose_membership(&to, expected), refused);
-    let refused = Err(OrderError::Uncommitted { index: in_force });
-    assert_eq!(raft.propose_membership(&to, in_force), refused);
-    settle(&mut raft);
-    tell(&mut raft, 2, 2, matches(3));
-    assert_eq!(change(&mut raft, target(&[1, 2, 3, 4], &[])), Some(at(4, 2)));
+    let current = LogIndex(3);
+    let expected_error = Err(LeaderRequestError::StaleMembership { expected, current });
+    assert_eq!(raft.propose_membership(&to, expected), expected_error);
+    let expected_error = Err(LeaderRequestError::ChangeUncommitted { index: current });
+    assert_eq!(raft.propose_membership(&to, current), expected_error);
+    run_until_idle(&mut raft);
+    deliver_and_collect_replies(&mut raft, 2, 2, accepted_append_reply(3));
+    assert_eq!(
+        propose_membership_change(&mut raft, target_membership(&[1, 2, 3, 4], &[])),
+        Some(log_position(4, 2))
+    );
 }
 
 #[test]
-fn a_membership_that_no_group_can_have_is_refused() {
-    let mut raft = established();
-    let refused = Err(OrderError::NoVoters);
-    assert_eq!(raft.propose_membership(&target(&[], &[1]), LogIndex(0)), refused);
+fn invalid_target_membership_is_rejected() {
+    let mut raft = established_leader();
+    let expected_error = Err(LeaderRequestError::NoVoters);
+    assert_eq!(raft.propose_membership(&target_membership(&[], &[1]), LogIndex(0)), expected_error);
 }
 
 #[test]
-fn a_new_replica_is_in_force_at_once_and_is_sent_everything() {
-    let mut raft = established();
-    change(&mut raft, target(&[1, 2, 3, 4], &[]));
-    settle(&mut raft);
-    // Of four voters, three are a majority.
-    tell(&mut raft, 2, 2, matches(3));
-    assert_eq!(raft.commit(), LogIndex(2));
-    let sent = tell(&mut raft, 4, 2, rejected(3, at(0, 0)));
-    assert!(matches!(&sent[0].body, Body::Append(append) if append.previous == at(0, 0)));
-    tell(&mut raft, 4, 2, matches(3));
-    assert_eq!(raft.commit(), LogIndex(3));
+fn added_voter_counts_toward_quorum_immediately_and_receives_log() {
+    let mut raft = established_leader();
+    propose_membership_change(&mut raft, target_membership(&[1, 2, 3, 4], &[]));
+    run_until_idle(&mut raft);
+    // A majority of four voters is three.
+    deliver_and_collect_replies(&mut raft, 2, 2, accepted_append_reply(3));
+    assert_eq!(raft.commit_index(), LogIndex(2));
+    let sent =
+        deliver_and_collect_replies(&mut raft, 4, 2, rejected_append_reply(3, log_position(0, 0)));
+    assert!(matches!(&sent[0].body, Body::Append(append) if append.previous == log_position(0, 0)));
+    deliver_and_collect_replies(&mut raft, 4, 2, accepted_append_reply(3));
+    assert_eq!(raft.commit_index(), LogIndex(3));
 }
 
 #[test]
-fn a_joint_membership_commits_by_both_majorities_and_is_left_by_itself() {
-    let mut raft = established();
-    change(&mut raft, target(&[1, 4, 5], &[]));
+fn joint_consensus_needs_both_majorities_and_ends_automatically() {
+    let mut raft = established_leader();
+    propose_membership_change(&mut raft, target_membership(&[1, 4, 5], &[]));
     assert!(raft.log().membership().is_joint());
-    settle(&mut raft);
-    tell(&mut raft, 4, 2, matches(3));
-    assert_eq!(raft.commit(), LogIndex(2), "a majority of the new voters alone");
-    tell(&mut raft, 5, 2, matches(3));
-    assert_eq!(raft.commit(), LogIndex(2), "all of the new voters alone");
+    run_until_idle(&mut raft);
+    deliver_and_collect_replies(&mut raft, 4, 2, accepted_append_reply(3));
+    assert_eq!(raft.commit_index(), LogIndex(2), "only a majority of the new voters has the entry");
+    deliver_and_collect_replies(&mut raft, 5, 2, accepted_append_reply(3));
+    assert_eq!(raft.commit_index(), LogIndex(2), "only the new voters have the entry");
     let expected = raft.log().membership_index();
-    let refused = Err(OrderError::Uncommitted { index: expected });
-    assert_eq!(raft.propose_membership(&target(&[1], &[]), expected), refused);
+    let expected_error = Err(LeaderRequestError::ChangeUncommitted { index: expected });
+    assert_eq!(raft.propose_membership(&target_membership(&[1], &[]), expected), expected_error);
 
-    tell(&mut raft, 2, 2, matches(3));
-    assert_eq!(raft.commit(), LogIndex(3));
+    deliver_and_collect_replies(&mut raft, 2, 2, accepted_append_reply(3));
+    assert_eq!(raft.commit_index(), LogIndex(3));
     assert_eq!(raft.log().membership(), &membership(&[1, 4, 5], &[]));
-    assert_eq!((raft.log().membership_index(), raft.commit()), (LogIndex(4), LogIndex(3)));
-    // The old voters count no more.
-    tell(&mut raft, 2, 2, matches(4));
-    assert_eq!(raft.commit(), LogIndex(3));
-    tell(&mut raft, 5, 2, matches(4));
-    assert_eq!(raft.commit(), LogIndex(4));
+    assert_eq!((raft.log().membership_index(), raft.commit_index()), (LogIndex(4), LogIndex(3)));
+    // The group has left joint consensus, so acknowledgments from the removed voters no longer
+    // count.
+    deliver_and_collect_replies(&mut raft, 2, 2, accepted_append_reply(4));
+    assert_eq!(raft.commit_index(), LogIndex(3));
+    deliver_and_collect_replies(&mut raft, 5, 2, accepted_append_reply(4));
+    assert_eq!(raft.commit_index(), LogIndex(4));
 }
 
 #[test]
-fn the_old_majority_alone_does_not_commit_a_joint_membership() {
-    let mut raft = established();
-    change(&mut raft, target(&[4, 5, 6], &[]));
-    settle(&mut raft);
+fn old_majority_cannot_commit_joint_membership() {
+    let mut raft = established_leader();
+    propose_membership_change(&mut raft, target_membership(&[4, 5, 6], &[]));
+    run_until_idle(&mut raft);
     for from in [2, 3, 4] {
-        tell(&mut raft, from, 2, matches(3));
-        assert_eq!(raft.commit(), LogIndex(2));
+        deliver_and_collect_replies(&mut raft, from, 2, accepted_append_reply(3));
+        assert_eq!(raft.commit_index(), LogIndex(2));
     }
-    tell(&mut raft, 6, 2, matches(3));
-    assert_eq!(raft.commit(), LogIndex(3));
-    // The leader is no voter any more and leads until that is committed.
+    deliver_and_collect_replies(&mut raft, 6, 2, accepted_append_reply(3));
+    assert_eq!(raft.commit_index(), LogIndex(3));
+    // The leader is no longer a voter, but keeps leading until its removal is committed.
     assert!(raft.is_leader());
     for (from, leads) in [(4, true), (2, true), (5, false)] {
-        tell(&mut raft, from, 2, matches(4));
+        deliver_and_collect_replies(&mut raft, from, 2, accepted_append_reply(4));
         assert_eq!(raft.is_leader(), leads, "{from}");
     }
-    assert_eq!(raft.commit(), LogIndex(4));
+    assert_eq!(raft.commit_index(), LogIndex(4));
 }
 
 #[test]
-fn a_new_leader_leaves_the_joint_membership_that_it_finds() {
+fn new_leader_completes_inherited_joint_consensus() {
     let mut joint = membership(&[1, 4, 5], &[]);
     joint.outgoing = [1, 2, 3].map(id).into();
-    let mut state = restored(membership(&[1, 2, 3], &[]), &[1]);
+    let mut state = restored_state(membership(&[1, 2, 3], &[]), &[1]);
     let payload = Payload::Membership(joint);
     state.entries.push(Entry { term: Term(1), index: LogIndex(2), payload });
-    let mut raft = Raft::new(id(1), options(), state, 7, 0);
-    raft.tick(raft.deadline());
+    let mut raft = Raft::new(id(1), test_raft_options(), state, 7, 0);
+    raft.tick(raft.next_timer_deadline());
     for pre_vote in [true, false] {
         for from in [2, 4] {
-            tell(&mut raft, from, 2, Body::VoteReply { pre_vote, granted: true });
+            deliver_and_collect_replies(
+                &mut raft,
+                from,
+                2,
+                Body::VoteReply { pre_vote, granted: true },
+            );
         }
     }
-    tell(&mut raft, 2, 2, matches(3));
+    deliver_and_collect_replies(&mut raft, 2, 2, accepted_append_reply(3));
     assert!(raft.log().membership().is_joint());
-    tell(&mut raft, 4, 2, matches(3));
+    deliver_and_collect_replies(&mut raft, 4, 2, accepted_append_reply(3));
     assert_eq!(raft.log().membership(), &membership(&[1, 4, 5], &[]));
 }
 
 #[test]
-fn a_group_moves_to_other_replicas_and_serves_on() {
-    let mut group = Group::new(&[1, 2, 3], &[4, 5, 6], options(), 1);
-    let leader = group.elect();
+fn group_stays_available_after_replacing_all_voters() {
+    let mut group = TestGroup::new(&[1, 2, 3], &[4, 5, 6], test_raft_options(), 1);
+    let leader = group.run_until_leader_is_elected();
     group.raft(leader).propose(Bytes::from_static(b"before")).unwrap();
-    group.settle();
-    change(group.raft(leader), target(&[4, 5, 6], &[]));
-    group.settle();
-    // The old leader has stepped down and nobody of the old voters stands again.
-    spread(&mut group);
-    spread(&mut group);
-    let leader = group.elect();
+    group.run_until_idle();
+    propose_membership_change(group.raft(leader), target_membership(&[4, 5, 6], &[]));
+    group.run_until_idle();
+    // The old leader has stepped down, and none of the old voters starts an election.
+    propagate_commit(&mut group);
+    propagate_commit(&mut group);
+    let leader = group.run_until_leader_is_elected();
     assert!(leader > 3);
     group.raft(leader).propose(Bytes::from_static(b"after")).unwrap();
-    group.settle();
-    spread(&mut group);
-    assert_eq!(group.commands(), ["before", "after"]);
-    group.check_converged();
+    group.run_until_idle();
+    propagate_commit(&mut group);
+    assert_eq!(group.committed_commands(), ["before", "after"]);
+    group.assert_all_replicas_converged();
 }
 
 #[test]
-fn a_removed_replica_does_not_disturb_the_others() {
-    let mut group = Group::calm(&[1, 2, 3]);
-    let leader = group.elect();
-    let removed = group.numbers().into_iter().find(|&number| number != leader).unwrap();
-    let staying: Vec<u64> = group.numbers().into_iter().filter(|&n| n != removed).collect();
-    // It hears nothing of its removal.
-    group.cut.extend(staying.iter().map(|&number| (number, removed)));
-    change(group.raft(leader), target(&staying, &[]));
-    group.settle();
-    group.cut.clear();
+fn removed_replica_does_not_disrupt_group() {
+    let mut group = TestGroup::with_voters(&[1, 2, 3]);
+    let leader = group.run_until_leader_is_elected();
+    let removed = group.replica_ids().into_iter().find(|&number| number != leader).unwrap();
+    let remaining: Vec<u64> = group.replica_ids().into_iter().filter(|&n| n != removed).collect();
+    // Partition the replica so that it never learns of its removal.
+    group.blocked_links.extend(remaining.iter().map(|&number| (number, removed)));
+    propose_membership_change(group.raft(leader), target_membership(&remaining, &[]));
+    group.run_until_idle();
+    group.blocked_links.clear();
     let term = group.raft(leader).term();
     for _ in 0..10 {
-        spread(&mut group);
+        propagate_commit(&mut group);
     }
-    assert_eq!((group.leading(), group.raft(leader).term()), (vec![leader], term));
+    assert_eq!((group.current_leaders(), group.raft(leader).term()), (vec![leader], term));
 }

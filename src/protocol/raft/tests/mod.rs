@@ -1,4 +1,5 @@
-//! Tests of the core: rule by rule on single replicas, and a small group under random faults.
+//! Tests of the Raft core: individual rules on a single replica, and a small group under random
+//! faults.
 
 mod appends;
 mod changes;
@@ -16,26 +17,28 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use crate::protocol::raft::entry::{Entry, HardState, LogPosition, LogStart, Payload, Restored};
-use crate::protocol::raft::membership::{Membership, Target};
+use crate::protocol::raft::entry::{
+    Entry, HardState, LogPosition, LogStart, Payload, RestoredState,
+};
+use crate::protocol::raft::membership::{Membership, TargetMembership};
 use crate::protocol::raft::message::{
     Append, AppendOutcome, AppendReply, Body, Heartbeat, Message, Vote,
 };
-use crate::protocol::raft::progress::Progress;
-use crate::protocol::raft::replica::{Options, Raft, State};
+use crate::protocol::raft::progress::FollowerProgress;
+use crate::protocol::raft::replica::{Raft, RaftOptions, RoleState};
 use crate::types::{LogIndex, NodeId, ReplicaId, Term};
 
-/// Ticks of an election timeout in these tests.
-const ELECTION: u64 = 10;
-const TIMEOUT_NOW: Body = Body::TimeoutNow { ordered: false };
+/// The election timeout used by these tests.
+const ELECTION_TICKS: u64 = 10;
+const TIMEOUT_NOW: Body = Body::TimeoutNow { manual: false };
 
-fn options() -> Options {
-    Options {
-        election_ticks: ELECTION,
+fn test_raft_options() -> RaftOptions {
+    RaftOptions {
+        election_ticks: ELECTION_TICKS,
         heartbeat_ticks: 2,
-        append_bytes_max: 200,
-        appends_in_flight_max: 4,
-        uncommitted_bytes_max: 10_000,
+        max_append_bytes: 200,
+        max_appends_in_flight: 4,
+        max_uncommitted_bytes: 10_000,
         lease_reads: false,
     }
 }
@@ -44,58 +47,59 @@ fn id(number: u64) -> ReplicaId {
     ReplicaId(number)
 }
 
-fn nodes(replicas: &[u64]) -> BTreeMap<ReplicaId, NodeId> {
+fn nodes_by_replica(replicas: &[u64]) -> BTreeMap<ReplicaId, NodeId> {
     replicas.iter().map(|&number| (id(number), NodeId(number))).collect()
 }
 
-fn target(voters: &[u64], learners: &[u64]) -> Target {
-    Target { voters: nodes(voters), learners: nodes(learners) }
+fn target_membership(voters: &[u64], learners: &[u64]) -> TargetMembership {
+    TargetMembership { voters: nodes_by_replica(voters), learners: nodes_by_replica(learners) }
 }
 
 fn membership(voters: &[u64], learners: &[u64]) -> Membership {
-    let mut membership = Membership::founding(nodes(voters));
+    let mut membership = Membership::initial(nodes_by_replica(voters));
     membership.learners = learners.iter().map(|&number| id(number)).collect();
-    membership.nodes.extend(nodes(learners));
+    membership.nodes.extend(nodes_by_replica(learners));
     membership
 }
 
-fn at(index: u64, term: u64) -> LogPosition {
+fn log_position(index: u64, term: u64) -> LogPosition {
     LogPosition { index: LogIndex(index), term: Term(term) }
 }
 
-/// An entry whose command tells it from every other.
+/// Returns an entry with a command that is unique to its index and term.
 fn entry(index: u64, term: u64) -> Entry {
     let payload = Payload::Command(Bytes::from(format!("{index}@{term}")));
     Entry { term: Term(term), index: LogIndex(index), payload }
 }
 
-/// Entries from index 1 on, with these terms.
-fn entries(terms: &[u64]) -> Vec<Entry> {
+/// Returns entries with the given terms, starting at index 1.
+fn entries_with_terms(terms: &[u64]) -> Vec<Entry> {
     terms.iter().zip(1..).map(|(&term, index)| entry(index, term)).collect()
 }
 
-fn founding(membership: Membership) -> LogStart {
+fn initial_log_start(membership: Membership) -> LogStart {
     LogStart { position: LogPosition::default(), membership, membership_index: LogIndex(0) }
 }
 
-/// A durable state: these terms in the log, in the latest of them and without a vote.
-fn restored(membership: Membership, terms: &[u64]) -> Restored {
+/// Returns persisted state with the given log terms. The current term is that of the last entry,
+/// and there is no vote.
+fn restored_state(membership: Membership, terms: &[u64]) -> RestoredState {
     let term = Term(terms.last().copied().unwrap_or(0));
-    Restored {
+    RestoredState {
         hard_state: HardState { term, voted_for: None, commit: LogIndex(0) },
-        start: founding(membership),
-        entries: entries(terms),
+        start: initial_log_start(membership),
+        entries: entries_with_terms(terms),
         applied: LogIndex(0),
     }
 }
 
-/// Replica 1 of three voters, with these terms in its log.
-fn replica(terms: &[u64]) -> Raft {
-    Raft::new(id(1), options(), restored(membership(&[1, 2, 3], &[]), terms), 7, 0)
+/// Returns replica 1 of three voters, with the given terms in its log.
+fn replica_with_log_terms(terms: &[u64]) -> Raft {
+    Raft::new(id(1), test_raft_options(), restored_state(membership(&[1, 2, 3], &[]), terms), 7, 0)
 }
 
-/// Does all that is to do, with writes that succeed at once; returns the messages.
-fn settle(raft: &mut Raft) -> Vec<Message> {
+/// Processes all pending work, completing writes immediately. Returns the sent messages.
+fn run_until_idle(raft: &mut Raft) -> Vec<Message> {
     let mut messages = Vec::new();
     while raft.has_ready() {
         let ready = raft.ready();
@@ -107,57 +111,57 @@ fn settle(raft: &mut Raft) -> Vec<Message> {
     messages
 }
 
-/// Passes a message to replica 1, and returns what it then sends.
-fn tell(raft: &mut Raft, from: u64, term: u64, body: Body) -> Vec<Message> {
-    raft.step(Message { from: id(from), to: raft.own, term: Term(term), body });
-    settle(raft)
+/// Delivers a message to the replica and returns the messages that it sends in response.
+fn deliver_and_collect_replies(raft: &mut Raft, from: u64, term: u64, body: Body) -> Vec<Message> {
+    raft.step(Message { from: id(from), to: raft.id, term: Term(term), body });
+    run_until_idle(raft)
 }
 
-fn bodies(messages: &[Message]) -> Vec<&Body> {
+fn message_bodies(messages: &[Message]) -> Vec<&Body> {
     messages.iter().map(|message| &message.body).collect()
 }
 
-/// Makes replica 1 the leader, by the vote of replica 2.
-fn lead(raft: &mut Raft) -> u64 {
-    raft.tick(raft.deadline());
-    settle(raft);
+/// Elects replica 1 with the vote of replica 2, and returns the new term.
+fn elect_as_leader(raft: &mut Raft) -> u64 {
+    raft.tick(raft.next_timer_deadline());
+    run_until_idle(raft);
     let term = raft.term().0 + 1;
-    tell(raft, 2, term, Body::VoteReply { pre_vote: true, granted: true });
-    tell(raft, 2, term, Body::VoteReply { pre_vote: false, granted: true });
+    deliver_and_collect_replies(raft, 2, term, Body::VoteReply { pre_vote: true, granted: true });
+    deliver_and_collect_replies(raft, 2, term, Body::VoteReply { pre_vote: false, granted: true });
     assert!(raft.is_leader(), "{raft:?}");
     term
 }
 
-/// The leader's knowledge of another replica.
-fn progress(raft: &Raft, replica: u64) -> &Progress {
-    raft.progress().find(|(other, _)| *other == id(replica)).unwrap().1
+/// Returns the leader's progress for a peer.
+fn progress_of_follower(raft: &Raft, replica: u64) -> &FollowerProgress {
+    raft.follower_progress().find(|(other, _)| *other == id(replica)).unwrap().1
 }
 
-/// To whom leadership is being handed over.
-fn transferring_to(raft: &Raft) -> Option<ReplicaId> {
+/// Returns the target of the leadership transfer in progress.
+fn leadership_transfer_target(raft: &Raft) -> Option<ReplicaId> {
     match &raft.state {
-        State::Leader(leading) => leading.transfer.map(|transfer| transfer.to),
+        RoleState::Leader(leader_state) => leader_state.transfer.map(|transfer| transfer.to),
         _ => None,
     }
 }
 
-fn append(previous: LogPosition, entries: Vec<Entry>, commit: u64) -> Body {
+fn append_request_body(previous: LogPosition, entries: Vec<Entry>, commit: u64) -> Body {
     Body::Append(Append { previous, entries, commit: LogIndex(commit), round: 1 })
 }
 
-fn matches(index: u64) -> Body {
-    replied(AppendOutcome::Matches(LogIndex(index)))
+fn accepted_append_reply(index: u64) -> Body {
+    append_reply(AppendOutcome::Matches(LogIndex(index)))
 }
 
-fn rejected(previous: u64, hint: LogPosition) -> Body {
-    replied(AppendOutcome::Rejected { previous: LogIndex(previous), hint })
+fn rejected_append_reply(previous: u64, hint: LogPosition) -> Body {
+    append_reply(AppendOutcome::Rejected { previous: LogIndex(previous), hint })
 }
 
-fn replied(outcome: AppendOutcome) -> Body {
+fn append_reply(outcome: AppendOutcome) -> Body {
     Body::AppendReply(AppendReply { round: 1, outcome })
 }
 
-fn heartbeat(round: u64, commit: u64) -> Body {
+fn heartbeat_body(round: u64, commit: u64) -> Body {
     Body::Heartbeat(Heartbeat {
         commit: LogIndex(commit),
         round,
@@ -167,15 +171,17 @@ fn heartbeat(round: u64, commit: u64) -> Body {
     })
 }
 
-fn vote(last: LogPosition) -> Body {
+fn vote_request_body(last: LogPosition) -> Body {
     Body::Vote(Vote { last, pre_vote: false, transfer: false })
 }
 
-fn pre_vote(last: LogPosition) -> Body {
+fn pre_vote_request_body(last: LogPosition) -> Body {
     Body::Vote(Vote { last, pre_vote: true, transfer: false })
 }
 
-fn granted(messages: &[Message]) -> Option<bool> {
+/// Returns whether the first vote reply in `messages` grants the vote, or `None` if there is no
+/// such reply.
+fn was_vote_granted(messages: &[Message]) -> Option<bool> {
     messages.iter().find_map(|message| match message.body {
         Body::VoteReply { granted, .. } => Some(granted),
         _ => None,

@@ -1,69 +1,77 @@
-//! The next life of a group that has lost most of its voters for good.
+//! Tests of forced recovery after a group permanently loses a majority of its voters.
 
 use super::*;
 
-/// Replica 4, which goes on alone with all that replica 1 of three voters had: these terms.
-fn survivor(terms: &[u64]) -> Raft {
-    let mut former = replica(terms);
-    former.commit_all();
-    settle(&mut former);
-    assert_eq!((former.applied(), former.is_leader()), (former.log().last_index(), false));
-    let position = former.log().last().next_life();
+/// Runs a forced recovery on replica 1 of three voters, whose log has entries with the given terms.
+/// Returns the recovered replica, which has the new ID 4 and is the leader and only voter.
+fn replica_after_forced_recovery(terms: &[u64]) -> Raft {
+    let mut previous = replica_with_log_terms(terms);
+    previous.force_commit_entire_log();
+    run_until_idle(&mut previous);
+    assert_eq!(
+        (previous.applied_index(), previous.is_leader()),
+        (previous.log().last_index(), false)
+    );
+    let position = previous.log().last_position().after_forced_recovery();
     let membership = membership(&[4], &[]);
     let start = LogStart { position, membership, membership_index: position.index };
     let hard_state = HardState::default();
     let entries = Vec::new();
-    let restored = Restored { hard_state, start, entries, applied: position.index };
-    let mut raft = Raft::new(id(4), options(), restored, 7, 0);
-    raft.tick(raft.deadline());
-    settle(&mut raft);
-    assert!(raft.is_leader() && raft.commit() == position.index.next(), "{raft:?}");
+    let restored = RestoredState { hard_state, start, entries, applied: position.index };
+    let mut raft = Raft::new(id(4), test_raft_options(), restored, 7, 0);
+    raft.tick(raft.next_timer_deadline());
+    run_until_idle(&mut raft);
+    assert!(raft.is_leader() && raft.commit_index() == position.index.next(), "{raft:?}");
     raft
 }
 
 #[test]
-fn whoever_comes_to_the_next_life_begins_with_a_snapshot() {
-    // The first lacks entries of the survivor; the second has some that nobody else had.
-    for last in [at(1, 1), at(9, 2)] {
-        let mut raft = survivor(&[1, 1, 1]);
-        let start = raft.log().start();
-        let joined = raft.propose_membership(&target(&[4], &[2]), raft.log().membership_index());
+fn replica_joining_after_forced_recovery_needs_snapshot() {
+    // Try two joining replicas. The first lacks some of the recovered replica's entries. The second
+    // has entries that no other replica had. Both must be sent a snapshot.
+    for last in [log_position(1, 1), log_position(9, 2)] {
+        let mut raft = replica_after_forced_recovery(&[1, 1, 1]);
+        let start = raft.log().start_position();
+        let joined =
+            raft.propose_membership(&target_membership(&[4], &[2]), raft.log().membership_index());
         assert!(joined.unwrap().is_some());
-        let sent = settle(&mut raft);
+        let sent = run_until_idle(&mut raft);
         let probe = sent.iter().find_map(|message| match &message.body {
             Body::Append(append) if message.to == id(2) => Some(append.previous.index.0),
             _ => None,
         });
         let term = raft.term();
-        let body = rejected(probe.expect("a probe"), last);
+        let body = rejected_append_reply(probe.expect("a probe"), last);
         raft.step(Message { from: id(2), to: id(4), term, body });
-        assert_eq!(raft.ready().snapshots_wanted, [(id(2), start.index)], "{last:?}");
+        assert_eq!(raft.ready().snapshot_requests, [(id(2), start.index)], "{last:?}");
     }
 }
 
 #[test]
-fn a_leader_of_the_former_life_gives_up_when_it_hears_of_the_next() {
-    let next = survivor(&[1, 1, 1]);
-    let mut former = replica(&[1, 1, 1, 1]);
-    lead(&mut former);
-    tell(&mut former, 4, next.term().0, heartbeat(1, 0));
-    assert_eq!((former.is_leader(), former.leader()), (false, Some(id(4))));
+fn old_leader_steps_down_after_forced_recovery() {
+    let next = replica_after_forced_recovery(&[1, 1, 1]);
+    let mut previous = replica_with_log_terms(&[1, 1, 1, 1]);
+    elect_as_leader(&mut previous);
+    deliver_and_collect_replies(&mut previous, 4, next.term().0, heartbeat_body(1, 0));
+    assert_eq!((previous.is_leader(), previous.leader()), (false, Some(id(4))));
 }
 
 #[test]
-fn positions_of_one_life_are_told_from_those_of_the_next() {
-    let next = at(450, 2).next_life();
+fn log_positions_before_and_after_forced_recovery_are_distinguished() {
+    let next = log_position(450, 2).after_forced_recovery();
     let cases = [
-        // A log that is compacted, in the first life and in the next.
-        (at(0, 0), LogIndex(90_000), false),
+        // In these cases the log starts after the position only because it was compacted. No forced
+        // recovery happened in between.
+        (log_position(0, 0), LogIndex(90_000), false),
         (next, LogIndex(next.index.0 + 90_000), false),
-        // Replicas that had nothing, less than the survivor, and more.
-        (at(0, 0), next.index, true),
-        (at(300, 2), next.index, true),
-        (at(90_000, 3), next.index, true),
-        (next, next.next_life().index, true),
+        // In these cases the position is from before a forced recovery. That must be detected
+        // whether the old log was empty, shorter than the surviving replica's, or longer.
+        (log_position(0, 0), next.index, true),
+        (log_position(300, 2), next.index, true),
+        (log_position(90_000, 3), next.index, true),
+        (next, next.after_forced_recovery().index, true),
     ];
     for (position, start, expected) in cases {
-        assert_eq!(position.is_outlived_by(start), expected, "{position:?} {start}");
+        assert_eq!(position.predates_forced_recovery_of(start), expected, "{position:?} {start}");
     }
 }

@@ -1,226 +1,270 @@
-//! Compaction, and snapshots in place of what is compacted (Ongaro 2014, chapter 5).
+//! Tests of log compaction and snapshots (Ongaro 2014, chapter 5).
 
 use super::*;
-use crate::protocol::raft::progress::State as Sending;
+use crate::protocol::raft::progress::ProgressState;
 
-fn start(index: u64, term: u64) -> LogStart {
+fn log_start_at(index: u64, term: u64) -> LogStart {
     LogStart {
-        position: at(index, term),
+        position: log_position(index, term),
         membership: membership(&[1, 2, 3], &[]),
         membership_index: LogIndex(0),
     }
 }
 
-/// A leader in term 2 whose log begins behind its committed entry 3 of 4; the last is its own.
-fn compacted() -> Raft {
-    let mut raft = replica(&[1, 1, 1]);
-    let term = lead(&mut raft);
-    tell(&mut raft, 2, term, matches(4));
+/// Returns a leader in term 2 whose log is compacted through index 3 and ends with its no-op at
+/// index 4.
+fn leader_with_compacted_log() -> Raft {
+    let mut raft = replica_with_log_terms(&[1, 1, 1]);
+    let term = elect_as_leader(&mut raft);
+    deliver_and_collect_replies(&mut raft, 2, term, accepted_append_reply(4));
     raft.compact(LogIndex(3));
-    assert_eq!(raft.log().start(), at(3, 1));
+    assert_eq!(raft.log().start_position(), log_position(3, 1));
     raft
 }
 
-fn state(raft: &Raft, replica: u64) -> Sending {
-    progress(raft, replica).state
+fn progress_state(raft: &Raft, replica: u64) -> ProgressState {
+    progress_of_follower(raft, replica).state
 }
 
-/// Takes a replica's pending work: the snapshots that it wants, and how many messages it sends.
-fn wants(raft: &mut Raft) -> (Vec<(ReplicaId, LogIndex)>, usize) {
+/// Takes one `Ready` and returns its snapshot requests and message count.
+fn take_snapshot_requests(raft: &mut Raft) -> (Vec<(ReplicaId, LogIndex)>, usize) {
     let ready = raft.ready();
-    (ready.snapshots_wanted, ready.messages.len())
+    (ready.snapshot_requests, ready.messages.len())
 }
 
 #[test]
-fn a_log_is_compacted_through_what_was_handed_out() {
-    let mut raft = replica(&[1, 1, 1]);
+fn compaction_stops_at_applied_index() {
+    let mut raft = replica_with_log_terms(&[1, 1, 1]);
     raft.compact(LogIndex(3));
-    assert_eq!(raft.log().start(), at(0, 0));
-    raft.step(Message { from: id(2), to: id(1), term: Term(1), body: heartbeat(1, 2) });
+    assert_eq!(raft.log().start_position(), log_position(0, 0));
+    raft.step(Message { from: id(2), to: id(1), term: Term(1), body: heartbeat_body(1, 2) });
     raft.compact(LogIndex(2));
-    assert_eq!(raft.log().start(), at(0, 0), "committed, but not handed out yet");
-    settle(&mut raft);
+    assert_eq!(raft.log().start_position(), log_position(0, 0), "committed but not applied yet");
+    run_until_idle(&mut raft);
     raft.compact(LogIndex(3));
-    assert_eq!((raft.log().start(), raft.log().last()), (at(2, 1), at(3, 1)));
+    assert_eq!(
+        (raft.log().start_position(), raft.log().last_position()),
+        (log_position(2, 1), log_position(3, 1))
+    );
 }
 
 #[test]
-fn a_replica_that_needs_what_is_compacted_needs_a_snapshot_once() {
-    let mut raft = compacted();
-    let reject = Message { from: id(3), to: id(1), term: Term(2), body: rejected(3, at(1, 1)) };
+fn snapshot_is_requested_once_for_compacted_entries() {
+    let mut raft = leader_with_compacted_log();
+    let reject = Message {
+        from: id(3),
+        to: id(1),
+        term: Term(2),
+        body: rejected_append_reply(3, log_position(1, 1)),
+    };
     raft.step(reject.clone());
-    assert_eq!(wants(&mut raft), (vec![(id(3), LogIndex(3))], 0));
-    assert_eq!(state(&raft, 3), Sending::Snapshot { through: LogIndex(3) });
+    assert_eq!(take_snapshot_requests(&mut raft), (vec![(id(3), LogIndex(3))], 0));
+    assert_eq!(progress_state(&raft, 3), ProgressState::Snapshot { through: LogIndex(3) });
     raft.step(reject);
     raft.propose(Bytes::new()).unwrap();
-    let (wanted, messages) = wants(&mut raft);
-    assert_eq!((wanted, messages), (vec![], 1), "the append to replica 2 alone");
+    let (requests, messages) = take_snapshot_requests(&mut raft);
+    assert_eq!((requests, messages), (vec![], 1), "only replica 2 is sent an append");
 }
 
 #[test]
-fn appends_go_on_behind_a_snapshot_in_place() {
-    let mut raft = compacted();
-    tell(&mut raft, 3, 2, rejected(3, at(1, 1)));
-    raft.snapshot_done(id(3), Some(LogIndex(3)));
-    let sent = settle(&mut raft);
-    assert!(matches!(&sent[0].body, Body::Append(append) if append.previous == at(3, 1)));
-    tell(&mut raft, 3, 2, matches(4));
-    assert_eq!(state(&raft, 3), Sending::Replicate);
+fn replication_resumes_after_snapshot() {
+    let mut raft = leader_with_compacted_log();
+    deliver_and_collect_replies(&mut raft, 3, 2, rejected_append_reply(3, log_position(1, 1)));
+    raft.on_snapshot_transfer_finished(id(3), Some(LogIndex(3)));
+    let sent = run_until_idle(&mut raft);
+    assert!(matches!(&sent[0].body, Body::Append(append) if append.previous == log_position(3, 1)));
+    deliver_and_collect_replies(&mut raft, 3, 2, accepted_append_reply(4));
+    assert_eq!(progress_state(&raft, 3), ProgressState::Replicate);
 }
 
-/// A leader whose snapshot for 3 failed, and that has heard of 3 since: it asks 3 then whether
-/// the log will do.
-fn asked_after_a_failure() -> Raft {
-    let mut raft = compacted();
-    tell(&mut raft, 3, 2, rejected(3, at(1, 1)));
-    raft.snapshot_done(id(3), None);
-    assert_eq!(wants(&mut raft).0, []);
-    raft.tick(raft.deadline());
+/// Returns a leader whose snapshot transfer to replica 3 failed. The leader has since received a
+/// heartbeat response and probed replica 3 again.
+fn leader_after_failed_snapshot() -> Raft {
+    let mut raft = leader_with_compacted_log();
+    deliver_and_collect_replies(&mut raft, 3, 2, rejected_append_reply(3, log_position(1, 1)));
+    raft.on_snapshot_transfer_finished(id(3), None);
+    assert_eq!(take_snapshot_requests(&mut raft).0, []);
+    raft.tick(raft.next_timer_deadline());
     raft.ready();
     let body = Body::HeartbeatReply { round: 2, last: LogIndex(1) };
-    let asked = tell(&mut raft, 3, 2, body);
-    assert!(matches!(&asked[0].body, Body::Append(append) if append.previous == at(3, 1)));
+    let probes = deliver_and_collect_replies(&mut raft, 3, 2, body);
+    assert!(
+        matches!(&probes[0].body, Body::Append(append) if append.previous == log_position(3, 1))
+    );
     raft
 }
 
 #[test]
-fn a_snapshot_that_failed_is_wanted_again_once_the_replica_is_found_to_lack_it_still() {
-    let mut raft = asked_after_a_failure();
-    raft.step(Message { from: id(3), to: id(1), term: Term(2), body: rejected(3, at(1, 1)) });
-    assert_eq!(wants(&mut raft).0, [(id(3), LogIndex(3))]);
+fn failed_snapshot_is_retried_if_still_needed() {
+    let mut raft = leader_after_failed_snapshot();
+    raft.step(Message {
+        from: id(3),
+        to: id(1),
+        term: Term(2),
+        body: rejected_append_reply(3, log_position(1, 1)),
+    });
+    assert_eq!(take_snapshot_requests(&mut raft).0, [(id(3), LogIndex(3))]);
 }
 
-/// Its leader would else send it for ever what it refuses for ever.
+/// A follower rejects a snapshot that it no longer needs. If its log then matches, the leader must
+/// resume appends. Otherwise it would keep sending snapshots that the follower keeps rejecting.
 #[test]
-fn a_replica_that_refused_a_snapshot_as_it_needs_none_gets_the_log() {
-    let mut raft = asked_after_a_failure();
-    raft.step(Message { from: id(3), to: id(1), term: Term(2), body: matches(4) });
-    assert_eq!(wants(&mut raft).0, []);
-    assert_eq!(state(&raft, 3), Sending::Replicate);
+fn rejected_snapshot_is_not_retried_if_log_matches() {
+    let mut raft = leader_after_failed_snapshot();
+    raft.step(Message { from: id(3), to: id(1), term: Term(2), body: accepted_append_reply(4) });
+    assert_eq!(take_snapshot_requests(&mut raft).0, []);
+    assert_eq!(progress_state(&raft, 3), ProgressState::Replicate);
 }
 
 #[test]
-fn a_snapshot_takes_the_place_of_a_log_that_lacks_its_end() {
+fn snapshot_replaces_non_matching_log() {
     for terms in [&[][..], &[1, 1], &[1, 1, 1, 1, 1, 1]] {
-        let mut raft = replica(terms);
-        assert!(raft.restore(start(5, 3)));
-        assert_eq!((raft.log().start(), raft.log().last()), (at(5, 3), at(5, 3)));
-        assert_eq!((raft.commit(), raft.applied()), (LogIndex(5), LogIndex(5)));
-        let replies = tell(&mut raft, 2, 4, append(at(5, 3), vec![entry(6, 4)], 6));
-        assert_eq!(bodies(&replies), [&matches(6)]);
-        assert_eq!(raft.applied(), LogIndex(6));
+        let mut raft = replica_with_log_terms(terms);
+        assert!(raft.restore_from_snapshot(log_start_at(5, 3)));
+        assert_eq!(
+            (raft.log().start_position(), raft.log().last_position()),
+            (log_position(5, 3), log_position(5, 3))
+        );
+        assert_eq!((raft.commit_index(), raft.applied_index()), (LogIndex(5), LogIndex(5)));
+        let replies = deliver_and_collect_replies(
+            &mut raft,
+            2,
+            4,
+            append_request_body(log_position(5, 3), vec![entry(6, 4)], 6),
+        );
+        assert_eq!(message_bodies(&replies), [&accepted_append_reply(6)]);
+        assert_eq!(raft.applied_index(), LogIndex(6));
     }
 }
 
-/// Entries after a snapshot may have been acknowledged, so a late snapshot must not remove them.
+/// Entries after a snapshot may have been acknowledged, so a delayed snapshot must not remove them.
 #[test]
-fn a_snapshot_of_what_the_log_holds_takes_nothing_behind_it() {
-    let mut raft = replica(&[1, 1, 2, 2]);
-    assert!(raft.restore(start(2, 1)));
-    assert_eq!((raft.log().start(), raft.log().last()), (at(2, 1), at(4, 2)));
-    assert_eq!((raft.applied(), raft.log().stable()), (LogIndex(2), LogIndex(4)));
+fn matching_snapshot_keeps_later_entries() {
+    let mut raft = replica_with_log_terms(&[1, 1, 2, 2]);
+    assert!(raft.restore_from_snapshot(log_start_at(2, 1)));
+    assert_eq!(
+        (raft.log().start_position(), raft.log().last_position()),
+        (log_position(2, 1), log_position(4, 2))
+    );
+    assert_eq!((raft.applied_index(), raft.log().last_durable_index()), (LogIndex(2), LogIndex(4)));
 }
 
-/// The log in the files begins there by then: were it cut less far later, it would contradict that.
+/// A snapshot whose entries were all applied already must still move the start of the in-memory
+/// log. Installing the snapshot has moved the start of the log on disk, and the two must agree.
+/// Otherwise, a later compaction could try to move the start on disk backward.
 #[test]
-fn a_snapshot_older_than_the_state_machine_cuts_the_log_alone() {
-    let mut raft = replica(&[1, 1, 1]);
-    tell(&mut raft, 2, 1, heartbeat(1, 2));
+fn stale_snapshot_only_compacts_log() {
+    let mut raft = replica_with_log_terms(&[1, 1, 1]);
+    deliver_and_collect_replies(&mut raft, 2, 1, heartbeat_body(1, 2));
     for index in [1, 2, 1] {
-        assert!(!raft.restore(start(index, 1)));
+        assert!(!raft.restore_from_snapshot(log_start_at(index, 1)));
     }
-    assert_eq!((raft.log().start(), raft.applied()), (at(2, 1), LogIndex(2)));
-    assert!(raft.restore(start(3, 1)));
+    assert_eq!(
+        (raft.log().start_position(), raft.applied_index()),
+        (log_position(2, 1), LogIndex(2))
+    );
+    assert!(raft.restore_from_snapshot(log_start_at(3, 1)));
 }
 
 #[test]
-fn a_snapshot_during_a_write_leaves_its_entries_behind() {
-    let mut raft = replica(&[1]);
-    let body = append(at(1, 1), vec![entry(2, 1), entry(3, 1)], 0);
+fn conflicting_snapshot_discards_in_flight_write() {
+    let mut raft = replica_with_log_terms(&[1]);
+    let body = append_request_body(log_position(1, 1), vec![entry(2, 1), entry(3, 1)], 0);
     raft.step(Message { from: id(2), to: id(1), term: Term(1), body });
     assert!(raft.ready().write.is_some());
-    assert!(raft.restore(start(2, 2)));
+    assert!(raft.restore_from_snapshot(log_start_at(2, 2)));
     raft.advance();
-    // Nothing is acknowledged that the snapshot took away, and nothing of it counts as durable.
+    // The discarded entries are neither acknowledged nor marked stable.
     assert_eq!(raft.ready(), Default::default());
-    assert_eq!((raft.log().last(), raft.log().stable()), (at(2, 2), LogIndex(2)));
-    let replies = tell(&mut raft, 3, 3, append(at(2, 2), vec![entry(3, 3)], 0));
-    assert_eq!(bodies(&replies), [&matches(3)]);
+    assert_eq!(
+        (raft.log().last_position(), raft.log().last_durable_index()),
+        (log_position(2, 2), LogIndex(2))
+    );
+    let replies = deliver_and_collect_replies(
+        &mut raft,
+        3,
+        3,
+        append_request_body(log_position(2, 2), vec![entry(3, 3)], 0),
+    );
+    assert_eq!(message_bodies(&replies), [&accepted_append_reply(3)]);
 }
 
 #[test]
-fn a_snapshot_within_a_write_keeps_what_the_write_brings() {
-    let mut raft = replica(&[1]);
-    let body = append(at(1, 1), vec![entry(2, 1), entry(3, 1)], 0);
+fn matching_snapshot_keeps_in_flight_write() {
+    let mut raft = replica_with_log_terms(&[1]);
+    let body = append_request_body(log_position(1, 1), vec![entry(2, 1), entry(3, 1)], 0);
     raft.step(Message { from: id(2), to: id(1), term: Term(1), body });
     assert!(raft.ready().write.is_some());
-    assert!(raft.restore(start(2, 1)));
-    assert_eq!((raft.log().last(), raft.log().stable()), (at(3, 1), LogIndex(2)));
+    assert!(raft.restore_from_snapshot(log_start_at(2, 1)));
+    assert_eq!(
+        (raft.log().last_position(), raft.log().last_durable_index()),
+        (log_position(3, 1), LogIndex(2))
+    );
     raft.advance();
-    assert_eq!(raft.log().stable(), LogIndex(3));
-    assert_eq!(bodies(&raft.ready().messages), [&matches(3)]);
+    assert_eq!(raft.log().last_durable_index(), LogIndex(3));
+    assert_eq!(message_bodies(&raft.ready().messages), [&accepted_append_reply(3)]);
 }
 
 #[test]
-fn a_deposed_leader_that_is_restored_gives_up() {
-    let mut raft = replica(&[1]);
-    lead(&mut raft);
-    raft.read_index(4).unwrap();
-    assert!(raft.restore(start(7, 5)));
+fn leader_steps_down_on_non_matching_snapshot() {
+    let mut raft = replica_with_log_terms(&[1]);
+    elect_as_leader(&mut raft);
+    raft.request_read_index(4).unwrap();
+    assert!(raft.restore_from_snapshot(log_start_at(7, 5)));
     assert!(!raft.is_leader());
     assert_eq!(raft.ready().reads_lost, [4]);
 }
 
 #[test]
-fn a_leader_that_is_restored_to_what_it_holds_leads_on() {
-    let mut raft = replica(&[1, 1, 1]);
-    let term = lead(&mut raft);
+fn leader_keeps_leading_on_matching_snapshot() {
+    let mut raft = replica_with_log_terms(&[1, 1, 1]);
+    let term = elect_as_leader(&mut raft);
     raft.propose(Bytes::from_static(b"x")).unwrap();
-    settle(&mut raft);
-    assert!(raft.restore(start(3, 1)));
-    assert_eq!((raft.is_leader(), raft.commit()), (true, LogIndex(3)));
-    tell(&mut raft, 2, term, matches(5));
-    assert_eq!(raft.applied(), LogIndex(5));
+    run_until_idle(&mut raft);
+    assert!(raft.restore_from_snapshot(log_start_at(3, 1)));
+    assert_eq!((raft.is_leader(), raft.commit_index()), (true, LogIndex(3)));
+    deliver_and_collect_replies(&mut raft, 2, term, accepted_append_reply(5));
+    assert_eq!(raft.applied_index(), LogIndex(5));
 }
 
 #[test]
-fn a_snapshot_brings_its_membership() {
-    let mut raft = replica(&[1]);
+fn snapshot_restores_membership() {
+    let mut raft = replica_with_log_terms(&[1]);
     let membership = membership(&[1, 2, 4], &[3]);
     let membership_index = LogIndex(4);
-    let brought = LogStart { position: at(5, 3), membership, membership_index };
-    assert!(raft.restore(brought.clone()));
-    assert_eq!(raft.log().membership(), &brought.membership);
-    assert_eq!(raft.log().start_at(LogIndex(5)), Some(brought));
+    let snapshot = LogStart { position: log_position(5, 3), membership, membership_index };
+    assert!(raft.restore_from_snapshot(snapshot.clone()));
+    assert_eq!(raft.log().membership(), &snapshot.membership);
+    assert_eq!(raft.log().log_start_at(LogIndex(5)), Some(snapshot));
 }
 
 #[test]
-fn a_replica_that_was_away_catches_up_by_a_snapshot() {
-    let mut group = group::Group::calm(&[1, 2, 3]);
-    let leader = group.elect();
-    let away = group.numbers().into_iter().find(|&number| number != leader).unwrap();
-    group.members.get_mut(&away).unwrap().is_up = false;
+fn offline_replica_catches_up_from_snapshot() {
+    let mut group = group::TestGroup::with_voters(&[1, 2, 3]);
+    let leader = group.run_until_leader_is_elected();
+    let offline = group.replica_ids().into_iter().find(|&number| number != leader).unwrap();
+    group.members.get_mut(&offline).unwrap().is_up = false;
     for _ in 0..30 {
         group.raft(leader).propose(Bytes::from_static(b"x")).unwrap();
-        group.settle();
+        group.run_until_idle();
     }
-    group.compact(leader);
-    group.members.get_mut(&away).unwrap().is_up = true;
+    group.compact_log(leader);
+    group.members.get_mut(&offline).unwrap().is_up = true;
     while group.snapshots.is_empty() {
-        assert!(group.now < 1000, "nobody asks for a snapshot");
+        assert!(group.now < 1000, "the leader never requested a snapshot");
         group.tick();
-        group.settle();
+        group.run_until_idle();
     }
     let (from, to, through) = group.snapshots.remove(0);
-    let taken = group.snapshot_of(from).unwrap();
-    assert_eq!((from, to.0), (leader, away));
-    assert!(taken.position.index >= through);
-    group.install(away, taken.clone());
-    group.raft(leader).snapshot_done(to, Some(taken.position.index));
+    let snapshot = group.snapshot_of(from).unwrap();
+    assert_eq!((from, to.0), (leader, offline));
+    assert!(snapshot.position.index >= through);
+    group.install_snapshot(offline, snapshot.clone());
+    group.raft(leader).on_snapshot_transfer_finished(to, Some(snapshot.position.index));
     group.raft(leader).propose(Bytes::from_static(b"y")).unwrap();
-    group.settle();
+    group.run_until_idle();
     group.tick();
     group.tick();
-    group.settle();
-    group.check_converged();
+    group.run_until_idle();
+    group.assert_all_replicas_converged();
 }

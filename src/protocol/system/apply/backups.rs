@@ -1,23 +1,27 @@
-//! Schedules of backups, and keyspaces that are restored.
+//! Applies commands that change backup schedules and track restores.
 
-use crate::protocol::system::backups::{BackupCommand, Restoration};
-use crate::protocol::system::command::{Applied, SystemReply};
-use crate::protocol::system::refusal::{SystemRefusal, rule};
+use crate::protocol::system::apply::keyspaces::KeyspaceOptions;
+use crate::protocol::system::backups::{BackupCommand, RestoreTarget};
+use crate::protocol::system::command::{ApplyResult, SystemReply};
+use crate::protocol::system::rejection::{SystemRejection, ensure};
 use crate::protocol::system::state::SystemState;
 use crate::types::{KeyspaceId, LogIndex};
 
 impl SystemState {
-    pub(super) fn change_backups(
+    /// Applies a backup or restore command from the system group's log to the cluster metadata.
+    pub(super) fn apply_backup_command(
         &mut self,
-        (index, request_id): (LogIndex, u64),
+        index: LogIndex,
+        request_id: u64,
         command: &BackupCommand,
-    ) -> Applied {
+    ) -> ApplyResult {
         match command {
             BackupCommand::Restore { backup, keyspaces, run } => {
-                // Each creation is recognised by a number of its own.
+                // Give each keyspace its own request ID. Keyspace creations are deduplicated by
+                // request ID, so with a shared ID only the first keyspace would be created.
                 for (keyspace, number) in keyspaces.iter().zip(0..) {
-                    let marker = (index, request_id.wrapping_add(number));
-                    let id = self.restore(marker, keyspace, backup)?;
+                    let creation_id = request_id.wrapping_add(number);
+                    let id = self.prepare_restore_target(index, creation_id, keyspace, backup)?;
                     self.backups.restoring.insert(id, backup.clone());
                     self.backups.runs.extend(run.map(|run| (id, run)));
                 }
@@ -25,53 +29,69 @@ impl SystemState {
             BackupCommand::Restored { keyspaces, run, backup } => {
                 for id in keyspaces {
                     let is_marked = |backup| self.backups.restoring.get(id) == Some(backup);
-                    let is_last = run.is_none_or(|run| self.backups.is_restored_by(*id, run));
-                    // The mark of a later run stays until that one is over.
-                    if is_last && backup.as_ref().is_none_or(is_marked) {
-                        self.backups.end_restoration(*id);
+                    let is_latest_run =
+                        run.is_none_or(|run| self.backups.is_current_restore_attempt(*id, run));
+                    // If a later restore has taken over this keyspace, the keyspace stays marked as
+                    // being restored until that later restore completes.
+                    if is_latest_run && backup.as_ref().is_none_or(is_marked) {
+                        self.backups.finish_restore(*id);
                     }
                 }
-                let is_live =
-                    |id: &&KeyspaceId| self.keyspaces.get(*id).is_some_and(|it| it.is_live());
-                let present = keyspaces.iter().filter(is_live);
-                self.backups.restored.extend(present.map(|id| (*id, index)));
+                let is_live = |id: &&KeyspaceId| {
+                    self.keyspaces.get(*id).is_some_and(|keyspace| keyspace.is_live())
+                };
+                let live = keyspaces.iter().filter(is_live);
+                self.backups.restored.extend(live.map(|id| (*id, index)));
             }
-            BackupCommand::Made { destination, due_ms, error } => {
-                self.backups.made(destination, *due_ms, error.as_ref());
+            BackupCommand::RecordResult { destination, scheduled_ms, error } => {
+                self.backups.record_scheduled_backup_result(
+                    destination,
+                    *scheduled_ms,
+                    error.as_ref(),
+                );
             }
-            BackupCommand::Schedule { destination, schedule } => {
-                self.backups.schedule(destination, schedule.as_ref())?;
+            BackupCommand::BackupSchedule { destination, schedule } => {
+                self.backups.set_schedule(destination, schedule.as_ref())?;
             }
         }
         Ok(SystemReply::BackupsChanged {})
     }
 
-    /// The keyspace to restore into. To go on with a restoration needs no leave to write over keys:
-    /// they are from there.
-    fn restore(
+    /// Returns the keyspace to restore into, and creates it if needed.
+    ///
+    /// Resuming a restore from the same backup does not require `--overwrite`, because the existing
+    /// keys came from that backup.
+    fn prepare_restore_target(
         &mut self,
-        marker: (LogIndex, u64),
-        wish: &Restoration,
+        index: LogIndex,
+        request_id: u64,
+        target: &RestoreTarget,
         backup: &String,
-    ) -> Result<KeyspaceId, SystemRefusal> {
-        let Restoration { name, mode, merge, replication, limits, overwrites } = wish;
-        let Some(present) = self.keyspace_named(name) else {
-            self.create_keyspace(marker, name, (*mode, *merge), (*replication, *limits))?;
-            return self.id_of(name);
+    ) -> Result<KeyspaceId, SystemRejection> {
+        let RestoreTarget { name, mode, merge, replication, limits, overwrite } = target;
+        let Some(existing) = self.keyspace_named(name) else {
+            let options = KeyspaceOptions {
+                mode: *mode,
+                merge: *merge,
+                replication: *replication,
+                limits: *limits,
+            };
+            self.create_keyspace(index, request_id, name, options)?;
+            return self.keyspace_id_by_name(name);
         };
-        let id = present.id;
-        let is_alike = present.mode == *mode && id.merge() == *merge;
-        let right = format!(
-            "a keyspace of that name exists, and is not {} and merged as {} like that in the \
-             backup; restore into another one (--into NAME)",
+        let id = existing.id;
+        let is_compatible = existing.mode == *mode && id.merge_strategy() == *merge;
+        let reason = format!(
+            "the existing keyspace does not match the backup, which has mode {} and merge type \
+             {}; restore into another keyspace (--into NAME)",
             mode.name(),
             merge.name()
         );
-        rule(is_alike, "name", name, right)?;
-        let goes_on = self.backups.restoring.get(&id) == Some(backup);
-        let right = "a keyspace of that name exists; restore into another one (--into NAME), or \
-                     have its keys written over (--overwrite)";
-        rule(goes_on || *overwrites, "name", name, right)?;
+        ensure(is_compatible, "name", name, reason)?;
+        let is_resuming = self.backups.restoring.get(&id) == Some(backup);
+        let reason = "the keyspace already exists; restore into another keyspace (--into NAME), or \
+             overwrite its keys (--overwrite)";
+        ensure(is_resuming || *overwrite, "name", name, reason)?;
         Ok(id)
     }
 }

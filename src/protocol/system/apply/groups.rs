@@ -1,84 +1,104 @@
-//! Where the groups of the partitions are placed.
+//! Applies the commands that assign Raft groups to nodes, force the recovery of groups, and advance
+//! the reap floor. The reap floor is the timestamp up to which tombstones may be purged.
 //!
-//! Groups that have lost their majority for good, the system group among them: see
-//! `protocol::raft::recovery`.
-//!
-//! Owners that tell what they share, and floors that rise by it.
+//! Forced recovery is for any group that has permanently lost its majority, including the system
+//! group itself. See `protocol::raft::recovery`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::protocol::reaping::Share;
-use crate::protocol::system::command::{Applied, SystemReply};
-use crate::protocol::system::placement::{Placement, fresh};
-use crate::protocol::system::placing::partition_ids;
-use crate::protocol::system::refusal::{SystemRefusal, rule};
+use crate::protocol::reaping::SyncMark;
+use crate::protocol::system::command::{ApplyResult, SystemReply};
+use crate::protocol::system::partition_map::partition_ids;
+use crate::protocol::system::placement::{GroupPlacement, allocate_replica_id};
+use crate::protocol::system::rejection::{SystemRejection, ensure};
 use crate::protocol::system::state::SystemState;
 use crate::types::{Epoch, GroupId, Incarnation, LogIndex, NodeId, PartitionId, ReplicaId};
 
-/// Numbers of replicas, and epochs, that decisions may have used of which nobody is left who knows.
-const NUMBERS_SKIPPED: u64 = 1_000_000;
+/// How many replica IDs and ring epochs a forced recovery of the system group skips.
+///
+/// The lost nodes may have committed log entries that the surviving node never received. Skipping
+/// ahead avoids reusing an ID or epoch that such an entry assigned.
+const RECOVERY_ID_GAP: u64 = 1_000_000;
 
-/// Keyspaces that may have been created so. Their numbers have 28 bits.
-const KEYSPACES_SKIPPED: u32 = 1_000;
+/// How many keyspace numbers a forced recovery of the system group skips.
+///
+/// The lost nodes may have created keyspaces that the surviving node never learned about, and their
+/// numbers must not be reused. The gap is smaller than `RECOVERY_ID_GAP` because keyspace numbers
+/// have only 28 bits.
+const RECOVERY_KEYSPACE_GAP: u32 = 1_000;
 
 impl SystemState {
-    pub(super) fn place_group(
+    /// Assigns a Raft group's replicas to `nodes`.
+    ///
+    /// This is a compare-and-set: `expected_generation` must equal the version number of the
+    /// group's current placement. A request for the nodes that the group already has succeeds
+    /// regardless, so retries are idempotent.
+    pub(super) fn assign_group_to_nodes(
         &mut self,
         index: LogIndex,
         group: GroupId,
         expected_generation: u64,
         nodes: &BTreeSet<NodeId>,
-    ) -> Applied {
-        let wanted = self.replicas_wanted();
-        let placement = self.groups.get_mut(&group).ok_or(SystemRefusal::UnknownGroup { group })?;
+    ) -> ApplyResult {
+        let replica_count = self.target_replica_count();
+        let placement =
+            self.groups.get_mut(&group).ok_or(SystemRejection::UnknownGroup { group })?;
         if placement.nodes() != *nodes {
-            let sent = expected_generation;
-            let held = placement.generation;
-            if sent != held {
-                return Err(SystemRefusal::StaleGeneration { group, sent, held });
+            let requested = expected_generation;
+            let current = placement.generation;
+            if requested != current {
+                return Err(SystemRejection::StaleGeneration { group, requested, current });
             }
             if let Some(node) = nodes.iter().find(|node| !self.members.contains_key(node)) {
-                return Err(SystemRefusal::UnknownMember { node: *node });
+                return Err(SystemRejection::UnknownMember { node: *node });
             }
-            let right = format!("group {group} must have exactly {wanted} replicas");
-            rule(nodes.len() == wanted, "nodes", format!("{} nodes", nodes.len()), right)?;
-            placement.reorder(nodes, index, &mut self.next_replica);
+            let reason = format!("group {group} must have exactly {replica_count} replicas");
+            ensure(nodes.len() == replica_count, "number of nodes", nodes.len(), reason)?;
+            placement.move_to(nodes, index, &mut self.next_replica);
         }
         Ok(SystemReply::Placed { generation: placement.generation })
     }
 
-    /// Groups consist of what was ordered; what was ordered anew since is another matter.
-    pub(super) fn followed(&mut self, groups: &BTreeMap<GroupId, u64>) -> SystemReply {
+    /// Records that each of the given Raft groups has finished moving to its assigned nodes.
+    ///
+    /// Each group comes with the version number (generation) of the assignment that it reached. The
+    /// report is ignored if the group has been reassigned since.
+    pub(super) fn record_group_moves_finished(
+        &mut self,
+        groups: &BTreeMap<GroupId, u64>,
+    ) -> SystemReply {
         for (group, generation) in groups {
             if let Some(placement) = self.groups.get_mut(group)
                 && placement.generation == *generation
             {
-                placement.followed = *generation;
+                placement.converged_generation = *generation;
             }
         }
-        self.reshaped(false)
+        self.finish_ring_change(false)
     }
 
-    /// Creates the groups of all partitions from the ring of this moment, unless they were founded
-    /// before: they outlive the keyspaces that they serve.
-    pub(super) fn found_groups(&mut self, index: LogIndex, factor: u32) {
+    /// Creates a Raft group for every partition, placed on the partition's owners in the current
+    /// ring. Does nothing if the groups already exist: all strong keyspaces share them, and they
+    /// remain after those keyspaces are dropped.
+    pub(super) fn create_partition_raft_groups(&mut self, index: LogIndex, factor: u32) {
         if self.strong_factor.is_some() {
             return;
         }
         self.strong_factor = Some(factor);
-        let ring = self.ring(factor);
-        for partition in partition_ids(ring.partitions()) {
+        let ring = self.build_target_ring(factor);
+        for partition in partition_ids(ring.partition_count()) {
             let nodes = ring.owners(partition);
-            let placement = Placement::create(&nodes, index, &mut self.next_replica);
-            self.groups.insert(GroupId::of(partition), placement);
+            let placement = GroupPlacement::create(&nodes, index, &mut self.next_replica);
+            self.groups.insert(GroupId::from_partition(partition), placement);
         }
     }
 
-    /// Moves what a node that is no member any more held to the next node of each partition's
-    /// preference list; where there is none, the group shrinks.
-    pub(super) fn vacate(&mut self, index: LogIndex, node: NodeId) {
-        let (Some(factor), wanted) = (self.strong_factor, self.replicas_wanted()) else { return };
-        let ring = self.ring(factor);
+    /// Moves each replica of a removed node to the next node in the partition's preference list. If
+    /// there is no such node, the group shrinks.
+    pub(super) fn reassign_replicas_of_removed_node(&mut self, index: LogIndex, node: NodeId) {
+        let Some(factor) = self.strong_factor else { return };
+        let replica_count = self.target_replica_count();
+        let ring = self.build_target_ring(factor);
         for (group, placement) in &mut self.groups {
             if placement.replica_on(node).is_none() {
                 continue;
@@ -86,94 +106,108 @@ impl SystemState {
             let mut nodes = placement.nodes();
             nodes.remove(&node);
             for next in ring.preference_list(group.partition()) {
-                if nodes.len() < wanted {
+                if nodes.len() < replica_count {
                     nodes.insert(next);
                 }
             }
-            placement.reorder(&nodes, index, &mut self.next_replica);
+            placement.move_to(&nodes, index, &mut self.next_replica);
         }
     }
 
-    /// A group of which the node holds the only replica.
-    pub(super) fn sole_replica_of(&self, node: NodeId) -> Option<GroupId> {
-        let alone =
-            |placement: &Placement| placement.replicas.values().all(|holder| *holder == node);
-        self.groups.iter().find(|(_, placement)| alone(placement)).map(|(group, _)| *group)
+    /// Returns a group whose only replica is on the node, if there is one.
+    pub(super) fn group_with_sole_replica_on(&self, node: NodeId) -> Option<GroupId> {
+        let is_sole_holder =
+            |placement: &GroupPlacement| placement.replicas.values().all(|holder| *holder == node);
+        self.groups.iter().find(|(_, placement)| is_sole_holder(placement)).map(|(group, _)| *group)
     }
 
-    /// How many replicas each group is to have: the factor, or all nodes of the ring while there
-    /// are fewer.
-    fn replicas_wanted(&self) -> usize {
-        self.placing.target_layout().len().min(self.strong_factor.unwrap_or(0) as usize)
+    /// Returns how many replicas each group should have: the replication factor, or the number of
+    /// nodes on the ring if that is smaller.
+    fn target_replica_count(&self) -> usize {
+        self.partition_map.target_layout().len().min(self.strong_factor.unwrap_or(0) as usize)
     }
 
-    /// Groups go on with what a node has of them. To order so again is no error, as the request may
-    /// have been repeated.
-    pub(super) fn recover_groups(
+    /// Starts a forced recovery of the groups from the data on `node`. Repeating the command
+    /// succeeds, because the request may be a retry.
+    pub(super) fn start_forced_group_recovery(
         &mut self,
         index: LogIndex,
         node: NodeId,
         groups: &BTreeMap<GroupId, u64>,
-    ) -> Applied {
+    ) -> ApplyResult {
         if !self.members.contains_key(&node) {
-            return Err(SystemRefusal::UnknownMember { node });
+            return Err(SystemRejection::UnknownMember { node });
         }
-        for (&group, &sent) in groups {
-            let known = self.groups.get_mut(&group).ok_or(SystemRefusal::UnknownGroup { group })?;
-            let held = known.generation;
-            if sent == held {
-                known.recover(node, index, &mut self.next_replica);
-            } else if !known.goes_on_from(node) {
-                return Err(SystemRefusal::StaleGeneration { group, sent, held });
+        for (&group, &requested) in groups {
+            let placement =
+                self.groups.get_mut(&group).ok_or(SystemRejection::UnknownGroup { group })?;
+            let current = placement.generation;
+            if requested == current {
+                placement.start_forced_recovery(node, index, &mut self.next_replica);
+            } else if !placement.is_recovered_from(node) {
+                return Err(SystemRejection::StaleGeneration { group, requested, current });
             }
         }
         Ok(SystemReply::Placed { generation: index.0 })
     }
 
-    /// The state with which the system group's next life begins on a member, and its replica there.
-    /// Nothing is called by a number that the former life may have given out unheard.
-    pub(crate) fn next_life(&self, own: NodeId) -> Option<(SystemState, ReplicaId)> {
+    /// Prepares a forced recovery of the system group by the member `local_id`. Returns the cluster
+    /// metadata to restart the group with, and the member's new replica ID.
+    ///
+    /// Replica IDs, keyspace numbers and the ring epoch skip ahead, because the lost nodes may have
+    /// assigned higher values without this node's knowledge.
+    pub(crate) fn state_for_forced_recovery(
+        &self,
+        local_id: NodeId,
+    ) -> Option<(SystemState, ReplicaId)> {
         let mut state = self.clone();
-        state.next_replica.0 += NUMBERS_SKIPPED;
-        state.next_keyspace.0 += KEYSPACES_SKIPPED;
-        state.epoch.0 += NUMBERS_SKIPPED;
-        state.void_shares();
-        let replica = fresh(&mut state.next_replica);
-        state.members.get_mut(&own)?.system_replica = replica;
+        state.next_replica.0 += RECOVERY_ID_GAP;
+        state.next_keyspace.0 += RECOVERY_KEYSPACE_GAP;
+        state.epoch.0 += RECOVERY_ID_GAP;
+        state.invalidate_sync_marks();
+        let replica = allocate_replica_id(&mut state.next_replica);
+        state.members.get_mut(&local_id)?.system_replica = replica;
         Some((state, replica))
     }
 
-    /// A node shares rows of its partitions with their other owners, unless it has lost them since.
-    /// What it says of partitions that move counts for nothing.
-    pub(super) fn shared(
+    /// Records a node's sync report. For each partition, the report gives the timestamp up to which
+    /// the node is in sync with the other owners. Once all owners have reported a higher timestamp,
+    /// the partition's reap floor is raised. The reap floor is the timestamp up to which tombstones
+    /// may be purged.
+    ///
+    /// The report is ignored if `incarnation` differs, because the node has then lost its data
+    /// since it sent the report. Partitions that are being transferred are ignored too.
+    pub(super) fn record_sync_marks(
         &mut self,
         node: NodeId,
         incarnation: Incarnation,
-        partitions: &BTreeMap<PartitionId, Share>,
-    ) -> Applied {
-        let known = self.members.get(&node).ok_or(SystemRefusal::UnknownMember { node })?;
-        let lives = known.member.incarnation == incarnation;
-        let next = Epoch(self.epoch.0 + 1);
-        let rings = self.rings();
-        let mut risen = false;
-        for (partition, share) in partitions.iter().filter(|_| lives) {
-            let located = self.placing.locate(*partition);
-            if u32::from(partition.0) >= self.partitions() || located.next.is_some() {
+        partitions: &BTreeMap<PartitionId, SyncMark>,
+    ) -> ApplyResult {
+        let entry = self.members.get(&node).ok_or(SystemRejection::UnknownMember { node })?;
+        let is_current_incarnation = entry.member.incarnation == incarnation;
+        let next_epoch = Epoch(self.epoch.0 + 1);
+        let rings = self.build_rings();
+        let mut floor_raised = false;
+        for (partition, mark) in partitions.iter().filter(|_| is_current_incarnation) {
+            let location = self.partition_map.locate_partition(*partition);
+            if u32::from(partition.0) >= self.partitions() || location.next.is_some() {
                 continue;
             }
-            let owners = rings.all_owners(located.at, *partition);
-            risen |= self.reaping.tell((*partition, &owners), (node, *share), next);
+            let owners = rings.all_owners(location.layout, *partition);
+            floor_raised |=
+                self.reaping.record_sync_mark(*partition, &owners, node, *mark, next_epoch);
         }
-        if risen {
-            self.begin_epoch();
+        if floor_raised {
+            self.increment_epoch();
         }
-        Ok(SystemReply::Reshaped { epoch: self.epoch })
+        Ok(SystemReply::RingChanged { epoch: self.epoch })
     }
 
-    /// A node has lost its rows, or keyspaces have other owners: nothing that was told before the
-    /// epoch that begins now counts any more.
-    pub(super) fn void_shares(&mut self) {
-        self.begin_epoch();
-        self.reaping.void_all(self.epoch);
+    /// Starts a new ring epoch and discards all earlier sync reports, so that they cannot cause
+    /// tombstones to be purged. Called when a node has lost its rows, or when the owners of a
+    /// keyspace change.
+    pub(super) fn invalidate_sync_marks(&mut self) {
+        self.increment_epoch();
+        self.reaping.discard_all_sync_reports(self.epoch);
     }
 }

@@ -1,6 +1,6 @@
-//! The application of commands to the state: one method for each, and the dispatch to them.
+//! Applies system commands to the state, with one method per command.
 //!
-//! Members that come, change and go.
+//! This file contains the dispatch, and the commands that add, update and remove members.
 
 mod backups;
 mod groups;
@@ -9,193 +9,224 @@ mod reshape;
 #[cfg(test)]
 mod tests;
 
-use crate::protocol::access::{AccessCommand, TICKETS_END_SINCE};
+use crate::protocol::access::{AccessCommand, JOIN_TOKEN_REVOCATION_SINCE};
 use crate::protocol::membership::Member;
-use crate::protocol::system::command::{Applied, SystemCommand, SystemReply, SystemRequest};
-use crate::protocol::system::placement::fresh;
-use crate::protocol::system::refusal::SystemRefusal;
-use crate::protocol::system::settings::check_member;
-use crate::protocol::system::state::{Standing, SystemMember, SystemState};
+use crate::protocol::system::apply::keyspaces::KeyspaceOptions;
+use crate::protocol::system::command::{ApplyResult, SystemCommand, SystemReply, SystemRequest};
+use crate::protocol::system::member_validation::validate_member_metadata;
+use crate::protocol::system::placement::allocate_replica_id;
+use crate::protocol::system::rejection::SystemRejection;
+use crate::protocol::system::state::{RingState, SystemMember, SystemState};
 use crate::types::{Epoch, LogIndex, NodeId};
 
 impl SystemState {
-    /// The state after the request of one committed entry of the system group's log, and the reply.
+    /// Applies one committed entry of the system group's Raft log, and returns the new state and
+    /// the reply.
     ///
-    /// Entries are applied in order, each once. Whoever keeps the state keeps the index of the
-    /// last entry with it, atomically.
+    /// Entries must be applied in order and exactly once. The caller must persist the index of the
+    /// last applied entry atomically with the state.
     ///
     /// # Errors
-    /// [`SystemRefusal`]; the state stays as it is.
+    /// Returns a [`SystemRejection`] if the command is rejected. The state is then unchanged.
     pub(crate) fn apply(
         &self,
         index: LogIndex,
         request: &SystemRequest,
-    ) -> Result<(SystemState, SystemReply), SystemRefusal> {
+    ) -> Result<(SystemState, SystemReply), SystemRejection> {
         let mut changed = self.clone();
-        let reply = changed.change(index, request)?;
+        let reply = changed.apply_in_place(index, request)?;
         Ok((changed, reply))
     }
 
-    /// Makes a change. When it is refused it may be half done: the state is then of no use.
-    fn change(&mut self, index: LogIndex, request: &SystemRequest) -> Applied {
+    /// Applies a request in place. After an error the state may be partially modified and must be
+    /// discarded.
+    fn apply_in_place(&mut self, index: LogIndex, request: &SystemRequest) -> ApplyResult {
         let id = request.request_id;
         match &request.command {
-            SystemCommand::Describe { node, member, joins } => {
-                self.describe(index, *node, member, *joins)
+            SystemCommand::RegisterMember { node, member, auto_join } => {
+                self.register_member(index, *node, member, *auto_join)
             }
-            SystemCommand::Reshape { join, leave, replace, expected_epoch } => {
-                self.reshape(join, leave, replace, *expected_epoch)
+            SystemCommand::ChangeRing { join, leave, replace, expected_epoch } => {
+                self.change_ring(join, leave, replace, *expected_epoch)
             }
-            SystemCommand::Advance { prepare, settle, expected_epoch } => {
-                self.advance(prepare, settle, *expected_epoch)
+            SystemCommand::AdvanceMoves { prepare, settle, expected_epoch } => {
+                self.advance_partition_moves(prepare, settle, *expected_epoch)
             }
-            SystemCommand::Synced { node, incarnation, partitions } => {
-                self.synced(*node, *incarnation, partitions)
+            SystemCommand::ReportCopied { node, incarnation, partitions } => {
+                self.record_copied_partitions(*node, *incarnation, partitions)
             }
-            SystemCommand::Shared { node, incarnation, partitions } => {
-                self.shared(*node, *incarnation, partitions)
+            SystemCommand::ReportSyncMarks { node, incarnation, partitions } => {
+                self.record_sync_marks(*node, *incarnation, partitions)
             }
-            SystemCommand::Retire { node } => self.retire(index, *node),
+            SystemCommand::Retire { node } => self.retire_member(index, *node),
             SystemCommand::Remove { node, expected_epoch } => {
-                self.remove(index, *node, *expected_epoch)
+                self.remove_member(index, *node, *expected_epoch)
             }
             SystemCommand::CreateKeyspace { name, mode, merge, replication, limits } => {
-                let asked = (replication.unwrap_or_default(), *limits);
-                self.create_keyspace((index, id), name, (*mode, *merge), asked)
+                let requested = replication.unwrap_or_default();
+                let options = KeyspaceOptions {
+                    mode: *mode,
+                    merge: *merge,
+                    replication: requested,
+                    limits: *limits,
+                };
+                self.create_keyspace(index, id, name, options)
             }
             SystemCommand::AlterKeyspace { name, replication, limits } => {
-                self.alter_keyspace(id, name, (*replication, *limits))
+                self.alter_keyspace(id, name, *replication, *limits)
             }
             SystemCommand::DropKeyspace { name } => self.drop_keyspace(index, id, name),
-            SystemCommand::Followed { groups } => Ok(self.followed(groups)),
+            SystemCommand::ReportConverged { groups } => {
+                Ok(self.record_group_moves_finished(groups))
+            }
             SystemCommand::PlaceGroup { group, expected_generation, nodes } => {
-                self.place_group(index, *group, *expected_generation, nodes)
+                self.assign_group_to_nodes(index, *group, *expected_generation, nodes)
             }
             SystemCommand::RecoverGroups { node, groups } => {
-                self.recover_groups(index, *node, groups)
+                self.start_forced_group_recovery(index, *node, groups)
             }
             SystemCommand::Activate { version } => {
                 self.version = self.version.max(*version);
                 Ok(SystemReply::Activated { version: self.version })
             }
             SystemCommand::Access(command) => {
-                self.check_grants(command)?;
-                let changes = self.access.apply(id, command)?;
-                // An operator orders another authority where secrets may be in other hands.
-                let is_order = matches!(command, AccessCommand::SetAuthorities(_))
-                    && self.access.authorities().is_due(|_| true);
-                self.end_tickets(is_order);
-                Ok(SystemReply::AccessChanged { changes })
+                self.check_granted_keyspaces_exist(command)?;
+                let revision = self.access.apply(id, command)?;
+                // An operator requests a CA rotation when secrets may have leaked, so also revoke
+                // all join tokens in that case.
+                let rotation_requested = matches!(command, AccessCommand::SetCaState(_))
+                    && self.access.ca_state().needs_rotation(|_| true);
+                self.revoke_join_tokens(rotation_requested);
+                Ok(SystemReply::AccessChanged { revision })
             }
-            SystemCommand::Backup(command) => self.change_backups((index, id), command),
+            SystemCommand::Backup(command) => self.apply_backup_command(index, id, command),
         }
     }
 
-    /// A node joins or describes itself anew. The very description that is known is no error, as
-    /// the request may have been repeated.
-    fn describe(&mut self, index: LogIndex, node: NodeId, member: &Member, joins: bool) -> Applied {
-        if self.removed.contains(&node) || self.access.is_shut_out(node) {
-            return Err(SystemRefusal::NodeRemoved { node });
+    /// Adds a member or updates its metadata. Identical metadata is accepted, because the request
+    /// may be a retry.
+    fn register_member(
+        &mut self,
+        index: LogIndex,
+        node: NodeId,
+        member: &Member,
+        auto_join: bool,
+    ) -> ApplyResult {
+        if self.removed.contains(&node) || self.access.is_node_revoked(node) {
+            return Err(SystemRejection::NodeRemoved { node });
         }
-        check_member(member)?;
-        let known = self.members.get(&node).map(|known| known.member.clone());
-        match known {
-            None => self.enrol(node, member.clone(), joins),
-            Some(known) if known == *member => {}
-            Some(known) if known.revision >= member.revision => {
-                let sent = member.revision;
-                let held = known.revision;
-                return Err(SystemRefusal::StaleDescription { node, sent, held });
+        validate_member_metadata(member)?;
+        let existing = self.members.get(&node).map(|existing| existing.member.clone());
+        match existing {
+            None => self.add_member(node, member.clone(), auto_join),
+            Some(existing) if existing == *member => {}
+            Some(existing) if existing.revision >= member.revision => {
+                let requested = member.revision;
+                let current = existing.revision;
+                return Err(SystemRejection::StaleMetadata { node, requested, current });
             }
-            Some(known) => self.replace(index, node, &known, member.clone()),
+            Some(existing) => self.update_member(index, node, &existing, member.clone()),
         }
         let system_replica = self.members[&node].system_replica;
-        Ok(SystemReply::Described { system_replica, epoch: self.epoch })
+        Ok(SystemReply::MemberRegistered { system_replica, epoch: self.epoch })
     }
 
-    fn enrol(&mut self, node: NodeId, member: Member, joins: bool) {
-        let system_replica = fresh(&mut self.next_replica);
-        let standing = if joins { Standing::Active } else { Standing::Waiting };
-        let enrolled = SystemMember { member, system_replica, standing, seat: None };
-        self.members.insert(node, enrolled);
-        self.follow_members();
+    fn add_member(&mut self, node: NodeId, member: Member, auto_join: bool) {
+        let system_replica = allocate_replica_id(&mut self.next_replica);
+        let ring_state = if auto_join { RingState::Active } else { RingState::Waiting };
+        let entry = SystemMember { member, system_replica, ring_state, token_seed: None };
+        self.members.insert(node, entry);
+        self.update_target_layout();
     }
 
-    fn replace(&mut self, index: LogIndex, node: NodeId, known: &Member, member: Member) {
-        if known.incarnation != member.incarnation {
-            self.renew_replicas(index, node);
-            let rings = self.rings();
-            self.placing.lost_rows(node, &rings);
-            self.void_shares();
+    fn update_member(&mut self, index: LogIndex, node: NodeId, existing: &Member, member: Member) {
+        // A new incarnation ID means that the node has lost its data. The loss includes its Raft
+        // state and any partially received partitions. It also includes the rows that the node had
+        // reported as in sync with other replicas.
+        if existing.incarnation != member.incarnation {
+            self.assign_new_replica_ids(index, node);
+            let rings = self.build_rings();
+            self.partition_map.restart_copies_to(node, &rings);
+            self.invalidate_sync_marks();
         }
-        let kept = self.members.get_mut(&node);
-        kept.expect("invariant: only a member's description is replaced").member = member;
-        self.follow_members();
+        let entry = self.members.get_mut(&node);
+        entry.expect("invariant: only existing members are updated").member = member;
+        self.update_target_layout();
     }
 
-    /// A new incarnation has lost its votes: everything that it was a replica of sees another one.
-    fn renew_replicas(&mut self, index: LogIndex, node: NodeId) {
-        if let Some(known) = self.members.get_mut(&node) {
-            known.system_replica = fresh(&mut self.next_replica);
+    /// Assigns the node a new replica ID in every Raft group. The node has lost its votes and logs,
+    /// so it must not act as the same replica again.
+    fn assign_new_replica_ids(&mut self, index: LogIndex, node: NodeId) {
+        if let Some(existing) = self.members.get_mut(&node) {
+            existing.system_replica = allocate_replica_id(&mut self.next_replica);
         }
         for placement in self.groups.values_mut() {
-            placement.renew(node, index, &mut self.next_replica);
+            placement.renew_replica_id(node, index, &mut self.next_replica);
         }
     }
 
-    /// A member goes for good. To remove it again is no error, as the request may have been
-    /// repeated.
-    fn remove(&mut self, index: LogIndex, node: NodeId, expected_epoch: Option<Epoch>) -> Applied {
+    /// Removes a member permanently. Removing it again succeeds, because the request may be a
+    /// retry.
+    fn remove_member(
+        &mut self,
+        index: LogIndex,
+        node: NodeId,
+        expected_epoch: Option<Epoch>,
+    ) -> ApplyResult {
         if !self.removed.contains(&node) {
-            self.check_removal(node, expected_epoch)?;
-            self.dismiss(index, node);
-            // It may have seen any of them.
-            self.end_tickets(true);
+            self.check_member_can_be_removed(node, expected_epoch)?;
+            self.delete_member(index, node);
+            // Revoke all join tokens, because the removed node may have seen any of them and could
+            // use one to enroll again.
+            self.revoke_join_tokens(true);
         }
         Ok(SystemReply::Removed { epoch: self.epoch })
     }
 
-    /// A node is no member any more, for good.
-    fn dismiss(&mut self, index: LogIndex, node: NodeId) {
+    /// Deletes a member and reassigns its partitions and replicas. The node can never rejoin.
+    fn delete_member(&mut self, index: LogIndex, node: NodeId) {
         self.members.remove(&node);
         self.removed.insert(node);
-        self.access.forget_node(node);
-        self.end_tickets(false);
-        self.placing.give_up_copies_to(node);
-        self.retarget();
-        self.reshaped(true);
-        self.vacate(index, node);
+        self.access.remove_node(node);
+        self.revoke_join_tokens(false);
+        self.partition_map.abort_copies_to(node);
+        self.set_target_layout_to_active_members();
+        self.finish_ring_change(true);
+        self.reassign_replicas_of_removed_node(index, node);
     }
 
-    fn check_removal(
+    /// Checks that `node` is a member and that the epoch matches. Also rejects removing the last
+    /// member, the last node on the ring, or the only replica of a Raft group.
+    fn check_member_can_be_removed(
         &self,
         node: NodeId,
         expected_epoch: Option<Epoch>,
-    ) -> Result<(), SystemRefusal> {
+    ) -> Result<(), SystemRejection> {
         if !self.members.contains_key(&node) {
-            return Err(SystemRefusal::UnknownMember { node });
+            return Err(SystemRejection::UnknownMember { node });
         }
         self.check_epoch(expected_epoch)?;
         if self.members.len() == 1 {
-            return Err(SystemRefusal::LastMember { node });
+            return Err(SystemRejection::LastMember { node });
         }
-        if self.wanted_layout().iter().all(|member| member.node == node) {
-            return Err(SystemRefusal::RingEmpty);
+        if self.active_layout().iter().all(|member| member.node == node) {
+            return Err(SystemRejection::RingEmpty);
         }
-        match self.sole_replica_of(node) {
-            Some(group) => Err(SystemRefusal::SoleReplica { node, group }),
+        match self.group_with_sole_replica_on(node) {
+            Some(group) => Err(SystemRejection::SoleReplica { node, group }),
             None => Ok(()),
         }
     }
 
-    /// Ends the join tickets of those who have lost the right to make some, or all.
-    fn end_tickets(&mut self, all: bool) {
-        if self.version >= TICKETS_END_SINCE {
-            self.access.end_tickets(all, |node| self.members.contains_key(node));
+    /// Revokes each join token whose creator is no longer allowed to create join tokens. If `all`
+    /// is set, revokes every join token.
+    fn revoke_join_tokens(&mut self, all: bool) {
+        if self.version >= JOIN_TOKEN_REVOCATION_SINCE {
+            self.access.revoke_join_tokens(all, |node| self.members.contains_key(node));
         }
     }
 
-    fn begin_epoch(&mut self) {
+    fn increment_epoch(&mut self) {
         self.epoch = Epoch(self.epoch.0 + 1);
     }
 }

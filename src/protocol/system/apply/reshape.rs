@@ -1,189 +1,232 @@
-//! Places on the ring that are taken and given up, and the steps by which partitions follow.
+//! Applies the commands that add nodes to the ring, remove nodes from the ring, and advance the
+//! resulting partition moves.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::protocol::system::command::{Applied, SystemReply};
-use crate::protocol::system::placing::{Placing, Rings};
-use crate::protocol::system::refusal::SystemRefusal;
-use crate::protocol::system::state::{Standing, SystemMember, SystemState};
+use crate::protocol::system::command::{ApplyResult, SystemReply};
+use crate::protocol::system::partition_map::{PartitionMap, RingsByFactor};
+use crate::protocol::system::rejection::SystemRejection;
+use crate::protocol::system::state::{RingState, SystemMember, SystemState};
 use crate::types::{Epoch, Incarnation, LogIndex, NodeId, PartitionId};
 
 impl SystemState {
-    /// Members take or give up places. What holds already is no error, as the request may have been
-    /// repeated.
-    pub(super) fn reshape(
+    /// Adds members to the ring, takes members off it, or replaces them. A change that is already
+    /// in effect succeeds, because the request may be a retry.
+    pub(super) fn change_ring(
         &mut self,
         join: &BTreeSet<NodeId>,
         leave: &BTreeSet<NodeId>,
         replace: &BTreeMap<NodeId, NodeId>,
         expected_epoch: Option<Epoch>,
-    ) -> Applied {
+    ) -> ApplyResult {
         let members = self.members.clone();
         for node in join {
-            self.check_seat(*node, "join again")?;
-            self.stand(*node, Standing::Active, &[Standing::Waiting, Standing::Leaving], "join")?;
+            self.check_not_replaced(*node, "rejoin the ring")?;
+            self.set_ring_state(
+                *node,
+                RingState::Active,
+                &[RingState::Waiting, RingState::Leaving],
+                "join",
+            )?;
         }
         for node in leave {
-            self.stand(*node, Standing::Leaving, &[Standing::Active], "leave")?;
+            self.set_ring_state(*node, RingState::Leaving, &[RingState::Active], "leave")?;
         }
         for (old, new) in replace {
-            self.replace_seat(*old, *new)?;
+            self.replace_node(*old, *new)?;
         }
+        // Check the expected epoch only if the command changed a member. A retry of a command that
+        // was already applied changes nothing, and must succeed although it carries the old epoch.
         if members != self.members {
-            if self.wanted_layout().is_empty() {
-                return Err(SystemRefusal::RingEmpty);
+            if self.active_layout().is_empty() {
+                return Err(SystemRejection::RingEmpty);
             }
             self.check_epoch(expected_epoch)?;
         }
-        Ok(self.follow_members())
+        Ok(self.update_target_layout())
     }
 
-    /// One that was replaced cannot come back to the place that another has now.
-    fn check_seat(&self, node: NodeId, asked: &str) -> Result<(), SystemRefusal> {
-        let own = self.members.get(&node).and_then(|known| known.seat).unwrap_or(node);
+    /// Checks that no other member has replaced this node by taking over its positions (tokens) on
+    /// the ring. A replaced node cannot get them back.
+    fn check_not_replaced(&self, node: NodeId, action: &str) -> Result<(), SystemRejection> {
+        let token_seed = self.members.get(&node).and_then(|entry| entry.token_seed).unwrap_or(node);
         let mut others = self.members.iter().filter(|(other, _)| **other != node);
-        if others.any(|(_, known)| known.seat == Some(own)) {
-            let standing = "replaced".to_owned();
-            let asked = asked.to_owned();
-            return Err(SystemRefusal::WrongStanding { node, standing, asked });
+        if others.any(|(_, entry)| entry.token_seed == Some(token_seed)) {
+            let ring_state = "replaced".to_owned();
+            let action = action.to_owned();
+            return Err(SystemRejection::InvalidRingState { node, ring_state, action });
         }
         Ok(())
     }
 
-    /// Has a member stand as wanted, which it may do already; else it must stand as one of `from`.
-    fn stand(
+    /// Sets a member's ring state to `target`. The current state must be `target` or one of `from`.
+    fn set_ring_state(
         &mut self,
         node: NodeId,
-        wanted: Standing,
-        from: &[Standing],
-        asked: &str,
-    ) -> Result<&mut SystemMember, SystemRefusal> {
-        let known = self.members.get_mut(&node).ok_or(SystemRefusal::UnknownMember { node })?;
-        if known.standing != wanted && !from.contains(&known.standing) {
-            let standing = known.standing.name().to_owned();
-            return Err(SystemRefusal::WrongStanding { node, standing, asked: asked.to_owned() });
+        target: RingState,
+        from: &[RingState],
+        action: &str,
+    ) -> Result<&mut SystemMember, SystemRejection> {
+        let entry = self.members.get_mut(&node).ok_or(SystemRejection::UnknownMember { node })?;
+        if entry.ring_state != target && !from.contains(&entry.ring_state) {
+            let ring_state = entry.ring_state.name().to_owned();
+            return Err(SystemRejection::InvalidRingState {
+                node,
+                ring_state,
+                action: action.to_owned(),
+            });
         }
-        known.standing = wanted;
-        Ok(known)
+        entry.ring_state = target;
+        Ok(entry)
     }
 
-    /// The new node takes exactly the place of the old one. It must not have one of its own, or
-    /// what it holds would have to move, too.
-    fn replace_seat(&mut self, old: NodeId, new: NodeId) -> Result<(), SystemRefusal> {
-        let leaving = self.members.get(&old).ok_or(SystemRefusal::UnknownMember { node: old })?;
-        let seat = leaving.seat.unwrap_or(old);
-        let done = self.members.get(&new).is_some_and(|known| known.seat == Some(seat));
-        if done && leaving.standing == Standing::Leaving {
+    /// Replaces the node `old` with `new` by giving `new` the same positions (tokens) on the ring.
+    /// The new node must not be on the ring yet, or its own partitions would have to move too.
+    fn replace_node(&mut self, old: NodeId, new: NodeId) -> Result<(), SystemRejection> {
+        let leaving = self.members.get(&old).ok_or(SystemRejection::UnknownMember { node: old })?;
+        let token_seed = leaving.token_seed.unwrap_or(old);
+        let done = self.members.get(&new).is_some_and(|entry| entry.token_seed == Some(token_seed));
+        if done && leaving.ring_state == RingState::Leaving {
             return Ok(());
         }
-        self.check_seat(old, "be replaced again")?;
-        self.stand(old, Standing::Leaving, &[Standing::Active], "be replaced")?;
-        let asked = "replace another (start it with --join manual)";
-        let known = self.stand(new, Standing::Waiting, &[], asked)?;
-        known.standing = Standing::Active;
-        known.seat = Some(seat);
+        self.check_not_replaced(old, "be replaced again")?;
+        self.set_ring_state(old, RingState::Leaving, &[RingState::Active], "be replaced")?;
+        let action = "replace another node; start it with --join manual";
+        let entry = self.set_ring_state(new, RingState::Waiting, &[], action)?;
+        entry.ring_state = RingState::Active;
+        entry.token_seed = Some(token_seed);
         Ok(())
     }
 
-    /// Partitions take the next step.
-    pub(super) fn advance(
+    /// Starts moving the partitions in `prepare`, and completes the moves of the partitions in
+    /// `settle`.
+    pub(super) fn advance_partition_moves(
         &mut self,
         prepare: &BTreeSet<PartitionId>,
         settle: &BTreeSet<PartitionId>,
         expected_epoch: Epoch,
-    ) -> Applied {
+    ) -> ApplyResult {
         self.check_epoch(Some(expected_epoch))?;
-        let next = Epoch(self.epoch.0 + 1);
-        let rings = self.rings();
-        let settled = self.placing.settle(settle);
-        let began = self.placing.prepare(prepare, &rings, next);
-        if settled || began {
-            self.reaping.void(&prepare.union(settle).copied().collect(), next);
+        let next_epoch = Epoch(self.epoch.0 + 1);
+        let rings = self.build_rings();
+        let settled = self.partition_map.complete_moves(settle);
+        let started = self.partition_map.start_moves(prepare, &rings, next_epoch);
+        // The owners of these partitions have changed, so discard their anti-entropy sync reports.
+        // Tombstones are purged once those reports show that every owner has them, but the existing
+        // reports describe the old owners.
+        if settled || started {
+            self.reaping
+                .discard_sync_reports(&prepare.union(settle).copied().collect(), next_epoch);
         }
-        Ok(self.reshaped(settled || began))
+        Ok(self.finish_ring_change(settled || started))
     }
 
-    /// A node has all rows of partitions that move to it, unless it has lost them since.
-    pub(super) fn synced(
+    /// Records that a node has finished copying the rows of some incoming partitions. A report from
+    /// a previous incarnation of the node is ignored, because the node has since lost the copied
+    /// rows.
+    pub(super) fn record_copied_partitions(
         &mut self,
         node: NodeId,
         incarnation: Incarnation,
         partitions: &BTreeMap<PartitionId, Epoch>,
-    ) -> Applied {
-        let known = self.members.get(&node).ok_or(SystemRefusal::UnknownMember { node })?;
-        let lives = known.member.incarnation == incarnation;
-        let next = Epoch(self.epoch.0 + 1);
-        let changed = lives && self.placing.synced(node, partitions, next);
-        Ok(self.reshaped(changed))
+    ) -> ApplyResult {
+        let entry = self.members.get(&node).ok_or(SystemRejection::UnknownMember { node })?;
+        let is_current_incarnation = entry.member.incarnation == incarnation;
+        let next_epoch = Epoch(self.epoch.0 + 1);
+        let changed = is_current_incarnation
+            && self.partition_map.record_copied_partitions(node, partitions, next_epoch);
+        Ok(self.finish_ring_change(changed))
     }
 
-    /// A member goes that is not needed any more. To retire again is no error.
-    pub(super) fn retire(&mut self, index: LogIndex, node: NodeId) -> Applied {
+    /// Removes a member that has left the ring gracefully and holds no more data. Succeeds if the
+    /// node has already been removed, so that the command can be retried.
+    pub(super) fn retire_member(&mut self, index: LogIndex, node: NodeId) -> ApplyResult {
         if !self.removed.contains(&node) {
-            self.stand(node, Standing::Leaving, &[], "retire; have it leave first")?;
-            if let Some(holds) = self.needs(node) {
-                return Err(SystemRefusal::StillNeeded { node, holds });
+            self.set_ring_state(
+                node,
+                RingState::Leaving,
+                &[],
+                "be retired; it must leave the ring first",
+            )?;
+            if let Some(reason) = self.reason_cannot_retire(node) {
+                return Err(SystemRejection::StillNeeded { node, reason });
             }
-            self.dismiss(index, node);
+            self.delete_member(index, node);
         }
         Ok(SystemReply::Removed { epoch: self.epoch })
     }
 
-    /// Says what a node still has that others need, as far as the state knows; `None` for nothing.
-    pub fn needs(&self, node: NodeId) -> Option<String> {
-        if self.placing.names(node) {
-            return Some("partitions lie on it, or move from or to it".to_owned());
+    /// Returns the reason why a leaving node cannot be removed from the cluster (retired) yet, or
+    /// `None` if it can.
+    pub fn reason_cannot_retire(&self, node: NodeId) -> Option<String> {
+        if self.partition_map.contains_node(node) {
+            return Some(
+                "it still owns partitions, or partitions are moving to or from it".to_owned(),
+            );
         }
         let placed = self.groups.values().filter(|placement| placement.replica_on(node).is_some());
         let placed = placed.count();
         if placed > 0 {
-            return Some(format!("{placed} groups have a replica on it"));
+            return Some(format!("it has replicas of {placed} Raft groups"));
         }
-        // A group that is on its way may consist of replicas that it was told to give up.
-        match self.groups.values().filter(|placement| !placement.is_followed()).count() {
+        // Until a Raft group finishes its membership change, it may still use a replica on this
+        // node. This is true even if the group's new placement does not list the node.
+        match self.groups.values().filter(|placement| !placement.is_converged()).count() {
             0 => None,
-            groups => Some(format!("{groups} groups are on their way, maybe from it")),
+            groups => {
+                Some(format!("{groups} Raft groups are still moving and may have a replica on it"))
+            }
         }
     }
 
-    /// Has the partitions follow what the members say of themselves and what is said of them.
-    pub(super) fn follow_members(&mut self) -> SystemReply {
-        let retargeted = self.retarget();
-        self.reshaped(retargeted)
+    /// Recomputes the member list from which the ring should be built, after a change to the
+    /// members' metadata or ring states. Starts a new epoch if the list changed.
+    pub(super) fn update_target_layout(&mut self) -> SystemReply {
+        let retargeted = self.set_target_layout_to_active_members();
+        self.finish_ring_change(retargeted)
     }
 
-    /// Takes what the ring is to be made of for the target, if it is another; true then.
-    pub(super) fn retarget(&mut self) -> bool {
-        let wanted = self.wanted_layout();
-        if wanted == *self.placing.target_layout() && !self.placing.is_target_outdated() {
+    /// Makes the currently active members the target layout, the member list to which all
+    /// partitions should move. Returns whether the target changed.
+    pub(super) fn set_target_layout_to_active_members(&mut self) -> bool {
+        let layout = self.active_layout();
+        if layout == *self.partition_map.target_layout() && !self.partition_map.is_target_outdated()
+        {
             return false;
         }
-        let factors = self.factors();
+        let factors = self.quorum_replication_factors();
         let partitions = self.partitions();
-        let rings = |placing: &Placing| Rings::new(placing, partitions, &factors);
-        self.placing.retarget(wanted, rings, partitions);
+        let rings =
+            |partition_map: &PartitionMap| RingsByFactor::new(partition_map, partitions, &factors);
+        self.partition_map.set_target_layout(layout, rings, partitions);
         true
     }
 
-    pub(super) fn reshaped(&mut self, changed: bool) -> SystemReply {
+    /// Finishes a ring command: starts a new ring epoch if `changed` is true, and returns a reply
+    /// with the current epoch.
+    pub(super) fn finish_ring_change(&mut self, changed: bool) -> SystemReply {
         if changed {
-            self.tidy_placing();
-            self.begin_epoch();
+            self.prune_partition_map();
+            self.increment_epoch();
         }
-        SystemReply::Reshaped { epoch: self.epoch }
+        SystemReply::RingChanged { epoch: self.epoch }
     }
 
-    /// Forgets what no partition lies by any more.
-    pub(super) fn tidy_placing(&mut self) {
-        self.placing.tidy(self.partitions());
-        if self.placing.is_settled() {
-            self.keyspaces.values_mut().for_each(|keyspace| keyspace.before = None);
+    /// Drops the old ring layouts (member lists) and previous replication settings that no
+    /// partition uses any longer.
+    pub(super) fn prune_partition_map(&mut self) {
+        self.partition_map.prune_unused_entries(self.partitions());
+        if self.partition_map.is_settled() {
+            self.keyspaces.values_mut().for_each(|keyspace| keyspace.previous = None);
         }
     }
 
-    pub(super) fn check_epoch(&self, expected: Option<Epoch>) -> Result<(), SystemRefusal> {
-        match expected.filter(|sent| *sent != self.epoch) {
-            Some(sent) => Err(SystemRefusal::StaleEpoch { sent, held: self.epoch }),
+    /// Rejects a conditional command whose expected ring epoch is not the current one.
+    pub(super) fn check_epoch(&self, expected: Option<Epoch>) -> Result<(), SystemRejection> {
+        match expected.filter(|expected_epoch| *expected_epoch != self.epoch) {
+            Some(expected_epoch) => {
+                Err(SystemRejection::StaleEpoch { requested: expected_epoch, current: self.epoch })
+            }
             None => Ok(()),
         }
     }

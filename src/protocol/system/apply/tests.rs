@@ -1,4 +1,4 @@
-//! Every command: what it does, and what it refuses.
+//! Tests of the effects and the rejections of each system command.
 
 mod backups;
 mod groups;

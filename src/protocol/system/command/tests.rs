@@ -1,55 +1,66 @@
-//! The commands' text: what it looks like, what comes back from it, what is not read.
+//! Tests of the command encoding: stability, round trips and decoding errors.
 
 use super::*;
-use crate::protocol::system::backups::Restoration;
-use crate::protocol::system::samples::{asked, create, describe, drop_named, nodes};
-use crate::protocol::system::settings::LimitsAsked;
+use crate::protocol::system::backups::RestoreTarget;
+use crate::protocol::system::fixtures::{
+    create_keyspace_command, drop_keyspace_command, node_id_set, register_node_command,
+    replication_options,
+};
+use crate::protocol::system::limits::LimitOptions;
 use crate::types::{NodeId, Timestamp};
 
-fn every_command() -> Vec<SystemCommand> {
+fn sample_of_every_command() -> Vec<SystemCommand> {
     let name = "orders".to_owned();
-    let share = Share { at: Timestamp(7), epoch: Epoch(6) };
-    let limits = LimitsAsked { operations_per_second: Some(9), bytes_per_second: None };
+    let mark = SyncMark { at: Timestamp(7), epoch: Epoch(6) };
+    let limits = LimitOptions { operations_per_second: Some(9), bytes_per_second: None };
     vec![
-        describe(u64::MAX, u64::MAX, |member| member.zone = "a".to_owned()),
-        SystemCommand::Reshape {
-            join: nodes([4]),
-            leave: nodes([5]),
+        register_node_command(u64::MAX, u64::MAX, |member| member.zone = "a".to_owned()),
+        SystemCommand::ChangeRing {
+            join: node_id_set([4]),
+            leave: node_id_set([5]),
             replace: BTreeMap::from([(NodeId(6), NodeId(7))]),
             expected_epoch: Some(Epoch(8)),
         },
-        SystemCommand::Advance {
+        SystemCommand::AdvanceMoves {
             prepare: BTreeSet::from([PartitionId(1)]),
             settle: BTreeSet::from([PartitionId(2)]),
             expected_epoch: Epoch(3),
         },
-        SystemCommand::Synced {
+        SystemCommand::ReportCopied {
             node: NodeId(2),
             incarnation: Incarnation(9),
             partitions: BTreeMap::from([(PartitionId(5), Epoch(6))]),
         },
-        SystemCommand::Shared {
+        SystemCommand::ReportSyncMarks {
             node: NodeId(2),
             incarnation: Incarnation(9),
-            partitions: BTreeMap::from([(PartitionId(5), share)]),
+            partitions: BTreeMap::from([(PartitionId(5), mark)]),
         },
         SystemCommand::Retire { node: NodeId(3) },
         SystemCommand::Remove { node: NodeId(3), expected_epoch: Some(Epoch(4)) },
-        create("orders", Mode::Strong, asked(Some(3), None, Some(2))),
-        SystemCommand::AlterKeyspace { name, replication: asked(None, Some(1), None), limits },
-        drop_named("orders"),
-        SystemCommand::Followed { groups: BTreeMap::from([(GroupId(7), 12)]) },
+        create_keyspace_command(
+            "orders",
+            Mode::Strong,
+            replication_options(Some(3), None, Some(2)),
+        ),
+        SystemCommand::AlterKeyspace {
+            name,
+            replication: replication_options(None, Some(1), None),
+            limits,
+        },
+        drop_keyspace_command("orders"),
+        SystemCommand::ReportConverged { groups: BTreeMap::from([(GroupId(7), 12)]) },
         SystemCommand::PlaceGroup {
             group: GroupId(7),
             expected_generation: 12,
-            nodes: nodes([1, 2]),
+            nodes: node_id_set([1, 2]),
         },
         SystemCommand::RecoverGroups {
             node: NodeId(1),
             groups: BTreeMap::from([(GroupId(7), 12)]),
         },
         SystemCommand::Activate { version: ProtocolVersion(9) },
-        SystemCommand::Access(AccessCommand::Enforce {}),
+        SystemCommand::Access(AccessCommand::EnableAuth {}),
         SystemCommand::Backup(BackupCommand::Restored {
             keyspaces: [KeyspaceId(7)].into(),
             run: Some(u64::MAX),
@@ -59,8 +70,8 @@ fn every_command() -> Vec<SystemCommand> {
 }
 
 #[test]
-fn every_command_comes_back_from_its_text() {
-    for command in every_command() {
+fn every_command_round_trips() {
+    for command in sample_of_every_command() {
         let request = SystemRequest { request_id: u64::MAX, command };
         let text = request.encode();
         assert_eq!(SystemRequest::decode(&text).unwrap(), request);
@@ -68,17 +79,18 @@ fn every_command_comes_back_from_its_text() {
 }
 
 #[test]
-fn the_text_is_stable() {
-    let request = SystemRequest { request_id: 9, command: drop_named("orders") };
+fn system_command_encoding_is_stable() {
+    let request = SystemRequest { request_id: 9, command: drop_keyspace_command("orders") };
     let text = r#"{"version":1,"request_id":9,"command":{"drop_keyspace":{"name":"orders"}}}"#;
     assert_eq!(String::from_utf8(request.encode()).unwrap(), text);
-    // Of before there were limits, and the same as ever without one.
+    // A command without rate limits must have the same encoding as it had before rate limits were
+    // introduced.
     let request = SystemRequest {
         request_id: 9,
         command: SystemCommand::AlterKeyspace {
             name: "orders".to_owned(),
-            replication: asked(Some(3), None, None),
-            limits: LimitsAsked::default(),
+            replication: replication_options(Some(3), None, None),
+            limits: LimitOptions::default(),
         },
     };
     let text = concat!(
@@ -90,17 +102,17 @@ fn the_text_is_stable() {
 }
 
 #[test]
-fn a_restoration_reads_as_programs_of_protocol_10_write_it() {
-    let restoration = Restoration {
+fn restore_command_encoding_is_compatible_with_protocol_version_10() {
+    let target = RestoreTarget {
         name: "orders".to_owned(),
         mode: Mode::Quorum,
-        merge: Merge::Set,
-        replication: asked(Some(3), Some(2), Some(2)),
-        limits: LimitsAsked::default(),
-        overwrites: false,
+        merge: MergeStrategy::Set,
+        replication: replication_options(Some(3), Some(2), Some(2)),
+        limits: LimitOptions::default(),
+        overwrite: false,
     };
     let backup = "b".to_owned();
-    let keyspaces = vec![restoration];
+    let keyspaces = vec![target];
     let run = None;
     let command = SystemCommand::Backup(BackupCommand::Restore { backup, keyspaces, run });
     let request = SystemRequest { request_id: 9, command };
@@ -124,18 +136,18 @@ fn a_restoration_reads_as_programs_of_protocol_10_write_it() {
 }
 
 #[test]
-fn what_is_not_understood_is_named() {
+fn decode_errors_report_the_cause() {
     let cases = [
-        (r#"{"version":2,"body":0}"#, "version 2, this program knows version 1"),
+        (r#"{"version":2,"body":0}"#, "version 2, but this binary supports version 1"),
         (r#"{"version":1,"request_id":9,"command":{"split":{}}}"#, "unknown variant `split`"),
         (r#"{"version":1,"request_id":9,"command":{"remove":{}}}"#, "missing field `node`"),
         (
             r#"{"version":1,"request_id":9,"command":{"drop_keyspace":{"name":"a","when":1}}}"#,
             "unknown field `when`",
         ),
-        (r#"{"version":1,"request_id":9,"command":"remove"}"#, "cannot be read"),
+        (r#"{"version":1,"request_id":9,"command":"remove"}"#, "cannot decode system command"),
         (r#"{"request_id":9}"#, "missing field `version`"),
-        ("", "cannot be read"),
+        ("", "cannot decode system command"),
     ];
     for (text, expected) in cases {
         let error = SystemRequest::decode(text.as_bytes()).unwrap_err().to_string();

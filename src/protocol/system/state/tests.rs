@@ -1,78 +1,89 @@
-//! Tests of the state that a cluster begins with, and of reading a state back from its text.
+//! Tests of the initial system state, its encoding and its accessors.
 
 use super::*;
 use crate::protocol::access::AccessCommand;
 use crate::protocol::system::SystemCommand;
-use crate::protocol::system::samples::{
-    Cluster, VERSION, describe, member, remove, settings, strong,
+use crate::protocol::system::fixtures::{
+    ClusterFixture, VERSION, create_strong_keyspace_command, member_in_zone, register_node_command,
+    remove_node_command, sample_cluster_settings,
 };
 
-/// A state with something in every field.
-fn full() -> SystemState {
-    let mut cluster = Cluster::of(&["a", "b", "c", "a"]);
-    cluster.apply(strong("orders", 3)).unwrap();
-    cluster.apply(remove(2)).unwrap();
+/// Returns a state with members, a removed node, a strong keyspace and Raft groups.
+fn populated_state() -> SystemState {
+    let mut cluster = ClusterFixture::with_zones(&["a", "b", "c", "a"]);
+    cluster.apply(create_strong_keyspace_command("orders", 3)).unwrap();
+    cluster.apply(remove_node_command(2)).unwrap();
     cluster.state
 }
 
 #[test]
-fn a_new_cluster_has_its_founder_and_the_default_keyspace() {
-    let state = SystemState::found(&settings(), (NodeId(9), member("a")), VERSION).unwrap();
-    assert_eq!(state.settings(), settings());
+fn new_cluster_has_bootstrap_node_and_default_keyspace() {
+    let state =
+        SystemState::bootstrap(&sample_cluster_settings(), NodeId(9), member_in_zone("a"), VERSION)
+            .unwrap();
+    assert_eq!(state.settings(), sample_cluster_settings());
     assert_eq!(state.epoch(), Epoch(1));
     assert_eq!(state.members()[&NodeId(9)].system_replica, ReplicaId(1));
     assert_eq!(state.next_replica, ReplicaId(2));
     let default = state.keyspace_named("default").unwrap();
     assert_eq!((default.id, default.mode), (KeyspaceId::DEFAULT, Mode::Quorum));
-    assert_eq!(default.replication, settings().replication);
+    assert_eq!(default.replication, sample_cluster_settings().replication);
     assert_eq!(state.keyspaces().count(), 1);
-    assert!(state.groups().is_empty() && state.removed().is_empty());
+    assert!(state.groups().is_empty() && state.removed_nodes().is_empty());
 }
 
 #[test]
-fn unsound_settings_found_nothing() {
+fn bootstrap_rejects_invalid_settings() {
     let replication = |factor, read_quorum, write_quorum| ClusterSettings {
         replication: Replication { factor, read_quorum, write_quorum },
-        ..settings()
+        ..sample_cluster_settings()
     };
     let cases = [
-        (ClusterSettings { partitions: 12, ..settings() }, "partitions is 12: it must be a power"),
-        (ClusterSettings { partitions: 1 << 16, ..settings() }, "from 1 to 32768"),
-        (replication(16, 2, 2), "n is 16: it must be from 1 to 15"),
-        (replication(3, 4, 2), "r is 4: it must be from 1 to n, which is 3"),
-        (replication(3, 2, 0), "w is 0: it must be from 1 to n, which is 3"),
+        (
+            ClusterSettings { partitions: 12, ..sample_cluster_settings() },
+            "invalid partitions (12): must be a power",
+        ),
+        (
+            ClusterSettings { partitions: 1 << 16, ..sample_cluster_settings() },
+            "between 1 and 32768",
+        ),
+        (replication(16, 2, 2), "invalid n (16): must be between 1 and 15"),
+        (replication(3, 4, 2), "invalid r (4): must be between 1 and n (3)"),
+        (replication(3, 2, 0), "invalid w (0): must be between 1 and n (3)"),
     ];
     for (settings, expected) in cases {
-        let refusal = SystemState::found(&settings, (NodeId(1), member("")), VERSION).unwrap_err();
-        assert!(refusal.to_string().contains(expected), "{refusal}");
+        let error =
+            SystemState::bootstrap(&settings, NodeId(1), member_in_zone(""), VERSION).unwrap_err();
+        assert!(error.to_string().contains(expected), "{error}");
     }
-    let nameless = Member { name: String::new(), ..member("") };
-    let refusal = SystemState::found(&settings(), (NodeId(1), nameless), VERSION).unwrap_err();
-    assert_eq!(refusal.to_string(), "name is empty: a member needs a name");
+    let nameless = Member { name: String::new(), ..member_in_zone("") };
+    let error = SystemState::bootstrap(&sample_cluster_settings(), NodeId(1), nameless, VERSION)
+        .unwrap_err();
+    assert_eq!(error.to_string(), "invalid name (empty): a member must have a name");
 }
 
 #[test]
-fn a_state_comes_back_from_its_text() {
-    let state = full();
-    assert!(!state.groups().is_empty() && !state.removed().is_empty());
+fn state_round_trips() {
+    let state = populated_state();
+    assert!(!state.groups().is_empty() && !state.removed_nodes().is_empty());
     assert_eq!(SystemState::decode(&state.encode()).unwrap(), state);
 }
 
 #[test]
-fn another_format_is_named() {
-    let text = String::from_utf8(full().encode()).unwrap();
+fn decoding_state_with_unknown_format_fails() {
+    let text = String::from_utf8(populated_state().encode()).unwrap();
     assert!(text.starts_with(r#"{"format":2,"#));
     let later = text.replacen(r#"{"format":2,"#, r#"{"format":3,"more":{},"#, 1);
     let error = SystemState::decode(later.as_bytes()).unwrap_err().to_string();
-    assert!(error.contains("has format 3, this program knows format 2"), "{error}");
+    assert!(error.contains("has format 3, but this binary supports formats up to 2"), "{error}");
     let error = SystemState::decode(b"{}").unwrap_err().to_string();
     assert!(error.contains("missing field `format`"), "{error}");
 }
 
 #[test]
-fn in_a_state_of_the_first_format_every_member_has_its_place() {
-    let mut cluster = Cluster::sized(3);
-    cluster.settle();
+fn state_in_format_version_1_decodes_with_all_members_on_ring() {
+    let mut cluster = ClusterFixture::with_nodes(3);
+    cluster.complete_all_moves();
     let mut text: serde_json::Value = serde_json::from_slice(&cluster.state.encode()).unwrap();
     let fields = text.as_object_mut().unwrap();
     fields.insert("format".to_owned(), 1.into());
@@ -82,63 +93,71 @@ fn in_a_state_of_the_first_format_every_member_has_its_place() {
         assert!(member.remove("standing").is_some() && member.remove("seat").is_some());
     }
     let old = SystemState::decode(text.to_string().as_bytes()).unwrap();
-    assert!(old.placing().is_settled());
-    assert_eq!(old.placing().target_layout(), cluster.state.placing().target_layout());
+    assert!(old.partition_map().is_settled());
+    assert_eq!(old.partition_map().target_layout(), cluster.state.partition_map().target_layout());
     assert_eq!(SystemState::decode(&old.encode()).unwrap(), old);
 }
 
 #[test]
-fn a_replica_is_run_only_in_the_life_that_it_was_given_to() {
-    let mut cluster = Cluster::sized(3);
-    cluster.apply(strong("orders", 3)).unwrap();
+fn replica_belongs_to_one_incarnation_of_its_node() {
+    let mut cluster = ClusterFixture::with_nodes(3);
+    cluster.apply(create_strong_keyspace_command("orders", 3)).unwrap();
     let group = GroupId(5);
     let node = NodeId(2);
     let first = Incarnation(7);
-    let voted = cluster.state.own_replica(group, node, first).unwrap();
-    let system = cluster.state.own_replica(GroupId::SYSTEM, node, first).unwrap();
-    assert_eq!(cluster.state.own_replica(group, node, Incarnation(8)), None);
-    cluster.apply(describe(2, 2, |member| member.incarnation = Incarnation(8))).unwrap();
-    assert_eq!(cluster.state.own_replica(group, node, first), None);
-    let reborn = |group| cluster.state.own_replica(group, node, Incarnation(8)).unwrap();
-    assert!(reborn(group) > voted && reborn(GroupId::SYSTEM) > system);
-    assert_eq!(cluster.state.own_replica(GroupId(99), node, Incarnation(8)), None);
-    assert_eq!(cluster.state.own_replica(group, NodeId(99), first), None);
+    let voted = cluster.state.local_replica(group, node, first).unwrap();
+    let system = cluster.state.local_replica(GroupId::SYSTEM, node, first).unwrap();
+    assert_eq!(cluster.state.local_replica(group, node, Incarnation(8)), None);
+    cluster
+        .apply(register_node_command(2, 2, |member| member.incarnation = Incarnation(8)))
+        .unwrap();
+    assert_eq!(cluster.state.local_replica(group, node, first), None);
+    let new_replica = |group| cluster.state.local_replica(group, node, Incarnation(8)).unwrap();
+    assert!(new_replica(group) > voted && new_replica(GroupId::SYSTEM) > system);
+    assert_eq!(cluster.state.local_replica(GroupId(99), node, Incarnation(8)), None);
+    assert_eq!(cluster.state.local_replica(group, NodeId(99), first), None);
 }
 
 #[test]
-fn a_state_has_the_rights_of_another_once_it_knows_all_their_changes() {
-    let mut cluster = Cluster::sized(3);
+fn user_changes_and_node_removals_count_as_access_changes() {
+    let mut cluster = ClusterFixture::with_nodes(3);
     let mut before = cluster.state.clone();
-    cluster.apply(strong("orders", 3)).unwrap();
-    assert!(before.has_rights_of(&cluster.state), "a keyspace changes no rights");
+    cluster.apply(create_strong_keyspace_command("orders", 3)).unwrap();
+    assert!(
+        before.includes_access_changes_of(&cluster.state),
+        "creating a keyspace is not an access change"
+    );
     let name = "alice".to_owned();
     let create = true;
     let grant = BTreeSet::new();
     let revoke = BTreeSet::new();
     let user = SystemCommand::Access(AccessCommand::ChangeUser { name, create, grant, revoke });
-    for change in [user, remove(3)] {
+    for change in [user, remove_node_command(3)] {
         cluster.apply(change).unwrap();
-        assert!(!before.has_rights_of(&cluster.state) && cluster.state.has_rights_of(&before));
+        assert!(
+            !before.includes_access_changes_of(&cluster.state)
+                && cluster.state.includes_access_changes_of(&before)
+        );
         before = cluster.state.clone();
     }
 }
 
 #[test]
-fn the_founding_target_is_the_founder_alone() {
-    let cluster = Cluster::sized(1);
-    let target = cluster.state.founding_target().unwrap();
+fn bootstrap_node_is_only_initial_voter_of_system_group() {
+    let cluster = ClusterFixture::with_nodes(1);
+    let target = cluster.state.bootstrap_membership().unwrap();
     assert_eq!(target.voters, BTreeMap::from([(ReplicaId(1), NodeId(1))]));
     assert!(target.learners.is_empty());
-    assert_eq!(Cluster::sized(2).state.founding_target(), None);
+    assert_eq!(ClusterFixture::with_nodes(2).state.bootstrap_membership(), None);
 }
 
 #[test]
-fn a_keyspace_is_dropped_only_if_it_was_there() {
-    let mut cluster = Cluster::sized(1);
-    cluster.apply(strong("orders", 1)).unwrap();
-    assert!(!cluster.state.is_dropped(KeyspaceId(1)));
-    cluster.apply(crate::protocol::system::samples::drop_named("orders")).unwrap();
-    assert!(cluster.state.is_dropped(KeyspaceId(1)));
-    assert!(!cluster.state.is_dropped(KeyspaceId::DEFAULT));
-    assert!(!cluster.state.is_dropped(KeyspaceId(2)), "it may come to be");
+fn unused_keyspace_id_is_not_reported_as_dropped() {
+    let mut cluster = ClusterFixture::with_nodes(1);
+    cluster.apply(create_strong_keyspace_command("orders", 1)).unwrap();
+    assert!(!cluster.state.is_keyspace_dropped(KeyspaceId(1)));
+    cluster.apply(crate::protocol::system::fixtures::drop_keyspace_command("orders")).unwrap();
+    assert!(cluster.state.is_keyspace_dropped(KeyspaceId(1)));
+    assert!(!cluster.state.is_keyspace_dropped(KeyspaceId::DEFAULT));
+    assert!(!cluster.state.is_keyspace_dropped(KeyspaceId(2)), "the keyspace may be created later");
 }

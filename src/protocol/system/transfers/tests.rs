@@ -1,88 +1,82 @@
-//! When partitions set out and when they arrive.
+//! Tests of when partition moves start and complete.
 
 use super::*;
-use crate::protocol::system::samples::{Cluster, describe, remove};
+use crate::protocol::system::fixtures::{
+    ClusterFixture, register_node_command, remove_node_command,
+};
 
-/// Three nodes that hold everything, and a fourth that has taken over what it could.
-fn synced() -> Cluster {
-    let mut cluster = Cluster::sized(3);
-    cluster.settle();
-    cluster.apply(describe(4, 1, |_| {})).unwrap();
-    let order = due(&cluster.state, &cluster.reports()).unwrap();
-    cluster.apply(order).unwrap();
-    let moving = cluster.state.placing().moving();
+/// Returns a three-node cluster that a fourth node has joined. The new node has copied its
+/// partitions.
+fn cluster_after_new_node_copied_partitions() -> ClusterFixture {
+    let mut cluster = ClusterFixture::with_nodes(3);
+    cluster.complete_all_moves();
+    cluster.apply(register_node_command(4, 1, |_| {})).unwrap();
+    let command =
+        next_advance_moves_command(&cluster.state, &cluster.up_to_date_reports()).unwrap();
+    cluster.apply(command).unwrap();
+    let moving = cluster.state.partition_map().active_moves();
     let partitions = moving.map(|(partition, _, moving)| (partition, moving.since)).collect();
     let incarnation = cluster.state.members()[&NodeId(4)].member.incarnation;
-    let command = SystemCommand::Synced { node: NodeId(4), incarnation, partitions };
+    let command = SystemCommand::ReportCopied { node: NodeId(4), incarnation, partitions };
     cluster.apply(command).unwrap();
     cluster
 }
 
-fn settled(cluster: &Cluster, reports: &BTreeMap<NodeId, Report>) -> usize {
-    match due(&cluster.state, reports) {
-        Some(SystemCommand::Advance { settle, .. }) => settle.len(),
+fn count_completable_moves(
+    cluster: &ClusterFixture,
+    reports: &BTreeMap<NodeId, MemberReport>,
+) -> usize {
+    match next_advance_moves_command(&cluster.state, reports) {
+        Some(SystemCommand::AdvanceMoves { settle, .. }) => settle.len(),
         _ => 0,
     }
 }
 
 #[test]
-fn a_partition_arrives_once_its_old_owners_have_heard() {
-    let cluster = synced();
-    let all = cluster.state.placing().moving().count();
-    let mut reports = cluster.reports();
-    assert_eq!(settled(&cluster, &reports), all);
-    reports.insert(NodeId(2), Report { up: true, ..Report::default() });
-    assert_eq!(settled(&cluster, &reports), 0, "one that is up will hear soon");
-    reports.insert(NodeId(2), Report::default());
-    assert_eq!(settled(&cluster, &reports), all, "one alone makes no read quorum of two");
-    reports.insert(NodeId(3), Report::default());
-    assert_eq!(settled(&cluster, &reports), 0, "two do");
+fn partition_move_completes_once_old_owners_know_new_ring_epoch() {
+    let cluster = cluster_after_new_node_copied_partitions();
+    let all = cluster.state.partition_map().active_moves().count();
+    let mut reports = cluster.up_to_date_reports();
+    assert_eq!(count_completable_moves(&cluster, &reports), all);
+    reports.insert(NodeId(2), MemberReport { up: true, ..MemberReport::default() });
+    assert_eq!(
+        count_completable_moves(&cluster, &reports),
+        0,
+        "a stale owner that is up must be waited for"
+    );
+    reports.insert(NodeId(2), MemberReport::default());
+    assert_eq!(
+        count_completable_moves(&cluster, &reports),
+        all,
+        "one stale owner cannot form a read quorum of two"
+    );
+    reports.insert(NodeId(3), MemberReport::default());
+    assert_eq!(
+        count_completable_moves(&cluster, &reports),
+        0,
+        "two stale owners can form a read quorum"
+    );
 }
 
 #[test]
-fn those_who_were_removed_are_not_waited_for() {
-    let mut cluster = synced();
-    cluster.apply(remove(3)).unwrap();
-    let mut reports = cluster.reports();
-    reports.insert(NodeId(2), Report::default());
-    assert!(settled(&cluster, &reports) > 0);
+fn removed_nodes_do_not_block_moves() {
+    let mut cluster = cluster_after_new_node_copied_partitions();
+    cluster.apply(remove_node_command(3)).unwrap();
+    let mut reports = cluster.up_to_date_reports();
+    reports.insert(NodeId(2), MemberReport::default());
+    assert!(count_completable_moves(&cluster, &reports) > 0);
 }
 
 #[test]
-fn a_node_takes_over_only_so_much_at_a_time() {
-    let mut cluster = Cluster::sized(1);
-    cluster.apply(describe(2, 1, |_| {})).unwrap();
-    let Some(SystemCommand::Advance { prepare, .. }) = due(&cluster.state, &cluster.reports())
+fn concurrent_copies_per_node_are_limited() {
+    let mut cluster = ClusterFixture::with_nodes(1);
+    cluster.apply(register_node_command(2, 1, |_| {})).unwrap();
+    let Some(SystemCommand::AdvanceMoves { prepare, .. }) =
+        next_advance_moves_command(&cluster.state, &cluster.up_to_date_reports())
     else {
-        panic!("nothing is due");
+        panic!("expected moves to start");
     };
-    assert_eq!(prepare.len(), 8.min(COPIES_PER_NODE_MAX));
-    let full: usize = cluster.settle();
-    assert!(full >= 2, "they set out, and then arrive");
-}
-
-#[test]
-fn a_newer_protocol_waits_for_every_member() {
-    let mut cluster = Cluster::sized(3);
-    let speaking = |cluster: &Cluster, speaks: [u32; 3]| {
-        let mut reports = cluster.reports();
-        for (report, speaks) in reports.values_mut().zip(speaks) {
-            report.speaks = ProtocolVersion(speaks);
-        }
-        reports
-    };
-    let next = |cluster: &Cluster, speaks| next_version(&cluster.state, &speaking(cluster, speaks));
-    assert_eq!(next(&cluster, [10, 10, 10]), None);
-    assert_eq!(next(&cluster, [11, 10, 11]), None);
-    assert_eq!(next(&cluster, [11, 12, 11]), Some(ProtocolVersion(11)));
-    let mut one_is_down = speaking(&cluster, [11, 11, 11]);
-    one_is_down.get_mut(&NodeId(2)).unwrap().up = false;
-    assert_eq!(next_version(&cluster.state, &one_is_down), None);
-    assert!(!String::from_utf8(cluster.state.encode()).unwrap().contains("\"version\""));
-    for (version, active) in [(11, 11), (10, 11)] {
-        let command = SystemCommand::Activate { version: ProtocolVersion(version) };
-        cluster.apply(command).unwrap();
-        assert_eq!(cluster.state.version(), ProtocolVersion(active), "it never falls");
-    }
-    assert_eq!(next(&cluster, [11, 11, 11]), None);
+    assert_eq!(prepare.len(), 8.min(MAX_COPIES_PER_NODE));
+    let commands: usize = cluster.complete_all_moves();
+    assert!(commands >= 2, "starting and completing take separate commands");
 }

@@ -1,13 +1,19 @@
-//! How siblings lie in a record's value, and how a context looks to clients.
+//! Encoding of sibling rows for storage, and of causal contexts for clients.
 //!
-//! Siblings, all numbers big-endian: a version byte (1), the height (2 bytes), how many lives (4),
-//! of each its incarnation and stamp (8 each); how many values (4), of each its incarnation and
-//! stamp (8 each), its length (4) and its bytes. Lives and values come in order, each once.
+//! A row is encoded as follows, with all integers big-endian:
 //!
-//! A context is the version byte, the lives as above, and the CRC32C of the keyspace's id, the key
-//! and these bytes, in base64url without padding (RFC 4648, section 5). What is under the checksum
-//! tells a context that was given for another key, or the same key of another keyspace: a node
-//! writes to all of them under the same life.
+//! * the format version (1 byte) and the row's `height` tie-breaker (2 bytes)
+//! * the number of version vector entries (4 bytes), then for each an incarnation and a timestamp
+//!   (8 bytes each)
+//! * the number of values (4 bytes), then for each an incarnation and a timestamp (8 bytes each), a
+//!   length (4 bytes) and the value's bytes
+//!
+//! Version vector entries and values are sorted and unique.
+//!
+//! A context is the format version, the version vector entries, and a CRC32C, in base64url without
+//! padding (RFC 4648, section 5). The checksum also includes the keyspace ID and the key, so that a
+//! context that belongs to another key or keyspace is detected. The version vector alone could not
+//! reveal this, because a node writes all keys under the same incarnation.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -17,38 +23,39 @@ use super::{Context, Siblings};
 use crate::types::{Incarnation, Key, KeyspaceId, Timestamp, Version};
 
 const VERSION: u8 = 1;
-const SUM_BYTES: usize = 4;
-const LIFE_BYTES: usize = 16;
-const VALUE_BYTES_MIN: usize = 20;
+const CHECKSUM_BYTES: usize = 4;
+const CLOCK_ENTRY_BYTES: usize = 16;
+const MIN_VALUE_BYTES: usize = 20;
 
-/// Why bytes are no siblings, or text no context.
+/// An error from decoding a sibling row or a context.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum SiblingsError {
-    /// It is not what a node made.
-    #[error("is malformed; give a context back as an answer for the same key had it")]
+pub(crate) enum SiblingsDecodeError {
+    /// The input is not a valid encoding.
+    #[error("invalid encoding; pass the context unchanged from an earlier response for this key")]
     Malformed,
-    /// It was made by another program.
+    /// The input has an unsupported format version.
     #[error(
-        "has version {0}, which this node does not know (it knows {VERSION}); read the key anew"
+        "unsupported format version {0} (expected {VERSION}); read the key again to get a new \
+         context"
     )]
     Version(u8),
-    /// It belongs to another key, or was changed on the way.
-    #[error("was made for another key or keyspace; give it back for the key that was read")]
+    /// The checksum does not match: the context belongs to another key or was modified.
+    #[error("issued for another key or keyspace; use a context returned for this key")]
     OtherKey,
 }
 
-impl From<TryGetError> for SiblingsError {
+impl From<TryGetError> for SiblingsDecodeError {
     fn from(_: TryGetError) -> Self {
-        SiblingsError::Malformed
+        SiblingsDecodeError::Malformed
     }
 }
 
 impl Siblings {
-    /// The bytes to keep as a record's value.
+    /// Encodes the row as a record value.
     pub(crate) fn encode(&self) -> Bytes {
         let mut bytes = vec![VERSION];
         bytes.extend(self.height.to_be_bytes());
-        encode_lives(&self.clock, &mut bytes);
+        encode_version_vector(&self.clock, &mut bytes);
         bytes.extend((self.values.len() as u32).to_be_bytes());
         for (dot, value) in &self.values {
             bytes.extend(dot.incarnation.0.to_be_bytes());
@@ -59,15 +66,15 @@ impl Siblings {
         Bytes::from(bytes)
     }
 
-    /// The siblings in a record's value; their values are slices of it, not copies.
-    pub(crate) fn decode(mut bytes: Bytes) -> Result<Siblings, SiblingsError> {
-        check_version(&mut bytes)?;
+    /// Decodes a row from a record value. The sibling values are slices of `bytes`, not copies.
+    pub(crate) fn decode(mut bytes: Bytes) -> Result<Siblings, SiblingsDecodeError> {
+        check_format_version(&mut bytes)?;
         let height = bytes.try_get_u16()?;
-        let clock = decode_lives(&mut bytes)?;
+        let clock = decode_version_vector(&mut bytes)?;
         let mut row = Siblings { clock, height, ..Siblings::default() };
         let count = bytes.try_get_u32()? as usize;
-        if count > bytes.len() / VALUE_BYTES_MIN {
-            return Err(SiblingsError::Malformed);
+        if count > bytes.len() / MIN_VALUE_BYTES {
+            return Err(SiblingsDecodeError::Malformed);
         }
         for _ in 0..count {
             let incarnation = Incarnation(bytes.try_get_u64()?);
@@ -75,93 +82,99 @@ impl Siblings {
             let dot = Version { timestamp, incarnation };
             let length = bytes.try_get_u32()? as usize;
             let last = row.values.last_key_value();
-            let follows = last.is_none_or(|(last, _)| *last < dot);
-            if length > bytes.len() || !row.clock.covers(dot) || !follows {
-                return Err(SiblingsError::Malformed);
+            let is_sorted = last.is_none_or(|(last, _)| *last < dot);
+            if length > bytes.len() || !row.clock.covers(dot) || !is_sorted {
+                return Err(SiblingsDecodeError::Malformed);
             }
             row.values.insert(dot, bytes.split_to(length));
         }
-        if bytes.is_empty() { Ok(row) } else { Err(SiblingsError::Malformed) }
+        if bytes.is_empty() { Ok(row) } else { Err(SiblingsDecodeError::Malformed) }
     }
 }
 
 impl Context {
     pub(crate) fn encode(&self) -> Bytes {
         let mut bytes = vec![VERSION];
-        encode_lives(self, &mut bytes);
+        encode_version_vector(self, &mut bytes);
         Bytes::from(bytes)
     }
 
-    /// Decodes a context that another node encoded.
-    pub(crate) fn decode(mut bytes: Bytes) -> Result<Context, SiblingsError> {
-        check_version(&mut bytes)?;
-        let context = decode_lives(&mut bytes)?;
-        if bytes.is_empty() { Ok(context) } else { Err(SiblingsError::Malformed) }
+    /// Decodes a causal context from the binary form that is sent between nodes.
+    pub(crate) fn decode(mut bytes: Bytes) -> Result<Context, SiblingsDecodeError> {
+        check_format_version(&mut bytes)?;
+        let context = decode_version_vector(&mut bytes)?;
+        if bytes.is_empty() { Ok(context) } else { Err(SiblingsDecodeError::Malformed) }
     }
 
     /// Encodes the context of a key as text for a client.
-    pub(crate) fn to_text(&self, of: (KeyspaceId, &Key)) -> String {
+    pub(crate) fn to_text(&self, keyspace: KeyspaceId, key: &Key) -> String {
         let mut bytes = self.encode().to_vec();
-        bytes.extend(sum(of, &bytes).to_be_bytes());
+        bytes.extend(checksum(keyspace, key, &bytes).to_be_bytes());
         URL_SAFE_NO_PAD.encode(bytes)
     }
 
-    /// Decodes the text that a client gives back for the same key.
-    pub(crate) fn from_text(text: &str, of: (KeyspaceId, &Key)) -> Result<Context, SiblingsError> {
-        let (context, body, told) = Context::parse(text)?;
-        match sum(of, &body) == told {
+    /// Decodes a context from a client, and checks that it belongs to the given key.
+    pub(crate) fn from_text(
+        text: &str,
+        keyspace: KeyspaceId,
+        key: &Key,
+    ) -> Result<Context, SiblingsDecodeError> {
+        let (context, body, expected) = Context::parse_text_unverified(text)?;
+        match checksum(keyspace, key, &body) == expected {
             true => Ok(context),
-            false => Err(SiblingsError::OtherKey),
+            false => Err(SiblingsDecodeError::OtherKey),
         }
     }
 
-    /// Whether a text is a context, of whatever key.
-    pub(crate) fn is_text(text: &str) -> bool {
-        Context::parse(text).is_ok()
+    /// Returns true if `text` is a well-formed context, without checking which key it belongs to.
+    pub(crate) fn is_well_formed(text: &str) -> bool {
+        Context::parse_text_unverified(text).is_ok()
     }
 
-    /// A context, its bytes, and the sum that came with them.
-    fn parse(text: &str) -> Result<(Context, Bytes, u32), SiblingsError> {
-        let bytes = URL_SAFE_NO_PAD.decode(text).map_err(|_| SiblingsError::Malformed)?;
-        let split = bytes.split_last_chunk::<SUM_BYTES>();
-        let (body, told) = split.ok_or(SiblingsError::Malformed)?;
+    /// Decodes the text form of a context without verifying its checksum. Returns the context, its
+    /// binary encoding, and the checksum stored in the text.
+    fn parse_text_unverified(text: &str) -> Result<(Context, Bytes, u32), SiblingsDecodeError> {
+        let bytes = URL_SAFE_NO_PAD.decode(text).map_err(|_| SiblingsDecodeError::Malformed)?;
+        let split = bytes.split_last_chunk::<CHECKSUM_BYTES>();
+        let (body, expected) = split.ok_or(SiblingsDecodeError::Malformed)?;
         let body = Bytes::copy_from_slice(body);
-        Ok((Context::decode(body.clone())?, body, u32::from_be_bytes(*told)))
+        Ok((Context::decode(body.clone())?, body, u32::from_be_bytes(*expected)))
     }
 }
 
-fn sum((keyspace, key): (KeyspaceId, &Key), body: &[u8]) -> u32 {
+/// Returns the checksum that binds an encoded context to its keyspace and key.
+fn checksum(keyspace: KeyspaceId, key: &Key, body: &[u8]) -> u32 {
     let parts = [&keyspace.0.to_be_bytes()[..], key.as_bytes(), body];
     parts.into_iter().fold(0, crc32c::crc32c_append)
 }
 
-fn encode_lives(context: &Context, to: &mut Vec<u8>) {
-    to.extend((context.0.len() as u32).to_be_bytes());
-    for (life, seen) in &context.0 {
-        to.extend([life.0, seen.0].iter().flat_map(|it| it.to_be_bytes()));
+fn encode_version_vector(context: &Context, out: &mut Vec<u8>) {
+    out.extend((context.0.len() as u32).to_be_bytes());
+    for (incarnation, seen) in &context.0 {
+        out.extend([incarnation.0, seen.0].iter().flat_map(|field| field.to_be_bytes()));
     }
 }
 
-fn decode_lives(bytes: &mut Bytes) -> Result<Context, SiblingsError> {
+fn decode_version_vector(bytes: &mut Bytes) -> Result<Context, SiblingsDecodeError> {
     let count = bytes.try_get_u32()? as usize;
-    if count > bytes.len() / LIFE_BYTES {
-        return Err(SiblingsError::Malformed);
+    if count > bytes.len() / CLOCK_ENTRY_BYTES {
+        return Err(SiblingsDecodeError::Malformed);
     }
     let mut context = Context::default();
     for _ in 0..count {
-        let life = Incarnation(bytes.try_get_u64()?);
+        let incarnation = Incarnation(bytes.try_get_u64()?);
         let seen = Timestamp(bytes.try_get_u64()?);
-        if context.0.last_key_value().is_some_and(|(last, _)| *last >= life) {
-            return Err(SiblingsError::Malformed);
+        if context.0.last_key_value().is_some_and(|(last, _)| *last >= incarnation) {
+            return Err(SiblingsDecodeError::Malformed);
         }
-        context.0.insert(life, seen);
+        context.0.insert(incarnation, seen);
     }
     Ok(context)
 }
 
-fn check_version(bytes: &mut Bytes) -> Result<(), SiblingsError> {
+fn check_format_version(bytes: &mut Bytes) -> Result<(), SiblingsDecodeError> {
     match bytes.try_get_u8()? {
         VERSION => Ok(()),
-        other => Err(SiblingsError::Version(other)),
+        other => Err(SiblingsDecodeError::Version(other)),
     }
 }

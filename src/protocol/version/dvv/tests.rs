@@ -1,148 +1,185 @@
 use super::*;
 use crate::types::{Key, KeyspaceId};
 
-fn dot(stamp: u64, life: u64) -> Version {
-    Version { timestamp: Timestamp(stamp), incarnation: Incarnation(life) }
+/// Returns a dot: the unique ID of a write, made of a timestamp and a writer ID.
+fn dot(timestamp: u64, incarnation: u64) -> Version {
+    Version { timestamp: Timestamp(timestamp), incarnation: Incarnation(incarnation) }
 }
 
-fn written(row: &Siblings, at: (u64, u64), value: &'static str, context: &Context) -> Siblings {
+fn write_value(
+    row: &Siblings,
+    timestamp: u64,
+    incarnation: u64,
+    value: &'static str,
+    context: &Context,
+) -> Siblings {
     let value = Some(Bytes::from_static(value.as_bytes()));
-    row.written(dot(at.0, at.1), value, context).expect("few siblings")
+    row.with_write(dot(timestamp, incarnation), value, context).expect("within the sibling limits")
 }
 
-fn texts(row: &Siblings) -> Vec<String> {
+fn sibling_texts(row: &Siblings) -> Vec<String> {
     row.values().map(|(_, value)| String::from_utf8_lossy(value).into_owned()).collect()
 }
 
 #[test]
-fn a_blind_write_becomes_a_sibling_and_one_with_all_contexts_replaces_them() {
+fn write_without_context_adds_sibling_and_write_with_full_context_replaces_all() {
     let blind = Context::default();
-    let one = written(&Siblings::default(), (1, 1), "a", &blind);
-    let two = written(&one, (2, 1), "b", &blind);
-    assert_eq!(texts(&two), ["a", "b"]);
-    let all = written(&two, (3, 2), "c", &two.context());
-    assert_eq!(texts(&all), ["c"]);
-    let late = written(&all, (4, 2), "d", &one.context());
-    assert_eq!(texts(&late), ["c", "d"], "its writer had not seen c");
+    let one = write_value(&Siblings::default(), 1, 1, "a", &blind);
+    let two = write_value(&one, 2, 1, "b", &blind);
+    assert_eq!(sibling_texts(&two), ["a", "b"]);
+    let all = write_value(&two, 3, 2, "c", &two.context());
+    assert_eq!(sibling_texts(&all), ["c"]);
+    let late = write_value(&all, 4, 2, "d", &one.context());
+    assert_eq!(sibling_texts(&late), ["c", "d"], "the writer of d had not seen c");
 }
 
 #[test]
-fn a_covered_value_does_not_come_back_with_a_replica_that_missed_its_end() {
-    let old = written(&Siblings::default(), (1, 1), "a", &Context::default());
-    let new = written(&Siblings::default(), (2, 2), "b", &old.context());
-    assert_eq!(texts(&new), ["b"], "the taker of the write had not heard of a");
-    assert_eq!(texts(&new.joined(&old)), ["b"]);
-    assert_eq!(texts(&old.joined(&new)), ["b"]);
+fn stale_replica_does_not_resurrect_overwritten_value() {
+    let old = write_value(&Siblings::default(), 1, 1, "a", &Context::default());
+    let new = write_value(&Siblings::default(), 2, 2, "b", &old.context());
+    assert_eq!(sibling_texts(&new), ["b"], "the replica that accepted b had not received a");
+    assert_eq!(sibling_texts(&new.merged_with(&old)), ["b"]);
+    assert_eq!(sibling_texts(&old.merged_with(&new)), ["b"]);
 }
 
 #[test]
-fn a_delete_covers_what_it_has_seen_and_leaves_nothing() {
+fn delete_removes_only_observed_values() {
     let blind = Context::default();
-    let one = written(&Siblings::default(), (1, 1), "a", &blind);
-    let two = written(&one, (2, 2), "b", &blind);
-    let gone = one.written(dot(3, 1), None, &one.context()).expect("few siblings");
-    assert_eq!(texts(&gone), [""; 0]);
-    assert_eq!(texts(&gone.joined(&two)), ["b"], "nobody who deletes has seen it");
-    let record = gone.to_record().expect("a row");
-    assert_eq!(record.expires_at, Some(Expiry(Timestamp(3).wall_ms())), "it reads as absent");
-    assert_eq!(Siblings::of_record(&record), Ok(gone));
-    assert_eq!(two.to_record().expect("a row").expires_at, None);
+    let one = write_value(&Siblings::default(), 1, 1, "a", &blind);
+    let two = write_value(&one, 2, 2, "b", &blind);
+    let deleted = one.with_write(dot(3, 1), None, &one.context()).expect("delete succeeds");
+    assert_eq!(sibling_texts(&deleted), [""; 0]);
+    assert_eq!(sibling_texts(&deleted.merged_with(&two)), ["b"], "the delete had not seen b");
+    let record = deleted.to_record().expect("row is not empty");
+    assert_eq!(
+        record.expires_at,
+        Some(Expiry(Timestamp(3).wall_ms())),
+        "a deleted row must read as absent"
+    );
+    assert_eq!(Siblings::from_record(&record), Ok(deleted));
+    assert_eq!(two.to_record().expect("row is not empty").expires_at, None);
 }
 
 #[test]
-fn a_context_is_reached_by_rows_that_have_heard_of_all_of_it() {
-    let one = written(&Siblings::default(), (1, 1), "a", &Context::default());
-    let two = written(&one, (2, 2), "b", &Context::default());
-    assert!(two.context().is_reached_by(&two) && one.context().is_reached_by(&two));
-    assert!(!two.context().is_reached_by(&one));
-    assert!(two.context().above(Timestamp(2)).is_reached_by(&Siblings::default()));
+fn row_satisfies_context_once_it_has_seen_all_its_writes() {
+    let one = write_value(&Siblings::default(), 1, 1, "a", &Context::default());
+    let two = write_value(&one, 2, 2, "b", &Context::default());
+    assert!(
+        two.context().is_seen_by_allowing_pruned(&two)
+            && one.context().is_seen_by_allowing_pruned(&two)
+    );
+    assert!(!two.context().is_seen_by_allowing_pruned(&one));
+    assert!(
+        two.context()
+            .retain_entries_later_than(Timestamp(2))
+            .is_seen_by_allowing_pruned(&Siblings::default())
+    );
     let mut many = one.clone();
-    for life in 2..60 {
+    for incarnation in 2..60 {
         let context = many.context();
-        many = written(&many, (life, life), "b", &context).pruned(&many, LIVES_MAX);
+        many = write_value(&many, incarnation, incarnation, "b", &context)
+            .with_pruned_version_vector(&many, MAX_INCARNATIONS);
     }
-    assert_eq!(many.heard_of(Incarnation(1)), None, "it was forgotten");
-    assert!(one.context().is_reached_by(&many), "which is no reason to fail");
+    assert_eq!(many.latest_timestamp_from(Incarnation(1)), None, "incarnation 1 must be pruned");
+    assert!(
+        one.context().is_seen_by_allowing_pruned(&many),
+        "a pruned incarnation must count as reached"
+    );
 }
 
 #[test]
-fn siblings_of_many_bytes_are_refused_and_one_value_never() {
-    let large = Bytes::from(vec![0; SIBLINGS_BYTES_MAX / 2 + 1]);
-    let nothing = Siblings::default();
+fn size_limit_applies_only_to_multiple_siblings() {
+    let large = Bytes::from(vec![0; MAX_SIBLINGS_BYTES / 2 + 1]);
+    let empty = Siblings::default();
     let blind = Context::default();
-    let huge = Bytes::from(vec![0; SIBLINGS_BYTES_MAX + 1]);
-    assert!(nothing.written(dot(1, 1), Some(huge), &blind).is_ok());
-    let one = nothing.written(dot(1, 1), Some(large.clone()), &blind).expect("one");
-    assert_eq!(one.written(dot(2, 1), Some(large), &blind), Err(TooManySiblings));
+    let huge = Bytes::from(vec![0; MAX_SIBLINGS_BYTES + 1]);
+    assert!(empty.with_write(dot(1, 1), Some(huge), &blind).is_ok());
+    let one = empty
+        .with_write(dot(1, 1), Some(large.clone()), &blind)
+        .expect("a single value is accepted");
+    assert_eq!(one.with_write(dot(2, 1), Some(large), &blind), Err(TooManySiblings));
 }
 
 #[test]
-fn too_many_siblings_are_refused_unless_they_become_fewer() {
+fn sibling_limit_allows_writes_that_reduce_sibling_count() {
     let mut row = Siblings::default();
     let mut other = Siblings::default();
-    for stamp in 1..=SIBLINGS_MAX as u64 {
-        row = written(&row, (stamp, 1), "v", &Context::default());
-        other = written(&other, (stamp, 2), "v", &Context::default());
+    for timestamp in 1..=MAX_SIBLINGS as u64 {
+        row = write_value(&row, timestamp, 1, "v", &Context::default());
+        other = write_value(&other, timestamp, 2, "v", &Context::default());
     }
     let value = Some(Bytes::from_static(b"v"));
     let blind = Context::default();
-    assert_eq!(row.written(dot(99, 1), value.clone(), &blind), Err(TooManySiblings));
-    assert!(row.written(dot(99, 1), value.clone(), &row.context()).is_ok());
-    let both = row.joined(&other);
-    assert_eq!(both.len(), 2 * SIBLINGS_MAX, "joins are never refused");
-    assert_eq!(both.written(dot(99, 1), value.clone(), &blind), Err(TooManySiblings));
-    let fewer = both.written(dot(99, 1), value, &row.context()).expect("fewer than before");
-    assert_eq!(fewer.len(), SIBLINGS_MAX + 1);
+    assert_eq!(row.with_write(dot(99, 1), value.clone(), &blind), Err(TooManySiblings));
+    assert!(row.with_write(dot(99, 1), value.clone(), &row.context()).is_ok());
+    let both = row.merged_with(&other);
+    assert_eq!(both.len(), 2 * MAX_SIBLINGS, "merges are never rejected");
+    assert_eq!(both.with_write(dot(99, 1), value.clone(), &blind), Err(TooManySiblings));
+    let fewer = both
+        .with_write(dot(99, 1), value, &row.context())
+        .expect("a write that shrinks the row is accepted");
+    assert_eq!(fewer.len(), MAX_SIBLINGS + 1);
 }
 
 #[test]
-fn a_join_is_above_parts_of_the_same_stamp() {
-    let nothing = Siblings::default();
+fn merged_row_is_newer_than_inputs_that_share_a_timestamp() {
+    let empty = Siblings::default();
     let blind = Context::default();
-    let one = written(&nothing, (5, 1), "a", &blind);
-    let two = written(&nothing, (5, 2), "b", &blind);
-    let both = one.joined(&two);
+    let one = write_value(&empty, 5, 1, "a", &blind);
+    let two = write_value(&empty, 5, 2, "b", &blind);
+    let both = one.merged_with(&two);
     assert!(both.version() > one.version().max(two.version()));
-    // A life whose row was reaped in between knows fewer of its own events.
-    let old = written(&one, (6, 3), "c", &blind);
-    let new = written(&nothing, (7, 1), "d", &blind);
-    let joined = old.joined(&new);
-    assert!(joined.version() > old.version().max(new.version()));
-    assert_eq!(texts(&joined), ["c", "d"], "the later event tells that the earlier is covered");
+    // Writer (incarnation) 1 writes again after its copy of the row was garbage collected. It
+    // starts from an empty row, so the result lacks its earlier value "a".
+    let old = write_value(&one, 6, 3, "c", &blind);
+    let new = write_value(&empty, 7, 1, "d", &blind);
+    let merged = old.merged_with(&new);
+    assert!(merged.version() > old.version().max(new.version()));
+    assert_eq!(
+        sibling_texts(&merged),
+        ["c", "d"],
+        "a later dot covers earlier dots of its incarnation"
+    );
 }
 
 #[test]
-fn a_forgotten_life_may_bring_a_covered_value_back() {
-    let old = written(&Siblings::default(), (1, 1), "a", &Context::default());
-    let new = written(&old, (2, 2), "b", &old.context());
-    let next = written(&new, (3, 2), "c", &new.context());
-    assert_eq!(texts(&next.joined(&old)), ["c"]);
-    assert_eq!(texts(&next.pruned(&new, 1).joined(&old)), ["a", "c"]);
+fn pruning_version_vector_may_resurrect_overwritten_value() {
+    let old = write_value(&Siblings::default(), 1, 1, "a", &Context::default());
+    let new = write_value(&old, 2, 2, "b", &old.context());
+    let next = write_value(&new, 3, 2, "c", &new.context());
+    assert_eq!(sibling_texts(&next.merged_with(&old)), ["c"]);
+    assert_eq!(
+        sibling_texts(&next.with_pruned_version_vector(&new, 1).merged_with(&old)),
+        ["a", "c"]
+    );
 }
 
 #[test]
-fn nothing_written_has_no_version_and_adds_nothing() {
-    let nothing = Siblings::default();
-    assert_eq!((nothing.version(), nothing.context().is_nothing(), nothing.len()), (None, true, 0));
-    assert_eq!(nothing.context().latest(), None);
+fn empty_row_has_no_version_or_context() {
+    let empty = Siblings::default();
+    assert_eq!((empty.version(), empty.context().is_empty(), empty.len()), (None, true, 0));
+    assert_eq!(empty.context().latest_timestamp(), None);
 }
 
 #[test]
-fn a_context_is_text_for_one_key() {
-    let row = written(&Siblings::default(), (1, 1), "a", &Context::default());
-    let row = written(&row, (2, 2), "b", &Context::default());
+fn encoded_context_is_valid_only_for_its_key() {
+    let row = write_value(&Siblings::default(), 1, 1, "a", &Context::default());
+    let row = write_value(&row, 2, 2, "b", &Context::default());
     let key = Key::from("k");
     let other = Key::from("l");
     let keyspace = KeyspaceId::DEFAULT;
-    let text = row.context().to_text((keyspace, &key));
-    assert!(text.bytes().all(|it| it.is_ascii_alphanumeric() || b"-_".contains(&it)), "{text}");
-    assert_eq!(Context::from_text(&text, (keyspace, &key)), Ok(row.context()));
-    for of in [(keyspace, &other), (KeyspaceId(1), &key)] {
-        assert_eq!(Context::from_text(&text, of), Err(SiblingsError::OtherKey));
+    let text = row.context().to_text(keyspace, &key);
+    assert!(
+        text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte)),
+        "{text}"
+    );
+    assert_eq!(Context::from_text(&text, keyspace, &key), Ok(row.context()));
+    for (keyspace, key) in [(keyspace, &other), (KeyspaceId(1), &key)] {
+        assert_eq!(Context::from_text(&text, keyspace, key), Err(SiblingsDecodeError::OtherKey));
     }
     for bad in ["", "A", "AQ", "????", &text[1..], &format!("{text}A")] {
-        assert!(Context::from_text(bad, (keyspace, &key)).is_err(), "{bad:?}");
+        assert!(Context::from_text(bad, keyspace, &key).is_err(), "{bad:?}");
     }
-    let newer = Context::from_text("AgAAAAAAAAAA", (keyspace, &key));
-    assert_eq!(newer, Err(SiblingsError::Version(2)));
+    let newer = Context::from_text("AgAAAAAAAAAA", keyspace, &key);
+    assert_eq!(newer, Err(SiblingsDecodeError::Version(2)));
 }

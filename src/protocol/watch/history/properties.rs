@@ -1,90 +1,92 @@
-//! Against a model that keeps everything: whatever is let go of and whoever asks how often, a watch
-//! sees all that concerns it once and in order, or hears that it cannot.
+//! Model-based test of `WatchHistory`. A watch must either receive every matching entry once and in
+//! order, or learn that it has missed entries. This must hold no matter when the watch polls or
+//! which entries are evicted.
 
 use bytes::Bytes;
 use proptest::prelude::*;
 
 use super::*;
-use crate::protocol::group::stored::Stored;
-use crate::protocol::watch::Selection;
+use crate::protocol::group::stored::StoredValue;
+use crate::protocol::watch::KeySelection;
 use crate::types::Key;
 
 const GROUPS: u16 = 3;
 const KEYSPACES: u32 = 2;
 
-/// Something that happens to a node.
+/// One randomly generated step of the test: an action by a Raft group or by the watch.
 #[derive(Clone, Debug)]
-enum Happening {
-    /// A group applies an entry that changes these keys, or none.
+enum HistoryTestAction {
+    /// A group applies an entry that changes these keys, if any.
     Applied { group: u16, keys: Vec<(u32, u8, bool)> },
-    /// A group takes over a snapshot, which brings it so far ahead.
+    /// A group installs a snapshot that skips `ahead` entries.
     Snapshot { group: u16, ahead: u64 },
-    /// A group leaves the node and comes back as it was.
-    Returned { group: u16 },
-    /// The watch asks of all groups.
-    Asked { bytes_max: usize },
+    /// A group is removed from the node and comes back with the same state.
+    Reloaded { group: u16 },
+    /// The watch polls all groups.
+    Polled { max_bytes: usize },
 }
 
-fn happening() -> impl Strategy<Value = Happening> {
+fn any_step() -> impl Strategy<Value = HistoryTestAction> {
     let keys = proptest::collection::vec((0..KEYSPACES, 0..6_u8, any::<bool>()), 0..4);
     prop_oneof![
-        8 => (0..GROUPS, keys).prop_map(|(group, keys)| Happening::Applied { group, keys }),
-        1 => (0..GROUPS, 1..5_u64).prop_map(|(group, ahead)| Happening::Snapshot { group, ahead }),
-        1 => (0..GROUPS).prop_map(|group| Happening::Returned { group }),
-        4 => (1..400_usize).prop_map(|bytes_max| Happening::Asked { bytes_max }),
+        8 => (0..GROUPS, keys).prop_map(|(group, keys)| HistoryTestAction::Applied { group, keys }),
+        1 => (0..GROUPS, 1..5_u64).prop_map(|(group, ahead)| HistoryTestAction::Snapshot { group, ahead }),
+        1 => (0..GROUPS).prop_map(|group| HistoryTestAction::Reloaded { group }),
+        4 => (1..400_usize).prop_map(|max_bytes| HistoryTestAction::Polled { max_bytes }),
     ]
 }
 
-/// One group as it really went, and the watch of it.
+/// The reference model for one Raft group: its complete history of changes, and what the watch has
+/// received from it.
 #[derive(Default)]
-struct Model {
+struct GroupModel {
     applied: u64,
-    /// The last entry that changed any key, or that a snapshot passed over.
+    /// The index of the last log entry that changed a key or was skipped by a snapshot.
     last_change: u64,
-    /// Entries that concern the watch.
+    /// The entries that match the watch.
     entries: Vec<WatchEntry>,
-    /// The last entry that a snapshot passed over, or that came before a return.
-    unseen_through: u64,
+    /// The last entry that was skipped by a snapshot.
+    skipped_through: u64,
     position: u64,
-    seen: Vec<WatchEntry>,
+    received: Vec<WatchEntry>,
     lost: bool,
 }
 
-fn rows(index: u64, keys: &[(u32, u8, bool)]) -> Vec<Row> {
+fn rows_changed_at_index(index: u64, keys: &[(u32, u8, bool)]) -> Vec<Row> {
     let mut by_key: BTreeMap<(u32, u8), bool> = BTreeMap::new();
     by_key.extend(keys.iter().map(|(keyspace, key, is_put)| ((*keyspace, *key), *is_put)));
     let row = |((keyspace, key), is_put): ((u32, u8), bool)| {
         let created = Revision(index);
         let modified = Revision(index);
         let value = is_put.then(|| Bytes::from(vec![b'v'; usize::from(key) * 10]));
-        let record = Stored { created, modified, value, ..Stored::default() }.to_record();
+        let record = StoredValue { created, modified, value, ..StoredValue::default() }.to_record();
         Row { keyspace: KeyspaceId(keyspace), key: Key(Bytes::from(vec![b'k', key])), record }
     };
     by_key.into_iter().map(row).collect()
 }
 
-fn concerns(watched: &Watched, row: &Row) -> bool {
-    row.keyspace == watched.keyspace && watched.selection.contains(&row.key)
+fn row_matches_watch(target: &WatchTarget, row: &Row) -> bool {
+    row.keyspace == target.keyspace && target.selection.contains(&row.key)
 }
 
-impl Model {
-    fn apply(
+impl GroupModel {
+    fn apply_log_entry(
         &mut self,
-        history: &mut History,
+        history: &mut WatchHistory,
         group: GroupId,
         keys: &[(u32, u8, bool)],
-        watched: &Watched,
+        target: &WatchTarget,
     ) {
-        history.follow(group, LogIndex(self.applied), || LogIndex(self.last_change));
+        history.track_group(group, LogIndex(self.applied), || LogIndex(self.last_change));
         self.applied += 1;
-        let rows = rows(self.applied, keys);
+        let rows = rows_changed_at_index(self.applied, keys);
         if !rows.is_empty() {
             self.last_change = self.applied;
         }
-        history.note(group, LogIndex(self.applied), &rows);
-        history.advance(group, LogIndex(self.applied));
-        let events = rows.iter().filter(|row| concerns(watched, row)).map(|row| {
-            let stored = Stored::from_record(&row.record).expect("as it was made");
+        history.record_applied_entry(group, LogIndex(self.applied), &rows);
+        history.advance_applied_index(group, LogIndex(self.applied));
+        let events = rows.iter().filter(|row| row_matches_watch(target, row)).map(|row| {
+            let stored = StoredValue::from_record(&row.record).expect("the record is well-formed");
             WatchEvent { key: row.key.clone(), value: stored.value }
         });
         let events: Vec<WatchEvent> = events.collect();
@@ -95,75 +97,90 @@ impl Model {
         }
     }
 
-    fn ask(&mut self, history: &mut History, group: GroupId, watched: &Watched, bytes_max: usize) {
-        history.follow(group, LogIndex(self.applied), || LogIndex(self.last_change));
-        match history.page(group, LogIndex(self.position), watched, bytes_max) {
+    fn poll_and_check_page(
+        &mut self,
+        history: &mut WatchHistory,
+        group: GroupId,
+        target: &WatchTarget,
+        max_bytes: usize,
+    ) {
+        history.track_group(group, LogIndex(self.applied), || LogIndex(self.last_change));
+        match history.changes_after(group, LogIndex(self.position), target, max_bytes) {
             Some(WatchPage::Changed { entries, through }) => {
                 assert!(through.0 >= self.position && through.0 <= self.applied);
-                self.seen.extend(entries);
+                self.received.extend(entries);
                 self.position = through.0;
             }
             Some(WatchPage::Gone { oldest }) => {
-                assert!(oldest.0 > self.position, "it could have gone on");
-                // It lists anew, and goes on from there.
-                self.seen.clear();
+                assert!(oldest.0 > self.position, "the watch could have continued without a gap");
+                // The watch has missed entries. Model a client that lists the keys again and
+                // resumes watching from the oldest available position.
+                self.received.clear();
                 self.entries.retain(|entry| entry.index > oldest);
                 self.position = oldest.0;
                 self.lost = true;
             }
-            None => panic!("the group is followed"),
+            None => panic!("the group is tracked"),
         }
     }
 }
 
-fn check(happenings: Vec<Happening>, limits: HistoryLimits, watched: &Watched) {
-    let mut history = History::new(limits);
-    let mut models: Vec<Model> = (0..GROUPS).map(|_| Model::default()).collect();
-    for happening in happenings {
-        match happening {
-            Happening::Applied { group, keys } => {
+fn check_against_model(
+    events: Vec<HistoryTestAction>,
+    limits: HistoryLimits,
+    target: &WatchTarget,
+) {
+    let mut history = WatchHistory::new(limits);
+    let mut models: Vec<GroupModel> = (0..GROUPS).map(|_| GroupModel::default()).collect();
+    for event in events {
+        match event {
+            HistoryTestAction::Applied { group, keys } => {
                 let model = &mut models[usize::from(group)];
-                model.apply(&mut history, GroupId(group), &keys, watched);
+                model.apply_log_entry(&mut history, GroupId(group), &keys, target);
             }
-            Happening::Snapshot { group, ahead } => {
+            HistoryTestAction::Snapshot { group, ahead } => {
                 let model = &mut models[usize::from(group)];
                 model.applied += ahead;
-                model.unseen_through = model.applied;
+                model.skipped_through = model.applied;
                 model.last_change = model.applied;
             }
-            Happening::Returned { group } => history.forget(GroupId(group)),
-            Happening::Asked { bytes_max } => {
+            HistoryTestAction::Reloaded { group } => history.remove_group(GroupId(group)),
+            HistoryTestAction::Polled { max_bytes } => {
                 for (number, model) in (0..).zip(&mut models) {
-                    model.ask(&mut history, GroupId(number), watched, bytes_max);
+                    model.poll_and_check_page(&mut history, GroupId(number), target, max_bytes);
                 }
             }
         }
-        assert!(history.events() <= limits.events_max.max(4), "{} events", history.events());
+        assert!(
+            history.event_count() <= limits.max_events.max(4),
+            "{} events",
+            history.event_count()
+        );
     }
     for (number, model) in (0..).zip(&mut models) {
         for _ in 0..=model.applied {
-            model.ask(&mut history, GroupId(number), watched, 1);
+            model.poll_and_check_page(&mut history, GroupId(number), target, 1);
         }
-        assert_eq!(model.seen, model.entries, "group {number}, lost: {}", model.lost);
+        assert_eq!(model.received, model.entries, "group {number}, lost: {}", model.lost);
         assert_eq!(model.position, model.applied);
-        let passed_over = model.unseen_through > 0;
-        assert!(model.lost || !passed_over, "a snapshot went unnoticed");
+        let skipped = model.skipped_through > 0;
+        assert!(model.lost || !skipped, "the watch did not notice a gap caused by a snapshot");
     }
 }
 
 proptest! {
     #[test]
-    fn a_watch_sees_all_that_concerns_it_or_hears_that_it_cannot(
-        happenings in proptest::collection::vec(happening(), 0..80),
-        events_max in 1..40_usize,
-        bytes_max in 50..4000_usize,
+    fn watch_receives_all_events_or_detects_a_gap(
+        events in proptest::collection::vec(any_step(), 0..80),
+        max_events in 1..40_usize,
+        max_bytes in 50..4000_usize,
         key in proptest::option::of(0..6_u8),
     ) {
         let selection = match key {
-            Some(key) => Selection::Key(Key(Bytes::from(vec![b'k', key]))),
-            None => Selection::Prefix(Bytes::from_static(b"k")),
+            Some(key) => KeySelection::Key(Key(Bytes::from(vec![b'k', key]))),
+            None => KeySelection::Prefix(Bytes::from_static(b"k")),
         };
-        let watched = Watched { keyspace: KeyspaceId(1), selection };
-        check(happenings, HistoryLimits { events_max, bytes_max }, &watched);
+        let target = WatchTarget { keyspace: KeyspaceId(1), selection };
+        check_against_model(events, HistoryLimits { max_events, max_bytes }, &target);
     }
 }

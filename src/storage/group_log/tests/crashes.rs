@@ -1,5 +1,5 @@
-//! The mirror and a real log on a disk that fails: whatever groups were told is durable comes
-//! back, wherever a crash falls, while the log's beginning is let go of.
+//! Crash tests of the in-memory Raft logs (`GroupLogs`) with a real WAL. Committed Raft state must
+//! be recovered after a crash at any point, including during WAL truncation.
 
 use std::sync::Arc;
 
@@ -8,100 +8,102 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::*;
-use crate::storage::files::testing::{MemoryFiles, for_seeds};
-use crate::storage::wal::{LogRecord, Wal, WalError};
+use crate::storage::files::testing::{MemoryFiles, run_with_seeds};
+use crate::storage::wal::{Wal, WalError, WalRecord};
 
 const GROUPS: u16 = 3;
 
-/// A log and its mirror.
-struct Opened {
+/// A WAL and the in-memory Raft logs that were recovered from it.
+struct OpenedWal {
     wal: Mutex<Wal>,
     logs: Mutex<GroupLogs>,
 }
 
-fn open(files: &MemoryFiles, applied: Lsn) -> Result<Opened, CommitError> {
-    let mut logs = GroupLogs::recovering();
-    let mut take = |lsn, record| match record {
-        LogRecord::Group(record) => Ok(logs.on_record(lsn, &record)?),
+fn open_wal(files: &MemoryFiles, applied: Lsn) -> Result<OpenedWal, CommitError> {
+    let mut logs = GroupLogs::new_for_recovery();
+    let mut replay = |lsn, record| match record {
+        WalRecord::Group(record) => Ok(logs.apply_record(lsn, &record)?),
         other => panic!("{other:?} was never written"),
     };
-    let (wal, _) = Wal::open(Arc::new(files.clone()), 512, applied, &mut take)?;
-    logs.recovered()?;
-    Ok(Opened { wal: Mutex::new(wal), logs: Mutex::new(logs) })
+    let (wal, _) = Wal::open(Arc::new(files.clone()), 512, applied, &mut replay)?;
+    logs.finish_recovery()?;
+    Ok(OpenedWal { wal: Mutex::new(wal), logs: Mutex::new(logs) })
 }
 
-/// The state that each group should remember.
-struct Model {
+/// The expected state of each group.
+struct RaftStateModel {
     rng: StdRng,
-    known: BTreeMap<GroupId, StoredLog>,
-    /// States that a failed commit may have left: each of its records may be the last one found.
+    committed: BTreeMap<GroupId, StoredLog>,
+    /// The states that recovery may find after a failed commit. Any prefix of the commit's records
+    /// may have reached the disk, so there is one state per prefix.
     in_doubt: Vec<BTreeMap<GroupId, StoredLog>>,
-    /// The last LSN that the engine is said to hold durably.
+    /// The last LSN that the simulated engine has made durable.
     applied: Lsn,
     term: u64,
 }
 
-impl Model {
-    /// Does one random thing.
-    fn step(&mut self, opened: &Opened) -> Result<(), CommitError> {
+impl RaftStateModel {
+    /// Performs a random operation on the WAL: a truncation, a segment rotation or a commit of Raft
+    /// records.
+    fn run_random_operation(&mut self, opened: &OpenedWal) -> Result<(), CommitError> {
         match self.rng.random_range(0..8) {
             0 => {
                 let last = opened.wal.lock().last_lsn().0;
                 self.applied = Lsn(self.rng.random_range(self.applied.0..=last));
-                drop_through(&opened.wal, &opened.logs, self.applied).map(drop)
+                truncate_wal_through(&opened.wal, &opened.logs, self.applied).map(drop)
             }
             1 => Ok(opened.wal.lock().rotate()?),
-            _ => self.commit(opened),
+            _ => self.commit_random_records(opened),
         }
     }
 
-    fn commit(&mut self, opened: &Opened) -> Result<(), CommitError> {
+    fn commit_random_records(&mut self, opened: &OpenedWal) -> Result<(), CommitError> {
         let count = self.rng.random_range(1..5);
         let mut records = Vec::new();
-        let mut after = self.known.clone();
+        let mut after = self.committed.clone();
         for _ in 0..count {
-            records.push(LogRecord::Group(self.change(&mut after)));
+            records.push(WalRecord::Group(self.random_change(&mut after)));
             self.in_doubt.push(after.clone());
         }
-        commit(&mut opened.wal.lock(), &opened.logs, &records)?;
-        self.known = after;
+        commit_and_apply_records(&mut opened.wal.lock(), &opened.logs, &records)?;
+        self.committed = after;
         self.in_doubt.clear();
         Ok(())
     }
 
-    fn change(&mut self, known: &mut BTreeMap<GroupId, StoredLog>) -> GroupRecord {
+    fn random_change(&mut self, committed: &mut BTreeMap<GroupId, StoredLog>) -> GroupRecord {
         self.term += 1;
         let group = GroupId(self.rng.random_range(0..GROUPS));
         let term = self.term;
-        let Some(log) = known.get_mut(&group) else {
+        let Some(log) = committed.get_mut(&group) else {
             let replica = ReplicaId(term);
             let hard_state = hard_state(term);
-            let start = start(position(0, 0));
+            let start = log_start_at(position(0, 0));
             let entries = Vec::new();
-            let founding = GroupRecord::founding(group, replica, hard_state, start.clone());
-            known.insert(group, StoredLog { replica, hard_state, start, entries });
-            return founding;
+            let initial = GroupRecord::for_new_replica(group, replica, hard_state, start.clone());
+            committed.insert(group, StoredLog { replica, hard_state, start, entries });
+            return initial;
         };
         let replica = log.replica;
         let first = log.start.position.index.0 + 1;
-        let held = log.entries.len();
+        let entry_count = log.entries.len();
         match self.rng.random_range(0..12) {
             0 => {
-                known.remove(&group);
-                GroupRecord::removed(group, replica)
+                committed.remove(&group);
+                GroupRecord::for_removed_replica(group, replica)
             }
             1..=3 => {
                 log.hard_state = hard_state(term);
                 GroupRecord { group, replica, change: GroupChange::HardState(log.hard_state) }
             }
-            4..=5 if held > 0 => {
-                let through = self.rng.random_range(0..held);
+            4..=5 if entry_count > 0 => {
+                let through = self.rng.random_range(0..entry_count);
                 let last = log.entries.drain(..=through).next_back().unwrap();
-                log.start = start(last.position());
+                log.start = log_start_at(last.position());
                 GroupRecord { group, replica, change: GroupChange::Start(log.start.clone()) }
             }
             _ => {
-                log.entries.truncate(self.rng.random_range(held / 2..=held));
+                log.entries.truncate(self.rng.random_range(entry_count / 2..=entry_count));
                 let next = first + log.entries.len() as u64;
                 let entries = [entry(next, term), entry(next + 1, term)];
                 log.entries.extend(entries.clone());
@@ -110,77 +112,79 @@ impl Model {
         }
     }
 
-    /// Checks what was found, which is what holds from now on.
-    fn check(&mut self, opened: &Opened) {
+    /// Checks the recovered state against the model and adopts it as the new expected state.
+    fn check_recovered_state(&mut self, opened: &OpenedWal) {
         let logs = opened.logs.lock();
-        let restored = |group: GroupId| Some((group, logs.restored(group)?.clone()));
-        let found: BTreeMap<GroupId, StoredLog> = logs.groups().filter_map(restored).collect();
-        let doubt = std::mem::take(&mut self.in_doubt);
-        let expected = found == self.known || doubt.contains(&found);
-        assert!(expected, "found {found:#?}\nwhere {:#?} was known", self.known);
-        self.known = found;
+        let restored = |group: GroupId| Some((group, logs.get(group)?.clone()));
+        let recovered: BTreeMap<GroupId, StoredLog> = logs.groups().filter_map(restored).collect();
+        let candidates = std::mem::take(&mut self.in_doubt);
+        let expected = recovered == self.committed || candidates.contains(&recovered);
+        assert!(expected, "recovered {recovered:#?}\nexpected {:#?}", self.committed);
+        self.committed = recovered;
     }
 }
 
 #[test]
-fn what_groups_remember_outlives_crashes_and_the_logs_beginning() {
+fn raft_state_survives_crashes_and_wal_truncation() {
     let dropped = Mutex::new(0);
-    for_seeds("what_groups_remember_outlives_crashes_and_the_logs_beginning", 150, |seed| {
+    run_with_seeds("raft_state_survives_crashes_and_wal_truncation", 150, |seed| {
         let rng = StdRng::seed_from_u64(seed);
         let applied = Lsn(0);
-        let known = BTreeMap::new();
+        let committed = BTreeMap::new();
         let in_doubt = Vec::new();
-        let mut model = Model { rng, known, in_doubt, applied, term: 0 };
+        let mut model = RaftStateModel { rng, committed, in_doubt, applied, term: 0 };
         let mut files = MemoryFiles::new(seed % 2 == 1);
         for _ in 0..8 {
-            files.crash_after(model.rng.random_range(0..200));
-            // The machine may go off while the log is being opened, too.
-            if let Ok(opened) = open(&files, model.applied) {
-                model.check(&opened);
+            files.crash_after_operations(model.rng.random_range(0..200));
+            // The crash may also happen while the WAL is being opened.
+            if let Ok(opened) = open_wal(&files, model.applied) {
+                model.check_recovered_state(&opened);
                 let error = loop {
-                    if let Err(error) = model.step(&opened) {
+                    if let Err(error) = model.run_random_operation(&opened) {
                         break error;
                     }
                 };
                 assert!(matches!(error, CommitError::Wal(_)), "{error}");
             }
+            // Simulate either a killed process or a power loss.
             if model.rng.random_bool(0.5) {
                 files.restart();
             } else {
-                files = files.power_loss(model.rng.random());
+                files = files.after_power_loss(model.rng.random());
             }
         }
         files.restart();
-        model.check(&open(&files, model.applied).unwrap());
-        *dropped.lock() += usize::from(!files.names().contains(&"wal/0000000000000001.log".into()));
+        model.check_recovered_state(&open_wal(&files, model.applied).unwrap());
+        *dropped.lock() +=
+            usize::from(!files.file_names().contains(&"wal/0000000000000001.log".into()));
     });
     let replayed = std::env::var_os("COTERIE_SEED").is_some();
-    assert!(replayed || *dropped.lock() > 50, "few logs ever let go of their beginning");
+    assert!(replayed || *dropped.lock() > 50, "too few runs truncated the WAL");
 }
 
 #[test]
-fn nothing_is_carried_over_while_no_segment_can_go() {
-    let opened = open(&MemoryFiles::default(), Lsn(0)).unwrap();
-    let records = [LogRecord::Group(founding())];
-    let last = commit(&mut opened.wal.lock(), &opened.logs, &records).unwrap();
-    assert_eq!(drop_through(&opened.wal, &opened.logs, last).unwrap(), 0);
+fn raft_logs_are_not_rewritten_if_no_wal_segment_can_be_deleted() {
+    let opened = open_wal(&MemoryFiles::default(), Lsn(0)).unwrap();
+    let records = [WalRecord::Group(initial_record())];
+    let last = commit_and_apply_records(&mut opened.wal.lock(), &opened.logs, &records).unwrap();
+    assert_eq!(truncate_wal_through(&opened.wal, &opened.logs, last).unwrap(), 0);
     assert_eq!(opened.wal.lock().last_lsn(), last);
     opened.wal.lock().rotate().unwrap();
-    assert_eq!(drop_through(&opened.wal, &opened.logs, last).unwrap(), 1);
+    assert_eq!(truncate_wal_through(&opened.wal, &opened.logs, last).unwrap(), 1);
     assert_eq!(opened.wal.lock().last_lsn(), Lsn(last.0 + 1));
 }
 
 #[test]
-fn a_failure_while_carrying_over_drops_nothing() {
+fn failed_raft_log_rewrite_deletes_no_wal_segments() {
     let files = MemoryFiles::default();
-    let opened = open(&files, Lsn(0)).unwrap();
-    let records = [LogRecord::Group(founding()), LogRecord::Group(entries(1..=4, 1))];
-    let last = commit(&mut opened.wal.lock(), &opened.logs, &records).unwrap();
+    let opened = open_wal(&files, Lsn(0)).unwrap();
+    let records = [WalRecord::Group(initial_record()), WalRecord::Group(entries_record(1..=4, 1))];
+    let last = commit_and_apply_records(&mut opened.wal.lock(), &opened.logs, &records).unwrap();
     opened.wal.lock().rotate().unwrap();
-    files.crash_after(0);
-    let error = drop_through(&opened.wal, &opened.logs, last).unwrap_err();
+    files.crash_after_operations(0);
+    let error = truncate_wal_through(&opened.wal, &opened.logs, last).unwrap_err();
     assert!(matches!(error, CommitError::Wal(WalError::Io { .. })), "{error}");
     files.restart();
-    let again = open(&files, last).unwrap();
-    assert_eq!(indexes(&again.logs.lock()), [(1, 1), (2, 1), (3, 1), (4, 1)]);
+    let reopened = open_wal(&files, last).unwrap();
+    assert_eq!(entry_indexes_and_terms(&reopened.logs.lock()), [(1, 1), (2, 1), (3, 1), (4, 1)]);
 }

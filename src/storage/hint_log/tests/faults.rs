@@ -1,171 +1,186 @@
-//! Damage, torn writes and disks that fail.
+//! Tests of the hint log under corruption, torn writes and disk faults.
 
 use std::io::ErrorKind;
 
 use super::*;
-use crate::storage::files::testing::Op;
+use crate::storage::files::testing::DiskOperation;
 use crate::storage::wal::encoding::SEGMENT_HEADER_BYTES;
 
-/// Opens damaged files: what is read must be an ordered selection of the hints, and any that are
-/// missing must be reported. Returns how many are missing.
-fn judge(damaged: &MemoryFiles) -> usize {
-    let (log, report) = open(damaged);
-    let found = numbers(&log, A);
-    assert!(found.is_sorted_by(|a, b| a < b) && found.iter().all(|it| (1..30).contains(it)));
-    let missing = 29 - found.len();
-    let reported = !report.damaged_segments.is_empty() || report.tail_cut_bytes > 0;
+/// Opens a hint log whose files are corrupt, and returns the number of hints that were lost.
+/// Asserts that the remaining hints are in order and that any loss is reported.
+fn count_missing_hints(corrupt: &MemoryFiles) -> usize {
+    let (log, report) = open_hint_log(corrupt);
+    let recovered = read_row_numbers(&log, A);
+    assert!(
+        recovered.is_sorted_by(|a, b| a < b)
+            && recovered.iter().all(|number| (1..30).contains(number))
+    );
+    let missing = 29 - recovered.len();
+    let reported = !report.corrupt_segments.is_empty() || report.truncated_bytes > 0;
     assert!(missing == 0 || reported, "{missing} hints lost silently");
     missing
 }
 
 #[test]
-fn every_flipped_bit_is_reported_and_a_damaged_header_costs_nothing() {
-    for sound in [false, true].map(|encrypted| flushed_to(MemoryFiles::new(encrypted))) {
-        for name in sound.names() {
-            // Every byte, at bits that differ: every third bit is as telling as every one.
-            for bit in (0..sound.bytes(&name).len() * 8).step_by(3) {
-                let damaged = sound.copy();
-                damaged.edit(&name, |bytes| bytes[bit / 8] ^= 1 << (bit % 8));
+fn bit_flips_are_reported_and_corrupt_segment_header_loses_no_hints() {
+    for intact in [false, true].map(|encrypted| write_sample_hints(MemoryFiles::new(encrypted))) {
+        for name in intact.file_names() {
+            // Flip every third bit in turn. This covers every byte, and each of the eight bit
+            // positions, at a third of the cost of flipping all bits.
+            for bit in (0..intact.file_contents(&name).len() * 8).step_by(3) {
+                let corrupt = intact.copy();
+                corrupt.edit_file(&name, |bytes| bytes[bit / 8] ^= 1 << (bit % 8));
                 let in_header = bit / 8 < SEGMENT_HEADER_BYTES;
-                assert_eq!(judge(&damaged) == 0, in_header, "{name} {bit}");
+                assert_eq!(count_missing_hints(&corrupt) == 0, in_header, "{name} {bit}");
             }
         }
     }
 }
 
 #[test]
-fn every_truncation_is_reported_but_of_whole_hints_at_the_end() {
-    let sound = flushed();
-    let (last, others) = sound.names().split_last().map(|(a, b)| (a.clone(), b.to_vec())).unwrap();
+fn truncation_is_reported_except_at_final_entry_boundary() {
+    let intact = disk_with_hints();
+    let (last, others) =
+        intact.file_names().split_last().map(|(a, b)| (a.clone(), b.to_vec())).unwrap();
     for name in others {
-        for len in 0..sound.bytes(&name).len() {
-            let damaged = sound.copy();
-            damaged.edit(&name, |bytes| bytes.truncate(len));
-            assert!(judge(&damaged) > 0, "{name} {len}");
+        for len in 0..intact.file_contents(&name).len() {
+            let corrupt = intact.copy();
+            corrupt.edit_file(&name, |bytes| bytes.truncate(len));
+            assert!(count_missing_hints(&corrupt) > 0, "{name} {len}");
         }
     }
     for cut in 1..50 {
-        let damaged = sound.copy();
-        damaged.edit(&last, |bytes| bytes.truncate(bytes.len() - cut));
-        assert_eq!(judge(&damaged), 1);
-        assert_eq!(open(&damaged).1.tail_cut_bytes, 0, "it was cut before");
+        let corrupt = intact.copy();
+        corrupt.edit_file(&last, |bytes| bytes.truncate(bytes.len() - cut));
+        assert_eq!(count_missing_hints(&corrupt), 1);
+        assert_eq!(
+            open_hint_log(&corrupt).1.truncated_bytes,
+            0,
+            "the previous open must have truncated the tail"
+        );
     }
 }
 
 #[test]
-fn a_missing_segment_is_reported() {
-    let sound = flushed();
-    let names = sound.names();
+fn missing_segment_is_reported() {
+    let intact = disk_with_hints();
+    let names = intact.file_names();
     for name in &names[1..names.len() - 1] {
-        let damaged = sound.copy();
-        damaged.remove(name).unwrap();
-        assert!(judge(&damaged) > 0);
+        let corrupt = intact.copy();
+        corrupt.remove(name).unwrap();
+        assert!(count_missing_hints(&corrupt) > 0);
     }
 }
 
 #[test]
-fn an_unreadable_segment_is_set_aside_and_the_rest_delivered() {
-    let files = flushed();
-    let name = files.names()[1].clone();
-    files.edit(&name, |bytes| bytes[SEGMENT_HEADER_BYTES..].fill(0xff));
-    let (log, report) = open(&files);
-    assert!(report.damaged_segments.contains(&name.replace("hints/", "")));
-    assert!(files.names().contains(&format!("{name}.damaged")));
+fn unreadable_segment_is_quarantined() {
+    let files = disk_with_hints();
+    let name = files.file_names()[1].clone();
+    files.edit_file(&name, |bytes| bytes[SEGMENT_HEADER_BYTES..].fill(0xff));
+    let (log, report) = open_hint_log(&files);
+    assert!(report.corrupt_segments.contains(&name.replace("hints/", "")));
+    assert!(files.file_names().contains(&format!("{name}.damaged")));
     log.acknowledge(A, 29).unwrap();
-    assert_eq!(files.names(), [format!("{name}.damaged")]);
-    log.remove_damaged().unwrap();
-    assert_eq!(files.names(), [""; 0]);
+    assert_eq!(files.file_names(), [format!("{name}.damaged")]);
+    log.remove_quarantined().unwrap();
+    assert_eq!(files.file_names(), [""; 0]);
 }
 
 #[test]
-fn damage_met_while_reading_is_passed_over() {
-    let files = flushed();
-    let (log, _) = open(&files);
-    let second = files.names()[1].clone();
-    let third = files.names()[2].clone();
+fn corruption_found_during_read_is_skipped() {
+    let files = disk_with_hints();
+    let (log, _) = open_hint_log(&files);
+    let second = files.file_names()[1].clone();
+    let third = files.file_names()[2].clone();
     let first_read = log.read(A, 0, 100).unwrap();
-    files.edit(&second, |bytes| *bytes.last_mut().unwrap() ^= 1);
-    files.edit(&third, |bytes| bytes[SEGMENT_HEADER_BYTES] ^= 1);
-    let found = numbers(&log, A);
-    assert!(found.len() < 28 && found.contains(&1) && found.contains(&29));
-    assert_eq!(numbers(&log, A), found, "it is met once");
-    assert_eq!(log.targets()[0].hints as usize, found.len());
-    assert!(files.names().contains(&format!("{third}.damaged")));
+    files.edit_file(&second, |bytes| *bytes.last_mut().unwrap() ^= 1);
+    files.edit_file(&third, |bytes| bytes[SEGMENT_HEADER_BYTES] ^= 1);
+    let recovered = read_row_numbers(&log, A);
+    assert!(recovered.len() < 28 && recovered.contains(&1) && recovered.contains(&29));
+    assert_eq!(read_row_numbers(&log, A), recovered, "a second read must return the same hints");
+    assert_eq!(log.stats_by_target()[0].hints as usize, recovered.len());
+    assert!(files.file_names().contains(&format!("{third}.damaged")));
     assert!(!first_read.is_empty());
 }
 
 #[test]
-fn a_newer_format_is_refused() {
-    let files = flushed();
-    let name = files.names()[0].clone();
-    files.edit(&name, |bytes| {
+fn segment_with_newer_format_is_rejected() {
+    let files = disk_with_hints();
+    let name = files.file_names()[0].clone();
+    files.edit_file(&name, |bytes| {
         bytes[8] = 4;
         let crc = crc32c::crc32c(&bytes[..36]);
         bytes[36..40].copy_from_slice(&crc.to_le_bytes());
     });
-    let error = HintLog::open(Arc::new(files), SEGMENT_BYTES_MAX).err().unwrap();
+    let error = HintLog::open(Arc::new(files), MAX_SEGMENT_BYTES).err().unwrap();
     assert!(matches!(error, HintLogError::UnknownFormat { got: 4, .. }), "{error}");
 }
 
 #[test]
-fn a_full_disk_keeps_hints_in_memory_until_there_is_room() {
+fn hints_stay_buffered_while_disk_is_full() {
     let files = MemoryFiles::default();
-    let (log, _) = open(&files);
-    append_all(&log, A, 1..4);
+    let (log, _) = open_hint_log(&files);
+    append_numbered_hints(&log, A, 1..4);
     log.flush().unwrap();
-    append_all(&log, A, 4..40);
-    files.limit_bytes(Some(900));
+    append_numbered_hints(&log, A, 4..40);
+    files.set_capacity_bytes(Some(900));
     for _ in 0..3 {
         assert!(matches!(log.flush(), Err(HintLogError::Io { .. })));
         assert!(log.buffered_bytes() > 0);
-        assert_eq!(numbers(&log, A), range(1..40));
+        assert_eq!(read_row_numbers(&log, A), range_to_vec(1..40));
     }
-    files.limit_bytes(None);
+    files.set_capacity_bytes(None);
     log.flush().unwrap();
-    let (log, report) = open(&files);
-    assert_eq!(numbers(&log, A), range(1..40));
-    assert_eq!(report.damaged_segments.len(), 0, "failed writes leave nothing behind");
+    let (log, report) = open_hint_log(&files);
+    assert_eq!(read_row_numbers(&log, A), range_to_vec(1..40));
+    assert_eq!(report.corrupt_segments.len(), 0, "failed writes must leave no partial data");
 }
 
 #[test]
-fn a_failed_operation_loses_nothing_in_this_run() {
-    for op in [Op::Create, Op::Write, Op::Sync, Op::SyncFolder] {
+fn failed_disk_operation_loses_no_hints() {
+    for op in
+        [DiskOperation::Create, DiskOperation::Write, DiskOperation::Sync, DiskOperation::SyncDir]
+    {
         for passes in 0..3 {
             let files = MemoryFiles::default();
-            let (log, _) = open(&files);
-            append_all(&log, A, 1..20);
-            files.fail(op, passes, ErrorKind::Other);
+            let (log, _) = open_hint_log(&files);
+            append_numbered_hints(&log, A, 1..20);
+            files.inject_failure(op, passes, ErrorKind::Other);
             assert!(log.flush().is_err(), "{op:?} {passes}");
-            assert_eq!(numbers(&log, A), range(1..20), "{op:?} {passes}");
-            append_all(&log, A, 20..30);
+            assert_eq!(read_row_numbers(&log, A), range_to_vec(1..20), "{op:?} {passes}");
+            append_numbered_hints(&log, A, 20..30);
             log.flush().unwrap();
-            assert_eq!(numbers(&open(&files).0, A), range(1..30), "{op:?} {passes}");
+            assert_eq!(
+                read_row_numbers(&open_hint_log(&files).0, A),
+                range_to_vec(1..30),
+                "{op:?} {passes}"
+            );
         }
     }
 }
 
 #[test]
-fn a_failing_target_does_not_hold_up_the_others() {
+fn write_failure_for_one_target_node_does_not_block_others() {
     let files = MemoryFiles::default();
-    let (log, _) = open(&files);
-    append_all(&log, A, 1..3);
-    append_all(&log, B, 1..3);
-    files.fail(Op::Create, 0, ErrorKind::Other);
+    let (log, _) = open_hint_log(&files);
+    append_numbered_hints(&log, A, 1..3);
+    append_numbered_hints(&log, B, 1..3);
+    files.inject_failure(DiskOperation::Create, 0, ErrorKind::Other);
     assert!(log.flush().is_err());
-    assert_eq!(kept(&open(&files).0), 2);
+    assert_eq!(pending_hint_count(&open_hint_log(&files).0), 2);
 }
 
 #[test]
-fn a_half_done_write_leaves_nothing_behind() {
+fn partial_write_is_rolled_back() {
     let files = MemoryFiles::default();
-    let (log, _) = open(&files);
-    append_all(&log, A, 1..2);
+    let (log, _) = open_hint_log(&files);
+    append_numbered_hints(&log, A, 1..2);
     log.flush().unwrap();
-    append_all(&log, A, 2..4);
-    files.fail(Op::Write, 0, ErrorKind::Other);
+    append_numbered_hints(&log, A, 2..4);
+    files.inject_failure(DiskOperation::Write, 0, ErrorKind::Other);
     assert!(log.flush().is_err());
     log.flush().unwrap();
-    let (log, report) = open(&files);
-    assert_eq!(numbers(&log, A), range(1..4));
-    assert_eq!((kept(&log), report.damaged_segments.len()), (3, 0));
+    let (log, report) = open_hint_log(&files);
+    assert_eq!(read_row_numbers(&log, A), range_to_vec(1..4));
+    assert_eq!((pending_hint_count(&log), report.corrupt_segments.len()), (3, 0));
 }

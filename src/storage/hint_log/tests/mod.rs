@@ -1,4 +1,4 @@
-//! Tests of the hint log as a whole.
+//! Shared helpers for the hint log tests.
 
 use bytes::Bytes;
 
@@ -6,16 +6,16 @@ use super::*;
 use crate::storage::files::testing::MemoryFiles;
 use crate::types::{Incarnation, Key, KeyspaceId, Record, Timestamp, Version};
 
+mod basic;
 mod faults;
 mod model;
-mod ordinary;
 
-const SEGMENT_BYTES_MAX: u64 = 400;
+const MAX_SEGMENT_BYTES: u64 = 400;
 const A: NodeId = NodeId(0xa);
 const B: NodeId = NodeId(0xb);
 
-/// A row that tells its number.
-fn row(number: u64) -> Row {
+/// Returns a row that encodes `number` in its key and timestamp.
+fn numbered_row(number: u64) -> Row {
     let version = Version { timestamp: Timestamp(number), incarnation: Incarnation(1) };
     let value = Some(Bytes::from(vec![b'v'; (number % 30) as usize]));
     Row {
@@ -25,56 +25,56 @@ fn row(number: u64) -> Row {
     }
 }
 
-fn number_of(hint: &Hint) -> u64 {
+fn row_number_of_hint(hint: &Hint) -> u64 {
     hint.row.record.version.timestamp.0
 }
 
-fn open(files: &MemoryFiles) -> (HintLog, HintRecovery) {
-    HintLog::open(Arc::new(files.clone()), SEGMENT_BYTES_MAX).unwrap()
+fn open_hint_log(files: &MemoryFiles) -> (HintLog, HintRecoveryReport) {
+    HintLog::open(Arc::new(files.clone()), MAX_SEGMENT_BYTES).unwrap()
 }
 
-/// Hints that can be delivered.
-fn kept(log: &HintLog) -> u64 {
-    log.targets().iter().map(|target| target.hints).sum()
+/// Returns the number of pending hints for all targets.
+fn pending_hint_count(log: &HintLog) -> u64 {
+    log.stats_by_target().iter().map(|target| target.hints).sum()
 }
 
-fn append(log: &HintLog, target: NodeId, number: u64) -> u64 {
-    log.append(target, row(number), 1000 + number)
+fn append_numbered_hint(log: &HintLog, target: NodeId, number: u64) -> u64 {
+    log.append(target, numbered_row(number), 1000 + number)
 }
 
-fn append_all(log: &HintLog, target: NodeId, numbers: std::ops::Range<u64>) {
+fn append_numbered_hints(log: &HintLog, target: NodeId, numbers: std::ops::Range<u64>) {
     for number in numbers {
-        append(log, target, number);
+        append_numbered_hint(log, target, number);
     }
 }
 
-/// Reads everything above a sequence in small batches.
-fn read_all(log: &HintLog, target: NodeId, mut above: u64) -> Vec<Hint> {
+/// Reads all hints after the sequence number `after`, in small batches.
+fn read_all_hints(log: &HintLog, target: NodeId, mut after: u64) -> Vec<Hint> {
     let mut all = Vec::new();
     loop {
-        let batch = log.read(target, above, 200).unwrap();
+        let batch = log.read(target, after, 200).unwrap();
         let Some(last) = batch.last() else { return all };
-        above = last.sequence;
+        after = last.sequence;
         all.extend(batch);
     }
 }
 
-fn numbers(log: &HintLog, target: NodeId) -> Vec<u64> {
-    read_all(log, target, 0).iter().map(number_of).collect()
+fn read_row_numbers(log: &HintLog, target: NodeId) -> Vec<u64> {
+    read_all_hints(log, target, 0).iter().map(row_number_of_hint).collect()
 }
 
-fn range(numbers: std::ops::Range<u64>) -> Vec<u64> {
+fn range_to_vec(numbers: std::ops::Range<u64>) -> Vec<u64> {
     numbers.collect()
 }
 
-/// Files with hints 1 to 29 for A in several segments.
-fn flushed() -> MemoryFiles {
-    flushed_to(MemoryFiles::default())
+/// Returns a disk with hints 1 to 29 for target A, spread over several segments.
+fn disk_with_hints() -> MemoryFiles {
+    write_sample_hints(MemoryFiles::default())
 }
 
-fn flushed_to(files: MemoryFiles) -> MemoryFiles {
-    let (log, _) = open(&files);
-    append_all(&log, A, 1..30);
+fn write_sample_hints(files: MemoryFiles) -> MemoryFiles {
+    let (log, _) = open_hint_log(&files);
+    append_numbered_hints(&log, A, 1..30);
     log.flush().unwrap();
     files
 }

@@ -1,4 +1,4 @@
-//! Random operations against a queue in memory.
+//! Randomized test of the hint log against an in-memory queue.
 
 use std::collections::BTreeMap;
 
@@ -6,32 +6,34 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::*;
-use crate::storage::files::testing::for_seeds;
+use crate::storage::files::testing::run_with_seeds;
 
-struct Model {
+/// A hint log paired with in-memory reference queues, for randomized comparison.
+struct HintLogModel {
     rng: StdRng,
     files: MemoryFiles,
     log: HintLog,
-    /// Numbers not acknowledged, and how many of them from the front are written.
+    /// The expected queue for each target node: the row numbers of its unacknowledged hints, oldest
+    /// first, and how many of those hints have been flushed to disk.
     queues: BTreeMap<NodeId, (Vec<u64>, usize)>,
     next_number: u64,
 }
 
-impl Model {
+impl HintLogModel {
     fn new(seed: u64) -> Self {
         let files = MemoryFiles::new(seed % 2 == 1);
-        let (log, _) = open(&files);
+        let (log, _) = open_hint_log(&files);
         let queues = [A, B].map(|target| (target, Default::default())).into();
-        Model { rng: StdRng::seed_from_u64(seed), files, log, queues, next_number: 1 }
+        HintLogModel { rng: StdRng::seed_from_u64(seed), files, log, queues, next_number: 1 }
     }
 
-    fn step(&mut self) {
+    fn run_random_operation(&mut self) {
         let target = if self.rng.random_bool(0.7) { A } else { B };
         match self.rng.random_range(0..20) {
-            0..9 => self.append(target),
+            0..9 => self.append_random_hints(target),
             9..13 => self.flush(),
-            13..17 => self.deliver(target),
-            17 => self.check(target),
+            13..17 => self.read_and_acknowledge_hints(target),
+            17 => self.assert_matches_model(target),
             18 => {
                 self.log.acknowledge(target, u64::MAX).unwrap();
                 self.queues.insert(target, Default::default());
@@ -40,9 +42,9 @@ impl Model {
         }
     }
 
-    fn append(&mut self, target: NodeId) {
+    fn append_random_hints(&mut self, target: NodeId) {
         for _ in 0..self.rng.random_range(1..8) {
-            append(&self.log, target, self.next_number);
+            append_numbered_hint(&self.log, target, self.next_number);
             self.queues.get_mut(&target).unwrap().0.push(self.next_number);
             self.next_number += 1;
         }
@@ -55,49 +57,60 @@ impl Model {
         }
     }
 
-    /// Reads a batch and acknowledges part of it.
-    fn deliver(&mut self, target: NodeId) {
+    /// Reads a batch of hints for `target`, acknowledges a random prefix of it, and checks those
+    /// hints against the model.
+    fn read_and_acknowledge_hints(&mut self, target: NodeId) {
         let batch = self.log.read(target, 0, self.rng.random_range(1..500)).unwrap();
         let count = self.rng.random_range(0..=batch.len());
         let Some(last) = batch[..count].last() else { return };
         self.log.acknowledge(target, last.sequence).unwrap();
         let (queue, written) = self.queues.get_mut(&target).unwrap();
-        assert_eq!(batch[..count].iter().map(number_of).collect::<Vec<_>>(), queue[..count]);
+        assert_eq!(
+            batch[..count].iter().map(row_number_of_hint).collect::<Vec<_>>(),
+            queue[..count]
+        );
         queue.drain(..count);
         *written = written.saturating_sub(count);
     }
 
-    fn check(&self, target: NodeId) {
+    fn assert_matches_model(&self, target: NodeId) {
         let queue = &self.queues[&target].0;
-        assert_eq!(numbers(&self.log, target), *queue);
-        let hints = self.log.targets().iter().find(|it| it.target == target).map(|it| it.hints);
+        assert_eq!(read_row_numbers(&self.log, target), *queue);
+        let hints = self
+            .log
+            .stats_by_target()
+            .iter()
+            .find(|summary| summary.target == target)
+            .map(|summary| summary.hints);
         assert_eq!(hints.unwrap_or(0), queue.len() as u64);
-        assert_eq!(queue.is_empty(), self.log.bytes(target) == 0);
+        assert_eq!(queue.is_empty(), self.log.bytes_for_target(target) == 0);
     }
 
-    /// Opens the log again and finds the written hints, perhaps after acknowledged ones.
+    /// Reopens the hint log and checks that it has every hint that was flushed and not
+    /// acknowledged. Acknowledgments are not persisted, so acknowledged hints may reappear at the
+    /// front of a queue.
     fn restart(&mut self) {
-        let (log, report) = open(&self.files);
-        assert_eq!((report.tail_cut_bytes, report.damaged_segments.len()), (0, 0));
+        let (log, report) = open_hint_log(&self.files);
+        assert_eq!((report.truncated_bytes, report.corrupt_segments.len()), (0, 0));
         self.log = log;
         for (target, (queue, written)) in &mut self.queues {
             queue.truncate(*written);
-            let found = numbers(&self.log, *target);
-            assert!(found.ends_with(queue), "{found:?} does not end with {queue:?}");
-            *queue = found;
+            let recovered = read_row_numbers(&self.log, *target);
+            assert!(recovered.ends_with(queue), "{recovered:?} does not end with {queue:?}");
+            *queue = recovered;
             *written = queue.len();
         }
     }
 }
 
 #[test]
-fn the_log_is_a_queue_per_target() {
-    for_seeds("the_log_is_a_queue_per_target", 300, |seed| {
-        let mut model = Model::new(seed);
+fn hint_log_matches_queue_model() {
+    run_with_seeds("hint_log_matches_queue_model", 300, |seed| {
+        let mut model = HintLogModel::new(seed);
         for _ in 0..100 {
-            model.step();
+            model.run_random_operation();
         }
-        model.check(A);
-        model.check(B);
+        model.assert_matches_model(A);
+        model.assert_matches_model(B);
     });
 }

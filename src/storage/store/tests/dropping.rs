@@ -1,230 +1,277 @@
-//! Keyspaces that come and go: made late, dropped while their rows lie anywhere, and replayed.
+//! Tests of implicit keyspace creation, and of dropping keyspaces across flushes and WAL replay.
 
 use super::*;
 
-const GONE: KeyspaceId = KeyspaceId(5);
-const LATE: KeyspaceId = KeyspaceId(6);
+const DROPPED: KeyspaceId = KeyspaceId(5);
+const IMPLICITLY_CREATED_KEYSPACE: KeyspaceId = KeyspaceId(6);
 const PARTITION: PartitionId = PartitionId(0);
 
-fn row_of(keyspace: KeyspaceId, key: &str, stamp: u64) -> (PartitionId, Row) {
-    let record = record(stamp, 1, Some("value"));
+fn row_in_keyspace(keyspace: KeyspaceId, key: &str, timestamp: u64) -> (PartitionId, Row) {
+    let record = record(timestamp, 1, Some("value"));
     (PARTITION, Row { keyspace, key: Key::from(key), record })
 }
 
-fn stamp_of(store: &Store, keyspace: KeyspaceId, key: &str) -> Option<u64> {
+fn stored_timestamp(store: &Store, keyspace: KeyspaceId, key: &str) -> Option<u64> {
     let record = store.read((keyspace, PARTITION), &Key::from(key)).unwrap();
     record.map(|record| record.version.timestamp.0)
 }
 
-fn keys_of(store: &Store, keyspace: KeyspaceId) -> usize {
+fn key_count(store: &Store, keyspace: KeyspaceId) -> usize {
     let page = store.scan((keyspace, PARTITION), None, 1 << 20).unwrap();
     assert!(page.done);
     page.rows.len()
 }
 
-/// As the log's records of a drop, and of some rows, are taken over.
-fn drop_at(store: &Store, lsn: u64, keyspace: KeyspaceId, rows: &[(PartitionId, Row)]) {
+/// Drops `keyspace` and then inserts `rows` at `lsn`, in the same order as a commit or a WAL replay
+/// would.
+fn drop_keyspace_at_lsn(
+    store: &Store,
+    lsn: u64,
+    keyspace: KeyspaceId,
+    rows: &[(PartitionId, Row)],
+) {
     store.drop_keyspace(keyspace, Moment(lsn));
-    publish(store, lsn, rows);
+    publish_rows(store, lsn, rows);
 }
 
 #[test]
-fn a_keyspace_that_nobody_made_reads_as_empty_and_is_made_by_its_rows() {
-    let (engine, store) = probed();
-    assert_eq!((stamp_of(&store, LATE, "a"), keys_of(&store, LATE)), (None, 0));
-    assert!(!store.has_keyspace(LATE));
-    publish(&store, 1, &[row_of(LATE, "a", 7)]);
-    assert_eq!((stamp_of(&store, LATE, "a"), keys_of(&store, LATE)), (Some(7), 1));
-    store.freeze();
-    feed_all(&store);
-    assert_eq!((stamp_of(&store, LATE, "a"), keys_of(&store, LATE)), (Some(7), 1));
-    assert!(store.has_keyspace(LATE) && engine.keyspaces().contains(&LATE));
+fn unknown_keyspace_reads_empty_and_is_created_by_flush() {
+    let (engine, store) = store_with_instrumented_engine();
+    assert_eq!(
+        (
+            stored_timestamp(&store, IMPLICITLY_CREATED_KEYSPACE, "a"),
+            key_count(&store, IMPLICITLY_CREATED_KEYSPACE)
+        ),
+        (None, 0)
+    );
+    assert!(!store.has_keyspace(IMPLICITLY_CREATED_KEYSPACE));
+    publish_rows(&store, 1, &[row_in_keyspace(IMPLICITLY_CREATED_KEYSPACE, "a", 7)]);
+    assert_eq!(
+        (
+            stored_timestamp(&store, IMPLICITLY_CREATED_KEYSPACE, "a"),
+            key_count(&store, IMPLICITLY_CREATED_KEYSPACE)
+        ),
+        (Some(7), 1)
+    );
+    store.freeze_memtable();
+    flush_all(&store);
+    assert_eq!(
+        (
+            stored_timestamp(&store, IMPLICITLY_CREATED_KEYSPACE, "a"),
+            key_count(&store, IMPLICITLY_CREATED_KEYSPACE)
+        ),
+        (Some(7), 1)
+    );
+    assert!(
+        store.has_keyspace(IMPLICITLY_CREATED_KEYSPACE)
+            && engine.keyspaces().contains(&IMPLICITLY_CREATED_KEYSPACE)
+    );
 }
 
 #[test]
-fn the_keyspaces_of_a_partition_are_known_by_its_rows_wherever_they_lie() {
-    let (_, store) = probed();
-    let is_known = |partition| store.keyspaces_in(partition).contains(&LATE);
-    publish(&store, 1, &[row_of(LATE, "a", 7)]);
-    assert!(is_known(PARTITION) && !is_known(PartitionId(64)), "in the active table");
-    store.freeze();
-    assert!(is_known(PARTITION) && !is_known(PartitionId(64)), "in the frozen table");
-    feed_all(&store);
-    assert!(is_known(PARTITION), "in the engine");
-    drop_at(&store, 2, LATE, &[]);
+fn keyspace_list_of_partition_includes_memtables_and_engine() {
+    let (_, store) = store_with_instrumented_engine();
+    let is_known =
+        |partition| store.keyspaces_in_partition(partition).contains(&IMPLICITLY_CREATED_KEYSPACE);
+    publish_rows(&store, 1, &[row_in_keyspace(IMPLICITLY_CREATED_KEYSPACE, "a", 7)]);
+    assert!(is_known(PARTITION) && !is_known(PartitionId(64)), "row in the active memtable");
+    store.freeze_memtable();
+    assert!(is_known(PARTITION) && !is_known(PartitionId(64)), "row in the frozen memtable");
+    flush_all(&store);
+    assert!(is_known(PARTITION), "row in the engine");
+    drop_keyspace_at_lsn(&store, 2, IMPLICITLY_CREATED_KEYSPACE, &[]);
     assert!(!is_known(PARTITION));
 }
 
 #[test]
-fn a_dropped_keyspace_is_empty_at_once_wherever_its_rows_lie() {
-    let (engine, store) = probed();
-    store.create_keyspace(GONE).unwrap();
-    publish(&store, 1, &[row_of(GONE, "stored", 1), row_of(KEYSPACE, "kept", 1)]);
-    store.freeze();
-    feed_all(&store);
-    publish(&store, 2, &[row_of(GONE, "frozen", 2)]);
-    store.freeze();
-    publish(&store, 3, &[row_of(GONE, "active", 3)]);
-    drop_at(&store, 4, GONE, &[row_of(GONE, "later", 4), row_of(KEYSPACE, "kept too", 4)]);
+fn dropped_keyspace_is_immediately_empty_in_memtables_and_engine() {
+    let (engine, store) = store_with_instrumented_engine();
+    store.create_keyspace(DROPPED).unwrap();
+    publish_rows(
+        &store,
+        1,
+        &[row_in_keyspace(DROPPED, "stored", 1), row_in_keyspace(KEYSPACE, "kept", 1)],
+    );
+    store.freeze_memtable();
+    flush_all(&store);
+    publish_rows(&store, 2, &[row_in_keyspace(DROPPED, "frozen", 2)]);
+    store.freeze_memtable();
+    publish_rows(&store, 3, &[row_in_keyspace(DROPPED, "active", 3)]);
+    drop_keyspace_at_lsn(
+        &store,
+        4,
+        DROPPED,
+        &[row_in_keyspace(DROPPED, "later", 4), row_in_keyspace(KEYSPACE, "kept too", 4)],
+    );
     for key in ["stored", "frozen", "active", "later"] {
-        assert_eq!(stamp_of(&store, GONE, key), None, "{key}");
+        assert_eq!(stored_timestamp(&store, DROPPED, key), None, "{key}");
     }
-    assert_eq!(keys_of(&store, GONE), 0);
-    assert!(store.is_dropped(GONE) && !store.has_keyspace(GONE));
-    feed_all(&store);
-    assert!(engine.keyspaces().contains(&GONE), "its table is not fed yet");
-    store.freeze();
-    feed_all(&store);
-    assert!(!engine.keyspaces().contains(&GONE));
-    assert_eq!((engine.applied_lsn(), keys_of(&store, KEYSPACE)), (Lsn(4), 2));
+    assert_eq!(key_count(&store, DROPPED), 0);
+    assert!(store.is_keyspace_dropped(DROPPED) && !store.has_keyspace(DROPPED));
+    flush_all(&store);
+    assert!(
+        engine.keyspaces().contains(&DROPPED),
+        "the memtable with the drop has not been flushed yet"
+    );
+    store.freeze_memtable();
+    flush_all(&store);
+    assert!(!engine.keyspaces().contains(&DROPPED));
+    assert_eq!((engine.applied_lsn(), key_count(&store, KEYSPACE)), (Lsn(4), 2));
 }
 
 #[test]
-fn a_dropped_keyspace_is_not_made_again() {
-    let (engine, store) = probed();
-    drop_at(&store, 1, GONE, &[]);
-    store.create_keyspace(GONE).unwrap();
-    publish(&store, 2, &[row_of(GONE, "a", 1)]);
-    store.freeze();
-    feed_all(&store);
-    assert!(!engine.keyspaces().contains(&GONE) && !store.keyspaces().contains(&GONE));
+fn dropped_keyspace_is_not_recreated() {
+    let (engine, store) = store_with_instrumented_engine();
+    drop_keyspace_at_lsn(&store, 1, DROPPED, &[]);
+    store.create_keyspace(DROPPED).unwrap();
+    publish_rows(&store, 2, &[row_in_keyspace(DROPPED, "a", 1)]);
+    store.freeze_memtable();
+    flush_all(&store);
+    assert!(!engine.keyspaces().contains(&DROPPED) && !store.keyspaces().contains(&DROPPED));
 }
 
 #[test]
-fn a_drop_alone_makes_the_table_due() {
-    let (_, store) = probed();
-    drop_at(&store, 9, GONE, &[]);
-    assert_eq!(store.oldest(), Some(Moment(9)));
-    assert!(store.freeze());
+fn keyspace_drop_without_rows_makes_memtable_flushable() {
+    let (_, store) = store_with_instrumented_engine();
+    drop_keyspace_at_lsn(&store, 9, DROPPED, &[]);
+    assert_eq!(store.oldest_write_at(), Some(Moment(9)));
+    assert!(store.freeze_memtable());
 }
 
 #[test]
-fn a_drop_that_the_engine_fails_is_done_again() {
-    let (engine, store) = probed();
-    store.create_keyspace(GONE).unwrap();
-    drop_at(&store, 1, GONE, &[]);
-    store.freeze();
-    engine.fail_applies(true);
-    assert!(store.feed(10).is_err());
-    assert_eq!(engine.applied_lsn(), Lsn(0), "a crash now would replay the drop");
-    engine.fail_applies(false);
-    feed_all(&store);
+fn failed_keyspace_drop_is_retried() {
+    let (engine, store) = store_with_instrumented_engine();
+    store.create_keyspace(DROPPED).unwrap();
+    drop_keyspace_at_lsn(&store, 1, DROPPED, &[]);
+    store.freeze_memtable();
+    engine.set_writes_failing(true);
+    assert!(store.flush_batch(10).is_err());
+    assert_eq!(engine.applied_lsn(), Lsn(0), "a crash at this point must replay the drop");
+    engine.set_writes_failing(false);
+    flush_all(&store);
     assert_eq!(engine.applied_lsn(), Lsn(1));
-    assert!(!engine.keyspaces().contains(&GONE));
+    assert!(!engine.keyspaces().contains(&DROPPED));
 }
 
-/// One step of the property test.
+/// An operation in the property test.
 #[derive(Clone, Debug)]
-enum Step {
+enum KeyspaceDropTestOperation {
     Publish(Vec<(u32, u8)>),
     Drop(u32),
     Freeze,
-    Feed(usize),
+    Flush(usize),
     Checkpoint,
     Crash,
 }
 
-fn steps() -> impl Strategy<Value = Step> {
+fn any_drop_test_operation() -> impl Strategy<Value = KeyspaceDropTestOperation> {
     prop_oneof![
-        8 => proptest::collection::vec((0..4u32, 0..4u8), 1..5).prop_map(Step::Publish),
-        1 => (0..4u32).prop_map(Step::Drop),
-        2 => Just(Step::Freeze),
-        4 => (1..4usize).prop_map(Step::Feed),
-        1 => Just(Step::Checkpoint),
-        1 => Just(Step::Crash),
+        8 => proptest::collection::vec((0..4u32, 0..4u8), 1..5).prop_map(KeyspaceDropTestOperation::Publish),
+        1 => (0..4u32).prop_map(KeyspaceDropTestOperation::Drop),
+        2 => Just(KeyspaceDropTestOperation::Freeze),
+        4 => (1..4usize).prop_map(KeyspaceDropTestOperation::Flush),
+        1 => Just(KeyspaceDropTestOperation::Checkpoint),
+        1 => Just(KeyspaceDropTestOperation::Crash),
     ]
 }
 
-enum Logged {
+/// A record in the simulated WAL.
+enum WalEntry {
     Rows(Vec<(PartitionId, Row)>),
     Drop(KeyspaceId),
 }
 
-/// A store, its disk and its log; keyspaces that nothing but their rows has made.
-struct World {
+/// The state of the property test: a store with its disk and WAL, and its expected contents. The
+/// test never creates a keyspace explicitly; flushing the keyspace's rows creates it.
+struct StoreModel {
     disk: Arc<MemoryDisk>,
     engine: Arc<MemoryEngine>,
     store: Store,
-    log: Vec<(u64, Logged)>,
+    log: Vec<(u64, WalEntry)>,
     model: BTreeMap<(KeyspaceId, String), u64>,
     dropped: BTreeSet<KeyspaceId>,
     lsn: u64,
 }
 
-impl World {
-    fn new() -> World {
+impl StoreModel {
+    fn new() -> StoreModel {
         let disk = MemoryDisk::new();
         let engine = Arc::new(MemoryEngine::open(Arc::clone(&disk)));
         let store = Store::new(engine.clone()).unwrap();
         let log = Vec::new();
         let model = BTreeMap::new();
         let dropped = BTreeSet::new();
-        World { disk, engine, store, log, model, dropped, lsn: 0 }
+        StoreModel { disk, engine, store, log, model, dropped, lsn: 0 }
     }
 
-    fn take(&mut self, step: Step) -> TestCaseResult {
+    fn apply(&mut self, step: KeyspaceDropTestOperation) -> TestCaseResult {
         match step {
-            Step::Publish(drafts) => self.publish(&drafts),
-            Step::Drop(keyspace) => {
+            KeyspaceDropTestOperation::Publish(row_specs) => self.publish(&row_specs),
+            KeyspaceDropTestOperation::Drop(keyspace) => {
                 self.dropped.insert(KeyspaceId(keyspace));
-                self.model.retain(|(held, _), _| held.0 != keyspace);
-                self.log(Logged::Drop(KeyspaceId(keyspace)));
+                self.model.retain(|(id, _), _| id.0 != keyspace);
+                self.append_to_wal_and_apply(WalEntry::Drop(KeyspaceId(keyspace)));
             }
-            Step::Freeze => drop(self.store.freeze()),
-            Step::Feed(rows_max) => drop(self.store.feed(rows_max).unwrap()),
-            Step::Checkpoint => {
+            KeyspaceDropTestOperation::Freeze => drop(self.store.freeze_memtable()),
+            KeyspaceDropTestOperation::Flush(max_rows) => {
+                self.store.flush_batch(max_rows).unwrap();
+            }
+            KeyspaceDropTestOperation::Checkpoint => {
                 let covered = self.store.checkpoint().unwrap();
                 self.log.retain(|(lsn, _)| *lsn > covered.0);
             }
-            Step::Crash => {
+            KeyspaceDropTestOperation::Crash => {
                 self.engine = Arc::new(MemoryEngine::open(Arc::clone(&self.disk)));
                 self.store = Store::new(self.engine.clone()).unwrap();
-                for (lsn, logged) in &self.log {
-                    take_over(&self.store, *lsn, logged);
+                for (lsn, entry) in &self.log {
+                    apply_wal_entry(&self.store, *lsn, entry);
                 }
             }
         }
-        self.check()
+        self.check_store_matches_model()
     }
 
-    /// Rows of dropped keyspaces are refused before they come to the log.
-    fn publish(&mut self, drafts: &[(u32, u8)]) {
-        let stamp = self.lsn + 1;
+    /// Inserts the given rows, except those in dropped keyspaces. A real replica rejects such rows
+    /// before they reach the WAL.
+    fn publish(&mut self, row_specs: &[(u32, u8)]) {
+        let timestamp = self.lsn + 1;
         let live =
-            drafts.iter().filter(|(keyspace, _)| !self.dropped.contains(&KeyspaceId(*keyspace)));
+            row_specs.iter().filter(|(keyspace, _)| !self.dropped.contains(&KeyspaceId(*keyspace)));
         let rows: Vec<_> = live
-            .map(|(keyspace, key)| row_of(KeyspaceId(*keyspace), &key.to_string(), stamp))
+            .map(|(keyspace, key)| {
+                row_in_keyspace(KeyspaceId(*keyspace), &key.to_string(), timestamp)
+            })
             .collect();
         for (_, row) in &rows {
-            self.model.insert((row.keyspace, row.key.to_string()), stamp);
+            self.model.insert((row.keyspace, row.key.to_string()), timestamp);
         }
-        self.log(Logged::Rows(rows));
+        self.append_to_wal_and_apply(WalEntry::Rows(rows));
     }
 
-    fn log(&mut self, logged: Logged) {
+    fn append_to_wal_and_apply(&mut self, entry: WalEntry) {
         self.lsn += 1;
-        take_over(&self.store, self.lsn, &logged);
-        self.log.push((self.lsn, logged));
+        apply_wal_entry(&self.store, self.lsn, &entry);
+        self.log.push((self.lsn, entry));
     }
 
-    fn check(&self) -> TestCaseResult {
+    fn check_store_matches_model(&self) -> TestCaseResult {
         for keyspace in (0..4).map(KeyspaceId) {
             let keys = (0..4).map(|key| key.to_string());
             for key in keys {
                 let expected = self.model.get(&(keyspace, key.clone())).copied();
-                prop_assert_eq!(stamp_of(&self.store, keyspace, &key), expected);
+                prop_assert_eq!(stored_timestamp(&self.store, keyspace, &key), expected);
             }
-            let held = self.model.keys().filter(|(of, _)| *of == keyspace).count();
-            prop_assert_eq!(keys_of(&self.store, keyspace), held);
+            let expected_count = self.model.keys().filter(|(id, _)| *id == keyspace).count();
+            prop_assert_eq!(key_count(&self.store, keyspace), expected_count);
         }
         Ok(())
     }
 }
 
-fn take_over(store: &Store, lsn: u64, logged: &Logged) {
-    match logged {
-        Logged::Rows(rows) => publish(store, lsn, rows),
-        Logged::Drop(keyspace) => drop_at(store, lsn, *keyspace, &[]),
+fn apply_wal_entry(store: &Store, lsn: u64, entry: &WalEntry) {
+    match entry {
+        WalEntry::Rows(rows) => publish_rows(store, lsn, rows),
+        WalEntry::Drop(keyspace) => drop_keyspace_at_lsn(store, lsn, *keyspace, &[]),
     }
 }
 
@@ -232,20 +279,21 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 300, ..ProptestConfig::default() })]
 
     #[test]
-    fn what_is_dropped_never_returns_and_the_rest_stays(
-        steps in proptest::collection::vec(steps(), 1..80),
+    fn dropped_keyspaces_never_reappear_and_others_survive(
+        steps in proptest::collection::vec(any_drop_test_operation(), 1..80),
     ) {
-        let mut world = World::new();
+        let mut world = StoreModel::new();
         for step in steps {
-            world.take(step)?;
+            world.apply(step)?;
         }
-        // Two tables may hold what is left.
+        // Freeze and flush twice, because unflushed data may be in both the frozen and the active
+        // memtable.
         for _ in 0..2 {
-            world.take(Step::Freeze)?;
-            feed_all(&world.store);
+            world.apply(KeyspaceDropTestOperation::Freeze)?;
+            flush_all(&world.store);
         }
-        world.check()?;
-        let held = world.engine.keyspaces();
-        prop_assert!(held.is_disjoint(&world.dropped), "{:?} of {:?}", held, world.dropped);
+        world.check_store_matches_model()?;
+        let in_engine = world.engine.keyspaces();
+        prop_assert!(in_engine.is_disjoint(&world.dropped), "engine has {:?}, dropped {:?}", in_engine, world.dropped);
     }
 }

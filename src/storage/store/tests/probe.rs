@@ -1,4 +1,4 @@
-//! An engine that counts, fails and corrupts on demand.
+//! An engine wrapper that counts reads and can inject failures and corruption.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -6,48 +6,49 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use bytes::Bytes;
 
 use crate::protocol::message::Page;
-use crate::storage::engine::{Change, Engine, EngineError, EngineStats};
+use crate::storage::engine::{Engine, EngineError, EngineStats, RowChange};
 use crate::storage::memory::MemoryEngine;
-use crate::types::{Key, KeyspaceId, Lsn, PartitionId, Place};
+use crate::types::{Key, KeyspaceId, KeyspacePartition, Lsn, PartitionId};
 
-pub(super) struct Probe {
+/// An in-memory engine that counts reads. Tests can configure it to fail writes or to corrupt rows.
+pub(super) struct InstrumentedEngine {
     inner: MemoryEngine,
     gets: AtomicU64,
     rows_scanned: AtomicU64,
     failing: AtomicBool,
 }
 
-impl Probe {
+impl InstrumentedEngine {
     pub(super) fn new(inner: MemoryEngine) -> Self {
         let gets = AtomicU64::new(0);
         let rows_scanned = AtomicU64::new(0);
-        Probe { inner, gets, rows_scanned, failing: AtomicBool::new(false) }
+        InstrumentedEngine { inner, gets, rows_scanned, failing: AtomicBool::new(false) }
     }
 
-    /// The rows that scans have returned since the last call.
+    /// Returns and resets the number of rows scanned.
     pub(super) fn take_rows_scanned(&self) -> u64 {
         self.rows_scanned.swap(0, Ordering::Relaxed)
     }
 
-    pub(super) fn gets(&self) -> u64 {
+    pub(super) fn get_count(&self) -> u64 {
         self.gets.load(Ordering::Relaxed)
     }
 
-    pub(super) fn fail_applies(&self, failing: bool) {
+    pub(super) fn set_writes_failing(&self, failing: bool) {
         self.failing.store(failing, Ordering::Relaxed);
     }
 
-    /// Flips the last bit of a row's stored bytes.
-    pub(super) fn corrupt(&self, keyspace: KeyspaceId, partition: PartitionId, key: &Key) {
+    /// Flips a bit in the last stored byte of a row.
+    pub(super) fn corrupt_row(&self, keyspace: KeyspaceId, partition: PartitionId, key: &Key) {
         let mut bytes = self.inner.get((keyspace, partition), key).unwrap().unwrap().to_vec();
         *bytes.last_mut().unwrap() ^= 1;
         let value = Some(Bytes::from(bytes));
-        let change = Change { keyspace, partition, key: key.clone(), value };
+        let change = RowChange { keyspace, partition, key: key.clone(), value };
         self.inner.apply(&[change], Lsn(0)).unwrap();
     }
 }
 
-impl Engine for Probe {
+impl Engine for InstrumentedEngine {
     fn create_keyspace(&self, keyspace: KeyspaceId) -> Result<(), EngineError> {
         self.inner.create_keyspace(keyspace)
     }
@@ -60,10 +61,10 @@ impl Engine for Probe {
         self.inner.drop_keyspace(keyspace)
     }
 
-    fn apply(&self, batch: &[Change], last_lsn: Lsn) -> Result<(), EngineError> {
+    fn apply(&self, batch: &[RowChange], last_lsn: Lsn) -> Result<(), EngineError> {
         if self.failing.load(Ordering::Relaxed) {
-            let detail = "the test says so".to_owned();
-            return Err(EngineError::Failed { during: "applied a batch", detail });
+            let detail = "injected failure".to_owned();
+            return Err(EngineError::Failed { during: "applying a batch", detail });
         }
         self.inner.apply(batch, last_lsn)
     }
@@ -72,32 +73,36 @@ impl Engine for Probe {
         self.inner.applied_lsn()
     }
 
-    fn get(&self, place: Place, key: &Key) -> Result<Option<Bytes>, EngineError> {
+    fn get(&self, location: KeyspacePartition, key: &Key) -> Result<Option<Bytes>, EngineError> {
         self.gets.fetch_add(1, Ordering::Relaxed);
-        self.inner.get(place, key)
+        self.inner.get(location, key)
     }
 
-    fn is_unsettled(&self) -> bool {
-        self.inner.is_unsettled()
+    fn is_dirty(&self) -> bool {
+        self.inner.is_dirty()
     }
 
-    fn may_wait(&self, place: Place, key: &Key) -> bool {
-        self.inner.may_wait(place, key)
+    fn lookup_may_block(&self, location: KeyspacePartition, key: &Key) -> bool {
+        self.inner.lookup_may_block(location, key)
     }
 
     fn scan(
         &self,
-        place: Place,
+        location: KeyspacePartition,
         after: Option<&Key>,
-        rows_max: usize,
+        max_rows: usize,
     ) -> Result<Page<Bytes>, EngineError> {
-        let page = self.inner.scan(place, after, rows_max)?;
+        let page = self.inner.scan(location, after, max_rows)?;
         self.rows_scanned.fetch_add(page.rows.len() as u64, Ordering::Relaxed);
         Ok(page)
     }
 
-    fn delete_partition(&self, place: Place, rows_max: usize) -> Result<bool, EngineError> {
-        self.inner.delete_partition(place, rows_max)
+    fn delete_partition(
+        &self,
+        location: KeyspacePartition,
+        max_rows: usize,
+    ) -> Result<bool, EngineError> {
+        self.inner.delete_partition(location, max_rows)
     }
 
     fn checkpoint(&self) -> Result<(), EngineError> {

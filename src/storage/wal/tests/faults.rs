@@ -1,167 +1,179 @@
-//! A disk that fails or runs full.
+//! Tests of the WAL on a failing or full disk.
 
 use std::io::ErrorKind;
 
 use super::*;
-use crate::storage::files::testing::Op;
+use crate::storage::files::testing::DiskOperation;
 
 fn assert_poisoned(wal: &mut Wal) {
     assert!(wal.is_poisoned());
-    assert!(matches!(wal.commit(&rows(90..91)), Err(WalError::Poisoned { .. })));
+    assert!(matches!(wal.commit(&row_records(90..91)), Err(WalError::Poisoned { .. })));
     assert!(matches!(wal.rotate(), Err(WalError::Poisoned { .. })));
-    assert!(matches!(wal.drop_through(Lsn(9)), Err(WalError::Poisoned { .. })));
+    assert!(matches!(wal.truncate_through(Lsn(9)), Err(WalError::Poisoned { .. })));
     assert!(matches!(wal.close(), Err(WalError::Poisoned { .. })));
 }
 
 #[test]
-fn a_failed_write_or_sync_of_a_commit_poisons() {
-    for op in [Op::Write, Op::Sync] {
+fn failed_write_or_sync_poisons_wal() {
+    for op in [DiskOperation::Write, DiskOperation::Sync] {
         let files = MemoryFiles::default();
-        let mut wal = open(&files).wal;
-        wal.commit(&rows(1..4)).unwrap();
-        files.fail(op, 0, ErrorKind::Other);
-        assert!(matches!(wal.commit(&rows(4..6)), Err(WalError::Io { segment: 1, .. })), "{op:?}");
+        let mut wal = open_wal(&files).wal;
+        wal.commit(&row_records(1..4)).unwrap();
+        files.inject_failure(op, 0, ErrorKind::Other);
+        assert!(
+            matches!(wal.commit(&row_records(4..6)), Err(WalError::Io { segment: 1, .. })),
+            "{op:?}"
+        );
         assert_poisoned(&mut wal);
         assert_eq!(wal.last_lsn(), Lsn(3));
-        let found = open(&files).records();
-        assert!(found == rows(1..4) || found == rows(1..6), "{op:?}");
+        let recovered = open_wal(&files).replayed_records();
+        assert!(recovered == row_records(1..4) || recovered == row_records(1..6), "{op:?}");
     }
 }
 
 #[test]
-fn a_full_disk_that_shows_in_a_commit_poisons_like_any_failure() {
+fn disk_full_during_sync_poisons_wal() {
     let files = MemoryFiles::default();
-    let mut wal = open(&files).wal;
-    files.fail(Op::Sync, 0, ErrorKind::StorageFull);
-    assert!(matches!(wal.commit(&rows(1..2)), Err(WalError::Io { .. })));
+    let mut wal = open_wal(&files).wal;
+    files.inject_failure(DiskOperation::Sync, 0, ErrorKind::StorageFull);
+    assert!(matches!(wal.commit(&row_records(1..2)), Err(WalError::Io { .. })));
     assert_poisoned(&mut wal);
 }
 
 #[test]
-fn a_failure_while_the_next_segment_is_begun_poisons() {
-    for (op, passes) in
-        [(Op::Write, 0), (Op::Sync, 0), (Op::Rename, 0), (Op::SyncFolder, 0), (Op::Sync, 1)]
-    {
+fn failed_segment_rotation_poisons_wal() {
+    for (op, passes) in [
+        (DiskOperation::Write, 0),
+        (DiskOperation::Sync, 0),
+        (DiskOperation::Rename, 0),
+        (DiskOperation::SyncDir, 0),
+        (DiskOperation::Sync, 1),
+    ] {
         let files = MemoryFiles::default();
-        let mut wal = open(&files).wal;
-        wal.commit(&rows(1..4)).unwrap();
-        wal.preparer().prepare().unwrap();
-        files.fail(op, passes, ErrorKind::Other);
+        let mut wal = open_wal(&files).wal;
+        wal.commit(&row_records(1..4)).unwrap();
+        wal.segment_preparer().prepare().unwrap();
+        files.inject_failure(op, passes, ErrorKind::Other);
         assert!(matches!(wal.rotate(), Err(WalError::Io { .. })), "{op:?}");
         assert_poisoned(&mut wal);
-        let mut opened = open(&files);
-        assert_eq!(opened.records(), rows(1..4), "{op:?}");
-        opened.wal.commit(&rows(4..40)).unwrap();
-        assert_eq!(open(&files).records(), rows(1..40), "{op:?}");
+        let mut opened = open_wal(&files);
+        assert_eq!(opened.replayed_records(), row_records(1..4), "{op:?}");
+        opened.wal.commit(&row_records(4..40)).unwrap();
+        assert_eq!(open_wal(&files).replayed_records(), row_records(1..40), "{op:?}");
     }
 }
 
 #[test]
-fn a_failure_while_a_segment_is_prepared_leaves_the_log_sound() {
-    for op in [Op::Create, Op::Write, Op::Sync, Op::SyncFolder] {
+fn failed_segment_preallocation_does_not_poison_wal() {
+    for op in
+        [DiskOperation::Create, DiskOperation::Write, DiskOperation::Sync, DiskOperation::SyncDir]
+    {
         let files = MemoryFiles::default();
-        let mut wal = open(&files).wal;
-        files.fail(op, 0, ErrorKind::Other);
-        assert!(matches!(wal.preparer().prepare(), Err(WalError::Io { segment: 2, .. })));
-        assert!(wal.wants_segment() && !wal.is_poisoned(), "{op:?}");
-        assert_eq!(files.names().len(), 1, "what was made of it is removed");
-        wal.preparer().prepare().unwrap();
-        wal.commit(&rows(1..40)).unwrap();
-        assert_eq!(open(&files).records(), rows(1..40));
+        let mut wal = open_wal(&files).wal;
+        files.inject_failure(op, 0, ErrorKind::Other);
+        assert!(matches!(wal.segment_preparer().prepare(), Err(WalError::Io { segment: 2, .. })));
+        assert!(wal.needs_spare_segment() && !wal.is_poisoned(), "{op:?}");
+        assert_eq!(files.file_names().len(), 1, "the partial segment must be removed");
+        wal.segment_preparer().prepare().unwrap();
+        wal.commit(&row_records(1..40)).unwrap();
+        assert_eq!(open_wal(&files).replayed_records(), row_records(1..40));
     }
 }
 
 #[test]
-fn a_segment_that_cannot_be_opened_for_want_of_files_leaves_the_log_sound() {
-    for op in [Op::Create, Op::SyncFolder] {
+fn running_out_of_descriptors_does_not_poison_wal() {
+    for op in [DiskOperation::Create, DiskOperation::SyncDir] {
         let files = MemoryFiles::default();
-        let mut wal = open(&files).wal;
-        files.run_out_of_files(op);
-        assert!(matches!(wal.commit(&rows(1..40)), Err(WalError::NoFileLeft)), "{op:?}");
+        let mut wal = open_wal(&files).wal;
+        files.fail_with_emfile(op);
+        assert!(
+            matches!(wal.commit(&row_records(1..40)), Err(WalError::TooManyOpenFiles)),
+            "{op:?}"
+        );
         assert!(!wal.is_poisoned() && wal.last_lsn() == Lsn(0), "{op:?}");
-        wal.commit(&rows(1..40)).unwrap();
-        assert_eq!(open(&files).records(), rows(1..40));
+        wal.commit(&row_records(1..40)).unwrap();
+        assert_eq!(open_wal(&files).replayed_records(), row_records(1..40));
     }
 }
 
-/// Commits single rows until one is refused; returns the number of the refused one.
-fn commit_until_refused(wal: &mut Wal, from: u64) -> (u64, WalError) {
+/// Commits single rows until one is rejected. Returns that row's number and the error.
+fn commit_until_rejected(wal: &mut Wal, from: u64) -> (u64, WalError) {
     for number in from..from + 1000 {
-        if let Err(error) = wal.commit(&rows(number..number + 1)) {
+        if let Err(error) = wal.commit(&row_records(number..number + 1)) {
             return (number, error);
         }
     }
-    panic!("nothing was refused");
+    panic!("no commit was rejected");
 }
 
 #[test]
-fn a_full_disk_refuses_and_resumes_when_there_is_room() {
+fn full_disk_rejects_commits_until_space_is_available() {
     let files = MemoryFiles::default();
-    let mut wal = open(&files).wal;
-    files.limit_bytes(Some(2 * SEGMENT_BYTES as usize + 100));
-    let (refused, error) = commit_until_refused(&mut wal, 1);
+    let mut wal = open_wal(&files).wal;
+    files.set_capacity_bytes(Some(2 * SEGMENT_BYTES as usize + 100));
+    let (rejected, error) = commit_until_rejected(&mut wal, 1);
     assert!(matches!(error, WalError::DiskFull), "{error}");
-    assert!(matches!(wal.preparer().prepare(), Err(WalError::DiskFull)));
-    assert!(!wal.is_poisoned() && wal.wants_segment());
-    assert_eq!(wal.last_lsn(), Lsn(refused - 1));
-    assert_eq!(files.names().len(), 2, "the half-made segment gave its room back");
-    assert_eq!(open(&files.copy()).records(), rows(1..refused));
-    files.limit_bytes(None);
-    wal.preparer().prepare().unwrap();
-    wal.commit(&rows(refused..refused + 20)).unwrap();
-    assert_eq!(open(&files).records(), rows(1..refused + 20));
+    assert!(matches!(wal.segment_preparer().prepare(), Err(WalError::DiskFull)));
+    assert!(!wal.is_poisoned() && wal.needs_spare_segment());
+    assert_eq!(wal.last_lsn(), Lsn(rejected - 1));
+    assert_eq!(files.file_names().len(), 2, "the partial segment must be removed");
+    assert_eq!(open_wal(&files.copy()).replayed_records(), row_records(1..rejected));
+    files.set_capacity_bytes(None);
+    wal.segment_preparer().prepare().unwrap();
+    wal.commit(&row_records(rejected..rejected + 20)).unwrap();
+    assert_eq!(open_wal(&files).replayed_records(), row_records(1..rejected + 20));
 }
 
 #[test]
-fn dropping_segments_makes_room_on_a_full_disk() {
+fn truncation_frees_space_on_full_disk() {
     let files = MemoryFiles::default();
-    let mut wal = open(&files).wal;
-    files.limit_bytes(Some(3 * SEGMENT_BYTES as usize));
-    let (refused, _) = commit_until_refused(&mut wal, 1);
-    assert_eq!(wal.drop_through(wal.last_lsn()).unwrap(), 2);
-    wal.commit(&rows(refused..refused + 1)).unwrap();
+    let mut wal = open_wal(&files).wal;
+    files.set_capacity_bytes(Some(3 * SEGMENT_BYTES as usize));
+    let (rejected, _) = commit_until_rejected(&mut wal, 1);
+    assert_eq!(wal.truncate_through(wal.last_lsn()).unwrap(), 2);
+    wal.commit(&row_records(rejected..rejected + 1)).unwrap();
 }
 
 #[test]
-fn a_full_disk_refuses_a_split_batch_whole() {
+fn full_disk_rejects_entire_multi_segment_batch() {
     let files = MemoryFiles::default();
-    let mut wal = open(&files).wal;
-    files.limit_bytes(Some(3 * SEGMENT_BYTES as usize));
-    assert!(matches!(wal.commit(&rows(1..100)), Err(WalError::DiskFull)));
+    let mut wal = open_wal(&files).wal;
+    files.set_capacity_bytes(Some(3 * SEGMENT_BYTES as usize));
+    assert!(matches!(wal.commit(&row_records(1..100)), Err(WalError::DiskFull)));
     assert_eq!(wal.last_lsn(), Lsn(0));
-    wal.commit(&rows(1..2)).unwrap();
-    assert_eq!(open(&files).records(), rows(1..2));
+    wal.commit(&row_records(1..2)).unwrap();
+    assert_eq!(open_wal(&files).replayed_records(), row_records(1..2));
 }
 
 #[test]
-fn a_log_opens_on_a_full_disk() {
+fn existing_wal_opens_on_full_disk() {
     let files = MemoryFiles::default();
-    let mut wal = open(&files).wal;
-    files.limit_bytes(Some(SEGMENT_BYTES as usize));
-    let (refused, _) = commit_until_refused(&mut wal, 1);
-    let mut opened = open(&files);
-    assert_eq!(opened.records(), rows(1..refused));
-    assert!(matches!(opened.wal.commit(&rows(refused..50)), Err(WalError::DiskFull)));
+    let mut wal = open_wal(&files).wal;
+    files.set_capacity_bytes(Some(SEGMENT_BYTES as usize));
+    let (rejected, _) = commit_until_rejected(&mut wal, 1);
+    let mut opened = open_wal(&files);
+    assert_eq!(opened.replayed_records(), row_records(1..rejected));
+    assert!(matches!(opened.wal.commit(&row_records(rejected..50)), Err(WalError::DiskFull)));
 }
 
 #[test]
-fn a_new_log_cannot_be_made_on_a_full_disk() {
+fn new_wal_cannot_be_created_on_full_disk() {
     let files = MemoryFiles::default();
-    files.limit_bytes(Some(100));
-    assert!(matches!(try_open(&files, 0), Err(WalError::DiskFull)));
-    assert!(files.names().is_empty());
+    files.set_capacity_bytes(Some(100));
+    assert!(matches!(try_open_wal(&files, 0), Err(WalError::DiskFull)));
+    assert!(files.file_names().is_empty());
 }
 
 #[test]
-fn a_segment_is_dropped_durably_before_the_next() {
+fn each_segment_deletion_is_synced_before_the_next() {
     let files = MemoryFiles::default();
-    let mut wal = open(&files).wal;
-    wal.commit(&rows(1..60)).unwrap();
-    let segments = started(&files).len();
-    files.fail(Op::SyncFolder, 0, ErrorKind::Other);
-    assert!(matches!(wal.drop_through(Lsn(59)), Err(WalError::Io { .. })));
-    assert_eq!(started(&files).len(), segments - 1);
+    let mut wal = open_wal(&files).wal;
+    wal.commit(&row_records(1..60)).unwrap();
+    let segments = segment_names(&files).len();
+    files.inject_failure(DiskOperation::SyncDir, 0, ErrorKind::Other);
+    assert!(matches!(wal.truncate_through(Lsn(59)), Err(WalError::Io { .. })));
+    assert_eq!(segment_names(&files).len(), segments - 1);
     assert_poisoned(&mut wal);
-    let opened = try_open(&files, 59).unwrap();
+    let opened = try_open_wal(&files, 59).unwrap();
     assert_eq!(opened.wal.last_lsn(), Lsn(59));
 }

@@ -1,4 +1,4 @@
-//! Tests of the log as a whole.
+//! Shared helpers for the WAL tests.
 
 use std::sync::Arc;
 
@@ -8,17 +8,18 @@ use super::*;
 use crate::storage::files::testing::MemoryFiles;
 use crate::types::{Incarnation, Key, KeyspaceId, Record, Row, Timestamp, Version};
 
+mod basic;
+mod corruption;
 mod crashes;
-mod damage;
 mod faults;
-mod ordinary;
 
-/// Small, so that a few records fill several.
+/// The WAL segment size in these tests. It is small enough that a few records fill several
+/// segments.
 const SEGMENT_BYTES: u64 = 512;
 
-/// A row that tells its number, with a value of so many bytes.
-fn row(number: u64, value_bytes: usize) -> LogRecord {
-    LogRecord::Row(Row {
+/// Returns a row that encodes `number` in its key and timestamp, with a value of `value_bytes`.
+fn row_record(number: u64, value_bytes: usize) -> WalRecord {
+    WalRecord::Row(Row {
         keyspace: KeyspaceId(0),
         key: Key::from(format!("key-{number}")),
         record: Record::new(
@@ -28,20 +29,20 @@ fn row(number: u64, value_bytes: usize) -> LogRecord {
     })
 }
 
-fn rows(numbers: Range<u64>) -> Vec<LogRecord> {
-    numbers.map(|number| row(number, 10 + (number % 7) as usize)).collect()
+fn row_records(numbers: Range<u64>) -> Vec<WalRecord> {
+    numbers.map(|number| row_record(number, 10 + (number % 7) as usize)).collect()
 }
 
 impl Wal {
-    /// Seals the segment in use and begins the next, so that all records so far may be dropped
-    /// once the engine holds them. Does nothing while the segment has no records.
+    /// Seals the active segment and starts the next one, so that all records so far can be
+    /// truncated. Does nothing if the active segment is empty.
     pub(crate) fn rotate(&mut self) -> Result<(), WalError> {
-        self.check_sound()?;
+        self.check_not_poisoned()?;
         if self.active.header.first_lsn == self.next_lsn {
             return Ok(());
         }
-        self.supply.reserve(&[0])?;
-        self.begin_segment()
+        self.preparer.reserve_segments(&[0])?;
+        self.start_next_segment()
     }
 
     fn is_poisoned(&self) -> bool {
@@ -49,28 +50,28 @@ impl Wal {
     }
 }
 
-/// A log that was opened, and what it handed out.
-struct Opened {
+/// An opened WAL and the records that it replayed.
+struct OpenedWal {
     wal: Wal,
-    recovery: Recovery,
-    replayed: Vec<(Lsn, LogRecord)>,
+    recovery: WalRecoveryReport,
+    replayed: Vec<(Lsn, WalRecord)>,
 }
 
-impl Opened {
-    fn records(&self) -> Vec<LogRecord> {
+impl OpenedWal {
+    fn replayed_records(&self) -> Vec<WalRecord> {
         self.replayed.iter().map(|(_, record)| record.clone()).collect()
     }
 }
 
-fn try_open(files: &MemoryFiles, replay_above: u64) -> Result<Opened, WalError> {
-    try_open_sized(files, replay_above, SEGMENT_BYTES)
+fn try_open_wal(files: &MemoryFiles, replay_above: u64) -> Result<OpenedWal, WalError> {
+    try_open_wal_with_segment_size(files, replay_above, SEGMENT_BYTES)
 }
 
-fn try_open_sized(
+fn try_open_wal_with_segment_size(
     files: &MemoryFiles,
     replay_above: u64,
     segment_bytes: u64,
-) -> Result<Opened, WalError> {
+) -> Result<OpenedWal, WalError> {
     let mut replayed = Vec::new();
     let (wal, recovery) = Wal::open(
         Arc::new(files.clone()),
@@ -81,17 +82,17 @@ fn try_open_sized(
             Ok(())
         },
     )?;
-    Ok(Opened { wal, recovery, replayed })
+    Ok(OpenedWal { wal, recovery, replayed })
 }
 
-fn open(files: &MemoryFiles) -> Opened {
-    try_open(files, 0).unwrap()
+fn open_wal(files: &MemoryFiles) -> OpenedWal {
+    try_open_wal(files, 0).unwrap()
 }
 
-fn started(files: &MemoryFiles) -> Vec<String> {
-    files.names().into_iter().filter(|name| name.ends_with(".log")).collect()
+fn segment_names(files: &MemoryFiles) -> Vec<String> {
+    files.file_names().into_iter().filter(|name| name.ends_with(".log")).collect()
 }
 
-fn disk_bytes(files: &MemoryFiles) -> u64 {
-    files.names().iter().map(|name| files.bytes(name).len() as u64).sum()
+fn total_file_bytes(files: &MemoryFiles) -> u64 {
+    files.file_names().iter().map(|name| files.file_contents(name).len() as u64).sum()
 }

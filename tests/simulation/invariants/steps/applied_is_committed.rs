@@ -1,26 +1,27 @@
-//! A state machine is given only what is committed, in its replica's log and durable there
-//! (Ongaro 2014, section 3.5; figure 3.1, `lastApplied` and `commitIndex`).
+//! A replica applies only entries that are committed and durable in its own log (Ongaro 2014,
+//! section 3.5; figure 3.1, `lastApplied` and `commitIndex`).
 
-use super::{Event, Invariant, View, ensure};
+use super::{Invariant, StepEvent, StepView, ensure};
 
-/// Compares the indices that a replica gives of itself.
+/// Checks that a Raft replica's applied index is at most its commit index, that its commit index is
+/// at most its last log index, and that applied entries are durable.
 #[derive(Default)]
 pub(super) struct AppliedIsCommitted;
 
 impl Invariant for AppliedIsCommitted {
-    fn check(&mut self, view: View<'_>) -> Result<(), String> {
+    fn check(&mut self, view: StepView<'_>) -> Result<(), String> {
         let id = view.id();
         let core = view.core;
         let applied = view.applied;
-        let commit = core.commit();
+        let commit = core.commit_index();
         let last = core.log().last_index();
         ensure(applied <= commit && commit <= last, || {
             format!("{id}: applied {applied}, committed {commit}, last {last}")
         })?;
         for event in view.events {
-            let Event::Applied(entry) = event else { continue };
-            ensure(view.replicas.holds(id, entry.position()), || {
-                format!("{id} applies {:?}, which is not durable there", entry.position())
+            let StepEvent::Applied(entry) = event else { continue };
+            ensure(view.replicas.has_entry(id, entry.position()), || {
+                format!("{id} applied {:?}, which is not durable on its disk", entry.position())
             })?;
         }
         Ok(())

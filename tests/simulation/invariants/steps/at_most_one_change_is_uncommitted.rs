@@ -1,21 +1,23 @@
-//! A leader appends a change of the membership only when the one before is committed (Ongaro 2014,
+//! A leader appends a membership change only after the previous one is committed (Ongaro 2014,
 //! section 4.1).
 
 use coterie::protocol::raft::entry::Payload;
 
-use super::{Invariant, View, ensure};
+use super::{Invariant, StepView, ensure};
 
-/// Counts the memberships behind everything that was ever committed.
+/// Checks that a Raft leader's log contains at most one membership change after the highest
+/// committed index.
 #[derive(Default)]
 pub(super) struct AtMostOneChangeIsUncommitted;
 
 impl Invariant for AtMostOneChangeIsUncommitted {
-    fn check(&mut self, view: View<'_>) -> Result<(), String> {
+    fn check(&mut self, view: StepView<'_>) -> Result<(), String> {
         if !view.core.is_leader() {
             return Ok(());
         }
-        let behind = view.core.log().entries_from(view.ledger.last().next());
-        let changes = behind.iter().filter(|entry| matches!(entry.payload, Payload::Membership(_)));
+        let uncommitted = view.core.log().entries_from(view.ledger.last_index().next());
+        let changes =
+            uncommitted.iter().filter(|entry| matches!(entry.payload, Payload::Membership(_)));
         let indices: Vec<u64> = changes.map(|entry| entry.index.0).collect();
         ensure(indices.len() <= 1, || {
             format!("leader {} has uncommitted memberships at {indices:?}", view.id())

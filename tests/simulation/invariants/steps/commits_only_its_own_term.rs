@@ -1,27 +1,30 @@
-//! A leader counts replicas only for entries of its own term; older ones are committed with the
-//! first of those (Ongaro 2014, section 3.6.2).
+//! A leader commits by counting replicas only for entries of its own term. Older entries are
+//! committed indirectly, with the first such entry (Ongaro 2014, section 3.6.2).
 
 use std::collections::BTreeMap;
 
 use coterie::types::{LogIndex, ReplicaId, Term};
 
-use super::{Invariant, View, ensure};
+use super::{Invariant, StepView, ensure};
 
-/// How far each reign had committed: what it began with it had learned as a follower.
+/// Checks that a Raft leader advances its commit index only to entries of its own term. Stores the
+/// last commit index of each replica in each term. The commit index that a leader starts with was
+/// learned as a follower, and is not checked.
 #[derive(Default)]
 pub(super) struct CommitsOnlyItsOwnTerm {
     commits: BTreeMap<(ReplicaId, u64, Term), LogIndex>,
 }
 
 impl Invariant for CommitsOnlyItsOwnTerm {
-    fn check(&mut self, view: View<'_>) -> Result<(), String> {
-        let (id, life) = view.life();
+    fn check(&mut self, view: StepView<'_>) -> Result<(), String> {
+        let (id, boot) = view.process_id();
         let core = view.core;
         let term = core.term();
-        let commit = core.commit();
-        let key = (id, life, term);
+        let commit = core.commit_index();
+        let key = (id, boot, term);
         if !core.is_leader() {
-            // Kept for the case that this replica is elected in the same term.
+            // Record the commit index of a replica that is not the leader. If it is elected in this
+            // term, only advances beyond this index are checked.
             self.commits.insert(key, commit);
             return Ok(());
         }

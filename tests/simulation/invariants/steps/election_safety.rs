@@ -4,24 +4,25 @@ use std::collections::BTreeMap;
 
 use coterie::types::{ReplicaId, Term};
 
-use super::{Invariant, View, ensure};
+use super::{Invariant, StepView, ensure};
 
-/// Who led in each term, and in which of its lives.
+/// Checks that each Raft term has at most one leader. Stores the leader of each term as its replica
+/// ID and boot count, so a restarted replica counts as a different leader.
 #[derive(Default)]
 pub(super) struct ElectionSafety {
     leaders: BTreeMap<Term, (ReplicaId, u64)>,
 }
 
 impl Invariant for ElectionSafety {
-    fn check(&mut self, view: View<'_>) -> Result<(), String> {
+    fn check(&mut self, view: StepView<'_>) -> Result<(), String> {
         if !view.core.is_leader() {
             return Ok(());
         }
         let term = view.core.term();
-        let life = view.life();
-        let first = *self.leaders.entry(term).or_insert(life);
-        ensure(first == life, || {
-            format!("term {term} is led by {life:?} and by {first:?} (replica, life)")
+        let process = view.process_id();
+        let first = *self.leaders.entry(term).or_insert(process);
+        ensure(first == process, || {
+            format!("term {term} has two leaders: {process:?} and {first:?} (replica, boot)")
         })
     }
 }

@@ -1,32 +1,33 @@
-//! A leader never overwrites or deletes entries of its log, it only appends (Ongaro 2014,
-//! figure 3.2, "Leader Append-Only").
+//! A leader only appends to its log, and never overwrites or deletes entries (Ongaro 2014, figure
+//! 3.2, "Leader Append-Only").
 
 use std::collections::BTreeMap;
 
 use coterie::protocol::raft::entry::LogPosition;
 use coterie::types::{ReplicaId, Term};
 
-use super::{Invariant, View, ensure};
+use super::{Invariant, StepView, ensure};
 
-/// How far each leader's log went when it was last seen; the term before that entry is part of
-/// log matching.
+/// Checks that a Raft leader never removes entries from the end of its log. It suffices to track
+/// each leader's last log position, because the log matching invariant covers the entries before
+/// it.
 #[derive(Default)]
 pub(super) struct LeaderAppendOnly {
-    ends: BTreeMap<(ReplicaId, u64, Term), LogPosition>,
+    last_positions: BTreeMap<(ReplicaId, u64, Term), LogPosition>,
 }
 
 impl Invariant for LeaderAppendOnly {
-    fn check(&mut self, view: View<'_>) -> Result<(), String> {
+    fn check(&mut self, view: StepView<'_>) -> Result<(), String> {
         if !view.core.is_leader() {
             return Ok(());
         }
-        let (id, life) = view.life();
+        let (id, boot) = view.process_id();
         let log = view.core.log();
-        let end = self.ends.entry((id, life, view.core.term())).or_default();
-        let kept = end.index <= log.start().index || log.matches(*end);
-        let before = std::mem::replace(end, log.last());
-        ensure(kept && log.last().index >= before.index, || {
-            format!("leader {id} had {before:?} and now ends at {:?} without it", log.last())
+        let end = self.last_positions.entry((id, boot, view.core.term())).or_default();
+        let is_retained = end.index <= log.start_position().index || log.contains_position(*end);
+        let before = std::mem::replace(end, log.last_position());
+        ensure(is_retained && log.last_position().index >= before.index, || {
+            format!("leader {id} dropped {before:?}; its log now ends at {:?}", log.last_position())
         })
     }
 }

@@ -5,27 +5,36 @@ use std::collections::BTreeSet;
 
 use coterie::types::{ReplicaId, Term};
 
-use super::{Invariant, View, ensure};
+use super::{Invariant, StepView, ensure};
 
-/// The reigns that were looked at: it is enough to do so as they begin.
+/// Checks that a new Raft leader has all entries committed in earlier terms. One check at the start
+/// of each leadership is enough, so this stores the leaderships that were already checked.
 #[derive(Default)]
 pub(super) struct LeaderCompleteness {
-    seen: BTreeSet<(ReplicaId, u64, Term)>,
+    checked: BTreeSet<(ReplicaId, u64, Term)>,
 }
 
 impl Invariant for LeaderCompleteness {
-    fn check(&mut self, view: View<'_>) -> Result<(), String> {
-        let (id, life) = view.life();
+    fn check(&mut self, view: StepView<'_>) -> Result<(), String> {
+        let (id, boot) = view.process_id();
         let term = view.core.term();
         let log = view.core.log();
-        if !view.core.is_leader() || !self.seen.insert((id, life, term)) {
+        if !view.core.is_leader() || !self.checked.insert((id, boot, term)) {
             return Ok(());
         }
-        for chosen in view.ledger.all().iter().filter(|chosen| chosen.in_term < term) {
-            let at = chosen.position();
-            ensure(at.index <= log.start().index || log.matches(at), || {
-                format!("{id} leads term {term} without {at:?}, committed in {}", chosen.in_term)
-            })?;
+        for committed in
+            view.ledger.all_entries().iter().filter(|committed| committed.in_term < term)
+        {
+            let position = committed.position();
+            ensure(
+                position.index <= log.start_position().index || log.contains_position(position),
+                || {
+                    format!(
+                        "{id} is leader of term {term} but lacks {position:?}, committed in term {}",
+                        committed.in_term
+                    )
+                },
+            )?;
         }
         Ok(())
     }

@@ -1,62 +1,67 @@
-//! What the group as a whole has chosen, as no replica knows it: the yardstick of the invariants.
+//! A record of all entries that any replica of a Raft group has committed. The invariants compare
+//! each replica against it.
 
 use coterie::protocol::raft::Raft;
 use coterie::protocol::raft::entry::{Entry, LogPosition};
 use coterie::types::{LogIndex, Term};
 
-/// One entry that some replica regards as committed.
+/// An entry that at least one replica considers committed.
 #[derive(Clone, Debug)]
-pub(crate) struct Chosen {
+pub(crate) struct CommittedEntry {
     pub(crate) entry: Entry,
-    /// The term of the replica that said so first.
+    /// The current term of the replica that first considered the entry committed, at the time when
+    /// it did.
     pub(crate) in_term: Term,
 }
 
-/// Everything that was ever committed, from where the group began.
+/// All entries that were ever committed in a group.
 #[derive(Default)]
-pub(crate) struct Ledger {
-    /// The index before the first entry: that of the entry that a group was founded with, or 0.
-    founded_at: u64,
-    chosen: Vec<Chosen>,
-    /// How many were known before the present action.
-    known_before: usize,
+pub(crate) struct CommittedLog {
+    /// The log index just before the first recorded entry: the index at which the group's log was
+    /// bootstrapped, or 0.
+    base_index: u64,
+    entries: Vec<CommittedEntry>,
+    /// The length of `entries` before the simulation step that is being checked. The entries after
+    /// it were committed by that step.
+    len_before_step: usize,
 }
 
-impl Ledger {
-    /// Takes note of what a core regards as committed, and is the first to.
-    pub(crate) fn note(&mut self, core: &Raft) {
-        self.known_before = self.chosen.len();
-        if self.chosen.is_empty() {
-            self.founded_at = core.log().start().index.0;
+impl CommittedLog {
+    /// Appends newly committed entries: the Raft replica `core` considers them committed, and no
+    /// replica had committed them before.
+    pub(crate) fn record_committed_entries(&mut self, core: &Raft) {
+        self.len_before_step = self.entries.len();
+        if self.entries.is_empty() {
+            self.base_index = core.log().start_position().index.0;
         }
-        while self.last() < core.commit() {
-            let Some(entry) = core.log().entry(self.last().next()) else { return };
-            self.chosen.push(Chosen { entry: entry.clone(), in_term: core.term() });
+        while self.last_index() < core.commit_index() {
+            let Some(entry) = core.log().entry(self.last_index().next()) else { return };
+            self.entries.push(CommittedEntry { entry: entry.clone(), in_term: core.term() });
         }
     }
 
-    /// The last index that was ever committed anywhere.
-    pub(crate) fn last(&self) -> LogIndex {
-        LogIndex(self.founded_at + self.chosen.len() as u64)
+    /// Returns the highest index that any replica has committed.
+    pub(crate) fn last_index(&self) -> LogIndex {
+        LogIndex(self.base_index + self.entries.len() as u64)
     }
 
-    /// What was chosen for an index.
-    pub(crate) fn at(&self, index: LogIndex) -> Option<&Chosen> {
-        let at = usize::try_from(index.0.checked_sub(self.founded_at + 1)?).ok()?;
-        self.chosen.get(at)
+    /// Returns the committed entry at `index`.
+    pub(crate) fn get(&self, index: LogIndex) -> Option<&CommittedEntry> {
+        let offset = usize::try_from(index.0.checked_sub(self.base_index + 1)?).ok()?;
+        self.entries.get(offset)
     }
 
-    pub(crate) fn all(&self) -> &[Chosen] {
-        &self.chosen
+    pub(crate) fn all_entries(&self) -> &[CommittedEntry] {
+        &self.entries
     }
 
-    /// What the present action has added.
-    pub(crate) fn added(&self) -> &[Chosen] {
-        &self.chosen[self.known_before..]
+    /// Returns the entries that became committed in the most recently recorded simulation step.
+    pub(crate) fn newly_committed(&self) -> &[CommittedEntry] {
+        &self.entries[self.len_before_step..]
     }
 }
 
-impl Chosen {
+impl CommittedEntry {
     pub(crate) fn position(&self) -> LogPosition {
         self.entry.position()
     }

@@ -1,45 +1,55 @@
-//! Two logs that hold an entry with the same index and term are identical up to it (Ongaro 2014,
-//! figure 3.2, "Log Matching").
+//! If two logs contain an entry with the same index and term, they are identical up to that entry
+//! (Ongaro 2014, figure 3.2, "Log Matching").
 //!
-//! By induction it is enough that an index and a term always stand for the same payload behind the
-//! same predecessor; entries are looked at whenever they are sent or applied.
+//! By induction, it suffices that an index and term always identify the same payload and the same
+//! predecessor. Entries are checked whenever they are sent or applied.
 
 use std::collections::BTreeMap;
 
 use coterie::protocol::raft::entry::{Entry, LogPosition, Payload};
 use coterie::protocol::raft::message::Body;
 
-use super::{Event, Invariant, View, ensure};
+use super::{Invariant, StepEvent, StepView, ensure};
 
-/// Each entry ever seen: its predecessor where that is known, and what it says.
+/// Checks that a Raft index and term always identify the same entry. Stores the payload of every
+/// observed entry and, if known, the position of the entry before it.
 #[derive(Default)]
 pub(super) struct LogMatching {
     known: BTreeMap<LogPosition, (Option<LogPosition>, Payload)>,
 }
 
 impl LogMatching {
-    fn see(&mut self, before: Option<LogPosition>, entry: &Entry) -> Result<(), String> {
-        let at = entry.position();
-        let known = self.known.entry(at).or_insert_with(|| (before, entry.payload.clone()));
-        known.0 = known.0.or(before);
-        let same = known.1 == entry.payload && (before.is_none() || known.0 == before);
-        ensure(same, || format!("{at:?} is {known:?} and {:?} after {before:?}", entry.payload))
+    fn record_and_check_entry(
+        &mut self,
+        previous: Option<LogPosition>,
+        entry: &Entry,
+    ) -> Result<(), String> {
+        let position = entry.position();
+        let known = self.known.entry(position).or_insert_with(|| (previous, entry.payload.clone()));
+        known.0 = known.0.or(previous);
+        let same = known.1 == entry.payload && (previous.is_none() || known.0 == previous);
+        ensure(same, || {
+            format!(
+                "{position:?} was seen as {known:?} and as {:?} after {previous:?}",
+                entry.payload
+            )
+        })
     }
 }
 
 impl Invariant for LogMatching {
-    fn check(&mut self, view: View<'_>) -> Result<(), String> {
+    fn check(&mut self, view: StepView<'_>) -> Result<(), String> {
         for event in view.events {
             match event {
-                Event::Sent(message) => {
+                StepEvent::Sent(message) => {
                     let Body::Append(append) = &message.body else { continue };
-                    let mut before = append.previous;
+                    let mut previous = append.previous;
                     for entry in &append.entries {
-                        self.see(Some(before), entry)?;
-                        before = entry.position();
+                        self.record_and_check_entry(Some(previous), entry)?;
+                        previous = entry.position();
                     }
                 }
-                Event::Applied(entry) => self.see(None, entry)?,
+                StepEvent::Applied(entry) => self.record_and_check_entry(None, entry)?,
                 _ => {}
             }
         }

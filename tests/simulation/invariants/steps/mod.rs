@@ -1,16 +1,16 @@
-//! What must hold after every step of one group, one file each, with the paper's section: of bare
-//! cores (`tests/raft`) and of the groups of whole nodes alike.
+//! Raft invariants, one per file, that must hold after every step. A step is one replica of a Raft
+//! group processing its input.
 //!
-//! An invariant sees the replica that has just acted, what that made happen, what every replica
-//! holds durably, and the ledger of what was ever committed; it keeps what it must remember and
-//! says in words what broke it.
+//! They are used both for bare Raft cores (`tests/raft`) and for the groups of simulated nodes.
+//! Each invariant sees the replica that just acted, the resulting events, the durable state of all
+//! replicas and a record of all committed entries. It may keep its own state between steps.
 
 use coterie::protocol::raft::Raft;
 use coterie::protocol::raft::entry::{Entry, HardState, LogPosition};
 use coterie::protocol::raft::message::Message;
 use coterie::types::{LogIndex, ReplicaId, Term};
 
-use self::ledger::Ledger;
+use self::ledger::CommittedLog;
 
 mod acknowledged_is_kept;
 mod applied_is_committed;
@@ -26,77 +26,80 @@ mod log_matching;
 mod state_machine_safety;
 mod terms_and_commits_are_monotone;
 
-/// Something that happened in a step.
+/// Something that a Raft replica did during one step of the simulation.
 #[derive(Clone, Debug)]
-pub(crate) enum Event {
-    /// A new life began, with a state machine that had applied so much.
+pub(crate) enum StepEvent {
+    /// The replica started with this applied index.
     Started(LogIndex),
-    /// A snapshot took the state machine's place: it had applied so much.
+    /// A snapshot with this applied index was installed.
     Installed(LogIndex),
-    /// A message was handed out to be sent.
+    /// The replica handed this Raft message to the network.
     Sent(Message),
-    /// An entry was handed out to be applied.
+    /// The replica handed this entry to its state machine to be applied.
     Applied(Entry),
 }
 
-/// What the replicas of a group hold durably, running or not, and what leaders had in their logs.
-pub(crate) trait Replicas {
-    /// What a replica must not forget; nothing of one that was never heard of.
+/// Access to the durable state of all replicas of a group, running or not, and to the logs of its
+/// leaders.
+pub(crate) trait DurableState {
+    /// Returns the replica's durable hard state, or the default for an unknown replica.
     fn hard_state(&self, replica: ReplicaId) -> HardState;
 
-    /// For whom it voted in a term, durably.
+    /// Returns the replica's durable vote in `term`.
     fn vote(&self, replica: ReplicaId, term: Term) -> Option<ReplicaId>;
 
-    /// The end of its log.
-    fn last(&self, replica: ReplicaId) -> LogPosition;
+    /// Returns the position of the replica's last durable entry.
+    fn last_position(&self, replica: ReplicaId) -> LogPosition;
 
-    /// The term of its entry at an index, if that is still in its log.
+    /// Returns the term of the entry at `index`, if it is still in the replica's log.
     fn term_at(&self, replica: ReplicaId, index: LogIndex) -> Option<Term>;
 
-    /// Whether the entry is there: in its log, or so old that its state machine has it.
-    fn holds(&self, replica: ReplicaId, at: LogPosition) -> bool;
+    /// Returns whether the replica has the entry, in its log or compacted into its state machine.
+    fn has_entry(&self, replica: ReplicaId, position: LogPosition) -> bool;
 
-    /// The term of the entry at an index in the log of this leader of that term, if it can be told.
-    fn led_term_at(&self, leader: ReplicaId, term: Term, index: LogIndex) -> Option<Term>;
+    /// Returns the term of the entry at `index` in the log that `leader` had in `term`, if known.
+    fn leader_term_at(&self, leader: ReplicaId, term: Term, index: LogIndex) -> Option<Term>;
 }
 
-/// What an invariant looks at: the replica that acted, and everything else.
+/// What an invariant sees after a simulation step: the Raft replica that acted, and the state of
+/// its group.
 #[derive(Clone, Copy)]
-pub(crate) struct View<'a> {
+pub(crate) struct StepView<'a> {
     pub(crate) replica: ReplicaId,
-    /// Counts the lives of its machine.
-    pub(crate) life: u64,
+    /// Number of times that the replica's machine has started.
+    pub(crate) boot: u64,
     pub(crate) core: &'a Raft,
-    /// What its state machine has applied.
+    /// The applied index of the replica's state machine.
     pub(crate) applied: LogIndex,
-    pub(crate) events: &'a [Event],
-    pub(crate) ledger: &'a Ledger,
-    pub(crate) replicas: &'a dyn Replicas,
+    pub(crate) events: &'a [StepEvent],
+    pub(crate) ledger: &'a CommittedLog,
+    pub(crate) replicas: &'a dyn DurableState,
 }
 
-impl View<'_> {
+impl StepView<'_> {
     fn id(&self) -> ReplicaId {
         self.replica
     }
 
-    /// This life of this replica.
-    fn life(&self) -> (ReplicaId, u64) {
-        (self.replica, self.life)
+    /// Identifies the process in which the replica runs, by the replica's ID and the number of
+    /// times that its machine has started.
+    fn process_id(&self) -> (ReplicaId, u64) {
+        (self.replica, self.boot)
     }
 }
 
-/// A rule that is checked after every step.
+/// A Raft invariant that is checked each time a replica has acted.
 trait Invariant: Send {
-    /// What is wrong, in words.
-    fn check(&mut self, view: View<'_>) -> Result<(), String>;
+    /// Returns a description of the violation, if any.
+    fn check(&mut self, view: StepView<'_>) -> Result<(), String>;
 }
 
-/// All invariants, with what they remember of one group.
+/// The checkers of all Raft invariants for one Raft group.
 pub(crate) struct Invariants {
     all: Vec<(&'static str, Box<dyn Invariant>)>,
 }
 
-/// Names an invariant like its file.
+/// Instantiates each invariant and names it after its module.
 macro_rules! invariants {
     ($($file:ident :: $rule:ident),* $(,)?) => {
         vec![$((stringify!($file), Box::new($file::$rule::default()) as Box<dyn Invariant>)),*]
@@ -124,15 +127,16 @@ impl Default for Invariants {
 }
 
 impl Invariants {
-    /// Judges what a replica has just done: the first invariant that it breaks, and how.
-    pub(crate) fn check(&mut self, view: View<'_>) -> Option<(&'static str, String)> {
+    /// Checks all invariants after a replica has acted. Returns the name of the first violated
+    /// invariant and a description of the violation.
+    pub(crate) fn check(&mut self, view: StepView<'_>) -> Option<(&'static str, String)> {
         self.all.iter_mut().find_map(|(name, rule)| Some((*name, rule.check(view).err()?)))
     }
 }
 
-/// Fails with a text unless the condition holds.
-fn ensure(condition: bool, wrong: impl FnOnce() -> String) -> Result<(), String> {
-    if condition { Ok(()) } else { Err(wrong()) }
+/// Returns `Err(describe())` unless `condition` holds.
+fn ensure(condition: bool, describe: impl FnOnce() -> String) -> Result<(), String> {
+    if condition { Ok(()) } else { Err(describe()) }
 }
 
 #[cfg(test)]

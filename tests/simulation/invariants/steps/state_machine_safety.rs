@@ -1,37 +1,40 @@
-//! No two state machines apply different entries at one index, and each applies them in order,
-//! once (Ongaro 2014, figure 3.2, "State Machine Safety").
+//! No two replicas apply different entries at the same index, and each applies entries once and in
+//! order (Ongaro 2014, figure 3.2, "State Machine Safety").
 
 use std::collections::BTreeMap;
 
 use coterie::types::{LogIndex, ReplicaId};
 
-use super::{Event, Invariant, View, ensure};
+use super::{Invariant, StepEvent, StepView, ensure};
 
-/// What each life of each machine applied last.
+/// Checks that each Raft replica applies exactly the committed entries, in order. It stores each
+/// replica's last applied index, separately for every restart of the replica.
 #[derive(Default)]
 pub(super) struct StateMachineSafety {
     applied: BTreeMap<(ReplicaId, u64), LogIndex>,
 }
 
 impl Invariant for StateMachineSafety {
-    fn check(&mut self, view: View<'_>) -> Result<(), String> {
+    fn check(&mut self, view: StepView<'_>) -> Result<(), String> {
         let id = view.id();
-        let last = self.applied.entry(view.life()).or_default();
+        let last = self.applied.entry(view.process_id()).or_default();
         for event in view.events {
             let entry = match event {
-                Event::Started(applied) | Event::Installed(applied) => {
+                StepEvent::Started(applied) | StepEvent::Installed(applied) => {
                     *last = *applied;
                     continue;
                 }
-                Event::Applied(entry) => entry,
+                StepEvent::Applied(entry) => entry,
                 _ => continue,
             };
             ensure(entry.index == last.next(), || {
-                format!("{id} applies {} after {last}", entry.index)
+                format!("{id} applied {} after {last}", entry.index)
             })?;
             *last = entry.index;
-            let chosen = view.ledger.at(entry.index).map(|chosen| &chosen.entry);
-            ensure(chosen == Some(entry), || format!("{id} applies {entry:?}, not {chosen:?}"))?;
+            let committed = view.ledger.get(entry.index).map(|committed| &committed.entry);
+            ensure(committed == Some(entry), || {
+                format!("{id} applied {entry:?} instead of {committed:?}")
+            })?;
         }
         Ok(())
     }

@@ -1,36 +1,41 @@
-//! Terms never fall, not even across a crash; a vote stands for its whole term; within one life the
-//! commit index never falls (Ongaro 2014, figure 3.1).
+//! The term never decreases, even across a crash, and a vote never changes within its term. The
+//! commit index never decreases while a process runs (Ongaro 2014, figure 3.1).
 
 use std::collections::BTreeMap;
 
 use coterie::protocol::raft::entry::HardState;
 use coterie::types::{LogIndex, ReplicaId, Term};
 
-use super::{Invariant, View, ensure};
+use super::{Invariant, StepView, ensure};
 
-/// What each disk and each life said last.
+/// Checks that Raft terms and commit indexes never decrease, and that votes never change within a
+/// term.
+///
+/// It stores each replica's last durable state. It also stores the last in-memory term and commit
+/// index, separately for every restart of the replica.
 #[derive(Default)]
 pub(super) struct TermsAndCommitsAreMonotone {
     disks: BTreeMap<ReplicaId, HardState>,
-    lives: BTreeMap<(ReplicaId, u64), (Term, LogIndex)>,
+    processes: BTreeMap<(ReplicaId, u64), (Term, LogIndex)>,
 }
 
 impl Invariant for TermsAndCommitsAreMonotone {
-    fn check(&mut self, view: View<'_>) -> Result<(), String> {
+    fn check(&mut self, view: StepView<'_>) -> Result<(), String> {
         let id = view.id();
         let durable = view.replicas.hard_state(view.id());
         let before = self.disks.insert(id, durable).unwrap_or_default();
         ensure(durable.term >= before.term, || {
-            format!("{id}'s disk: {durable:?} after {before:?}")
+            format!("the durable term of {id} decreased: {durable:?} after {before:?}")
         })?;
-        let kept = durable.voted_for == before.voted_for || before.voted_for.is_none();
-        ensure(kept || durable.term > before.term, || {
-            format!("{id} voted again: {durable:?} after {before:?}")
+        let is_same_vote = durable.voted_for == before.voted_for || before.voted_for.is_none();
+        ensure(is_same_vote || durable.term > before.term, || {
+            format!("{id} changed its vote: {durable:?} after {before:?}")
         })?;
-        let now = (view.core.term(), view.core.commit());
-        let before = self.lives.insert(view.life(), now).unwrap_or((before.term, LogIndex(0)));
+        let now = (view.core.term(), view.core.commit_index());
+        let before =
+            self.processes.insert(view.process_id(), now).unwrap_or((before.term, LogIndex(0)));
         ensure(now.0 >= before.0 && now.1 >= before.1, || {
-            format!("{id}: (term, commit) {now:?} after {before:?}")
+            format!("the (term, commit) of {id} decreased: {now:?} after {before:?}")
         })
     }
 }

@@ -4,291 +4,345 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::*;
-use crate::node::context::env::Machine;
-use crate::node::replica::committer::queue::Origin;
+use crate::node::context::env::SystemEnv;
+use crate::node::replica::committer::queue::RowOrigin;
 use crate::storage::engine::{self, Engine};
 use crate::storage::memory::{MemoryDisk, MemoryEngine};
-use crate::types::{KeyspaceId, Lsn, Merge, Moment, PartitionId};
+use crate::types::{KeyspaceId, Lsn, MergeStrategy, Moment, PartitionId};
 
-const ROW_BYTES_MAX: usize = 64 << 10;
+const MAX_ROW_BYTES: usize = 64 << 10;
 const PARTITION: PartitionId = PartitionId(3);
 
-fn keyspace() -> KeyspaceId {
-    KeyspaceId::numbered(1, Merge::Siblings)
+fn test_keyspace_id() -> KeyspaceId {
+    KeyspaceId::from_parts(1, MergeStrategy::Siblings)
 }
 
-/// A replica: what its commits leave behind is visible to the next.
-struct Replica {
+/// A test replica in which each commit is visible to the next.
+struct CrdtTestReplica {
     store: Store,
-    pen: Pen,
+    dot_generator: DotGenerator,
     commits: u64,
 }
 
-impl Replica {
-    fn new() -> Replica {
-        Replica::over(MemoryEngine::open(MemoryDisk::new()))
+impl CrdtTestReplica {
+    fn new() -> CrdtTestReplica {
+        CrdtTestReplica::with_engine(MemoryEngine::open(MemoryDisk::new()))
     }
 
-    fn over(engine: MemoryEngine) -> Replica {
-        let store = Store::new(Arc::new(engine)).expect("a store");
-        store.create_keyspace(keyspace()).expect("a keyspace");
-        let env: Arc<dyn Env> = Arc::new(Machine::new());
+    fn with_engine(engine: MemoryEngine) -> CrdtTestReplica {
+        let store = Store::new(Arc::new(engine)).expect("store opens");
+        store.create_keyspace(test_keyspace_id()).expect("keyspace is created");
+        let env: Arc<dyn Env> = Arc::new(SystemEnv::new());
         let offset = Duration::from_secs(1);
         let clock = Arc::new(Clock::new(Arc::clone(&env), Timestamp(0), offset));
-        Replica { store, pen: Pen::new(env, clock, ROW_BYTES_MAX), commits: 0 }
+        CrdtTestReplica {
+            store,
+            dot_generator: DotGenerator::new(env, clock, MAX_ROW_BYTES),
+            commits: 0,
+        }
     }
 
-    /// Commits these together; what became of each.
-    fn commit(&mut self, asked: Vec<Asked>) -> (usize, Vec<Joined>) {
-        let mut placed = Vec::new();
+    /// Commits the inputs as one batch. Returns the number of WAL records and the outcome of each
+    /// row.
+    fn commit(&mut self, inputs: Vec<CommitInput>) -> (usize, Vec<MergeResult>) {
+        let mut metas = Vec::new();
         let mut records = Vec::new();
-        for (at, one) in asked.into_iter().enumerate() {
-            let (record, mint) = match one {
-                Asked::Mint(mint) => (Record::new(Version::NONE, None), Some(mint)),
-                Asked::Row(record) => (record, None),
-                Asked::Drop => {
-                    records.push(LogRecord::DropPartition(keyspace(), PARTITION));
+        for (index, one) in inputs.into_iter().enumerate() {
+            let (record, update) = match one {
+                CommitInput::Update(update) => (Record::new(Version::NONE, None), Some(update)),
+                CommitInput::Row(record) => (record, None),
+                CommitInput::Drop => {
+                    records.push(WalRecord::DropPartition(test_keyspace_id(), PARTITION));
                     continue;
                 }
             };
             let partition = PARTITION;
-            let origin = Origin::Other;
+            let origin = RowOrigin::Other;
             let seen = None;
-            placed.push(Placed { partition, origin, reply: at, seen, mint });
-            let row = Row { keyspace: keyspace(), key: Key::from("k"), record };
-            records.push(LogRecord::Row(row));
+            metas.push(RowMeta { partition, origin, reply: index, seen, update });
+            let row = Row { keyspace: test_keyspace_id(), key: Key::from("k"), record };
+            records.push(WalRecord::Row(row));
         }
-        let settled = settle((&self.store, &self.pen), records, placed);
-        assert!(settled.broken.is_none());
+        let batch = merge_batch(&self.store, &self.dot_generator, records, metas);
+        assert!(batch.engine_error.is_none());
         self.commits += 1;
-        let written = settled.records.len();
-        for record in settled.records {
+        let written = batch.records.len();
+        for record in batch.records {
             match record {
-                LogRecord::Row(row) => {
+                WalRecord::Row(row) => {
                     let rows = std::iter::once((PARTITION, row));
-                    self.store.publish(Lsn(self.commits), rows, Moment(0));
+                    self.store.publish_rows(Lsn(self.commits), rows, Moment(0));
                 }
-                LogRecord::DropPartition(keyspace, partition) => {
+                WalRecord::DropPartition(keyspace, partition) => {
                     self.store.drop_partition((keyspace, partition), Moment(0));
                 }
                 _ => {}
             }
         }
-        (written, settled.outcomes.into_values().collect())
+        (written, batch.outcomes.into_values().collect())
     }
 
-    fn one(&mut self, asked: Asked) -> Joined {
-        self.commit(vec![asked]).1.remove(0)
+    fn commit_one(&mut self, input: CommitInput) -> MergeResult {
+        self.commit(vec![input]).1.remove(0)
     }
 
-    fn values(&self) -> Vec<Bytes> {
-        let held = self.store.read((keyspace(), PARTITION), &Key::from("k")).expect("readable");
-        held.map_or(Vec::new(), |record| values(&record))
+    fn stored_sibling_values(&self) -> Vec<Bytes> {
+        let stored =
+            self.store.read((test_keyspace_id(), PARTITION), &Key::from("k")).expect("readable");
+        stored.map_or(Vec::new(), |record| sibling_values(&record))
     }
 }
 
-enum Asked {
-    Mint(Mint),
+enum CommitInput {
+    Update(ClientCrdtUpdate),
     Row(Record),
     Drop,
 }
 
-fn put(value: &'static str, context: Option<Context>) -> Asked {
-    Asked::Mint(Mint { change: Change::Put(Bytes::from_static(value.as_bytes())), context })
+fn put_input(value: &'static str, context: Option<Context>) -> CommitInput {
+    CommitInput::Update(ClientCrdtUpdate {
+        change: CrdtChange::Put(Bytes::from_static(value.as_bytes())),
+        context,
+    })
 }
 
-fn delete(context: Option<Context>) -> Asked {
-    Asked::Mint(Mint { change: Change::Delete, context })
+fn delete_input(context: Option<Context>) -> CommitInput {
+    CommitInput::Update(ClientCrdtUpdate { change: CrdtChange::Delete, context })
 }
 
-fn row(record: &Record) -> Siblings {
-    Siblings::of_record(record).expect("siblings")
+fn decode_siblings(record: &Record) -> Siblings {
+    Siblings::from_record(record).expect("siblings")
 }
 
-fn values(record: &Record) -> Vec<Bytes> {
-    row(record).values().map(|(_, value)| value.clone()).collect()
+fn sibling_values(record: &Record) -> Vec<Bytes> {
+    decode_siblings(record).values().map(|(_, value)| value.clone()).collect()
 }
 
 #[test]
-fn writes_become_siblings_until_one_has_seen_them() {
-    let mut replica = Replica::new();
-    let (written, both) = replica.commit(vec![put("a", None), put("b", None)]);
+fn writes_without_context_stay_siblings_until_a_write_has_seen_them() {
+    let mut replica = CrdtTestReplica::new();
+    let (written, both) = replica.commit(vec![put_input("a", None), put_input("b", None)]);
     assert_eq!(
-        (written, values(both[1].as_ref().expect("taken"))),
+        (written, sibling_values(both[1].as_ref().expect("taken"))),
         (1, vec!["a".into(), "b".into()]),
-        "the log gets both at once"
+        "both writes must share one WAL record"
     );
-    let seen = row(both[1].as_ref().expect("taken")).context();
-    let merged = replica.one(put("ab", Some(seen.clone()))).expect("taken");
-    assert_eq!(values(&merged), ["ab"]);
-    let late = replica.one(put("c", Some(seen))).expect("taken");
-    assert_eq!(values(&late), ["ab", "c"]);
-    assert_eq!(replica.values(), ["ab", "c"]);
+    let seen = decode_siblings(both[1].as_ref().expect("taken")).context();
+    let merged = replica.commit_one(put_input("ab", Some(seen.clone()))).expect("taken");
+    assert_eq!(sibling_values(&merged), ["ab"]);
+    let late = replica.commit_one(put_input("c", Some(seen))).expect("taken");
+    assert_eq!(sibling_values(&late), ["ab", "c"]);
+    assert_eq!(replica.stored_sibling_values(), ["ab", "c"]);
 }
 
 #[test]
-fn a_delete_covers_what_was_seen() {
-    let mut replica = Replica::new();
-    let first = replica.one(put("a", None)).expect("taken");
-    replica.one(put("b", None)).expect("taken");
-    let half = replica.one(delete(Some(row(&first).context()))).expect("taken");
-    assert_eq!(values(&half), ["b"]);
-    let gone = replica.one(delete(Some(row(&half).context()))).expect("taken");
-    assert!(values(&gone).is_empty() && gone.expires_at.is_some(), "{gone:?}");
+fn delete_removes_only_the_values_in_its_context() {
+    let mut replica = CrdtTestReplica::new();
+    let first = replica.commit_one(put_input("a", None)).expect("taken");
+    replica.commit_one(put_input("b", None)).expect("taken");
+    let half =
+        replica.commit_one(delete_input(Some(decode_siblings(&first).context()))).expect("taken");
+    assert_eq!(sibling_values(&half), ["b"]);
+    let deleted =
+        replica.commit_one(delete_input(Some(decode_siblings(&half).context()))).expect("taken");
+    assert!(sibling_values(&deleted).is_empty() && deleted.expires_at.is_some(), "{deleted:?}");
 }
 
 #[test]
-fn additions_count_and_leave_one_tally() {
-    let mut replica = Replica::new();
-    let add = |by| Asked::Mint(Mint { change: Change::Add(by), context: None });
+fn increments_on_one_replica_are_stored_as_one_subtotal() {
+    let mut replica = CrdtTestReplica::new();
+    let add =
+        |by| CommitInput::Update(ClientCrdtUpdate { change: CrdtChange::Add(by), context: None });
     let (written, both) = replica.commit(vec![add(5), add(-2)]);
-    let total = |record: &Record| (counter::total(&row(record)), row(record).len());
+    let total =
+        |record: &Record| (counter::total(&decode_siblings(record)), decode_siblings(record).len());
     assert_eq!((written, total(both[1].as_ref().expect("taken"))), (1, (3, 1)));
-    replica.one(add(i64::MAX - 3)).expect("taken");
-    assert_eq!(replica.one(add(1)), Err(Refusal::OutOfRange));
-    assert_eq!(replica.one(add(-1)).map(|record| total(&record).0), Ok(i128::from(i64::MAX - 1)));
+    replica.commit_one(add(i64::MAX - 3)).expect("taken");
+    assert_eq!(replica.commit_one(add(1)), Err(ReplicaRejection::OutOfRange));
+    assert_eq!(
+        replica.commit_one(add(-1)).map(|record| total(&record).0),
+        Ok(i128::from(i64::MAX - 1))
+    );
 }
 
-fn elements(added: &[&'static str], removed: &[&'static str], seen: Option<Context>) -> Asked {
-    let set =
-        |it: &[&'static str]| -> BTreeSet<Bytes> { it.iter().map(|it| (*it).into()).collect() };
-    let change = Change::Elements { added: set(added), removed: set(removed) };
-    Asked::Mint(Mint { change, context: seen })
-}
-
-#[test]
-fn elements_are_taken_out_only_by_who_has_heard_of_them() {
-    let mut here = Replica::new();
-    let mut there = Replica::new();
-    let first = here.one(elements(&["a", "b"], &[], None)).expect("taken");
-    let seen = row(&first).context();
-    let asked = || elements(&["c"], &["a"], Some(seen.clone()));
-    assert_eq!(there.one(asked()), Err(Refusal::ContextUnheard));
-    there.one(Asked::Row(first)).expect("taken");
-    let after = there.one(asked()).expect("taken");
-    assert_eq!(values(&after), ["b", "c"]);
-    let joined = here.one(Asked::Row(after)).expect("taken");
-    assert_eq!(values(&joined), ["b", "c"], "it does not come back");
+fn set_update_input(
+    added: &[&'static str],
+    removed: &[&'static str],
+    seen: Option<Context>,
+) -> CommitInput {
+    let set = |item: &[&'static str]| -> BTreeSet<Bytes> {
+        item.iter().map(|item| (*item).into()).collect()
+    };
+    let change = CrdtChange::Elements { added: set(added), removed: set(removed) };
+    CommitInput::Update(ClientCrdtUpdate { change, context: seen })
 }
 
 #[test]
-fn rows_are_joined_and_what_is_no_news_is_not_written() {
-    let mut here = Replica::new();
-    let mut there = Replica::new();
-    let ours = here.one(put("a", None)).expect("taken");
-    let theirs = there.one(put("b", None)).expect("taken");
-    let joined = here.one(Asked::Row(theirs.clone())).expect("taken");
-    assert_eq!(row(&joined).len(), 2);
-    for old in [theirs, ours, joined.clone()] {
-        let (written, outcomes) = here.commit(vec![Asked::Row(old)]);
-        assert_eq!((written, outcomes), (0, vec![Ok(joined.clone())]));
+fn removing_set_element_requires_replica_to_have_seen_the_causal_context() {
+    let mut local = CrdtTestReplica::new();
+    let mut remote = CrdtTestReplica::new();
+    let first = local.commit_one(set_update_input(&["a", "b"], &[], None)).expect("taken");
+    let seen = decode_siblings(&first).context();
+    let input = || set_update_input(&["c"], &["a"], Some(seen.clone()));
+    assert_eq!(remote.commit_one(input()), Err(ReplicaRejection::ContextNotReached));
+    remote.commit_one(CommitInput::Row(first)).expect("taken");
+    let after = remote.commit_one(input()).expect("taken");
+    assert_eq!(sibling_values(&after), ["b", "c"]);
+    let merged = local.commit_one(CommitInput::Row(after)).expect("taken");
+    assert_eq!(sibling_values(&merged), ["b", "c"], "the removed element must not be resurrected");
+}
+
+#[test]
+fn merge_that_changes_nothing_is_not_written_to_the_wal() {
+    let mut local = CrdtTestReplica::new();
+    let mut remote = CrdtTestReplica::new();
+    let local_record = local.commit_one(put_input("a", None)).expect("taken");
+    let remote_record = remote.commit_one(put_input("b", None)).expect("taken");
+    let merged = local.commit_one(CommitInput::Row(remote_record.clone())).expect("taken");
+    assert_eq!(decode_siblings(&merged).len(), 2);
+    for old in [remote_record, local_record, merged.clone()] {
+        let (written, outcomes) = local.commit(vec![CommitInput::Row(old)]);
+        assert_eq!((written, outcomes), (0, vec![Ok(merged.clone())]));
     }
-    let (written, outcomes) = there.commit(vec![Asked::Row(joined.clone()), Asked::Row(joined)]);
-    assert_eq!((written, outcomes.len()), (1, 2), "the second adds nothing to the first");
+    let (written, outcomes) =
+        remote.commit(vec![CommitInput::Row(merged.clone()), CommitInput::Row(merged)]);
+    assert_eq!((written, outcomes.len()), (1, 2), "the duplicate row must not be written");
 }
 
 #[test]
-fn a_row_that_no_node_makes_is_refused_and_nothing_is_written() {
-    let mut replica = Replica::new();
+fn invalid_row_is_rejected() {
+    let mut replica = CrdtTestReplica::new();
     let version = Version { timestamp: Timestamp(u64::MAX), incarnation: Incarnation(1) };
     for value in [None, Some(Bytes::from_static(b"nonsense"))] {
-        let forged = || Asked::Row(Record::new(version, value.clone()));
-        assert_eq!(replica.commit(vec![forged()]), (0, vec![Err(Refusal::Corrupt)]));
-        replica.one(put("a", None)).expect("taken");
-        assert_eq!(replica.commit(vec![forged()]), (0, vec![Err(Refusal::Corrupt)]));
+        let forged = || CommitInput::Row(Record::new(version, value.clone()));
+        assert_eq!(replica.commit(vec![forged()]), (0, vec![Err(ReplicaRejection::Corrupt)]));
+        replica.commit_one(put_input("a", None)).expect("taken");
+        assert_eq!(replica.commit(vec![forged()]), (0, vec![Err(ReplicaRejection::Corrupt)]));
     }
-    assert_eq!(replica.values(), ["a", "a"]);
+    assert_eq!(replica.stored_sibling_values(), ["a", "a"]);
 }
 
 #[test]
-fn too_many_siblings_are_refused_and_nothing_is_written() {
-    let mut replica = Replica::new();
-    for _ in 0..crate::protocol::version::dvv::SIBLINGS_MAX {
-        replica.one(put("v", None)).expect("taken");
+fn write_over_sibling_limit_is_rejected() {
+    let mut replica = CrdtTestReplica::new();
+    for _ in 0..crate::protocol::version::dvv::MAX_SIBLINGS {
+        replica.commit_one(put_input("v", None)).expect("taken");
     }
-    let (written, outcomes) = replica.commit(vec![put("one too many", None)]);
-    assert_eq!((written, outcomes), (0, vec![Err(Refusal::TooManySiblings)]));
+    let (written, outcomes) = replica.commit(vec![put_input("one too many", None)]);
+    assert_eq!((written, outcomes), (0, vec![Err(ReplicaRejection::TooManySiblings)]));
 }
 
-/// Owners that took values apart from each other may join them to more than a message carries.
+/// Concurrent writes on several replicas can each be small but merge into a row that is too large
+/// for a peer message. A merge that would exceed the row size limit must be rejected.
 #[test]
-fn a_join_that_no_message_carries_is_refused() {
-    let large =
-        |bytes: usize| Mint { change: Change::Put(Bytes::from(vec![7; bytes])), context: None };
-    let mut replica = Replica::new();
-    replica.one(Asked::Mint(large(ROW_BYTES_MAX / 5))).expect("taken");
-    let mut others: Vec<Replica> = (0..5).map(|_| Replica::new()).collect();
-    let theirs = others.iter_mut().map(|it| it.one(Asked::Mint(large(ROW_BYTES_MAX / 5))));
-    let theirs: Vec<Record> = theirs.map(|it| it.expect("taken")).collect();
-    let taken = theirs.into_iter().map(|it| replica.one(Asked::Row(it)));
-    let taken: Vec<bool> = taken.map(|outcome| outcome.is_ok()).collect();
-    assert_eq!(taken, [true, true, true, false, false], "as many as one row can be");
-    assert_eq!(replica.values().len(), 4);
+fn merge_over_row_size_limit_is_rejected() {
+    let large = |bytes: usize| ClientCrdtUpdate {
+        change: CrdtChange::Put(Bytes::from(vec![7; bytes])),
+        context: None,
+    };
+    let mut replica = CrdtTestReplica::new();
+    replica.commit_one(CommitInput::Update(large(MAX_ROW_BYTES / 5))).expect("taken");
+    let mut others: Vec<CrdtTestReplica> = (0..5).map(|_| CrdtTestReplica::new()).collect();
+    let remote_results = others
+        .iter_mut()
+        .map(|item| item.commit_one(CommitInput::Update(large(MAX_ROW_BYTES / 5))));
+    let remote_records: Vec<Record> = remote_results.map(|item| item.expect("taken")).collect();
+    let accepted =
+        remote_records.into_iter().map(|item| replica.commit_one(CommitInput::Row(item)));
+    let accepted: Vec<bool> = accepted.map(|outcome| outcome.is_ok()).collect();
+    assert_eq!(
+        accepted,
+        [true, true, true, false, false],
+        "merges are accepted up to the row size limit"
+    );
+    assert_eq!(replica.stored_sibling_values().len(), 4);
 }
 
-/// Copies that mend a damaged row lie in memory first, and the damage beneath them.
+/// The engine holds a corrupt row, and two replicas each send a different copy to repair it. The
+/// first copy is only in the memtable when the second arrives, and the two must be merged.
 #[test]
-fn copies_that_mend_a_damaged_row_are_joined_with_each_other() {
+fn repairs_of_corrupt_row_are_merged() {
     let engine = MemoryEngine::open(MemoryDisk::new());
-    engine.create_keyspace(keyspace()).expect("a keyspace");
+    engine.create_keyspace(test_keyspace_id()).expect("keyspace is created");
     let key = Key::from("k");
     let value = Some(Bytes::from_static(b"damage"));
-    let damage = engine::Change { keyspace: keyspace(), partition: PARTITION, key, value };
-    engine.apply(&[damage], Lsn(1)).expect("applied");
-    let mut one = Replica::new();
-    let mut other = Replica::new();
-    let first = one.one(put("a", None)).expect("taken");
-    let second = other.one(put("b", None)).expect("taken");
-    let mut replica = Replica { commits: 1, ..Replica::over(engine) };
-    // Behind a newer row of another key, no copy is newer than all that the engine may have.
-    let newer = Row { keyspace: keyspace(), key: Key::from("z"), record: second.clone() };
-    replica.store.publish(Lsn(1), std::iter::once((PARTITION, newer)), Moment(0));
-    assert!(replica.store.freeze());
+    let corrupt_row =
+        engine::RowChange { keyspace: test_keyspace_id(), partition: PARTITION, key, value };
+    engine.apply(&[corrupt_row], Lsn(1)).expect("applied");
+    let mut one = CrdtTestReplica::new();
+    let mut other = CrdtTestReplica::new();
+    let first = one.commit_one(put_input("a", None)).expect("taken");
+    let second = other.commit_one(put_input("b", None)).expect("taken");
+    let mut replica = CrdtTestReplica { commits: 1, ..CrdtTestReplica::with_engine(engine) };
+    // Store a row of another key with a timestamp at least as high as both repairs. Reads of the
+    // repaired key then cannot rely on the memtable alone, and must check the engine, which has the
+    // corrupt row.
+    let newer = Row { keyspace: test_keyspace_id(), key: Key::from("z"), record: second.clone() };
+    replica.store.publish_rows(Lsn(1), std::iter::once((PARTITION, newer)), Moment(0));
+    assert!(replica.store.freeze_memtable());
     for copy in [second, first] {
-        replica.one(Asked::Row(copy)).expect("taken");
+        replica.commit_one(CommitInput::Row(copy)).expect("taken");
     }
     assert_eq!(replica.commits, 3);
-    let held = replica.store.in_memory((keyspace(), PARTITION), &Key::from("k"));
-    assert_eq!(values(&held.expect("mended")).len(), 2);
+    let stored =
+        replica.store.read_from_memtables((test_keyspace_id(), PARTITION), &Key::from("k"));
+    assert_eq!(sibling_values(&stored.expect("row is repaired")).len(), 2);
 }
 
-/// Writes of one commit that come before and behind the loss of the partition.
+/// One commit writes a key, drops its partition, and writes the key again. The two writes must use
+/// different writer IDs (incarnations), so that merging their rows keeps both values.
 #[test]
-fn a_loss_in_the_middle_of_a_commit_divides_two_lives() {
-    let mut replica = Replica::new();
-    let (_, written) = replica.commit(vec![put("a", None), Asked::Drop, put("b", None)]);
-    let [before, after] = [0, 1].map(|at| row(written[at].as_ref().expect("taken")));
-    assert_eq!(after.joined(&before).len(), 2);
-    assert_eq!(replica.values(), ["b"]);
+fn partition_drop_within_commit_switches_to_new_writer_id() {
+    let mut replica = CrdtTestReplica::new();
+    let (_, written) =
+        replica.commit(vec![put_input("a", None), CommitInput::Drop, put_input("b", None)]);
+    let [before, after] =
+        [0, 1].map(|index| decode_siblings(written[index].as_ref().expect("taken")));
+    assert_eq!(after.merged_with(&before).len(), 2);
+    assert_eq!(replica.stored_sibling_values(), ["b"]);
 }
 
-/// A replica that gave its rows up, or lost one, must not write on under the life that wrote them:
-/// what it wrote before, and others still have, would count as covered.
+/// After losing a row, a replica must switch to a new writer ID (incarnation). Other replicas still
+/// have its earlier values, and no client has overwritten them. Under the old ID, the replica's new
+/// writes would supersede those values.
 #[test]
-fn a_replica_that_has_lost_a_row_begins_a_new_life() {
-    assert_eq!(siblings_after_a_loss(), 2, "both were written blindly");
-    Planted::set(Some(Planted::LifeGoesOn));
-    assert_eq!(siblings_after_a_loss(), 1, "the first value is lost");
-    Planted::set(None);
+fn replica_switches_to_new_writer_id_after_losing_a_row() {
+    assert_eq!(count_siblings_across_partition_drop(), 2, "both blind writes must survive");
+    PlantedBug::set(Some(PlantedBug::IncarnationReused));
+    assert_eq!(
+        count_siblings_across_partition_drop(),
+        1,
+        "the planted bug must lose the first value"
+    );
+    PlantedBug::set(None);
 
-    let mut forgetful = Replica::new();
-    let first = forgetful.one(put("a", None)).expect("taken");
-    let second = forgetful.one(put("b", Some(row(&first).context()))).expect("taken");
-    let life = forgetful.pen.life();
-    let mut restored = Replica { pen: forgetful.pen, ..Replica::new() };
-    restored.one(Asked::Row(first)).expect("taken");
-    assert_ne!(restored.pen.life(), life, "others know more of it than is here");
-    let third = restored.one(put("c", None)).expect("taken");
-    assert_eq!(row(&third).joined(&row(&second)).len(), 2);
+    // A replica can also lose rows without a partition drop. It must detect the loss when an
+    // incoming row contains one of the replica's own lost writes.
+    let mut original = CrdtTestReplica::new();
+    let first = original.commit_one(put_input("a", None)).expect("taken");
+    let second = original
+        .commit_one(put_input("b", Some(decode_siblings(&first).context())))
+        .expect("taken");
+    let incarnation = original.dot_generator.incarnation();
+    let mut restored =
+        CrdtTestReplica { dot_generator: original.dot_generator, ..CrdtTestReplica::new() };
+    restored.commit_one(CommitInput::Row(first)).expect("taken");
+    assert_ne!(
+        restored.dot_generator.incarnation(),
+        incarnation,
+        "an unknown local dot must start a new incarnation"
+    );
+    let third = restored.commit_one(put_input("c", None)).expect("taken");
+    assert_eq!(decode_siblings(&third).merged_with(&decode_siblings(&second)).len(), 2);
 }
 
-/// How many values others have of a key that was written to before and after its partition was
-/// dropped.
-fn siblings_after_a_loss() -> usize {
-    let mut replica = Replica::new();
-    let before = replica.one(put("a", None)).expect("taken");
-    replica.commit(vec![Asked::Drop]);
-    assert!(replica.values().is_empty());
-    let after = replica.one(put("b", None)).expect("taken");
-    row(&after).joined(&row(&before)).len()
+/// Writes a key before and after dropping its partition, and returns the number of siblings after
+/// merging both rows.
+fn count_siblings_across_partition_drop() -> usize {
+    let mut replica = CrdtTestReplica::new();
+    let before = replica.commit_one(put_input("a", None)).expect("taken");
+    replica.commit(vec![CommitInput::Drop]);
+    assert!(replica.stored_sibling_values().is_empty());
+    let after = replica.commit_one(put_input("b", None)).expect("taken");
+    decode_siblings(&after).merged_with(&decode_siblings(&before)).len()
 }

@@ -1,108 +1,129 @@
-//! Keyspaces that are restored: created, written over, gone on with, or left alone.
+//! Tests of restores that create, overwrite or resume a keyspace.
 
 use crate::protocol::system::SystemCommand;
-use crate::protocol::system::backups::{BackupCommand, Backups, Restoration};
-use crate::protocol::system::keyspace::{Keyspace, Marker, Mode};
-use crate::protocol::system::samples::{Cluster, drop_named};
-use crate::protocol::system::settings::Replication;
-use crate::types::{KeyspaceId, LogIndex, Merge};
+use crate::protocol::system::backups::{BackupCommand, BackupState, RestoreTarget};
+use crate::protocol::system::fixtures::{ClusterFixture, drop_keyspace_command};
+use crate::protocol::system::keyspace::{Keyspace, Mode, SystemLogEntryRef};
+use crate::protocol::system::replication::Replication;
+use crate::types::{KeyspaceId, LogIndex, MergeStrategy};
 
-/// Restores these keyspaces; whether their keys may be written over.
-fn restore(backup: &str, names: &[&str], merge: Merge, overwrites: bool) -> SystemCommand {
+/// Returns a command that starts restoring the named keyspaces.
+fn start_restore_command(
+    backup: &str,
+    names: &[&str],
+    merge: MergeStrategy,
+    overwrite: bool,
+) -> SystemCommand {
     let mode = Mode::Quorum;
     let replication = Replication::default();
-    let created = Marker { index: LogIndex(0), request_id: 0 };
-    let restoration = |name: &&str| {
-        let id = KeyspaceId::numbered(99, merge);
+    let created = SystemLogEntryRef { index: LogIndex(0), request_id: 0 };
+    let target = |name: &&str| {
+        let id = KeyspaceId::from_parts(99, merge);
         let name = (*name).to_owned();
-        Restoration::new(Keyspace::new(id, name, mode, replication, created), None, overwrites)
+        RestoreTarget::new(Keyspace::new(id, name, mode, replication, created), None, overwrite)
     };
-    let keyspaces = names.iter().map(restoration).collect();
+    let keyspaces = names.iter().map(target).collect();
     let backup = backup.to_owned();
     let run = None;
     SystemCommand::Backup(BackupCommand::Restore { backup, keyspaces, run })
 }
 
-/// Says that all rows of these keyspaces are restored.
-fn restored(keyspaces: &[KeyspaceId], run: Option<u64>) -> SystemCommand {
+/// Returns a command that marks the restore of the keyspaces as complete.
+fn complete_restore_command(keyspaces: &[KeyspaceId], run: Option<u64>) -> SystemCommand {
     let keyspaces = keyspaces.iter().copied().collect();
     SystemCommand::Backup(BackupCommand::Restored { keyspaces, run, backup: None })
 }
 
 #[test]
-fn keys_are_written_over_only_with_leave_or_to_go_on() {
-    let mut cluster = Cluster::sized(1);
-    let lww = Merge::Lww;
-    let set = Merge::Set;
-    let ids = [1, 2].map(|number| KeyspaceId::numbered(number, set));
-    let restored = restored(&ids, None);
-    // A command, the reason why it is refused, and how many keyspaces lack rows then.
+fn restore_into_existing_keyspace_requires_overwrite_unless_resuming() {
+    let mut cluster = ClusterFixture::with_nodes(1);
+    let lww = MergeStrategy::Lww;
+    let set = MergeStrategy::Set;
+    let ids = [1, 2].map(|number| KeyspaceId::from_parts(number, set));
+    let restored = complete_restore_command(&ids, None);
+    // Each case lists the command, part of the expected error (empty for success), and how many
+    // keyspaces are marked as being restored afterward.
     let cases = [
-        (restore("a", &["x", "y"], set, false), "", 2),
-        (restore("a", &["x", "y"], set, false), "", 2),
-        (restore("b", &["x"], set, false), "--overwrite", 2),
-        (restore("b", &["x"], set, true), "", 2),
+        (start_restore_command("a", &["x", "y"], set, false), "", 2),
+        (start_restore_command("a", &["x", "y"], set, false), "", 2),
+        (start_restore_command("b", &["x"], set, false), "--overwrite", 2),
+        (start_restore_command("b", &["x"], set, true), "", 2),
         (restored, "", 0),
-        (restore("b", &["new", "x"], set, false), "--overwrite", 0),
-        (restore("b", &["x"], lww, true), "is not quorum and merged as lww", 0),
+        (start_restore_command("b", &["new", "x"], set, false), "--overwrite", 0),
+        (start_restore_command("b", &["x"], lww, true), "mode quorum and merge type lww", 0),
     ];
-    for (number, (command, refusal, restoring)) in cases.into_iter().enumerate() {
-        let told = cluster.apply(command).map_or_else(|error| error.to_string(), |_| String::new());
+    for (number, (command, expected_error, restoring)) in cases.into_iter().enumerate() {
+        let message =
+            cluster.apply(command).map_or_else(|error| error.to_string(), |_| String::new());
         assert!(
-            told.contains(refusal) && told.is_empty() == refusal.is_empty(),
-            "{number}: {told}"
+            message.contains(expected_error) && message.is_empty() == expected_error.is_empty(),
+            "{number}: {message}"
         );
         assert_eq!(cluster.state.backups().restoring.len(), restoring, "{number}");
-        assert_eq!(cluster.state.keyspaces().count(), 3, "{number}: none is created by half");
+        assert_eq!(
+            cluster.state.keyspaces().count(),
+            3,
+            "{number}: a rejected restore creates no keyspace"
+        );
     }
     assert_eq!(ids.map(|id| cluster.state.keyspace(id).is_some()), [true; 2]);
     assert_eq!(ids.map(|id| cluster.state.backups().restored.contains_key(&id)), [true; 2]);
 }
 
 #[test]
-fn a_keyspace_lacks_rows_until_its_last_restoration_is_over() {
-    let mut cluster = Cluster::sized(1);
-    // The second goes on with what the first has begun.
+fn keyspace_stays_in_restoring_state_until_latest_restore_attempt_completes() {
+    let mut cluster = ClusterFixture::with_nodes(1);
+    // Start three restore runs. Run 2 resumes run 1 from the same backup, and run 3 restores a
+    // different backup.
     for (backup, number) in [("a", 1), ("a", 2), ("b", 3)] {
-        let mut command = restore(backup, &["orders"], Merge::Lww, true);
+        let mut command = start_restore_command(backup, &["orders"], MergeStrategy::Lww, true);
         if let SystemCommand::Backup(BackupCommand::Restore { run, .. }) = &mut command {
             *run = Some(number);
         }
         cluster.apply(command).unwrap();
     }
     let orders = cluster.state.keyspace_named("orders").unwrap().id;
-    for (run, lacks) in [(1, true), (2, true), (3, false)] {
-        cluster.apply(restored(&[orders], Some(run))).unwrap();
+    for (run, is_restoring) in [(1, true), (2, true), (3, false)] {
+        cluster.apply(complete_restore_command(&[orders], Some(run))).unwrap();
         let backups = cluster.state.backups();
-        assert_eq!(backups.restoring.contains_key(&orders), lacks, "{run} is over");
-        assert_eq!(backups.is_restored_by(orders, 3), lacks, "{run} is over");
+        assert_eq!(
+            backups.restoring.contains_key(&orders),
+            is_restoring,
+            "after run {run} completed"
+        );
+        assert_eq!(
+            backups.is_current_restore_attempt(orders, 3),
+            is_restoring,
+            "after run {run} completed"
+        );
     }
 }
 
-/// Logs may hold such entries, which all replicas must judge alike.
+/// Older binaries identify a completed restore by its backup name instead of a run number. Existing
+/// Raft logs may contain such entries, and all replicas must still apply them identically.
 #[test]
-fn a_restoration_of_an_earlier_program_ends_by_the_name_of_its_backup() {
-    let mut cluster = Cluster::sized(1);
-    cluster.apply(restore("b", &["orders"], Merge::Lww, true)).unwrap();
+fn legacy_restore_completes_by_backup_name() {
+    let mut cluster = ClusterFixture::with_nodes(1);
+    cluster.apply(start_restore_command("b", &["orders"], MergeStrategy::Lww, true)).unwrap();
     let orders = cluster.state.keyspace_named("orders").unwrap().id;
-    for (name, lacks) in [("a", true), ("b", false)] {
+    for (name, is_restoring) in [("a", true), ("b", false)] {
         let keyspaces = [orders].into();
         let backup = Some(name.to_owned());
-        let over = BackupCommand::Restored { keyspaces, run: None, backup };
-        cluster.apply(SystemCommand::Backup(over)).unwrap();
-        assert_eq!(cluster.state.backups().restoring.contains_key(&orders), lacks, "{name}");
+        let completed = BackupCommand::Restored { keyspaces, run: None, backup };
+        cluster.apply(SystemCommand::Backup(completed)).unwrap();
+        assert_eq!(cluster.state.backups().restoring.contains_key(&orders), is_restoring, "{name}");
     }
 }
 
 #[test]
-fn what_was_dropped_is_not_waited_for() {
-    let mut cluster = Cluster::sized(1);
-    cluster.apply(restore("a", &["orders"], Merge::Lww, false)).unwrap();
+fn dropping_keyspace_clears_its_restore_state() {
+    let mut cluster = ClusterFixture::with_nodes(1);
+    cluster.apply(start_restore_command("a", &["orders"], MergeStrategy::Lww, false)).unwrap();
     assert_eq!(cluster.state.backups().restoring.len(), 1);
     let orders = cluster.state.keyspace_named("orders").unwrap().id;
-    cluster.apply(restored(&[orders], None)).unwrap();
-    cluster.apply(restore("a", &["orders"], Merge::Lww, true)).unwrap();
-    cluster.apply(drop_named("orders")).unwrap();
-    cluster.apply(restored(&[orders], None)).unwrap();
-    assert_eq!(*cluster.state.backups(), Backups::default());
+    cluster.apply(complete_restore_command(&[orders], None)).unwrap();
+    cluster.apply(start_restore_command("a", &["orders"], MergeStrategy::Lww, true)).unwrap();
+    cluster.apply(drop_keyspace_command("orders")).unwrap();
+    cluster.apply(complete_restore_command(&[orders], None)).unwrap();
+    assert_eq!(*cluster.state.backups(), BackupState::default());
 }

@@ -1,0 +1,213 @@
+//! The layout of `--help`: headings for the top-level commands, and examples for every command.
+//!
+//! The descriptions come from the doc comments on the argument types. clap cannot group
+//! subcommands, so the top-level command list is rendered here.
+
+use std::fmt::Write;
+
+use clap::Command;
+use clap::builder::StyledStr;
+
+/// The headings of `coterie --help`, with their commands in display order.
+const HEADINGS: &[(&str, &[&str])] = &[
+    ("Run nodes", &["serve", "dev"]),
+    ("Read and write keys", &["put", "get", "exists", "delete", "increment", "update-set", "scan"]),
+    ("Strong keyspaces", &["cas", "append", "get-and-set", "lock", "watch"]),
+    ("Observe", &["status", "top", "ring", "inspect"]),
+    (
+        "Administer",
+        &["keyspace", "cluster", "node", "config", "repair", "raft", "leader", "engine"],
+    ),
+    ("Back up and restore", &["backup", "restore", "export", "import"]),
+    ("Authentication", &["login", "logout", "whoami", "user", "role", "token"]),
+    ("Other", &["bench", "completions"]),
+];
+
+/// Example command lines, without the leading `coterie`.
+///
+/// A command's help shows the examples that start with its name. A command that has subcommands
+/// shows the first example of each.
+const EXAMPLES: &[&str] = &[
+    "serve --data-dir a",
+    "serve --data-dir b --listen 127.0.0.1:7410 --peer-listen 127.0.0.1:7411 --seeds 127.0.0.1:7401",
+    "dev --nodes 3",
+    "dev --nodes 5 --ephemeral -- --engine lsm",
+    "put color green",
+    "put session:42 ada --ttl 30m --level all",
+    "get color",
+    "get order:42 -k orders --consistency stale --max-staleness 500ms",
+    "exists color",
+    "delete color",
+    "increment home 5 -k views",
+    "update-set ada --add tea --remove coffee -k carts",
+    "scan -k orders --prefix order: --keys-only",
+    "cas order:42 --expect-value placed paid -k orders",
+    "cas order:43 --expect-absent placed -k orders",
+    "append history:42 ,shipped -k orders",
+    "get-and-set order:42 shipped -k orders",
+    "lock nightly -k orders --ttl 10s -- ./report.sh",
+    "watch orders --prefix order:",
+    "status",
+    "status --verbose --node 127.0.0.1:7410",
+    "top --count 5",
+    "ring",
+    "ring order:42 -k orders",
+    "inspect color",
+    "keyspace create orders --mode strong",
+    "keyspace create views --merge counter",
+    "keyspace create cache -n 2 -r 1 -w 1",
+    "keyspace list",
+    "keyspace describe orders",
+    "keyspace alter cache -r 2 -w 2",
+    "keyspace drop cache",
+    "cluster members",
+    "cluster plan --join node-4 --leave node-1",
+    "cluster join node-4 --wait",
+    "cluster leave node-1 --wait",
+    "cluster replace node-2 node-5 --wait",
+    "cluster remove node-3",
+    "cluster transfers --watch",
+    "cluster token --nodes 2",
+    "cluster rotate-ca",
+    "cluster finalize",
+    "cluster secure",
+    "node drain node-2",
+    "node resume node-2",
+    "node deny user mallory",
+    "node allow user mallory",
+    "config show max-value-size",
+    "config set log-level debug --all",
+    "config reset log-level --all",
+    "repair",
+    "repair -k carts --partition 17",
+    "raft status",
+    "raft status system",
+    "raft recover",
+    "leader transfer 17 node-2",
+    "engine migrate --to lsm --data-dir /var/lib/coterie",
+    "engine compact --data-dir /var/lib/coterie",
+    "backup create /backups",
+    "backup create s3://bucket/prefix -k orders --incremental",
+    "backup list /backups",
+    "backup verify /backups",
+    "backup delete /backups before-upgrade",
+    "backup schedule /backups --every 1d --keep 7",
+    "restore /backups -k orders --into orders-restored",
+    "export -k orders > orders.jsonl",
+    "import -k orders < orders.jsonl",
+    "login 10.0.0.1:7400 --code CODE --ca ca.pem",
+    "logout",
+    "whoami",
+    "user create alice --role reader",
+    "user list",
+    "user show alice",
+    "user drop alice",
+    "user grant alice writer",
+    "user revoke alice writer",
+    "role create support",
+    "role list",
+    "role show support",
+    "role drop support",
+    "role grant support read -k profiles --prefix user:",
+    "role revoke support read -k profiles --prefix user:",
+    "token create alice --expires 90d",
+    "token create alice --login",
+    "token list alice",
+    "token drop 12ab34cd",
+    "token rotate 12ab34cd",
+    "bench --op mixed --read-ratio 0.9 --duration 30s",
+    "completions bash > coterie.bash",
+];
+
+/// Adds the headings and examples to the top-level command.
+pub(super) fn with_headings_and_examples(cli: Command) -> Command {
+    let template = top_level_template(&cli);
+    cli.help_template(template).mut_subcommands(|command| with_examples(command, ""))
+}
+
+/// Returns a help template that lists the commands under [`HEADINGS`].
+fn top_level_template(cli: &Command) -> StyledStr {
+    let heading_style = cli.get_styles().get_header();
+    let name_style = cli.get_styles().get_literal();
+    let width = cli.get_subcommands().map(|command| command.get_name().len()).max().unwrap_or(0);
+    let mut template = String::from("{about-with-newline}\n{usage-heading} {usage}\n");
+    for (heading, names) in HEADINGS {
+        let _ = writeln!(template, "\n{heading_style}{heading}:{heading_style:#}");
+        for command in names.iter().filter_map(|name| cli.find_subcommand(name)) {
+            let name = command.get_name();
+            let about = command.get_about().map(ToString::to_string).unwrap_or_default();
+            let summary = about.split(". ").next().unwrap_or_default();
+            let _ = writeln!(template, "  {name_style}{name:width$}{name_style:#}  {summary}");
+        }
+    }
+    template.push_str("\nRun `coterie <COMMAND> --help` for options and examples.\n");
+    let _ = write!(template, "\n{heading_style}Options:{heading_style:#}\n");
+    template.push_str("{options}{after-help}");
+    template.into()
+}
+
+/// Appends examples to the help of `command` and its subcommands. `parent` is the path of the
+/// parent command with a trailing space, or empty at the top level.
+fn with_examples(command: Command, parent: &str) -> Command {
+    let path = format!("{parent}{}", command.get_name());
+    let examples: Vec<&str> = if command.has_subcommands() {
+        command
+            .get_subcommands()
+            .filter_map(|child| examples_for(&format!("{path} {}", child.get_name())).next())
+            .collect()
+    } else {
+        examples_for(&path).collect()
+    };
+    let style = command.get_styles().get_header();
+    let mut text = format!("{style}Examples:{style:#}");
+    for example in examples {
+        let _ = write!(text, "\n  coterie {example}");
+    }
+    let parent = format!("{path} ");
+    command.after_help(text).mut_subcommands(|child| with_examples(child, &parent))
+}
+
+/// Returns the examples of the command at `path`, such as `keyspace create`.
+fn examples_for(path: &str) -> impl Iterator<Item = &'static str> {
+    EXAMPLES.iter().copied().filter(move |example| {
+        example.strip_prefix(path).is_some_and(|rest| rest.is_empty() || rest.starts_with(' '))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cli::{cli_definition, parse_command_line};
+
+    #[test]
+    fn every_command_is_under_exactly_one_heading() {
+        let cli = cli_definition();
+        let mut defined: Vec<&str> = cli.get_subcommands().map(Command::get_name).collect();
+        let mut listed: Vec<&str> =
+            HEADINGS.iter().flat_map(|(_, names)| names.iter().copied()).collect();
+        defined.sort_unstable();
+        listed.sort_unstable();
+        assert_eq!(listed, defined);
+    }
+
+    #[test]
+    fn every_command_shows_an_example() {
+        fn check(command: &Command, parent: &str) {
+            let path = format!("{parent} {}", command.get_name());
+            let help = command.get_after_help().map(ToString::to_string).unwrap_or_default();
+            assert!(help.contains(&path), "add an example for `{path}` to EXAMPLES");
+            command.get_subcommands().for_each(|child| check(child, &path));
+        }
+        cli_definition().get_subcommands().for_each(|child| check(child, "coterie"));
+    }
+
+    #[test]
+    fn every_example_parses() {
+        for example in EXAMPLES {
+            let words = example.split(' ').take_while(|word| !matches!(*word, "<" | ">"));
+            if let Err(error) = parse_command_line(std::iter::once("coterie").chain(words)) {
+                panic!("coterie {example}: {error}");
+            }
+        }
+    }
+}

@@ -1,0 +1,283 @@
+//! Generates the reference pages in `docs/reference/` and checks that they are up to date.
+//!
+//! The pages are committed so that they can be read without building anything. After changing a
+//! command, setting, metric, error code, HTTP route or `.proto` file, refresh them with:
+//!
+//! ```text
+//! COTERIE_GOLDEN=update cargo test --lib reference
+//! ```
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Write;
+use std::fs;
+use std::path::Path;
+
+use clap::{Arg, Command};
+use prost::Message;
+use prost_types::field_descriptor_proto::Label;
+use prost_types::{DescriptorProto, FieldDescriptorProto, FileDescriptorProto, FileDescriptorSet};
+
+use crate::config::settings;
+use crate::proto::v1::DESCRIPTORS;
+use crate::protocol::kv::error::ErrorKind;
+use crate::telemetry::Metrics;
+
+/// Separates the hand-written introduction of a page from the generated part.
+const MARKER: &str = "<!-- Generated below: COTERIE_GOLDEN=update cargo test --lib reference -->\n";
+
+fn page_path(name: &str) -> std::path::PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/reference").join(name)
+}
+
+/// Compares the part of a page below [`MARKER`] with `generated`, or replaces it.
+fn check_page(name: &str, generated: &str) {
+    let page = fs::read_to_string(page_path(name)).unwrap();
+    let (introduction, current) = page.split_once(MARKER).expect("the page contains the marker");
+    if std::env::var("COTERIE_GOLDEN").is_ok_and(|value| value == "update") {
+        fs::write(page_path(name), format!("{introduction}{MARKER}{generated}")).unwrap();
+        return;
+    }
+    assert!(
+        current == generated,
+        "docs/reference/{name} is out of date; run COTERIE_GOLDEN=update cargo test --lib reference"
+    );
+}
+
+/// Formats text as one line of Markdown that is safe inside a table cell.
+fn cell(text: &str) -> String {
+    let line = text.split_whitespace().collect::<Vec<_>>().join(" ").replace('|', "\\|");
+    // Even-numbered parts are outside code spans, where these characters would start markup.
+    let escape = |(index, part): (usize, &str)| match index % 2 {
+        0 => part.replace('<', "&lt;").replace('*', "\\*").replace('[', "\\["),
+        _ => part.to_owned(),
+    };
+    line.split('`').enumerate().map(escape).collect::<Vec<_>>().join("`")
+}
+
+#[test]
+fn cli_page_is_current() {
+    let mut cli = crate::cli::cli_definition();
+    cli.build();
+    let mut page = String::from("\n## Client options\n");
+    write_arguments(&mut page, cli.get_arguments().filter(|arg| arg.is_global_set()));
+    let _ = writeln!(page, "\n```text\n{}\n```", crate::cli::failure::EXIT_CODES);
+    for command in cli.get_subcommands() {
+        write_command(&mut page, &cli, command, "coterie");
+    }
+    check_page("cli.md", &page);
+}
+
+fn write_command(page: &mut String, cli: &Command, command: &Command, parent: &str) {
+    if command.get_name() == "help" {
+        return;
+    }
+    let path = format!("{parent} {}", command.get_name());
+    let level = "#".repeat(path.split(' ').count());
+    let about = command.get_long_about().or(command.get_about()).unwrap().to_string();
+    let _ = writeln!(page, "\n{level} {path}\n\n{}.", cell(about.trim_end_matches('.')));
+    if command.has_subcommands() {
+        command.get_subcommands().for_each(|child| write_command(page, cli, child, &path));
+        return;
+    }
+    let usage = command.clone().render_usage();
+    let examples = command.get_after_help().unwrap();
+    let _ = writeln!(page, "\n```text\n{usage}\n\n{examples}\n```");
+    if command.get_name() == "serve" {
+        page.push_str("\nSee [Settings](settings.md) for the options.\n");
+        return;
+    }
+    let is_client_option = |arg: &Arg| cli.get_arguments().any(|it| it.get_id() == arg.get_id());
+    write_arguments(page, command.get_arguments().filter(|arg| !is_client_option(arg)));
+}
+
+fn write_arguments<'a>(page: &mut String, args: impl Iterator<Item = &'a Arg>) {
+    let mut rows = String::new();
+    for arg in args.filter(|arg| !arg.is_hide_set()) {
+        let mut help = arg.get_help().map(ToString::to_string).unwrap_or_default();
+        if arg.get_action().takes_values() {
+            let values = arg.get_possible_values();
+            let values: Vec<&str> = values.iter().map(|value| value.get_name()).collect();
+            if !values.is_empty() {
+                let _ = write!(help, " [values: {}]", values.join(", "));
+            }
+            if let [default] = arg.get_default_values() {
+                let _ = write!(help, " [default: {}]", default.display());
+            }
+        }
+        if let Some(variable) = arg.get_env() {
+            let _ = write!(help, " [env: `{}`]", variable.display());
+        }
+        let short = arg.get_short().filter(|_| arg.get_long().is_some());
+        let short = short.map(|short| format!("-{short}, ")).unwrap_or_default();
+        let _ = writeln!(rows, "| {} | {} |", cell(&format!("`{short}{arg}`")), cell(&help));
+    }
+    if !rows.is_empty() {
+        let _ = write!(page, "\n| Argument | Description |\n|---|---|\n{rows}");
+    }
+}
+
+#[test]
+fn settings_page_is_current() {
+    let mut page = String::new();
+    let mut section = None;
+    for setting in settings::all() {
+        if section.replace(setting.section) != Some(setting.section) {
+            let _ = match setting.section {
+                "" => writeln!(page, "\n## Top level"),
+                name => writeln!(page, "\n## `[{name}]`"),
+            };
+            page.push_str("\n| Flag and environment variable | Default | Description |\n");
+            page.push_str("|---|---|---|\n");
+        }
+        let flag = cell(&format!("`--{} {}`", setting.name, setting.placeholder));
+        let variable = setting.env_var();
+        let default = setting.default_text();
+        let default = if default.is_empty() { default } else { format!("`{default}`") };
+        let help = cell(setting.help);
+        let dynamic = if setting.can_change() { " **Dynamic.**" } else { "" };
+        let _ = writeln!(page, "| {flag}<br>`{variable}` | {default} | {help}.{dynamic} |");
+    }
+    check_page("settings.md", &page);
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "the process metrics need /proc")]
+fn metrics_page_is_current() {
+    let mut page = String::from("\n| Metric | Type | Description |\n|---|---|---|\n");
+    for metric in Metrics::descriptions() {
+        let _ = writeln!(page, "| `{}` | {} | {} |", metric.name, metric.kind, cell(&metric.help));
+    }
+    check_page("metrics.md", &page);
+}
+
+#[test]
+fn errors_page_is_current() {
+    let mut rows = BTreeSet::new();
+    for kind in ErrorKind::ALL {
+        let outcome = kind.outcome.map_or("varies".to_owned(), |it| format!("`{}`", it.name()));
+        let exit = kind.exit.map_or("by outcome".to_owned(), |exit| (exit as u8).to_string());
+        let ErrorKind { code, grpc, http, .. } = kind;
+        rows.insert(format!("| `{code}` | {outcome} | {grpc:?} | {http} | {exit} |\n"));
+    }
+    let header =
+        "\n| Code | Outcome | gRPC status | HTTP status | Exit code |\n|---|---|---|---|---|\n";
+    check_page("errors.md", &format!("{header}{}", String::from_iter(rows)));
+}
+
+#[test]
+fn errors_page_explains_every_code() {
+    let page = fs::read_to_string(page_path("errors.md")).unwrap();
+    let (explanations, _) = page.split_once(MARKER).unwrap();
+    for ErrorKind { code, .. } in ErrorKind::ALL {
+        assert!(explanations.contains(&format!("| `{code}` |")), "errors.md must explain {code}");
+    }
+}
+
+#[test]
+fn http_page_is_current() {
+    let index = include_str!("../api/http/index.txt");
+    check_page("http.md", &format!("\n```text\n{index}```\n"));
+}
+
+// Field numbers from `descriptor.proto`. Source locations use them to address a declaration.
+const FILE_MESSAGE: i32 = 4;
+const FILE_ENUM: i32 = 5;
+const FILE_SERVICE: i32 = 6;
+const MESSAGE_ONEOF: i32 = 8;
+/// The fields of a message, the values of an enum and the methods of a service.
+const MEMBER: i32 = 2;
+
+#[test]
+fn grpc_page_is_current() {
+    let mut services = String::new();
+    let mut types = BTreeMap::new();
+    for file in FileDescriptorSet::decode(DESCRIPTORS).unwrap().file {
+        for (index, service) in (0..).zip(&file.service) {
+            let about = comment(&file, &[FILE_SERVICE, index]);
+            let _ = writeln!(services, "\n## Service {}\n\n{about}", service.name());
+            for (number, method) in (0..).zip(&service.method) {
+                let stream = |is_stream| if is_stream { "stream of " } else { "" };
+                let _ = writeln!(
+                    services,
+                    "\n### {}.{}\n\n{}{} → {}{}\n\n{}",
+                    service.name(),
+                    method.name(),
+                    stream(method.client_streaming()),
+                    type_link(method.input_type()),
+                    stream(method.server_streaming()),
+                    type_link(method.output_type()),
+                    comment(&file, &[FILE_SERVICE, index, MEMBER, number]),
+                );
+            }
+        }
+        for (index, message) in (0..).zip(&file.message_type) {
+            types.insert(message.name().to_owned(), describe_message(&file, index, message));
+        }
+        for (index, enumeration) in (0..).zip(&file.enum_type) {
+            let mut text = comment(&file, &[FILE_ENUM, index]);
+            text.push_str("\n\n| Value | Description |\n|---|---|");
+            for (number, value) in (0..).zip(&enumeration.value) {
+                let about = cell(&comment(&file, &[FILE_ENUM, index, MEMBER, number]));
+                let _ = write!(text, "\n| `{}` | {about} |", value.name());
+            }
+            types.insert(enumeration.name().to_owned(), text);
+        }
+    }
+    let mut page = format!("{services}\n## Messages and enums\n");
+    for (name, text) in types {
+        let _ = writeln!(page, "\n### {name}\n\n{}", text.trim());
+    }
+    check_page("grpc.md", &page);
+}
+
+fn describe_message(file: &FileDescriptorProto, index: i32, message: &DescriptorProto) -> String {
+    let mut text = comment(file, &[FILE_MESSAGE, index]);
+    if message.field.is_empty() {
+        return format!("{text}\n\nThis message has no fields.");
+    }
+    text.push_str("\n\n| Field | Type | Description |\n|---|---|---|");
+    for (number, field) in (0..).zip(&message.field) {
+        let mut about = comment(file, &[FILE_MESSAGE, index, MEMBER, number]);
+        if let Some(oneof) = field.oneof_index.filter(|_| !field.proto3_optional()) {
+            let name = message.oneof_decl[oneof as usize].name();
+            let shared = comment(file, &[FILE_MESSAGE, index, MESSAGE_ONEOF, oneof]);
+            about = format!("Part of oneof `{name}`. {shared} {about}");
+        }
+        let kind = field_type(message, field);
+        let _ = write!(text, "\n| `{}` | {kind} | {} |", field.name(), cell(&about));
+    }
+    text
+}
+
+fn field_type(message: &DescriptorProto, field: &FieldDescriptorProto) -> String {
+    // A map is encoded as a repeated nested message with a key field and a value field.
+    let is_entry = |nested: &&DescriptorProto| field.type_name().ends_with(nested.name());
+    if let Some(entry) = message.nested_type.iter().find(is_entry) {
+        let key = field_type(entry, &entry.field[0]);
+        let value = field_type(entry, &entry.field[1]);
+        return format!("map from {key} to {value}");
+    }
+    let name = match field.type_name() {
+        "" => field.r#type().as_str_name().trim_start_matches("TYPE_").to_lowercase(),
+        name => type_link(name),
+    };
+    match field.label() {
+        Label::Repeated => format!("repeated {name}"),
+        _ if field.proto3_optional() => format!("optional {name}"),
+        _ => name,
+    }
+}
+
+fn type_link(qualified_name: &str) -> String {
+    let name = qualified_name.trim_start_matches(".coterie.v1.");
+    format!("[{name}](#{})", name.to_lowercase())
+}
+
+/// Returns the comment above the declaration at `path`, with one line per paragraph.
+fn comment(file: &FileDescriptorProto, path: &[i32]) -> String {
+    let locations = &file.source_code_info.as_ref().unwrap().location;
+    let location = locations.iter().find(|location| location.path == path);
+    let text = location.map(|location| location.leading_comments()).unwrap_or_default();
+    let unwrap_lines = |paragraph: &str| paragraph.split_whitespace().collect::<Vec<_>>().join(" ");
+    text.trim().split("\n\n").map(unwrap_lines).collect::<Vec<_>>().join("\n\n")
+}

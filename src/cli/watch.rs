@@ -1,0 +1,153 @@
+//! The `watch` command, which streams the changes to a strong keyspace, one line per change.
+
+use serde_json::{Value, json};
+
+use crate::cli::connection::ClusterEndpoints;
+use crate::cli::failure::{Failure, RequestKind, Result};
+use crate::cli::output::{self, OutputFormat};
+use crate::cli::row_format::{format_row, key_value_json};
+use crate::cli::signal::StopSignals;
+use crate::client::{ChangeBatch, ClientError, WatchEvent, WatchStream};
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct WatchArgs {
+    /// The keyspace to watch. Must be a strong keyspace.
+    #[arg(value_name = "KEYSPACE")]
+    watched_keyspace: String,
+    /// Watch only this key [default: all keys].
+    #[arg(conflicts_with = "prefix")]
+    key: Option<String>,
+    /// Watch only keys with this prefix.
+    #[arg(short, long)]
+    prefix: Option<String>,
+    /// Resume from the token printed by an earlier watch.
+    #[arg(long, value_name = "TOKEN")]
+    from: Option<String>,
+    /// Print one JSON object per line. Same as --output json.
+    #[arg(long)]
+    json: bool,
+}
+
+/// Prints changes until the process is interrupted or the watch fails.
+pub(crate) async fn run_watch(
+    cluster: &ClusterEndpoints,
+    args: WatchArgs,
+    out: OutputFormat,
+) -> Result<()> {
+    let out = if args.json { OutputFormat::Json } else { out };
+    let mut signals = StopSignals::new()?;
+    let mut watch =
+        cluster.client()?.keyspace(args.watched_keyspace).watch().resume_from(args.from);
+    if let Some(key) = args.key {
+        watch = watch.key(key);
+    } else if let Some(prefix) = args.prefix {
+        watch = watch.prefix(prefix);
+    }
+    let started = tokio::select! { biased;
+        _ = signals.recv() => return Ok(()),
+        started = watch.send() => started,
+    };
+    let mut stream =
+        started.map_err(|error| Failure::from_client_error(error, RequestKind::Read))?;
+    let mut lines = match out {
+        OutputFormat::Json => {
+            format!("{}\n", json!({ "event": "created", "token": stream.token() }))
+        }
+        OutputFormat::Table => String::new(),
+    };
+    loop {
+        if !output::try_write_stdout(lines.as_bytes())? {
+            return Ok(());
+        }
+        let changes = tokio::select! { biased;
+            _ = signals.recv() => {
+                print_resume_hint(&stream);
+                return Ok(());
+            }
+            changes = stream.next() => changes,
+        };
+        lines = match changes {
+            Ok(changes) => format_change_batch(&changes, out),
+            Err(error) => {
+                // Print how to resume, except after `WatchLost`. That error means that the changes
+                // after the watch's token are no longer retained, so resuming is impossible.
+                if !matches!(error, ClientError::WatchLost { .. }) {
+                    print_resume_hint(&stream);
+                }
+                return Err(Failure::from_client_error(error, RequestKind::Read));
+            }
+        };
+    }
+}
+
+/// Prints the `--from` token with which an interrupted watch can be resumed.
+fn print_resume_hint(stream: &WatchStream) {
+    output::print_diagnostic(format_args!("interrupted; resume with --from {}", stream.token()));
+}
+
+/// Formats one line per event. JSON output ends with a progress line that contains the resume
+/// token.
+fn format_change_batch(changes: &ChangeBatch, out: OutputFormat) -> String {
+    let ChangeBatch { events, token } = changes;
+    match out {
+        OutputFormat::Table => {
+            events.iter().map(|event| format!("{}\n", format_watch_event(event))).collect()
+        }
+        OutputFormat::Json => {
+            let progress = json!({ "event": "progress", "token": token });
+            let lines = events.iter().map(watch_event_to_json).chain([progress]);
+            lines.map(|line| format!("{line}\n")).collect()
+        }
+    }
+}
+
+fn event_kind(event: &WatchEvent) -> &'static str {
+    if event.value.is_some() { "put" } else { "delete" }
+}
+
+fn format_watch_event(event: &WatchEvent) -> String {
+    format!("{}\t{}", event_kind(event), format_row(&event.key, event.value.as_deref()))
+}
+
+/// Converts a watch event to a JSON object with the same fields as the HTTP API uses.
+fn watch_event_to_json(event: &WatchEvent) -> Value {
+    let mut body = key_value_json(&event.key, &event.version, event.value.as_deref());
+    body["event"] = event_kind(event).into();
+    body
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+
+    use super::*;
+
+    fn sample_event(value: Option<&'static [u8]>) -> WatchEvent {
+        let value = value.map(Bytes::from_static);
+        WatchEvent { key: "a\tb".to_owned(), value, version: "01-02".to_owned() }
+    }
+
+    #[test]
+    fn watch_event_is_escaped_to_one_line() {
+        assert_eq!(format_watch_event(&sample_event(Some(b"v\nw"))), "put\ta\\tb\tv\\nw");
+        assert_eq!(format_watch_event(&sample_event(Some(b"\xff"))), "put\ta\\tb\t0xff");
+        assert_eq!(format_watch_event(&sample_event(None)), "delete\ta\\tb");
+    }
+
+    #[test]
+    fn json_output_includes_resume_token() {
+        let events = vec![sample_event(Some(b"v")), sample_event(None)];
+        let lines =
+            format_change_batch(&ChangeBatch { events, token: "t".to_owned() }, OutputFormat::Json);
+        let lines: Vec<Value> =
+            lines.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect();
+        let expected = [
+            json!({ "event": "put", "key": "a\tb", "value": "v", "version": "01-02" }),
+            json!({ "event": "delete", "key": "a\tb", "version": "01-02" }),
+            json!({ "event": "progress", "token": "t" }),
+        ];
+        assert_eq!(lines, expected);
+        let empty = ChangeBatch { events: Vec::new(), token: "t".to_owned() };
+        assert_eq!(format_change_batch(&empty, OutputFormat::Table), "");
+    }
+}

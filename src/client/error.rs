@@ -1,0 +1,320 @@
+//! Client errors, and the classification of individual failed attempts.
+
+use std::error::Error;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tonic::{Code, ConnectError, Status};
+
+use crate::codec::{CODE_TRAILER, LEADER_HEADER, OUTCOME_TRAILER, RETRY_AFTER_TRAILER};
+use crate::proto::v1;
+use crate::protocol::kv::error::CONDITION_FAILED;
+pub use crate::protocol::quorum::Outcome;
+
+pub(crate) type Result<T, E = ClientError> = std::result::Result<T, E>;
+
+/// An error from a client call.
+///
+/// Use [`ClientError::outcome`] to find out whether a failed write may have taken effect, and
+/// [`ClientError::code`] to match on specific errors.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ClientError {
+    /// An argument is invalid. Nothing was sent.
+    #[error("{field}: {problem}")]
+    Invalid {
+        /// The name of the invalid argument.
+        field: &'static str,
+        /// What is wrong with the argument and how to fix it.
+        problem: String,
+    },
+    /// The condition of a write did not hold. Nothing was changed.
+    #[error("{message}")]
+    ConditionFailed {
+        /// Zero-based index of the failed operation in a transaction, or 0 for a single write.
+        operation_index: u32,
+        /// The current state of the key, or `None` if it has no value.
+        current: Option<CurrentValue>,
+        /// A human-readable description.
+        message: String,
+    },
+    /// A node responded with an error. The request may still have taken effect; see `outcome`.
+    #[error("{message}")]
+    Rejected {
+        /// The gRPC status code.
+        status: tonic::Code,
+        /// A stable error code such as `quorum_unavailable`, or empty if the response had none.
+        code: String,
+        /// The node's error message.
+        message: String,
+        /// Whether any attempt of the call may have taken effect.
+        outcome: Outcome,
+    },
+    /// A watch cannot resume, because the changes after its resume token are no longer retained.
+    /// List the keys and start a new watch without a resume token.
+    #[error("{message}")]
+    WatchLost {
+        /// A description of the missing changes.
+        message: String,
+    },
+    /// No node could be reached, or no response arrived in time.
+    #[error("{message}")]
+    NoResponse {
+        /// One of:
+        ///
+        /// * `unreachable`: no connection could be established.
+        /// * `no_answer`: the connection was lost or the call timed out.
+        /// * `window_full`: the call timed out waiting for earlier writes in its session.
+        code: &'static str,
+        /// The affected nodes and the cause.
+        message: String,
+        /// Whether any attempt of the call may have taken effect.
+        outcome: Outcome,
+    },
+}
+
+/// The current value and version of a key, returned when a conditional write to that key fails.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CurrentValue {
+    /// The value, or `None` if it is empty or the node omitted it. A node omits large values, and
+    /// may omit the value in the response to a retry. Read the key to get it.
+    pub value: Option<Bytes>,
+    /// The version of the key's last modification. It can be used in the condition of another
+    /// write, or as the context of a read.
+    pub version: String,
+}
+
+impl ClientError {
+    /// Returns whether the call may have taken effect. This is never [`Outcome::Unknown`] for a
+    /// read.
+    pub fn outcome(&self) -> Outcome {
+        match self {
+            ClientError::Invalid { .. } => Outcome::NotAttempted,
+            ClientError::ConditionFailed { .. } | ClientError::WatchLost { .. } => Outcome::Failed,
+            ClientError::Rejected { outcome, .. } | ClientError::NoResponse { outcome, .. } => {
+                *outcome
+            }
+        }
+    }
+
+    /// Returns the stable error code. Codes from a node are the same as in the HTTP API.
+    pub fn code(&self) -> &str {
+        match self {
+            ClientError::Invalid { .. } => "invalid_argument",
+            ClientError::ConditionFailed { .. } => CONDITION_FAILED,
+            ClientError::WatchLost { .. } => "watch_lost",
+            ClientError::Rejected { code, .. } => code,
+            ClientError::NoResponse { code, .. } => code,
+        }
+    }
+
+    /// Returns the error for a call that timed out before it was sent.
+    pub(crate) fn timed_out_before_send(
+        code: &'static str,
+        message: impl Into<String>,
+    ) -> ClientError {
+        let message = message.into();
+        let outcome = Outcome::NotAttempted;
+        ClientError::NoResponse { code, message, outcome }
+    }
+
+    pub(crate) fn invalid_argument(field: &'static str, problem: impl Into<String>) -> ClientError {
+        ClientError::Invalid { field, problem: problem.into() }
+    }
+}
+
+/// Where the failure of an attempt was detected.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ErrorSource {
+    /// A node, or a gRPC proxy between the client and the node, returned an error.
+    Node,
+    /// The request may have been sent, but no response arrived.
+    NoResponse,
+    /// No connection was established, so nothing was sent.
+    NoConnection,
+}
+
+/// The failure of a single attempt.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct AttemptError {
+    pub(crate) source: ErrorSource,
+    pub(crate) code: Code,
+    /// The stable error code, or empty if there was none.
+    pub(crate) error_code: String,
+    /// The outcome of this attempt, if the node reported one.
+    pub(crate) outcome: Option<Outcome>,
+    /// The client address of the partition's leader, if the node reported it.
+    pub(crate) leader: Option<String>,
+    pub(crate) message: String,
+    /// Set if a write condition failed. Contains the index of the failed operation and the current
+    /// value of its key, if the key has one.
+    pub(crate) condition: Option<(u32, Option<CurrentValue>)>,
+    /// The delay that the node requested before a retry.
+    pub(crate) retry_after: Option<Duration>,
+}
+
+impl AttemptError {
+    /// Converts a gRPC status and its trailers into the error of one attempt.
+    pub(crate) fn from_status(status: &Status) -> AttemptError {
+        let error_code = trailer_value(status, CODE_TRAILER).unwrap_or_default();
+        let outcome = trailer_value(status, OUTCOME_TRAILER).and_then(|name| Outcome::named(&name));
+        let source = classify_error_source(status, outcome.is_some() || !error_code.is_empty());
+        let condition =
+            (error_code == CONDITION_FAILED).then(|| parse_condition_details(status.details()));
+        let leader = trailer_value(status, LEADER_HEADER).filter(|leader| !leader.is_empty());
+        let retry_after = trailer_value(status, RETRY_AFTER_TRAILER).and_then(|ms| ms.parse().ok());
+        let retry_after = retry_after.map(Duration::from_millis);
+        let code = status.code();
+        let message = root_cause_message(status);
+        AttemptError { source, code, error_code, outcome, leader, message, condition, retry_after }
+    }
+
+    /// Returns the error for an attempt that timed out.
+    pub(crate) fn timed_out() -> AttemptError {
+        AttemptError::no_response("timed out")
+    }
+
+    /// Returns the error for an attempt that may have reached the node but got no response.
+    pub(crate) fn no_response(reason: impl Into<String>) -> AttemptError {
+        AttemptError {
+            source: ErrorSource::NoResponse,
+            ..AttemptError::from_status(&Status::deadline_exceeded(reason))
+        }
+    }
+
+    /// Returns whether the node did not attempt the request and another node may accept it.
+    pub(crate) fn is_retryable_elsewhere(&self) -> bool {
+        let may_differ = matches!(self.code, Code::Unavailable | Code::ResourceExhausted);
+        may_differ && self.outcome == Some(Outcome::NotAttempted)
+    }
+}
+
+/// Determines whether a gRPC status came from a node, a lost response or a failed connection.
+/// `has_trailers` means that the status has Coterie's own trailers, which only a node sets.
+fn classify_error_source(status: &Status, has_trailers: bool) -> ErrorSource {
+    if has_trailers {
+        return ErrorSource::Node;
+    }
+    let mut cause = status.source();
+    while let Some(error) = cause {
+        // Hyper reports a request as canceled if its connection closed before the request was sent.
+        // Like a connect error, this means that the node never received it.
+        let hyper_error = error.downcast_ref::<hyper::Error>();
+        if hyper_error.is_some_and(hyper::Error::is_canceled) || error.is::<ConnectError>() {
+            return ErrorSource::NoConnection;
+        }
+        cause = error.source();
+    }
+    // Tonic reports a client-side timeout as `Cancelled`.
+    let is_transport_error = status.source().is_some() || status.code() == Code::Cancelled;
+    if is_transport_error { ErrorSource::NoResponse } else { ErrorSource::Node }
+}
+
+/// Returns the value of the gRPC trailer `name`, if it is present and is valid text.
+fn trailer_value(status: &Status, name: &str) -> Option<String> {
+    status.metadata().get(name).and_then(|value| value.to_str().ok()).map(str::to_owned)
+}
+
+/// Returns the message of the innermost error, which is usually the actionable one.
+pub(crate) fn root_cause_message(error: &(dyn Error + 'static)) -> String {
+    let mut cause = error;
+    while let Some(inner) = cause.source() {
+        cause = inner;
+    }
+    match cause.downcast_ref::<Status>() {
+        None => cause.to_string(),
+        Some(status) if status.message().is_empty() => status.code().description().to_owned(),
+        Some(status) => status.message().to_owned(),
+    }
+}
+
+/// Parses the status details of a failed conditional write into the index of the failed operation
+/// and the key's current value.
+fn parse_condition_details(details: &[u8]) -> (u32, Option<CurrentValue>) {
+    let failed = v1::ConditionFailed::from_details(details).unwrap_or_default();
+    // Protobuf does not distinguish an empty value from an omitted one, so report both as `None`.
+    let value = Some(failed.value).filter(|value| !value.is_empty());
+    (
+        failed.operation_index,
+        failed.found.then_some(CurrentValue { value, version: failed.version }),
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use hyper::client::conn::http2;
+    use hyper_util::rt::{TokioExecutor, TokioIo};
+    use tonic::body::Body;
+    use tonic::metadata::MetadataMap;
+
+    use super::*;
+
+    #[test]
+    fn grpc_trailers_are_parsed_into_attempt_error() {
+        let mut trailers = MetadataMap::new();
+        trailers.insert(OUTCOME_TRAILER, "not-attempted".parse().unwrap());
+        trailers.insert(CODE_TRAILER, "no_leader".parse().unwrap());
+        trailers.insert(LEADER_HEADER, "10.0.0.1:7400".parse().unwrap());
+        trailers.insert(RETRY_AFTER_TRAILER, "70".parse().unwrap());
+        let error = AttemptError::from_status(&Status::with_metadata(
+            Code::Unavailable,
+            "no leader",
+            trailers,
+        ));
+        assert_eq!(error.source, ErrorSource::Node);
+        assert_eq!(
+            (error.error_code.as_str(), error.outcome),
+            ("no_leader", Some(Outcome::NotAttempted))
+        );
+        assert_eq!(error.leader.as_deref(), Some("10.0.0.1:7400"));
+        assert_eq!(error.message, "no leader");
+        assert_eq!(error.retry_after, Some(Duration::from_millis(70)));
+    }
+
+    #[test]
+    fn connect_errors_are_distinguished_from_lost_responses() {
+        let connect = ConnectError(Box::new(std::io::Error::other("refused")));
+        let error = AttemptError::from_status(&Status::from_error(Box::new(connect)));
+        assert_eq!(error.source, ErrorSource::NoConnection);
+        let lost = Status::from_error(Box::new(std::io::Error::other("connection reset")));
+        let error = AttemptError::from_status(&lost);
+        assert_eq!(
+            (error.source, error.message.as_str()),
+            (ErrorSource::NoResponse, "connection reset")
+        );
+        assert_eq!(
+            AttemptError::from_status(&Status::cancelled("Timeout expired")).source,
+            ErrorSource::NoResponse
+        );
+        assert_eq!(AttemptError::from_status(&Status::internal("")).source, ErrorSource::Node);
+        assert_eq!(
+            AttemptError::from_status(&Status::unimplemented("")).message,
+            Code::Unimplemented.description()
+        );
+    }
+
+    #[tokio::test]
+    async fn request_on_closed_connection_counts_as_unsent() {
+        let (client_io, _server_io) = tokio::io::duplex(1024);
+        let connecting = http2::handshake(TokioExecutor::new(), TokioIo::new(client_io));
+        let (mut sender, connection) = connecting.await.unwrap();
+        drop(connection);
+        let lost = sender.send_request(http::Request::new(Body::empty())).await.unwrap_err();
+        let error = AttemptError::from_status(&Status::from_error(Box::new(lost)));
+        assert_eq!(error.source, ErrorSource::NoConnection);
+    }
+
+    #[test]
+    fn only_unattempted_requests_are_retryable_elsewhere() {
+        let is_retryable = |code, outcome: Option<&'static str>| {
+            let mut trailers = MetadataMap::new();
+            outcome.map(|outcome| trailers.insert(OUTCOME_TRAILER, outcome.parse().unwrap()));
+            AttemptError::from_status(&Status::with_metadata(code, "message", trailers))
+                .is_retryable_elsewhere()
+        };
+        assert!(is_retryable(Code::Unavailable, Some("not-attempted")));
+        assert!(is_retryable(Code::ResourceExhausted, Some("not-attempted")));
+        assert!(!is_retryable(Code::InvalidArgument, Some("not-attempted")));
+        assert!(!is_retryable(Code::Unavailable, None));
+        assert!(!is_retryable(Code::DeadlineExceeded, Some("unknown")));
+    }
+}

@@ -1,0 +1,180 @@
+//! Decides from gossip state which nodes are alive. Performs no I/O.
+//!
+//! Gossip can hold state from several runs (generations) of a node. Only the latest run counts.
+//!
+//! Chitchat's failure detector shortens its timeout as heartbeats become more frequent. In a large
+//! cluster it flags a node after only half a second of silence, which is too soon to declare the
+//! node dead. A flagged node is therefore only suspected at first, and is declared dead if it stays
+//! silent for [`SUSPICION_TICKS`] more timer ticks.
+
+use std::collections::BTreeMap;
+
+use crate::net::transport::{DiscoveredNode, NodeMetadata};
+use crate::types::NodeId;
+
+/// Number of timer ticks for which a silent node stays suspected before it is declared dead. The
+/// gossip driver ticks every 200 ms, so this is one second.
+pub(crate) const SUSPICION_TICKS: u32 = 5;
+
+/// The metadata and liveness of one generation of a node, that is, of one run of its gossip server.
+#[derive(Clone, Debug)]
+pub(crate) struct NodeGossipState {
+    pub(crate) generation: u64,
+    pub(crate) metadata: NodeMetadata,
+    pub(crate) liveness: Liveness,
+}
+
+/// A node's liveness according to gossip.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Liveness {
+    /// Heartbeats are arriving.
+    Alive,
+    /// The failure detector has not seen a heartbeat from the node for too long.
+    Silent,
+    /// The node announced that it is shutting down.
+    Leaving,
+}
+
+/// The suspected nodes: flagged by the failure detector, but not yet declared dead. Each has the
+/// number of timer ticks since it was flagged.
+#[derive(Debug, Default)]
+pub(crate) struct SuspectedNodes {
+    silent: BTreeMap<NodeId, u32>,
+}
+
+impl SuspectedNodes {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.silent.is_empty()
+    }
+
+    /// Adds one tick to the time for which each suspected node has been silent.
+    pub(crate) fn tick(&mut self) {
+        self.silent.values_mut().for_each(|ticks| *ticks += 1);
+    }
+
+    /// Decides from the gossip `states` which nodes are alive, and returns one entry per node,
+    /// sorted by ID. `previous` is the result of the previous call.
+    ///
+    /// After a node restarts quickly, gossip briefly reports both its old and its new run as alive.
+    /// Only the run with the higher generation number counts.
+    pub(crate) fn evaluate_liveness(
+        &mut self,
+        states: impl IntoIterator<Item = NodeGossipState>,
+        previous: &[DiscoveredNode],
+    ) -> Vec<DiscoveredNode> {
+        let mut latest: BTreeMap<NodeId, NodeGossipState> = BTreeMap::new();
+        // A restarted gossip server knows no nodes. If a node was alive in the previous result,
+        // treat it as silent, so that it is first suspected instead of being declared dead at once.
+        let known = previous.iter().filter(|node| node.alive).map(|node| NodeGossipState {
+            generation: 0,
+            metadata: node.metadata.clone(),
+            liveness: Liveness::Silent,
+        });
+        for state in known.chain(states) {
+            let known = latest.get(&state.metadata.node_id);
+            if known.is_none_or(|known| known.generation < state.generation) {
+                latest.insert(state.metadata.node_id, state);
+            }
+        }
+        self.silent.retain(|node, _| latest.contains_key(node));
+        latest.into_values().map(|state| self.evaluate_node_liveness(state, previous)).collect()
+    }
+
+    /// Decides whether one node is alive. A silent node that was alive stays alive for
+    /// `SUSPICION_TICKS` ticks.
+    fn evaluate_node_liveness(
+        &mut self,
+        state: NodeGossipState,
+        previous: &[DiscoveredNode],
+    ) -> DiscoveredNode {
+        let node = state.metadata.node_id;
+        let was_alive = previous.iter().any(|entry| entry.metadata.node_id == node && entry.alive);
+        let alive = match state.liveness {
+            Liveness::Alive => true,
+            Liveness::Leaving => false,
+            Liveness::Silent if was_alive => {
+                *self.silent.entry(node).or_insert(0) < SUSPICION_TICKS
+            }
+            Liveness::Silent => false,
+        };
+        if !alive || state.liveness == Liveness::Alive {
+            self.silent.remove(&node);
+        }
+        DiscoveredNode { metadata: state.metadata, alive }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::net::gossip::tests::test_node_metadata;
+
+    fn node_gossip_state(node: u64, generation: u64, liveness: Liveness) -> NodeGossipState {
+        let metadata = NodeMetadata { load_per_second: generation, ..test_node_metadata(node) };
+        NodeGossipState { generation, metadata, liveness }
+    }
+
+    fn id_load_and_liveness_of_nodes(nodes: &[DiscoveredNode]) -> Vec<(u64, u64, bool)> {
+        let summarize = |entry: &DiscoveredNode| {
+            (entry.metadata.node_id.0, entry.metadata.load_per_second, entry.alive)
+        };
+        nodes.iter().map(summarize).collect()
+    }
+
+    #[test]
+    fn latest_run_of_a_restarted_node_wins_regardless_of_order_and_liveness() {
+        let mut states = vec![
+            node_gossip_state(2, 1, Liveness::Alive),
+            node_gossip_state(1, 5, Liveness::Alive),
+            node_gossip_state(2, 3, Liveness::Silent),
+        ];
+        let expected = [(1, 5, true), (2, 3, false)];
+        assert_eq!(
+            id_load_and_liveness_of_nodes(
+                &SuspectedNodes::default().evaluate_liveness(states.clone(), &[])
+            ),
+            expected
+        );
+        states.reverse();
+        assert_eq!(
+            id_load_and_liveness_of_nodes(
+                &SuspectedNodes::default().evaluate_liveness(states, &[])
+            ),
+            expected
+        );
+    }
+
+    #[test]
+    fn silent_node_is_suspected_before_it_is_dead() {
+        let mut suspicions = SuspectedNodes::default();
+        let mut seen =
+            suspicions.evaluate_liveness([node_gossip_state(1, 1, Liveness::Alive)], &[]);
+        for tick in 0..SUSPICION_TICKS {
+            seen = suspicions.evaluate_liveness([node_gossip_state(1, 1, Liveness::Silent)], &seen);
+            assert!(seen[0].alive, "dead after {tick} steps");
+            suspicions.tick();
+        }
+        seen = suspicions.evaluate_liveness([node_gossip_state(1, 1, Liveness::Silent)], &seen);
+        assert!(!seen[0].alive);
+        assert!(suspicions.is_empty(), "no node should remain suspected");
+        assert!(
+            !suspicions.evaluate_liveness([node_gossip_state(1, 1, Liveness::Silent)], &seen)[0]
+                .alive
+        );
+    }
+
+    #[test]
+    fn heartbeat_clears_suspicion_and_clean_shutdown_marks_node_dead_immediately() {
+        let mut suspicions = SuspectedNodes::default();
+        let mut seen =
+            suspicions.evaluate_liveness([node_gossip_state(1, 1, Liveness::Alive)], &[]);
+        seen = suspicions.evaluate_liveness([node_gossip_state(1, 1, Liveness::Silent)], &seen);
+        (0..SUSPICION_TICKS - 1).for_each(|_| suspicions.tick());
+        seen = suspicions.evaluate_liveness([node_gossip_state(1, 1, Liveness::Alive)], &seen);
+        assert!(suspicions.is_empty());
+        assert!(
+            !suspicions.evaluate_liveness([node_gossip_state(1, 1, Liveness::Leaving)], &seen)[0]
+                .alive
+        );
+    }
+}

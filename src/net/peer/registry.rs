@@ -1,0 +1,272 @@
+//! The registry of open peer connections. It adds and removes connections, and reports these events
+//! to the node's `Inbox` in the order in which they happen.
+
+use std::collections::BTreeMap;
+use std::future::ready;
+use std::pin::pin;
+use std::sync::Arc;
+
+use futures_util::{Stream, StreamExt, stream};
+use parking_lot::{Mutex, RwLock};
+use tonic::codegen::BoxStream;
+use tonic::{Status, Streaming};
+
+use crate::net::codec;
+use crate::net::peer::connection::{Connection, FrameSender};
+use crate::net::peer::handshake;
+use crate::net::peer::link::{PeerInfo, format_error_chain};
+use crate::net::peer::rejections::PeerRejectionLog;
+use crate::net::peer::tasks::TransportTasks;
+use crate::net::transport::{Inbox, PeerStats};
+use crate::proto::cluster::{Frame, Hello};
+use crate::protocol::compatibility::ProtocolVersion;
+use crate::tls::NodeTls;
+use crate::tls::peer_certificate::PeerCertificate;
+use crate::types::NodeId;
+
+/// The open peer connections and other shared state. Used by the transport, its dialer tasks
+/// (outgoing connections) and the peer server (incoming connections).
+pub(crate) struct PeerRegistry {
+    pub(crate) local: PeerInfo,
+    pub(crate) tls: Arc<NodeTls>,
+    pub(crate) active_version: Mutex<ProtocolVersion>,
+    pub(crate) tasks: TransportTasks,
+    pub(crate) rejections: PeerRejectionLog,
+    inbox: Arc<dyn Inbox>,
+    /// The open connection to each peer. This lock must not be held while calling the inbox,
+    /// because the inbox may send a message, which takes the lock again.
+    pub(crate) live_connections: RwLock<BTreeMap<NodeId, Arc<Connection>>>,
+    /// Held while notifying the inbox of a connect or disconnect, so that these two notifications
+    /// strictly alternate for each peer.
+    notify_lock: Mutex<()>,
+    /// Traffic counters, kept only for nodes in the current peer list. Anyone can connect with a
+    /// made-up node ID, and such a connection must not leave an entry behind.
+    pub(crate) counters: Mutex<BTreeMap<NodeId, Arc<Mutex<PeerStats>>>>,
+    /// The nodes whose connections are rejected, each with the reason: the node was removed from
+    /// the cluster, or is on the deny list.
+    pub(crate) reject_list: RwLock<BTreeMap<NodeId, &'static str>>,
+}
+
+impl PeerRegistry {
+    pub(crate) fn new(local: PeerInfo, tls: Arc<NodeTls>, inbox: Arc<dyn Inbox>) -> Self {
+        PeerRegistry {
+            active_version: Mutex::new(local.versions.active),
+            local,
+            tls,
+            tasks: TransportTasks::new(),
+            rejections: PeerRejectionLog::default(),
+            inbox,
+            live_connections: RwLock::default(),
+            notify_lock: Mutex::default(),
+            counters: Mutex::default(),
+            reject_list: RwLock::default(),
+        }
+    }
+
+    /// Returns this node's current handshake information.
+    pub(crate) fn local_info(&self) -> PeerInfo {
+        let mut local = self.local.clone();
+        local.versions.active = *self.active_version.lock();
+        local
+    }
+
+    pub(crate) fn open_connections(&self) -> Vec<Arc<Connection>> {
+        // Take `notify_lock` to avoid a race with `attach` during shutdown. If a concurrent
+        // `attach` finishes first, its connection is in the returned list. If it runs afterward, it
+        // sees that the transport is stopping and does not register its connection.
+        let _guard = self.notify_lock.lock();
+        self.live_connections.read().values().map(Arc::clone).collect()
+    }
+
+    /// Starts keeping traffic counters for a node that was added to the peer list.
+    pub(crate) fn add_peer(&self, peer: NodeId) {
+        let existing = self
+            .live_connections
+            .read()
+            .get(&peer)
+            .map(|live_connections| Arc::clone(&live_connections.counters));
+        self.counters.lock().entry(peer).or_insert_with(|| existing.unwrap_or_default());
+    }
+
+    /// Closes the connection to a node that was removed from the peer list, and drops its traffic
+    /// counters.
+    pub(crate) fn remove_peer(&self, peer: NodeId) {
+        let connection = self.live_connections.read().get(&peer).map(Arc::clone);
+        if let Some(connection) = connection {
+            connection.close();
+        }
+        self.counters.lock().remove(&peer);
+        self.rejections.clear_for_peer(peer);
+    }
+
+    /// Creates a connection to `peer`. It is not used for sending until
+    /// [`PeerConnectionGuard::attach`] is called.
+    pub(crate) fn create_connection(
+        self: &Arc<Self>,
+        peer: NodeId,
+        certificate: Arc<Mutex<PeerCertificate>>,
+    ) -> PeerConnectionGuard {
+        let counters = self.counters.lock().get(&peer).map(Arc::clone).unwrap_or_default();
+        let (outbox, closed, settings_warning) = Default::default();
+        let connection =
+            Arc::new(Connection { peer, certificate, counters, outbox, closed, settings_warning });
+        PeerConnectionGuard { registry: Arc::clone(self), connection }
+    }
+
+    /// Validates an incoming stream's Hello and certificate, and starts serving the stream.
+    pub(crate) fn accept_incoming_stream(
+        self: &Arc<Self>,
+        hello: &Hello,
+        certificate: &PeerCertificate,
+        incoming: Streaming<Frame>,
+    ) -> Result<BoxStream<Frame>, Status> {
+        let checked =
+            handshake::check_hello_from_dialer(&self.local_info(), hello, &certificate.names);
+        let checked = checked.and_then(|peer| {
+            self.tls.member_keys().check_peer_key(peer.node_id, certificate)?;
+            Ok(peer)
+        });
+        let peer = self.reject_if_removed_or_denied(checked).map_err(|reason| {
+            self.rejections.record(NodeId(hello.node_id), reason.clone());
+            Status::failed_precondition(reason)
+        })?;
+        let guard = self.create_connection(peer.node_id, Arc::new(Mutex::new(certificate.clone())));
+        let outgoing = guard.outgoing_frames();
+        if !guard.attach(&peer) || !self.tasks.spawn(serve_incoming_stream(guard, incoming)) {
+            return Err(Status::unavailable(
+                "cannot accept the peer connection: this node is shutting down",
+            ));
+        }
+        Ok(outgoing.map(Ok).boxed())
+    }
+
+    /// Turns a successful handshake check into an error if the peer is on the list of removed or
+    /// denied nodes.
+    pub(crate) fn reject_if_removed_or_denied(
+        &self,
+        checked: Result<PeerInfo, String>,
+    ) -> Result<PeerInfo, String> {
+        let peer = checked?;
+        if let Some(reason) = self.reject_list.read().get(&peer.node_id) {
+            let node = peer.node_id;
+            let local_id = self.local.node_id;
+            return Err(format!("node {local_id} rejected node {node}: {reason}"));
+        }
+        Ok(peer)
+    }
+
+    /// Registers a connection, replacing any previous one. Returns false if the transport is
+    /// stopping.
+    fn register_connection(&self, connection: &Arc<Connection>) -> bool {
+        let _guard = self.notify_lock.lock();
+        if self.tasks.stopping.is_cancelled() {
+            return false;
+        }
+        let replaced = self.live_connections.write().remove(&connection.peer);
+        if let Some(replaced) = replaced {
+            replaced.close();
+            self.inbox.on_disconnected(connection.peer);
+        }
+        connection.counters.lock().connects += 1;
+        self.live_connections.write().insert(connection.peer, Arc::clone(connection));
+        self.inbox.on_connected(connection.peer);
+        true
+    }
+
+    fn close_and_unregister_connection(&self, connection: &Arc<Connection>) {
+        connection.close();
+        let _guard = self.notify_lock.lock();
+        let mut live_connections = self.live_connections.write();
+        // Report the disconnect only if this is still the peer's current connection. If a newer
+        // connection replaced it, `attach` has already reported the disconnect.
+        let current = live_connections.get(&connection.peer);
+        if current.is_some_and(|current| Arc::ptr_eq(current, connection)) {
+            live_connections.remove(&connection.peer);
+            drop(live_connections);
+            tracing::info!(peer = %connection.peer, "disconnected from peer");
+            self.inbox.on_disconnected(connection.peer);
+        }
+    }
+}
+
+/// A guard that closes a peer connection and removes it from the registry when dropped.
+pub(crate) struct PeerConnectionGuard {
+    registry: Arc<PeerRegistry>,
+    connection: Arc<Connection>,
+}
+
+impl PeerConnectionGuard {
+    /// Delivers incoming messages to the inbox until either side closes the stream.
+    ///
+    /// # Errors
+    /// Fails if a frame cannot be decoded.
+    pub(crate) async fn receive_until_closed(
+        &self,
+        mut incoming: Streaming<Frame>,
+    ) -> Result<(), String> {
+        let Connection { peer, counters, closed, .. } = &*self.connection;
+        let mut on_close = pin!(closed.cancelled());
+        loop {
+            let next = tokio::select! {
+                biased;
+                next = incoming.message() => next,
+                () = &mut on_close => return Ok(()),
+            };
+            let frame = match next {
+                Ok(Some(frame)) if !closed.is_cancelled() => frame,
+                Ok(_) => return Ok(()),
+                Err(error) => {
+                    tracing::debug!(%peer, error = format_error_chain(&error), "peer stream failed");
+                    return Ok(());
+                }
+            };
+            let messages = codec::decode(frame)
+                .map_err(|error| format!("node {peer} sent a malformed frame: {error}"))?;
+            counters.lock().messages_received += messages.len() as u64;
+            self.registry.inbox.on_messages(*peer, messages);
+            // Keep a busy peer from starving other tasks.
+            tokio::task::coop::consume_budget().await;
+        }
+    }
+
+    /// Returns the stream of frames to send to the peer. The first frame is this node's handshake
+    /// message (`Hello`).
+    pub(crate) fn outgoing_frames(&self) -> impl Stream<Item = Frame> + Send + use<> {
+        let hello = handshake::build_hello(&self.registry.local_info(), self.connection.peer);
+        let first = Frame { hello: Some(hello), ..Frame::default() };
+        let outgoing = FrameSender { connection: Arc::clone(&self.connection), batch: Vec::new() };
+        stream::once(ready(first)).chain(stream::unfold(outgoing, FrameSender::next_frame))
+    }
+
+    /// Makes the connection available for sending, replacing any previous one. Returns false if the
+    /// transport is stopping.
+    pub(crate) fn attach(&self, peer: &PeerInfo) -> bool {
+        let attached = self.registry.register_connection(&self.connection);
+        if attached {
+            let id = peer.node_id;
+            let incarnation = peer.incarnation;
+            tracing::info!(peer = %id, name = %peer.name, %incarnation, "connected to peer");
+            self.registry.rejections.clear_for_peer(id);
+            if let Some(settings_warning) =
+                handshake::settings_mismatch_warning(&self.registry.local, peer)
+            {
+                tracing::warn!("{settings_warning}");
+                self.connection.settings_warning.get_or_init(|| settings_warning);
+            }
+        }
+        attached
+    }
+}
+
+impl Drop for PeerConnectionGuard {
+    fn drop(&mut self) {
+        self.registry.close_and_unregister_connection(&self.connection);
+    }
+}
+
+/// Receives from an incoming stream until it closes.
+async fn serve_incoming_stream(guard: PeerConnectionGuard, incoming: Streaming<Frame>) {
+    if let Err(reason) = guard.receive_until_closed(incoming).await {
+        guard.registry.rejections.record(guard.connection.peer, reason);
+    }
+}

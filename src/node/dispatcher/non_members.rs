@@ -1,0 +1,256 @@
+//! Filters messages from non-members. A node is a non-member if it is missing from this node's
+//! member list, or if it did not present a key that the cluster has recorded for it.
+//!
+//! A join token is enough to get a certificate, and therefore a connection. A node could thus
+//! connect without ever becoming a member. This filter prevents such a node from accessing data.
+//!
+//! * A non-member may request to join, and may reply to requests from this node.
+//! * This node may learn of a new member late. Until then it rejects that member's requests with a
+//!   "not serving" error, and the sender retries or tries another node.
+//! * After downtime, this node may not know that the current system group leader is a member, and
+//!   would reject the leader's messages. So as long as this node receives nothing from a leader, it
+//!   fetches the member list from the members that it does know.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use parking_lot::{Mutex, RwLock};
+
+use crate::protocol::message::{Forward, GroupMessage, GroupRequest, Message};
+use crate::protocol::raft::message::Body;
+use crate::protocol::system::{SystemCommand, SystemRequest, SystemState};
+use crate::types::{GroupId, Moment, NodeId};
+
+/// How long this node may go without a message from the system group leader before it suspects that
+/// its member list is outdated. The timeout is longer than a Raft election takes.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Minimum interval between log messages about rejected non-members.
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The condition under which a message from a non-member is accepted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum NonMemberAcceptPolicy {
+    Always,
+    /// Accept the message only if the cluster has recorded the sender's public key, which means
+    /// that the sender enrolled with a join token.
+    IfEnrolled,
+    Never,
+}
+
+/// Returns the condition under which `message` is accepted from the non-member `sender`.
+pub(super) fn accept_policy_for_message(
+    sender: NodeId,
+    message: &Message,
+) -> NonMemberAcceptPolicy {
+    match message {
+        Message::Forward(Forward {
+            group: GroupId::SYSTEM,
+            operation: GroupRequest::Propose(command),
+            ..
+        }) if is_self_registration(sender, command) => NonMemberAcceptPolicy::IfEnrolled,
+        message if message.replied_request_id().is_some() => NonMemberAcceptPolicy::Always,
+        _ => NonMemberAcceptPolicy::Never,
+    }
+}
+
+/// Returns whether `command` is a system group command that registers `sender` itself.
+fn is_self_registration(sender: NodeId, command: &[u8]) -> bool {
+    let command = SystemRequest::decode(command).map(|request| request.command);
+    matches!(command, Ok(SystemCommand::RegisterMember { node, .. }) if node == sender)
+}
+
+/// Returns whether `message` can only come from the system group leader.
+pub(super) fn is_from_system_leader(message: &Message) -> bool {
+    let Message::Group(GroupMessage { group: GroupId::SYSTEM, message }) = message else {
+        return false;
+    };
+    matches!(message.body, Body::Append(_) | Body::Heartbeat(_))
+}
+
+/// Decides whether a peer is a cluster member, using the local system state and any newer state
+/// fetched from another member.
+pub(crate) struct MemberFilter {
+    /// When this node last received a message from the system group leader, in microseconds on the
+    /// monotonic clock.
+    last_leader_contact: AtomicU64,
+    /// When a rejected non-member was last logged.
+    last_logged: Mutex<Option<Moment>>,
+    /// The system state fetched from a member while this node had no contact with the leader.
+    fetched: RwLock<Option<Arc<SystemState>>>,
+}
+
+impl MemberFilter {
+    /// Creates a member filter that treats `now` as the last contact with the system group leader.
+    /// This gives a starting node `LEADER_TIMEOUT` to connect before it considers the leader
+    /// silent.
+    pub(crate) fn new(now: Moment) -> MemberFilter {
+        let last_leader_contact = AtomicU64::new(now.0);
+        MemberFilter {
+            last_leader_contact,
+            last_logged: Mutex::default(),
+            fetched: RwLock::default(),
+        }
+    }
+
+    /// Stores a system state that was fetched from another member, unless a newer fetched state is
+    /// already stored.
+    pub(super) fn store_fetched_state(&self, remote: SystemState) {
+        let mut fetched = self.fetched.write();
+        if fetched.as_ref().is_none_or(|known| remote.includes_access_changes_of(known)) {
+            *fetched = Some(Arc::new(remote));
+        }
+    }
+
+    /// Returns the newer of two system states: `local`, and the one last fetched from another
+    /// member. The state that includes more recent access control changes counts as newer.
+    pub(crate) fn newest_system_state(&self, local: &Arc<SystemState>) -> Arc<SystemState> {
+        let fetched = self.fetched.read().clone();
+        fetched
+            .filter(|remote| !local.includes_access_changes_of(remote))
+            .unwrap_or_else(|| Arc::clone(local))
+    }
+
+    /// Returns whether `node` is a cluster member. It must be listed in the `local` system state or
+    /// in the state fetched from another member, and neither state may mark it as removed.
+    pub(super) fn is_member(&self, local: &SystemState, node: NodeId) -> bool {
+        let fetched = self.fetched.read();
+        let remote = fetched.as_deref();
+        let is_removed = |state: &SystemState| state.removed_nodes().contains(&node);
+        let is_listed = |state: &SystemState| state.members().contains_key(&node);
+        !(is_removed(local) || remote.is_some_and(is_removed))
+            && (is_listed(local) || remote.is_some_and(is_listed))
+    }
+
+    pub(super) fn record_leader_contact(&self, now: Moment) {
+        self.last_leader_contact.store(now.0, Ordering::Relaxed);
+    }
+
+    /// Returns whether there has been no contact with the system group leader for
+    /// [`LEADER_TIMEOUT`].
+    pub(super) fn is_leader_silent(&self, now: Moment) -> bool {
+        now.since(Moment(self.last_leader_contact.load(Ordering::Relaxed))) > LEADER_TIMEOUT
+    }
+
+    /// Logs that a message from a non-member was rejected, at most once per [`LOG_INTERVAL`].
+    pub(super) fn log_rejection(&self, sender: NodeId, now: Moment) {
+        let mut last_logged = self.last_logged.lock();
+        if last_logged.is_none_or(|last_logged| now.since(last_logged) >= LOG_INTERVAL) {
+            *last_logged = Some(now);
+            tracing::warn!(node = %sender, "rejected a request from a non-member: the sender is not in this node's member \
+                 list, or did not present its recorded key; this is harmless if the sender has \
+                 just joined");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::protocol::access::AccessCommand;
+    use crate::protocol::consistency::Consistency;
+    use crate::protocol::membership::Member;
+    use crate::protocol::message::{Read, ReadMode, RequestId, WriteAck, WriteReply};
+    use crate::protocol::raft::message::{Append, Message as RaftMessage, Vote};
+    use crate::types::{Epoch, Incarnation, Key, KeyspaceId, ReplicaId, Term};
+
+    const NON_MEMBER: NodeId = NodeId(7);
+
+    fn forwarded_request(group: GroupId, operation: GroupRequest) -> Message {
+        let request = RequestId(1);
+        let time_left = Duration::from_secs(1);
+        Message::Forward(Forward { request, group, time_left, operation, relay: false })
+    }
+
+    fn propose_request_for(command: SystemCommand) -> GroupRequest {
+        GroupRequest::Propose(SystemRequest { request_id: 1, command }.encode().into())
+    }
+
+    fn registration_command(node: u64) -> SystemCommand {
+        let member = Member {
+            incarnation: Incarnation(1),
+            revision: 1,
+            name: "n".to_owned(),
+            zone: String::new(),
+            vnodes: 8,
+            peer_address: ([127, 0, 0, 1], 7401).into(),
+            client_address: ([127, 0, 0, 1], 7400).into(),
+        };
+        SystemCommand::RegisterMember { node: NodeId(node), member, auto_join: true }
+    }
+
+    fn group_message(group: GroupId, body: Body) -> Message {
+        let from = ReplicaId(1);
+        let to = ReplicaId(2);
+        let term = Term(3);
+        Message::Group(GroupMessage { group, message: RaftMessage { from, to, term, body } })
+    }
+
+    #[test]
+    fn non_member_may_only_join_and_reply() {
+        let keyspace = KeyspaceId::GROUP;
+        let key = Key::from("k");
+        let read = Read {
+            request: RequestId(1),
+            keyspace: KeyspaceId::DEFAULT,
+            key: key.clone(),
+            mode: ReadMode::Value,
+            epoch: Epoch(u64::MAX),
+            time_left: Duration::from_secs(1),
+        };
+        let reply = WriteReply { request: RequestId(1), outcome: Ok(WriteAck::default()) };
+        let system = GroupId::SYSTEM;
+        let other = GroupId(3);
+        let state = GroupRequest::Read { keyspace, key, consistency: Consistency::Linearizable };
+        let secure = SystemCommand::Access(AccessCommand::EnableAuth {});
+        let timeout_now = || Body::TimeoutNow { manual: false };
+        let (previous, commit) = Default::default();
+        let forged = || Body::Append(Append { previous, entries: Vec::new(), commit, round: 1 });
+        for (message, expected) in [
+            (
+                forwarded_request(system, propose_request_for(registration_command(7))),
+                NonMemberAcceptPolicy::IfEnrolled,
+            ),
+            (
+                forwarded_request(system, propose_request_for(registration_command(8))),
+                NonMemberAcceptPolicy::Never,
+            ),
+            (
+                forwarded_request(other, propose_request_for(registration_command(7))),
+                NonMemberAcceptPolicy::Never,
+            ),
+            (forwarded_request(system, propose_request_for(secure)), NonMemberAcceptPolicy::Never),
+            (forwarded_request(system, state), NonMemberAcceptPolicy::Never),
+            (Message::Read(read), NonMemberAcceptPolicy::Never),
+            (Message::WriteReply(reply), NonMemberAcceptPolicy::Always),
+            (group_message(system, timeout_now()), NonMemberAcceptPolicy::Never),
+            (group_message(system, forged()), NonMemberAcceptPolicy::Never),
+            (group_message(other, timeout_now()), NonMemberAcceptPolicy::Never),
+        ] {
+            assert_eq!(accept_policy_for_message(NON_MEMBER, &message), expected, "{message:?}");
+        }
+    }
+
+    #[test]
+    fn system_leader_counts_as_silent_after_timeout_without_contact() {
+        let filter = MemberFilter::new(Moment(0));
+        let vote = Vote { last: Default::default(), pre_vote: true, transfer: false };
+        let (previous, commit) = Default::default();
+        let append = || Body::Append(Append { previous, entries: Vec::new(), commit, round: 1 });
+        for (group, body, expected) in [
+            (GroupId::SYSTEM, Body::Vote(vote), false),
+            (GroupId::SYSTEM, append(), true),
+            (GroupId(3), append(), false),
+        ] {
+            assert_eq!(is_from_system_leader(&group_message(group, body)), expected);
+        }
+        let deadline = Moment(0) + LEADER_TIMEOUT;
+        assert!(
+            !filter.is_leader_silent(deadline)
+                && filter.is_leader_silent(deadline + LEADER_TIMEOUT)
+        );
+        filter.record_leader_contact(deadline);
+        assert!(!filter.is_leader_silent(deadline + LEADER_TIMEOUT));
+    }
+}

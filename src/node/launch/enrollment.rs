@@ -1,0 +1,465 @@
+//! Automatic certificate enrollment and renewal for nodes.
+//!
+//! The bootstrap node creates a CA and signs its own certificate. Other nodes present a join token
+//! to a member, which they authenticate by the CA fingerprint in the token. A node that already has
+//! a certificate keeps it and ignores any token. A node that is known to belong to a secure cluster
+//! never falls back to plaintext.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use crate::config::{Config, EnrollmentOptions};
+use crate::net::peer::enrollment::{EnrollError, request_certificate};
+use crate::node::context::env::Env;
+use crate::node::context::start_error::StartError;
+use crate::node::raft::open::load_system_state;
+use crate::node::service::Node;
+use crate::protocol::access::join_token::JoinToken;
+use crate::storage::disk::restrict_to_owner;
+use crate::storage::engine_dir;
+use crate::storage::identity::{self, NodeIdentity};
+use crate::storage::wal;
+use crate::tls::ca::CertificateAuthority;
+use crate::tls::key_dir::{KeyDir, PendingKey};
+use crate::tls::pinned::pinned_client_config;
+use crate::tls::{Connector, NODE_NAME};
+use crate::types::{ClusterId, NodeId};
+
+/// Initial delay before a failed enrollment is retried. It is also the interval at which a node
+/// checks for its join token file, and at which a new member tries to replace its provisional
+/// certificate.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// Upper bound of the retry delay.
+const MAX_RETRY_INTERVAL: Duration = Duration::from_secs(60);
+/// Number of consecutive rejections after which the retry delay doubles.
+const REJECTIONS_PER_BACKOFF_STEP: u32 = 10;
+
+/// How often a node checks whether it needs a new certificate or the CA key, and whether the CA
+/// must be rotated.
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
+
+/// How a new node obtains its certificate, if it uses one at all, when the operator has not
+/// provided one.
+#[derive(Debug, PartialEq, Eq)]
+enum EnrollmentMode {
+    Plaintext,
+    Bootstrap,
+    Join,
+}
+
+/// Sets the TLS options in `config` to the node's certificate, enrolling the node first if it is
+/// new and needs one.
+pub(super) async fn ensure_certificate(
+    config: &mut Config,
+    identity: Option<&NodeIdentity>,
+    env: &dyn Env,
+) -> Result<(), StartError> {
+    let key_dir = KeyDir::new(&config.data_dir);
+    restrict_key_permissions(&key_dir)?;
+    let is_member = identity.is_some_and(|identity| identity.cluster.is_some());
+    let is_certified =
+        key_dir.tls_options().is_some() || identity.is_some_and(|identity| identity.certified);
+    check_no_secure_flags_on_plaintext_member(config, is_certified, is_member)?;
+    // Operator-provided certificates take precedence.
+    if config.tls.cert.is_some() {
+        return Ok(());
+    }
+    let now = Duration::from_millis(env.wall_ms());
+    // The certificate that a node receives when it enrolls is valid for one day. If it expired
+    // before the node became a member, the node must enroll again with a new join token.
+    let needs_reenrollment = || {
+        matches!(key_dir.node_name_if_expired(now), Ok(Some(_)))
+            && choose_enrollment_mode(config) == Ok(EnrollmentMode::Join)
+    };
+    if !is_member && (key_dir.tls_options().is_none() || needs_reenrollment()) {
+        let node = identity.map_or_else(|| NodeId(env.random()), |identity| identity.node_id);
+        let failed =
+            |reason: String| StartError::with_message("cannot obtain a node certificate", reason);
+        let mode = choose_enrollment_mode(config).map_err(failed)?;
+        if identity.is_none() && mode != EnrollmentMode::Plaintext {
+            check_no_orphaned_data(&config.data_dir)?;
+        }
+        match mode {
+            EnrollmentMode::Plaintext => {}
+            EnrollmentMode::Bootstrap => {
+                let cluster = ClusterId(env.random());
+                bootstrap_ca(&key_dir, cluster, node, config)
+                    .map_err(|error| failed(error.to_string()))?;
+            }
+            EnrollmentMode::Join => {
+                enroll_with_retries(&key_dir, node, config).await.map_err(failed)?
+            }
+        }
+    }
+    if let Some(options) = key_dir.tls_options() {
+        let renewed = key_dir.renew_if_expired(config.certificate_addresses(), now);
+        if renewed.map_err(|reason| {
+            StartError::with_message("cannot load the TLS certificates", reason)
+        })? {
+            tracing::info!("node certificate had expired; issued a new one with the local CA key");
+        }
+        config.tls = options;
+        if !is_member && config.seeds.is_empty() {
+            config.seeds = key_dir.seeds();
+        }
+    } else if identity.is_some_and(|identity| identity.certified) {
+        // The node once had a certificate, but the file is gone.
+        return Err(plaintext_not_allowed_error(config));
+    }
+    Ok(())
+}
+
+/// Checks that a member of a plaintext cluster is not started with flags that request a secure one.
+fn check_no_secure_flags_on_plaintext_member(
+    config: &Config,
+    is_certified: bool,
+    is_member: bool,
+) -> Result<(), StartError> {
+    let EnrollmentOptions { secure, join_token, .. } = &config.enrollment;
+    let has_certificate = config.tls.cert.is_some() || is_certified;
+    if has_certificate || !is_member || !(*secure || join_token.is_some()) {
+        return Ok(());
+    }
+    let remedy = "the data directory belongs to a cluster without a built-in CA, which can only use TLS \
+         with your own certificates (see docs/how-to/secure-a-cluster.md); start the node \
+         without --secure and --join-token";
+    Err(StartError::with_message("cannot start in secure mode", remedy.to_owned()))
+}
+
+/// Fails if the data directory contains data although the node has no identity file, which
+/// indicates an incomplete restore. A new node cannot be in this state, because it gets its
+/// certificate before it writes any data.
+fn check_no_orphaned_data(data_dir: &Path) -> Result<(), StartError> {
+    if ![engine_dir::DIR_NAME, wal::WAL_DIR].iter().any(|dir| data_dir.join(dir).exists()) {
+        return Ok(());
+    }
+    let identity = data_dir.join(identity::FILE_NAME);
+    let node = KeyDir::new(data_dir).node_certificate_path();
+    let reason = format!(
+        "{} contains node data, but {} and {} are missing; restore both files, or start with an \
+         empty data directory to create a new node",
+        data_dir.display(),
+        identity.display(),
+        node.display()
+    );
+    Err(StartError::with_message("node identity is missing", reason))
+}
+
+/// Makes the private key files accessible only to their owner, in case copying the data directory
+/// changed their permissions.
+fn restrict_key_permissions(key_dir: &KeyDir) -> Result<(), StartError> {
+    for file in
+        [key_dir.node_certificate_path(), key_dir.ca_key_path()].iter().filter(|file| file.exists())
+    {
+        restrict_to_owner(file).map_err(|error| {
+            let context = format!(
+                "cannot restrict the permissions of {}, which other users can read",
+                file.display()
+            );
+            StartError::new(&context, &error)
+        })?;
+    }
+    Ok(())
+}
+
+/// Checks that the node does not accept plaintext connections if its stored system state has
+/// authentication enabled.
+pub(super) fn check_tls_required_if_auth_enabled(node: &Node) -> Result<(), StartError> {
+    if node.tls.is_required() {
+        return Ok(());
+    }
+    // Ignore a failure to read the system state. This does not bypass the check, because the same
+    // failure stops the node later in startup, before it joins the cluster.
+    let state = load_system_state(&node.local.store).ok().flatten();
+    match state.is_some_and(|state| state.access().is_enforced()) {
+        true => Err(plaintext_not_allowed_error(&node.config)),
+        false => Ok(()),
+    }
+}
+
+fn plaintext_not_allowed_error(config: &Config) -> StartError {
+    let remedy = match &config.tls.cert {
+        Some(_) => "start the node without --tls optional".to_owned(),
+        None => format!(
+            "the node has no certificate; restore {}, pass --tls-cert if the cluster uses your \
+             own certificates, or start with an empty data directory and --join-token (run \
+             `coterie cluster token` on a member to create one)",
+            KeyDir::new(&config.data_dir).node_certificate_path().display()
+        ),
+    };
+    StartError::with_message("plaintext connections are not allowed in a secure cluster", remedy)
+}
+
+/// Returns a warning if the node has no certificate and listens on a non-loopback address.
+pub(super) fn plaintext_exposure_warning(config: &Config) -> Option<String> {
+    let is_exposed = config.tls.cert.is_none() && listens_on_non_loopback_address(config);
+    is_exposed.then(|| {
+        "node accepts plaintext connections from the network: anyone who can reach its ports can \
+         read and change all data (see docs/how-to/secure-a-cluster.md)"
+            .to_owned()
+    })
+}
+
+fn listens_on_non_loopback_address(config: &Config) -> bool {
+    !(config.listen.ip().is_loopback() && config.peer_listen.ip().is_loopback())
+}
+
+/// Chooses whether a new node runs in plaintext, creates a CA, or enrolls with a join token. A node
+/// that is reachable from the network must use TLS unless `--insecure` is set.
+fn choose_enrollment_mode(config: &Config) -> Result<EnrollmentMode, String> {
+    let EnrollmentOptions { secure, insecure, join_token, join_token_file, .. } =
+        &config.enrollment;
+    let must_be_secure = *secure || (listens_on_non_loopback_address(config) && !insecure);
+    // With `--insecure`, ignore the join token file. A plaintext cluster never writes that file, so
+    // the node would wait for it forever.
+    let has_token = join_token.is_some() || (join_token_file.is_some() && !insecure);
+    match (has_token, must_be_secure) {
+        (true, _) => Ok(EnrollmentMode::Join),
+        (false, false) => Ok(EnrollmentMode::Plaintext),
+        (false, true) if config.seeds.is_empty() => Ok(EnrollmentMode::Bootstrap),
+        (false, true) => Err(format!(
+            "joining with --seeds={} would send plaintext over the network; use --join-token \
+             instead (run `coterie cluster token` on a member to create one), pass --tls-cert if \
+             the cluster uses your own certificates, or add --insecure",
+            config.seeds.join(",")
+        )),
+    }
+}
+
+type BoxError = Box<dyn std::error::Error + Send + Sync>;
+
+/// Creates the cluster's CA and issues this node's certificate.
+fn bootstrap_ca(
+    key_dir: &KeyDir,
+    cluster: ClusterId,
+    node: NodeId,
+    config: &Config,
+) -> Result<(), BoxError> {
+    let ca = CertificateAuthority::generate(cluster)?;
+    key_dir.store_ca(&ca)?;
+    let (key, request) = PendingKey::generate(node, config.certificate_addresses(), Vec::new())?;
+    let mut issued = ca.issue_certificate(&request)?;
+    issued.certificate += &ca.certificate;
+    key_dir.store_certificate(&issued, &key)?;
+    Ok(())
+}
+
+/// Returns the retry delay after `rejections` consecutive rejected requests. The delay grows
+/// because each rejection adds a line to the audit log of the member that rejected the request.
+fn enrollment_backoff(base: Duration, rejections: u32) -> Duration {
+    (base * (1_u32 << (rejections / REJECTIONS_PER_BACKOFF_STEP).min(6))).min(MAX_RETRY_INTERVAL)
+}
+
+/// Requests a node certificate from the cluster's members with a join token, retrying until one of
+/// them issues it.
+///
+/// If the token was given with `--join-token`, this fails when all members reject it. If the token
+/// comes from a file, it keeps retrying and reads the file again each time, because the file may be
+/// replaced.
+async fn enroll_with_retries(
+    key_dir: &KeyDir,
+    node: NodeId,
+    config: &Config,
+) -> Result<(), String> {
+    let EnrollmentOptions { join_token, join_token_file, .. } = &config.enrollment;
+    let mut last_logged = String::new();
+    let mut rejections = 0;
+    loop {
+        let token = match (join_token, join_token_file) {
+            (Some(token), _) => Ok(token.clone()),
+            (None, file) => read_join_token(file.as_deref().unwrap_or(Path::new(""))),
+        };
+        let joined = match token {
+            Ok(token) => enroll_with_token(key_dir, node, config, &token).await,
+            Err(missing) => Err(vec![EnrollError::Unavailable(missing)]),
+        };
+        let Err(errors) = joined else { return Ok(()) };
+        let texts: BTreeSet<String> = errors.iter().map(ToString::to_string).collect();
+        let reason = texts.into_iter().collect::<Vec<_>>().join("; ");
+        let is_rejection = |error: &EnrollError| matches!(error, EnrollError::Rejected(_));
+        // Give up only if every member rejected the token. An unreachable member may know a token
+        // that has not replicated to the others yet.
+        if join_token.is_some() && errors.iter().all(is_rejection) {
+            return Err(reason);
+        }
+        rejections = if errors.iter().any(is_rejection) { rejections + 1 } else { 0 };
+        if reason != last_logged {
+            tracing::info!("cannot join the cluster yet: {reason}");
+            last_logged = reason;
+        }
+        tokio::time::sleep(enrollment_backoff(RETRY_INTERVAL, rejections)).await;
+    }
+}
+
+fn read_join_token(file: &Path) -> Result<String, String> {
+    let read = std::fs::read_to_string(file);
+    read.map_err(|error| format!("waiting for a join token in {}: {error}", file.display()))
+}
+
+/// Requests a certificate from each member listed in the token, until one issues it.
+///
+/// # Errors
+/// Returns the errors from all members.
+async fn enroll_with_token(
+    key_dir: &KeyDir,
+    node: NodeId,
+    config: &Config,
+    token: &str,
+) -> Result<(), Vec<EnrollError>> {
+    let rejected = |reason: String| vec![EnrollError::Rejected(reason)];
+    let unusable = |error: BoxError| rejected(format!("cannot use the join token: {error}"));
+    let token: JoinToken = token.parse().map_err(|error: &str| unusable(error.into()))?;
+    let generated =
+        PendingKey::generate(node, config.certificate_addresses(), token.secret.to_vec());
+    let (key, request) = generated.map_err(|error| unusable(error.into()))?;
+    let tls = pinned_client_config(token.ca_fingerprint).map_err(|error| unusable(error.into()))?;
+    let mut errors = Vec::new();
+    for member in token.members {
+        let connector = Connector::new(Some(Arc::clone(&tls)), Arc::default());
+        match request_certificate(member, connector, &request).await {
+            Ok(issued) => {
+                let stored = key_dir.store_certificate(&issued, &key);
+                return stored
+                    .map_err(|error| rejected(format!("cannot store the certificate: {error}")));
+            }
+            Err(error) => errors.push(error),
+        }
+    }
+    Err(errors)
+}
+
+/// Periodically renews a certificate issued by the cluster's built-in CA, and rotates the CA when
+/// necessary.
+pub(super) async fn run_certificate_renewal(node: Weak<Node>) {
+    let mut last_logged = String::new();
+    let mut failures = 0;
+    while let Some(node) = node.upgrade().filter(|node| node.tls.node_name().is_some()) {
+        let rotated = node.advance_ca_rotation().await;
+        let renewed = node.renew_certificate_if_needed().await.and(rotated);
+        failures = if renewed.is_err() { failures + 1 } else { 0 };
+        if let Err(error) = renewed {
+            let reason = error.to_string();
+            if reason != last_logged {
+                tracing::warn!(%reason, "certificate renewal failed; retrying");
+                last_logged = reason;
+            }
+        }
+        // A new member starts with a provisional certificate that clients do not trust. Until that
+        // certificate has been replaced, check every `RETRY_INTERVAL` instead of every
+        // `RENEWAL_INTERVAL`.
+        let is_trusted = node.tls.local_certificate().names.iter().any(|name| name == NODE_NAME);
+        drop(node);
+        let interval = if is_trusted { RENEWAL_INTERVAL } else { RETRY_INTERVAL };
+        tokio::time::sleep(enrollment_backoff(interval, failures)).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::node::context::env::SystemEnv;
+
+    #[test]
+    fn non_loopback_node_uses_plaintext_only_with_insecure_flag() {
+        let token = || Some("token".to_owned());
+        // Each case lists the listen address, the `--secure` and `--insecure` flags, whether seeds
+        // are set, the join token, and the expected enrollment mode.
+        let cases = [
+            ([127, 0, 0, 1], (false, false), false, None, Ok(EnrollmentMode::Plaintext)),
+            ([127, 0, 0, 1], (false, false), true, None, Ok(EnrollmentMode::Plaintext)),
+            ([127, 0, 0, 1], (true, false), false, None, Ok(EnrollmentMode::Bootstrap)),
+            ([127, 0, 0, 1], (true, false), true, None, Err(())),
+            ([127, 0, 0, 1], (false, false), false, token(), Ok(EnrollmentMode::Join)),
+            ([0, 0, 0, 0], (false, false), false, None, Ok(EnrollmentMode::Bootstrap)),
+            ([10, 0, 0, 1], (false, false), true, None, Err(())),
+            ([10, 0, 0, 1], (false, true), true, None, Ok(EnrollmentMode::Plaintext)),
+            ([10, 0, 0, 1], (false, true), false, None, Ok(EnrollmentMode::Plaintext)),
+            ([10, 0, 0, 1], (false, true), true, token(), Ok(EnrollmentMode::Join)),
+        ];
+        for (ip, (secure, insecure), has_seeds, join_token, expected) in cases {
+            let mut config = Config::default();
+            config.peer_listen.set_ip(ip.into());
+            config.enrollment =
+                EnrollmentOptions { secure, insecure, join_token, ..Default::default() };
+            config.seeds.extend(has_seeds.then(|| "other:7401".to_owned()));
+            let mode = choose_enrollment_mode(&config);
+            if let Err(message) = &mode {
+                assert!(
+                    message.contains("--join-token") && message.contains("--insecure"),
+                    "{message}"
+                );
+            }
+            let warned = plaintext_exposure_warning(&config).is_some();
+            assert_eq!(mode.map_err(|_| ()), expected, "{ip:?} {secure} {insecure}");
+            assert_eq!(warned, !config.peer_listen.ip().is_loopback());
+        }
+    }
+
+    #[test]
+    fn member_of_plaintext_cluster_refuses_to_start_with_secure_flags() {
+        // Each case lists, in order, whether:
+        //
+        // * the node has a certificate from the operator,
+        // * it has a certificate from the cluster's CA,
+        // * it is already a member,
+        // * `--secure` is given,
+        // * a join token is given,
+        // * the node is expected to start.
+        let cases = [
+            ((true, false), false, (true, false), true),
+            ((true, false), true, (true, false), true),
+            ((false, false), true, (true, false), false),
+            ((false, false), true, (false, true), false),
+            ((false, false), true, (false, false), true),
+            ((false, true), true, (true, true), true),
+            ((false, false), false, (true, false), true),
+        ];
+        for ((has_files, is_certified), is_member, (secure, has_token), expected) in cases {
+            let mut config = Config::default();
+            config.tls.cert = has_files.then(|| "node.pem".into());
+            config.enrollment.secure = secure;
+            config.enrollment.join_token = has_token.then(|| "token".to_owned());
+            let result =
+                check_no_secure_flags_on_plaintext_member(&config, is_certified, is_member);
+            let result = result.map_err(|error| error.to_string());
+            assert_eq!(result.is_ok(), expected, "{result:?}");
+        }
+    }
+
+    #[test]
+    fn enrollment_backoff_grows_with_each_rejection() {
+        let delays = [0, 1, 9, 10, 20, 59, u32::MAX]
+            .map(|rejections| enrollment_backoff(RETRY_INTERVAL, rejections));
+        assert_eq!(delays.map(|delay| delay.as_secs()), [1, 1, 1, 2, 4, 32, 60]);
+        assert_eq!(enrollment_backoff(RENEWAL_INTERVAL, u32::MAX), MAX_RETRY_INTERVAL);
+    }
+
+    #[tokio::test]
+    async fn data_directory_without_identity_file_is_rejected() {
+        let data_dir = tempfile::tempdir().expect("create temp dir");
+        let mut config = Config { data_dir: data_dir.path().to_owned(), ..Config::default() };
+        config.enrollment.join_token = Some("none".to_owned());
+        let missing = ["identity.json", "keys/node.pem", "empty data directory"];
+        for (dir, expected) in
+            [(None, &["join token"][..]), (Some(engine_dir::DIR_NAME), &missing[..])]
+        {
+            if let Some(dir) = dir {
+                std::fs::create_dir(data_dir.path().join(dir)).expect("create dir");
+            }
+            let rejected = ensure_certificate(&mut config, None, &SystemEnv::new()).await;
+            let rejected = rejected.expect_err("startup should fail").to_string();
+            assert!(expected.iter().all(|text| rejected.contains(text)), "{rejected}");
+        }
+    }
+
+    #[test]
+    fn insecure_node_ignores_token_file() {
+        let mut config = Config::default();
+        config.enrollment.join_token_file = Some("token".into());
+        assert_eq!(choose_enrollment_mode(&config), Ok(EnrollmentMode::Join));
+        config.enrollment.insecure = true;
+        assert_eq!(choose_enrollment_mode(&config), Ok(EnrollmentMode::Plaintext));
+    }
+}

@@ -1,0 +1,139 @@
+//! Scans the strong partitions that this node leads for values with an expiry.
+//!
+//! A leader expires the values in its [`ExpiryIndex`](crate::protocol::group::expiry::ExpiryIndex)
+//! on time. That index lacks rows that the node did not apply itself, because they predate its
+//! start or arrived in a snapshot. A partition is therefore scanned the first time this node leads
+//! it after a start or a snapshot, not on every leader change.
+//!
+//! If there are very many expiries, the index keeps only the earliest ones. The partition is
+//! scanned again when the first omitted expiry is reached.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::config::Limits;
+use crate::node::context::env::run_blocking;
+use crate::node::raft::gateway::DriverEvent;
+use crate::node::raft::startup::GroupHandles;
+use crate::node::raft::strong::StrongKeyspaceCoordinator;
+use crate::node::replica::ownership_check::OwnershipCheckedReplica;
+use crate::protocol::group::command::Action;
+use crate::protocol::group::expiry::{ExpiryEntry, ExpiryScanEvent};
+use crate::protocol::kv::{Operation, Request, RequestOptions};
+use crate::protocol::message::TrafficClass;
+use crate::protocol::system::keyspace::Mode;
+use crate::types::{GroupId, Key, Record};
+
+/// How often to check for partitions that need an expiry scan. The list of such partitions comes
+/// from the Raft driver's statistics, which can be up to half a second old.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The backoff after a scan fails to read rows.
+const ERROR_BACKOFF: Duration = Duration::from_secs(10);
+
+/// The number of bytes scanned per blocking task.
+const SLICE_BYTES: usize = 64 << 10;
+
+/// Runs an expiry scan on each partition that needs one, one partition at a time.
+///
+/// After each pass, the task sleeps for at least as long as the pass took. Otherwise it could run
+/// continuously, because partitions with many expiring values need another scan immediately.
+pub(crate) async fn run(gate: Arc<OwnershipCheckedReplica>, groups: GroupHandles) {
+    let env = &gate.env;
+    let gateway = &groups.gateway;
+    loop {
+        let started = env.now();
+        for group in gateway.stats().needs_expiry_scan {
+            // Leadership may have changed while earlier partitions were scanned.
+            if gateway.known_leader_of(group) != Some(gate.local_id) {
+                continue;
+            }
+            // Report the start of the scan to the Raft driver before reading any rows. If a
+            // snapshot is then installed during the scan, it triggers another scan.
+            gateway.push_event(DriverEvent::ExpiryScan(group, ExpiryScanEvent::Started));
+            if !scan_partition(&gate, &groups, group).await {
+                gateway.push_event(DriverEvent::ExpiryScan(group, ExpiryScanEvent::Failed));
+                env.sleep_until(env.now() + ERROR_BACKOFF).await;
+            }
+        }
+        let now = env.now();
+        env.sleep_until(now + POLL_INTERVAL.max(now.since(started))).await;
+    }
+}
+
+/// Scans one partition. Returns false if some rows could not be read.
+async fn scan_partition(
+    gate: &OwnershipCheckedReplica,
+    groups: &GroupHandles,
+    group: GroupId,
+) -> bool {
+    let Some(state) = groups.gateway.durable_system_state() else { return false };
+    let topology = gate.topology.load();
+    let limits = Limits::default();
+    let client = &*groups.client;
+    let clock = &*gate.replica.clock;
+    let timeout = limits.request_timeout;
+    let report = |found| {
+        groups.gateway.push_event(DriverEvent::ExpiryScan(group, ExpiryScanEvent::Found(found)))
+    };
+    for keyspace in state.keyspaces().filter(|keyspace| keyspace.mode == Mode::Strong) {
+        let strong = StrongKeyspaceCoordinator {
+            client,
+            clock,
+            limits: &limits,
+            timeout,
+            ring: &topology.ring,
+            keyspace,
+        };
+        let partition_key = (keyspace.id, group.partition());
+        let mut after = None::<Key>;
+        loop {
+            gate.replica.admission.wait_until_admitted(TrafficClass::AntiEntropy).await;
+            let store = Arc::clone(&gate.replica.store);
+            let from = after.take();
+            let scan = move || store.scan(partition_key, from.as_ref(), SLICE_BYTES);
+            let page = match run_blocking(&*gate.env, scan).await {
+                Ok(page) => page,
+                Err(error) => {
+                    tracing::warn!(%group, %error, "cannot read a partition's rows to find values with a TTL, so their \
+                         cleanup is delayed; retrying");
+                    return false;
+                }
+            };
+            let expiry = |(key, record): &(Key, Record)| {
+                let expiry = record.expires_at.filter(|_| record.value.is_some())?;
+                Some((expiry, keyspace.id, key.clone()))
+            };
+            let now_ms = clock.corrected_wall_ms();
+            let (expired, upcoming): (Vec<ExpiryEntry>, Vec<ExpiryEntry>) =
+                page.rows.iter().filter_map(expiry).partition(|(expiry, ..)| expiry.0 <= now_ms);
+            if !upcoming.is_empty() {
+                report(upcoming);
+            }
+            // There may be very many values that have already expired, so replace them with
+            // tombstones here, one page at a time. If that fails, add them to the leader's expiry
+            // index, which expires them later.
+            if !expire_values(&strong, &expired).await {
+                report(expired);
+            }
+            after = page.rows.last().map(|(key, _)| key.clone());
+            if page.done || after.is_none() {
+                break;
+            }
+        }
+    }
+    true
+}
+
+/// Replaces expired values with tombstones, and returns whether that succeeded. This goes through
+/// the Raft log, so all replicas expire the same values.
+async fn expire_values(strong: &StrongKeyspaceCoordinator<'_>, expired: &[ExpiryEntry]) -> bool {
+    let Some((_, _, key)) = expired.first() else { return true };
+    let key = key.clone();
+    let options = RequestOptions::default();
+    // Any operation on an expired value replaces it with a tombstone. Use a read rather than a
+    // delete: if the key has been overwritten since the scan, it must keep its new value.
+    let to_read = |(_, _, key): &ExpiryEntry| (key.clone(), Action::Read);
+    let operation = Operation::Transact(expired.iter().map(to_read).collect());
+    strong.serve(Request { key, operation, options }).await.is_ok()
+}

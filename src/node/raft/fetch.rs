@@ -1,0 +1,294 @@
+//! Offloads a Raft replica's disk reads, so that they do not block its driver.
+//!
+//! Many groups share one driver task, and a read from the storage engine can block for the duration
+//! of a segment flush ([`crate::node::context::blocking_reads`]). Whenever engine reads may block,
+//! data is fetched on the blocking pool unless the memtables can serve it. This applies to rows for
+//! commands, rows for client reads and listings, and snapshot pages. The driver keeps running. A
+//! group waits only if its next command needs a missing row.
+//!
+//! If a group applies rows during a fetch, they stay in its overlay (the in-memory map of recently
+//! applied rows) until the fetch completes. The overlay and the fetched rows together therefore
+//! always give the current state, no matter when the store was read.
+
+use std::collections::BTreeMap;
+
+use crate::node::raft::pending::{PendingRead, ReadTarget};
+use crate::node::replica::group_rows::GroupError;
+use crate::node::replica::value_budget::ValueBudget;
+use crate::protocol::message::{ListPage, ListRange};
+use crate::storage::store::{Store, StoreError};
+use crate::types::{
+    GroupId, Key, KeyspaceId, KeyspacePartition, PartitionId, Record, ReplicaId, Revision,
+};
+
+/// A row read from the store. An error means that the row is corrupt.
+type FetchedRow = Result<Option<Record>, StoreError>;
+
+/// Maximum total size of the values that are kept in memory when rows are fetched from disk for
+/// unapplied Raft commands.
+pub(super) const MAX_FETCHED_BYTES: usize = 256 << 10;
+
+/// The distinct keys whose rows must be read from disk for committed but unapplied Raft commands,
+/// in command order.
+#[derive(Default)]
+pub(crate) struct KeysToFetch {
+    /// The keys that the next command to be applied needs.
+    pub(crate) next: Vec<(KeyspaceId, Key)>,
+    /// The keys that the commands after the next one need. Their rows are prefetched as far as the
+    /// size limit allows.
+    pub(crate) later: Vec<(KeyspaceId, Key)>,
+}
+
+/// The rows that were fetched for unapplied commands.
+#[derive(Debug, Default)]
+pub(crate) struct FetchedRows {
+    rows: BTreeMap<(KeyspaceId, Key), FetchedRow>,
+    /// Whether some rows that the next command needs were discarded, because `MAX_FETCHED_BYTES`
+    /// was reached.
+    ///
+    /// Reading the discarded rows has loaded them into the storage engine's cache, where the
+    /// command finds them. The size limit bounds memory use when many groups hold fetched rows at
+    /// the same time.
+    is_truncated: bool,
+}
+
+/// A disk read to run on the blocking pool for one replica.
+pub(crate) struct RowFetch {
+    pub(crate) group: GroupId,
+    pub(crate) replica: ReplicaId,
+    pub(crate) request: FetchRequest,
+}
+
+/// The rows that a Raft replica needs to have read from disk.
+pub(crate) enum FetchRequest {
+    /// The rows that the next commands need.
+    Rows(FetchStartState, KeysToFetch),
+    /// The key or range of a client read.
+    Read(FetchStartState, PendingRead),
+}
+
+/// The state of a Raft replica at the time when it started reading rows from disk in the
+/// background.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct FetchStartState {
+    /// The number of snapshots that the replica had installed when the disk read started. If the
+    /// number has changed by the time the read completes, its result is obsolete.
+    pub(crate) snapshots_installed: u64,
+    /// The highest revision whose row changes were in the store when the disk read started. The
+    /// read may miss rows with higher revisions.
+    pub(crate) stored_revision: Revision,
+}
+
+/// The result of a [`RowFetch`].
+pub(crate) struct FetchResult {
+    pub(crate) group: GroupId,
+    pub(crate) replica: ReplicaId,
+    pub(crate) data: FetchedData,
+}
+
+/// The data that a background disk read returned, for either Raft commands or a client read.
+pub(crate) enum FetchedData {
+    Rows(FetchStartState, Result<FetchedRows, StoreError>),
+    /// The rows read from disk for a client read. The page has at most one row if the client read a
+    /// single key.
+    Read(FetchStartState, PendingRead, Result<ListPage, GroupError>),
+}
+
+impl RowFetch {
+    /// Performs the read. Blocks on the disk.
+    pub(crate) fn run(self, store: &Store, values: &ValueBudget) -> FetchResult {
+        let RowFetch { group, replica, request } = self;
+        let partition = group.partition();
+        let data = match request {
+            FetchRequest::Rows(start, keys) => {
+                FetchedData::Rows(start, keys.read_rows_from_store(store, partition))
+            }
+            FetchRequest::Read(start, read) => {
+                let partition_key = (read.keyspace, partition);
+                let page = || match &read.target {
+                    ReadTarget::Key(key) => {
+                        let record = store.read_monotonic(partition_key, key)?;
+                        let record = record
+                            .map(|stored_record| values.track_record(stored_record))
+                            .transpose()?;
+                        let row = record.map(|record| (key.clone(), record));
+                        Ok(ListPage { rows: row.into_iter().collect(), reached: None })
+                    }
+                    ReadTarget::Range(range) => Ok(read_page(store, partition_key, range)?),
+                };
+                let page = page();
+                FetchedData::Read(start, read, page)
+            }
+        };
+        FetchResult { group, replica, data }
+    }
+}
+
+impl KeysToFetch {
+    fn read_rows_from_store(
+        self,
+        store: &Store,
+        partition: PartitionId,
+    ) -> Result<FetchedRows, StoreError> {
+        let mut fetched = FetchedRows::default();
+        let mut bytes = 0;
+        let required = self.next.len();
+        // Read all keys of the next command, and prefetch for later commands until the size limit
+        // is reached.
+        for (index, (keyspace, key)) in self.next.into_iter().chain(self.later).enumerate() {
+            let is_full = bytes >= MAX_FETCHED_BYTES;
+            if is_full && index >= required {
+                break;
+            }
+            let row = match store.read_monotonic((keyspace, partition), &key) {
+                Err(error) if !error.is_corruption() => return Err(error),
+                // Keep a corruption error, so that it surfaces in the command that needs the row.
+                row => row,
+            };
+            fetched.is_truncated = is_full;
+            if !is_full {
+                let value = row.as_ref().ok().and_then(|row| row.as_ref()?.value.as_ref());
+                bytes += value.map_or(0, |value| value.len());
+                fetched.rows.insert((keyspace, key), row);
+            }
+        }
+        Ok(fetched)
+    }
+}
+
+/// Tracks a Raft replica's background disk reads (fetches), and holds the rows fetched for the
+/// replica's next commands.
+///
+/// Invariant: if a row was not yet in the store when a fetch started, the replica keeps that row in
+/// its overlay of recently applied rows. It does so for as long as the fetch is in flight or the
+/// fetched rows are held.
+#[derive(Debug, Default)]
+pub(crate) struct FetchTracker {
+    snapshots_installed: u64,
+    /// The number of background disk reads in flight, including those whose results are obsolete
+    /// because a snapshot was installed.
+    in_flight: usize,
+    /// Reference counts that keep rows in the overlay (the in-memory map of recently applied rows).
+    /// Each key is the state at which some fetches started. The value counts how many of those
+    /// fetches are still active. A fetch is active as long as it is in flight or its rows are held.
+    pins: BTreeMap<FetchStartState, usize>,
+    /// Whether a fetch for the next commands is in flight.
+    command_fetch_in_flight: bool,
+    fetched: Option<(FetchStartState, FetchedRows)>,
+}
+
+impl FetchTracker {
+    /// Registers the start of a background disk read. `stored_revision` is the highest revision
+    /// whose row changes are in the store.
+    pub(super) fn start_fetch(&mut self, stored_revision: Revision) -> FetchStartState {
+        let start =
+            FetchStartState { snapshots_installed: self.snapshots_installed, stored_revision };
+        self.in_flight += 1;
+        *self.pins.entry(start).or_default() += 1;
+        start
+    }
+
+    /// Registers the start of a background disk read of the rows that the next commands need.
+    /// Returns `None` if such a read is already in flight.
+    pub(super) fn start_command_fetch(
+        &mut self,
+        stored_revision: Revision,
+    ) -> Option<FetchStartState> {
+        (!std::mem::replace(&mut self.command_fetch_in_flight, true))
+            .then(|| self.start_fetch(stored_revision))
+    }
+
+    /// Registers the end of a fetch. Returns `false` if a snapshot has made its result obsolete.
+    pub(super) fn finish_fetch(&mut self, start: FetchStartState) -> bool {
+        self.in_flight -= 1;
+        self.unpin_revision(start);
+        start.snapshots_installed == self.snapshots_installed
+    }
+
+    /// Registers the end of a fetch for the next commands, and holds its rows until
+    /// [`FetchTracker::clear_fetched_rows`]. `fetched` is `None` if the read failed or its result
+    /// is unusable.
+    pub(super) fn finish_command_fetch(
+        &mut self,
+        start: FetchStartState,
+        fetched: Option<FetchedRows>,
+    ) {
+        self.in_flight -= 1;
+        let is_current = start.snapshots_installed == self.snapshots_installed;
+        if is_current {
+            self.command_fetch_in_flight = false;
+        }
+        match fetched.filter(|_| is_current) {
+            Some(fetched) => self.fetched = Some((start, fetched)),
+            None => self.unpin_revision(start),
+        }
+    }
+
+    /// Marks all fetches in flight as obsolete, because a snapshot has replaced the replica's rows.
+    pub(super) fn on_snapshot_installed(&mut self) {
+        let snapshots_installed = self.snapshots_installed + 1;
+        let in_flight = self.in_flight;
+        *self = FetchTracker { snapshots_installed, in_flight, ..FetchTracker::default() };
+    }
+
+    pub(super) fn fetched_row(&self, keyspace: KeyspaceId, key: &Key) -> Option<&FetchedRow> {
+        self.fetched.as_ref()?.1.rows.get(&(keyspace, key.clone()))
+    }
+
+    /// Returns whether the size limit kept the last fetch from holding all rows that the next
+    /// command needs. If so, the command must read the missing rows directly from the store.
+    pub(super) fn is_last_fetch_truncated(&self) -> bool {
+        self.fetched.as_ref().is_some_and(|(_, fetched)| fetched.is_truncated)
+    }
+
+    pub(super) fn clear_fetched_rows(&mut self) {
+        if let Some((start, _)) = self.fetched.take() {
+            self.unpin_revision(start);
+        }
+    }
+
+    fn unpin_revision(&mut self, start: FetchStartState) {
+        if let Some(count) = self.pins.get_mut(&start) {
+            *count -= 1;
+            if *count == 0 {
+                self.pins.remove(&start);
+            }
+        }
+    }
+
+    /// Returns the highest revision that was in the store when the oldest active fetch started, or
+    /// `None` if no fetch is in flight and no fetched rows are held.
+    ///
+    /// That fetch may have missed rows with higher revisions, so the overlay of recently applied
+    /// rows must keep them.
+    pub(super) fn oldest_pinned_revision(&self) -> Option<Revision> {
+        self.pins.keys().next().map(|start| start.stored_revision)
+    }
+
+    pub(super) fn in_flight_count(&self) -> usize {
+        self.in_flight
+    }
+}
+
+/// Reads one page of a list request from the store.
+pub(super) fn read_page(
+    store: &Store,
+    partition_key: KeyspacePartition,
+    range: &ListRange,
+) -> Result<ListPage, StoreError> {
+    // Read the values even for a keys-only request, because in a strong keyspace the stored values
+    // also hold each row's metadata.
+    let bounded = ListRange {
+        max_rows: range.max_rows.min(MAX_PAGE_ROWS),
+        max_bytes: range.max_bytes.min(MAX_PAGE_BYTES),
+        keys_only: false,
+        ..range.clone()
+    };
+    store.list_monotonic(partition_key, &bounded)
+}
+
+/// Maximum number of rows per page of a list request. Reading this many rows takes about one
+/// millisecond.
+const MAX_PAGE_ROWS: u32 = 256;
+
+const MAX_PAGE_BYTES: u32 = 64 << 10;

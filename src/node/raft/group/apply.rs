@@ -1,0 +1,318 @@
+//! Applies committed entries and serves reads without blocking. Rows that would need a blocking
+//! disk read are fetched first.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+
+use crate::node::context::observer::AppliedEntry;
+use crate::node::raft::batch::AppliedChanges;
+use crate::node::raft::fetch::{FetchRequest, FetchedData, KeysToFetch, RowFetch, read_page};
+use crate::node::raft::group::{GroupReplica, StepEffects};
+use crate::node::raft::overlay::GroupRows;
+use crate::node::raft::pending::{GroupResult, PendingRead, ReadTarget, Requester};
+use crate::node::replica::group_rows::GroupError;
+use crate::node::replica::value_budget::ValueBudget;
+use crate::protocol::group::apply_batch::ApplyBatch;
+use crate::protocol::message::{ForwardRejection, GroupResponse, ListPage};
+use crate::protocol::raft::entry::Entry;
+use crate::storage::store::Store;
+use crate::types::{GroupId, LogIndex, Record, Revision, Row};
+
+/// Maximum number of unapplied entries whose rows are fetched together.
+const MAX_PREFETCH_ENTRIES: usize = 256;
+
+/// The index and revision of the last applied entry.
+type AppliedPosition = (LogIndex, Revision);
+
+impl GroupReplica {
+    /// Applies committed entries in order, and adds their changes to the WAL batch.
+    ///
+    /// Stops early if the apply budget is exhausted or a row must be fetched.
+    pub(super) fn apply_committed_entries(
+        &mut self,
+        store: &Store,
+        effects: &mut StepEffects,
+    ) -> Result<(), GroupError> {
+        let mut changes = ApplyBatch::default();
+        let mut changes_bytes = 0;
+        let mut result = Ok(());
+        loop {
+            // Start a new WAL record before this one grows too large.
+            if changes_bytes >= effects.max_record_bytes / 2 {
+                let bytes = std::mem::take(&mut changes_bytes);
+                self.add_changes_to_wal_batch(std::mem::take(&mut changes), bytes, effects);
+            }
+            let Some(entry) = self.backlog.entries.front() else { break };
+            if effects.apply_budget_bytes == Some(0) && self.id != GroupId::SYSTEM {
+                effects.is_throttled = true;
+                break;
+            }
+            let overlay = &self.overlay;
+            let fetches = &self.fetches;
+            let rows = GroupRows { store, overlay, fetches, partition: self.id.partition() };
+            match self.machine.apply(entry, &rows) {
+                Ok((reply, rows)) => {
+                    if let Some(observed) = &mut effects.observed {
+                        observed.push(AppliedEntry { entry: entry.clone(), reply: reply.clone() });
+                    }
+                    let response =
+                        self.build_proposal_response(entry, reply, &rows, &effects.values);
+                    if !rows.is_empty() {
+                        effects.applied.push((self.id, entry.index, rows.clone()));
+                    }
+                    self.overlay.insert_rows(&rows);
+                    self.expiry_index.on_applied(entry.position(), &rows);
+                    let bytes = rows.iter().map(Row::cost_bytes).sum::<usize>();
+                    changes_bytes += bytes;
+                    effects.apply_budget_bytes =
+                        effects.apply_budget_bytes.map(|budget| budget.saturating_sub(bytes));
+                    changes.add_rows(rows);
+                    let position = entry.position();
+                    effects.responses.extend(self.pending.on_entry_applied(position, response));
+                    self.backlog.pop();
+                    if self.fetches.is_last_fetch_truncated() {
+                        self.fetches.clear_fetched_rows();
+                    }
+                }
+                Err(GroupError::NeedsPrefetch) => {
+                    // Discard the rows fetched earlier, and fetch them again together with the
+                    // missing ones. Otherwise the command might never have all of its rows in
+                    // memory at the same time.
+                    self.fetches.clear_fetched_rows();
+                    self.start_fetching_rows(store, effects);
+                    break;
+                }
+                Err(error) => {
+                    self.corrupt |= error.is_corruption();
+                    result = Err(error);
+                    break;
+                }
+            }
+        }
+        // If the group stopped because its apply budget ran out, keep the fetched rows for the
+        // remaining entries. Otherwise the group might have to fetch the same rows again each time
+        // it resumes.
+        if !effects.is_throttled {
+            self.fetches.clear_fetched_rows();
+        }
+        self.trim_overlay();
+        self.add_changes_to_wal_batch(changes, changes_bytes, effects);
+        result
+    }
+
+    /// Builds the response for the client that proposed `entry`, and charges it to the memory limit
+    /// for values in responses.
+    ///
+    /// If the response exceeds that limit, the result depends on whether the entry changed any
+    /// rows. An entry that changed nothing is reported as overloaded, which is safe to retry. An
+    /// entry that changed rows is reported with an unknown outcome.
+    fn build_proposal_response(
+        &self,
+        entry: &Entry,
+        reply: Option<Bytes>,
+        changed: &[Row],
+        values: &ValueBudget,
+    ) -> GroupResult {
+        let has_requester = self.pending.proposals.contains_key(&entry.position());
+        let reply = reply.filter(|_| has_requester).ok_or(ForwardRejection::Unknown)?;
+        let held = match changed {
+            _ if self.id == GroupId::SYSTEM => Ok(reply),
+            [] => values.track_value(reply).or(Err(ForwardRejection::Overloaded)),
+            _ => values.track_write_reply(reply).or(Err(ForwardRejection::Unknown)),
+        };
+        held.map(GroupResponse::Proposed)
+    }
+
+    /// Starts fetching the rows that the next commands need.
+    fn start_fetching_rows(&mut self, store: &Store, effects: &mut StepEffects) {
+        let rows = self.row_view(store);
+        let mut seen = BTreeSet::new();
+        let mut missing = KeysToFetch::default();
+        for (index, entry) in self.backlog.entries.iter().take(MAX_PREFETCH_ENTRIES).enumerate() {
+            let keys =
+                self.machine.keys_read_by(entry).into_iter().filter(|key| seen.insert(key.clone()));
+            // Skip corrupt rows here. The error surfaces when the command is applied.
+            let keys = keys
+                .filter(|(keyspace, key)| matches!(rows.try_read_record(*keyspace, key), Ok(None)));
+            if index == 0 { &mut missing.next } else { &mut missing.later }.extend(keys);
+        }
+        if let Some(start) = self.fetches.start_command_fetch(self.overlay.published) {
+            let group = self.id;
+            let replica = self.replica;
+            effects.fetches.push(RowFetch {
+                group,
+                replica,
+                request: FetchRequest::Rows(start, missing),
+            });
+        }
+    }
+
+    /// Adds changes and the new applied state to the WAL batch, if any entry was applied since the
+    /// last call.
+    fn add_changes_to_wal_batch(
+        &mut self,
+        changes: ApplyBatch,
+        bytes: usize,
+        effects: &mut StepEffects,
+    ) {
+        let (applied, revision) = self.applied_position();
+        if applied <= self.logged {
+            return;
+        }
+        self.logged = applied;
+        let group = self.id;
+        let applied_row = self.machine.applied_state().to_row();
+        let applied_changes =
+            AppliedChanges { group, applied, revision, changes, bytes, applied_row };
+        effects.batch.add_applied_changes(applied_changes, effects.max_record_bytes);
+    }
+
+    fn applied_position(&self) -> AppliedPosition {
+        let applied = self.machine.applied_state();
+        (applied.position.index, applied.revision)
+    }
+
+    /// Serves the pending reads whose read index has been applied.
+    pub(super) fn serve_reads(
+        &mut self,
+        store: &Store,
+        effects: &mut StepEffects,
+    ) -> Result<(), GroupError> {
+        let applied = self.applied_position();
+        let mut result = Ok(());
+        for read in self.pending.take_ready_reads(applied.0) {
+            match try_serve_read(&self.row_view(store), &read, applied, &effects.values) {
+                Ok(response) => effects.responses.push((read.requester, Ok(response))),
+                Err(GroupError::NeedsPrefetch) => {
+                    let start = self.fetches.start_fetch(self.overlay.published);
+                    let group = self.id;
+                    let replica = self.replica;
+                    let request = FetchRequest::Read(start, read);
+                    effects.fetches.push(RowFetch { group, replica, request });
+                }
+                Err(GroupError::OverBudget(_)) => {
+                    effects.responses.push((read.requester, Err(ForwardRejection::Overloaded)));
+                }
+                Err(error) => {
+                    self.corrupt |= error.is_corruption();
+                    result = Err(error);
+                    effects.responses.push((read.requester, Err(ForwardRejection::Storage)));
+                }
+            }
+        }
+        result
+    }
+
+    /// Handles a completed fetch. Returns the response if the fetch was for a client read.
+    pub(crate) fn on_fetch_completed(
+        &mut self,
+        data: FetchedData,
+    ) -> Option<(Requester, GroupResult)> {
+        let response = match data {
+            FetchedData::Rows(start, fetched) => {
+                if let Err(error) = &fetched {
+                    // The commands that need these rows are retried on the group's next event.
+                    tracing::error!(group = %self.id, %error,
+                        "cannot apply committed Raft entries because the rows that they change \
+                         cannot be read; will retry");
+                }
+                let is_usable = !self.installing && !self.finishing_snapshot;
+                self.fetches.finish_command_fetch(start, fetched.ok().filter(|_| is_usable));
+                None
+            }
+            FetchedData::Read(start, read, page) => {
+                if self.fetches.finish_fetch(start) && !self.installing {
+                    Some(self.complete_read(read, page))
+                } else {
+                    // A snapshot was or is being installed, so the fetched rows may be
+                    // inconsistent. Queue the read again.
+                    self.pending.queue_read_until_applied(LogIndex(0), read);
+                    None
+                }
+            }
+        };
+        self.trim_overlay();
+        response
+    }
+
+    /// Removes rows from the overlay (the recently applied rows) once the store has them. A row is
+    /// kept if a background disk read may have missed it.
+    pub(super) fn trim_overlay(&mut self) {
+        self.overlay.remove_rows_already_in_store(self.fetches.oldest_pinned_revision());
+    }
+
+    /// Completes a client read whose rows were fetched from disk. Recently applied rows in the
+    /// overlay take precedence over the fetched rows.
+    fn complete_read(
+        &mut self,
+        read: PendingRead,
+        page: Result<ListPage, GroupError>,
+    ) -> (Requester, GroupResult) {
+        let PendingRead { keyspace, target, requester } = read;
+        let applied = self.applied_position();
+        let response = page.and_then(|mut page| match target {
+            ReadTarget::Key(key) => {
+                let stored = page.rows.pop().map(|(_, record)| record);
+                Ok(build_point_read_response(
+                    self.overlay.get(keyspace, &key).cloned().or(stored),
+                    applied,
+                ))
+            }
+            ReadTarget::Range(range) => {
+                Ok(self.overlay.merge_into_list_page(keyspace, &range, page, applied.1)?)
+            }
+        });
+        let response = response.map_err(|error| {
+            if let GroupError::OverBudget(_) = error {
+                return ForwardRejection::Overloaded;
+            }
+            self.corrupt |= error.is_corruption();
+            tracing::error!(group = %self.id, %error, "failed to read rows for a client request");
+            ForwardRejection::Storage
+        });
+        (requester, response)
+    }
+}
+
+/// Builds the response to a point read. The value is omitted if it has expired by the group's
+/// clock.
+fn build_point_read_response(
+    record: Option<Record>,
+    last_applied: AppliedPosition,
+) -> GroupResponse {
+    let (applied, revision) = last_applied;
+    let record = record.map(|record| match record.is_expired(revision.wall_ms()) {
+        true => Record { value: None, ..record },
+        false => record,
+    });
+    GroupResponse::Read { record, applied }
+}
+
+/// Serves a client read without blocking. Fails with [`GroupError::NeedsPrefetch`] if the rows must
+/// first be read from disk in the background.
+fn try_serve_read(
+    rows: &GroupRows<'_>,
+    read: &PendingRead,
+    applied: AppliedPosition,
+    values: &ValueBudget,
+) -> Result<GroupResponse, GroupError> {
+    match &read.target {
+        ReadTarget::Key(key) => {
+            let record = rows.try_read_record(read.keyspace, key)?;
+            let record = record.ok_or(GroupError::NeedsPrefetch)?;
+            Ok(build_point_read_response(
+                record.map(|record| values.track_record(record)).transpose()?,
+                applied,
+            ))
+        }
+        ReadTarget::Range(_) if rows.store.is_dirty() => Err(GroupError::NeedsPrefetch),
+        ReadTarget::Range(range) => {
+            let page = read_page(rows.store, (read.keyspace, rows.partition), range)?;
+            Ok(rows.overlay.merge_into_list_page(read.keyspace, range, page, applied.1)?)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,500 @@
+//! Tests of how a single Raft replica applies commands and serves reads. In these tests, storage
+//! engine reads may block, so rows must be fetched in the background.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use tokio::sync::oneshot;
+
+use super::*;
+use crate::net::budget::ByteBudget;
+use crate::node::raft::fetch::{FetchResult, MAX_FETCHED_BYTES};
+use crate::node::raft::open::initial_state_for_new_replica;
+use crate::protocol::group::command::{Action, Command, Operation, Precondition, TxnOp};
+use crate::protocol::group::expiry::ExpiryScanEvent;
+use crate::protocol::message::ListRange;
+use crate::protocol::raft::RaftOptions;
+use crate::protocol::raft::membership::Membership;
+use crate::storage::memory::{MemoryDisk, MemoryEngine};
+use crate::storage::wal::WalRecord;
+use crate::types::{Expiry, GroupId, Key, KeyspaceId, Lsn, Moment, NodeId, ReplicaId, Timestamp};
+
+const KEYSPACE: KeyspaceId = KeyspaceId(4);
+
+/// A replica that is the only voter of its Raft group. The test controls when its background row
+/// reads (fetches) run, and when its applied changes are written to the store.
+struct TestReplica {
+    store: Store,
+    group: GroupReplica,
+    fetches: Vec<RowFetch>,
+    unpublished: Vec<(AppliedChanges, Vec<Row>)>,
+    lsn: u64,
+    values: ValueBudget,
+    responses: Vec<GroupResult>,
+}
+
+impl TestReplica {
+    fn new() -> TestReplica {
+        let engine = MemoryEngine::open(MemoryDisk::new());
+        let store = Store::new(Arc::new(engine)).unwrap();
+        store.create_keyspace(KEYSPACE).unwrap();
+        let id = GroupId(3);
+        let local_id = ReplicaId(1);
+        let voters = Membership::initial(BTreeMap::from([(local_id, NodeId(1))]));
+        let init = initial_state_for_new_replica(id, local_id, voters, &store).unwrap();
+        let options = RaftOptions {
+            election_ticks: 4,
+            heartbeat_ticks: 1,
+            max_append_bytes: 1 << 20,
+            max_appends_in_flight: 4,
+            max_uncommitted_bytes: 1 << 20,
+            lease_reads: false,
+        };
+        let group = GroupReplica::new(init, options, 1, 0);
+        let (fetches, unpublished, values, responses) = Default::default();
+        let mut replica =
+            TestReplica { store, group, fetches, unpublished, lsn: 0, values, responses };
+        for tick in 1..20 {
+            replica.group.raft.tick(tick);
+            replica.step_and_write_changes();
+        }
+        assert!(replica.group.raft.is_leader());
+        replica
+    }
+
+    /// Steps the group until it is idle, treating every WAL write as immediately durable.
+    fn step_until_idle(&mut self) {
+        loop {
+            let values = self.values.clone();
+            let mut effects =
+                StepEffects { max_record_bytes: 1 << 20, values, ..StepEffects::default() };
+            self.group.handle_ready(&self.store, &mut effects).unwrap();
+            self.responses.extend(effects.responses.into_iter().map(|(_, response)| response));
+            self.fetches.append(&mut effects.fetches);
+            let rows = |record: WalRecord| match record {
+                WalRecord::Rows(rows) => Some(rows.into_iter().map(|(_, row)| row).collect()),
+                _ => None,
+            };
+            let mut batch = effects.batch;
+            batch.finalize();
+            let rows = batch.records.into_iter().filter_map(rows);
+            self.unpublished.extend(batch.applied_changes.into_values().zip(rows));
+            match batch.writers.is_empty() {
+                true => return,
+                false => self.group.raft.advance(),
+            }
+        }
+    }
+
+    /// Writes the applied changes to the store, as if their WAL write had completed.
+    fn write_changes_to_store(&mut self) {
+        for (changes, rows) in std::mem::take(&mut self.unpublished) {
+            self.lsn += 1;
+            let partition = self.group.id.partition();
+            let rows = rows.into_iter().map(|row| (partition, row));
+            self.store.publish_rows(Lsn(self.lsn), rows, Moment(self.lsn));
+            self.group.on_changes_durable(&changes);
+        }
+    }
+
+    fn step_and_write_changes(&mut self) {
+        self.step_until_idle();
+        self.write_changes_to_store();
+    }
+
+    /// Flushes the memtable to the engine. Reading the flushed rows may then block, so the replica
+    /// has to fetch them in the background.
+    fn flush_memtable(&mut self) {
+        assert!(self.store.freeze_memtable());
+        while !self.store.flush_batch(100).unwrap().done {}
+        assert!(self.store.is_dirty());
+    }
+
+    fn propose_append(&mut self, key: &str, tail: &'static str) -> oneshot::Receiver<GroupResult> {
+        self.propose_transaction(&[(key, append_action(tail))])
+    }
+
+    fn propose_transaction(
+        &mut self,
+        operations: &[(&str, Action)],
+    ) -> oneshot::Receiver<GroupResult> {
+        let to_operation = |(key, action): &(&str, Action)| TxnOp {
+            keyspace: KEYSPACE,
+            key: Key::from(*key),
+            action: action.clone(),
+        };
+        self.propose_operation(Operation::Write(operations.iter().map(to_operation).collect()))
+    }
+
+    fn propose_operation(&mut self, operation: Operation) -> oneshot::Receiver<GroupResult> {
+        let timestamp = Timestamp(self.lsn);
+        let max_value_bytes = 1 << 20;
+        let command = Command { timestamp, max_value_bytes, session: None, operation };
+        let (sender, response) = oneshot::channel();
+        assert!(self.group.propose(command.encode(), Requester::Local(sender)).is_none());
+        response
+    }
+
+    fn start_read(&mut self, target: ReadTarget) -> oneshot::Receiver<GroupResult> {
+        let (sender, response) = oneshot::channel();
+        let read = PendingRead { keyspace: KEYSPACE, target, requester: Requester::Local(sender) };
+        let applied = self.group.machine.applied_state().position.index;
+        self.group.pending.queue_read_until_applied(applied, read);
+        self.step_until_idle();
+        response
+    }
+
+    /// Runs all queued fetches against the current store.
+    fn run_fetches(&mut self) -> Vec<FetchResult> {
+        self.fetches.drain(..).map(|fetch| fetch.run(&self.store, &self.values)).collect()
+    }
+
+    /// Passes the results of completed fetches to the group and steps it. Returns the responses to
+    /// the client reads that those fetches completed.
+    fn deliver_fetches(&mut self, fetched: Vec<FetchResult>) -> Vec<GroupResult> {
+        let responses =
+            fetched.into_iter().filter_map(|result| self.group.on_fetch_completed(result.data));
+        let responses = responses.map(|(_, response)| response).collect();
+        self.step_until_idle();
+        responses
+    }
+
+    /// Writes a value of `MAX_FETCHED_BYTES` bytes to each key, so that a single row fills an
+    /// entire fetch.
+    fn put_values_that_each_fill_a_fetch(&mut self, keys: &[&str]) {
+        for key in keys {
+            self.propose_transaction(&[(key, Action::Put(vec![7; MAX_FETCHED_BYTES].into()))]);
+            self.step_and_write_changes();
+        }
+        self.responses.clear();
+    }
+
+    fn stored_value(&self, key: &str) -> Option<Bytes> {
+        let record =
+            self.group.row_view(&self.store).read_record(KEYSPACE, &Key::from(key)).unwrap()?;
+        record_value(&record)
+    }
+}
+
+fn append_action(tail: &'static str) -> Action {
+    Action::Append(Bytes::from_static(tail.as_bytes()))
+}
+
+fn record_value(record: &crate::types::Record) -> Option<Bytes> {
+    crate::protocol::group::stored::StoredValue::from_record(record).unwrap().value
+}
+
+fn response_key_values(response: GroupResult) -> Vec<(String, Bytes)> {
+    match response.unwrap() {
+        GroupResponse::Read { record, .. } => {
+            let value = record.as_ref().and_then(record_value);
+            value.into_iter().map(|value| (String::new(), value)).collect()
+        }
+        GroupResponse::Listed { page, .. } => {
+            let rows = page.rows.into_iter();
+            rows.map(|(key, record)| (key.to_string(), record.value.unwrap())).collect()
+        }
+        other => panic!("{other:?}"),
+    }
+}
+
+fn read_target_for_all_keys() -> ReadTarget {
+    ReadTarget::Range(Box::new(ListRange {
+        prefix: Bytes::new(),
+        after: None,
+        max_rows: 100,
+        max_bytes: 1 << 20,
+        keys_only: false,
+    }))
+}
+
+#[test]
+fn commands_wait_for_their_rows_and_apply_in_order() {
+    let mut replica = TestReplica::new();
+    for (key, tail) in [("a", "1"), ("b", "1")] {
+        replica.propose_append(key, tail);
+        replica.step_and_write_changes();
+    }
+    replica.flush_memtable();
+    for (key, tail) in [("a", "2"), ("b", "2"), ("a", "3")] {
+        replica.propose_append(key, tail);
+        replica.step_until_idle();
+    }
+    let [fetch] = replica.fetches.as_slice() else { panic!("expected exactly one fetch") };
+    assert!(
+        matches!(&fetch.request, FetchRequest::Rows(_, keys) if keys.next.len() + keys.later.len() == 1)
+    );
+    let fetched = replica.run_fetches();
+    replica.deliver_fetches(fetched);
+    // The first command's fetch had already started when the second and third commands arrived. A
+    // second fetch therefore reads the rows for both of them.
+    let fetched = replica.run_fetches();
+    replica.deliver_fetches(fetched);
+    assert!(replica.fetches.is_empty());
+    replica.write_changes_to_store();
+    assert_eq!(replica.stored_value("a"), Some(Bytes::from_static(b"123")));
+    assert_eq!(replica.stored_value("b"), Some(Bytes::from_static(b"12")));
+}
+
+#[test]
+fn read_includes_writes_applied_during_fetch() {
+    for publish in [false, true] {
+        let mut replica = TestReplica::new();
+        for key in ["a", "b"] {
+            replica.propose_append(key, "1");
+            replica.step_and_write_changes();
+        }
+        replica.flush_memtable();
+        let row = replica.start_read(ReadTarget::Key(Key::from("a")));
+        let list = replica.start_read(read_target_for_all_keys());
+        // Run the fetches for both reads now, but deliver their results only after another write
+        // has been applied. The responses must still include that write.
+        let fetched = replica.run_fetches();
+        assert_eq!(fetched.len(), 2);
+        replica.propose_append("a", "2");
+        replica.step_until_idle();
+        let rows = replica.run_fetches();
+        replica.deliver_fetches(rows);
+        if publish {
+            replica.write_changes_to_store();
+        }
+        let responses: Vec<_> =
+            replica.deliver_fetches(fetched).into_iter().map(response_key_values).collect();
+        let a = Bytes::from_static(b"12");
+        let b = Bytes::from_static(b"1");
+        let listed = vec![("a".to_owned(), a.clone()), ("b".to_owned(), b)];
+        assert_eq!(responses, [vec![(String::new(), a)], listed], "published: {publish}");
+        drop((row, list));
+        replica.write_changes_to_store();
+        assert!(replica.group.overlay.keys().is_empty(), "the overlay is trimmed");
+    }
+}
+
+/// Regression test: a command was applied to a fetched row that a newer write had already replaced,
+/// and the replicas diverged.
+#[test]
+fn stale_fetch_does_not_override_newer_write() {
+    let mut replica = TestReplica::new();
+    replica.propose_append("a", "1");
+    replica.step_and_write_changes();
+    replica.flush_memtable();
+    replica.propose_append("a", "2");
+    replica.step_until_idle();
+    let fetched = replica.run_fetches();
+    // After a checkpoint, store reads no longer block. The group therefore reads the row directly
+    // and applies the command without waiting for the background fetch. The row that the fetch
+    // returns is then out of date.
+    replica.store.checkpoint().unwrap();
+    replica.step_and_write_changes();
+    assert_eq!(replica.stored_value("a"), Some(Bytes::from_static(b"12")));
+    // The next command commits in the same step in which the stale fetch is delivered.
+    replica.propose_append("a", "3");
+    let mut effects = StepEffects { max_record_bytes: 1 << 20, ..StepEffects::default() };
+    replica.group.handle_ready(&replica.store, &mut effects).unwrap();
+    replica.group.raft.advance();
+    replica.deliver_fetches(fetched);
+    replica.write_changes_to_store();
+    assert_eq!(replica.stored_value("a"), Some(Bytes::from_static(b"123")));
+    assert!(replica.group.overlay.keys().is_empty(), "the overlay is trimmed");
+}
+
+/// Regression test: a command needed two rows, but the replica fetched them alternately and
+/// discarded one each time, so it never had both.
+#[test]
+fn refetch_includes_rows_fetched_earlier() {
+    let mut replica = TestReplica::new();
+    for key in ["a", "b"] {
+        replica.propose_append(key, "1");
+        replica.step_and_write_changes();
+    }
+    replica.flush_memtable();
+    let expect = Precondition::Value(Bytes::from_static(b"something else"));
+    replica.propose_transaction(&[("a", Action::CompareAndSet { expect, new_value: None })]);
+    replica.step_until_idle();
+    let fetched = replica.run_fetches();
+    replica.propose_transaction(&[("a", append_action("2")), ("b", append_action("2"))]);
+    replica.step_until_idle();
+    replica.deliver_fetches(fetched);
+    let [fetch] = replica.fetches.as_slice() else {
+        panic!("expected one fetch for the second command")
+    };
+    assert!(matches!(&fetch.request, FetchRequest::Rows(_, keys) if keys.next.len() == 2));
+    let fetched = replica.run_fetches();
+    replica.deliver_fetches(fetched);
+    replica.write_changes_to_store();
+    assert!(replica.fetches.is_empty());
+    assert_eq!(replica.stored_value("b"), Some(Bytes::from_static(b"12")));
+}
+
+#[test]
+fn read_is_refetched_after_snapshot() {
+    for delivered_during_install in [true, false] {
+        let mut replica = TestReplica::new();
+        replica.propose_append("a", "1");
+        replica.step_and_write_changes();
+        replica.flush_memtable();
+        let mut response = replica.start_read(ReadTarget::Key(Key::from("a")));
+        let fetched = replica.run_fetches();
+        replica.group.installing = true;
+        let (before, after) =
+            if delivered_during_install { (fetched, vec![]) } else { (vec![], fetched) };
+        assert!(replica.deliver_fetches(before).is_empty());
+        let local_id = ReplicaId(1);
+        let no_members = Membership::default();
+        let reopened =
+            initial_state_for_new_replica(GroupId(3), local_id, no_members, &replica.store)
+                .unwrap();
+        replica.group.install_snapshot_state(reopened.machine);
+        assert!(replica.deliver_fetches(after).is_empty());
+        assert!(response.try_recv().is_err(), "the read waits for a new fetch");
+        let fetched = replica.run_fetches();
+        let responses = replica.deliver_fetches(fetched);
+        let values = responses.into_iter().map(response_key_values).next().unwrap();
+        assert_eq!(values[0].1, Bytes::from_static(b"1"));
+        assert_eq!(replica.group.pending_request_count(), 0);
+    }
+}
+
+/// Returns a write of a value that expires after one second.
+fn expiring_write(keyspace: KeyspaceId) -> Operation {
+    let actions = [append_action("1"), Action::SetExpiry(Some(Expiry(1000)))];
+    Operation::Write(actions.map(|action| TxnOp { keyspace, key: Key::from("a"), action }).into())
+}
+
+#[test]
+fn dropping_a_keyspace_does_not_block_expiry_in_others() {
+    let mut replica = TestReplica::new();
+    let dropped = KeyspaceId(KEYSPACE.0 + 1);
+    replica.propose_operation(expiring_write(KEYSPACE));
+    replica.propose_operation(expiring_write(dropped));
+    replica.step_and_write_changes();
+    replica.group.propose_removal_of_expired_values(999);
+    replica.step_and_write_changes();
+    assert!(replica.stored_value("a").is_some());
+    // Propose dropping the keyspace. When expiry runs next, the drop is in the Raft log but has not
+    // been applied yet.
+    replica.propose_operation(Operation::DropKeyspace { keyspace: dropped });
+    replica.group.propose_removal_of_expired_values(1000);
+    replica.step_and_write_changes();
+    assert_eq!(replica.stored_value("a"), None);
+    assert!(replica.group.expiry_index.expired_entries(u64::MAX).is_empty());
+}
+
+#[test]
+fn expiry_index_is_rebuilt_only_after_snapshot() {
+    let mut replica = TestReplica::new();
+    replica.group.expiry_index.on_scan_event(ExpiryScanEvent::Started);
+    replica.propose_operation(expiring_write(KEYSPACE));
+    replica.step_and_write_changes();
+    assert!(
+        replica.group.expiry_index.is_scanned
+            && replica.group.expiry_index.expired_entries(1000).len() == 1
+    );
+    let local_id = ReplicaId(1);
+    let no_members = Membership::default();
+    let reopened =
+        initial_state_for_new_replica(GroupId(3), local_id, no_members, &replica.store).unwrap();
+    replica.group.install_snapshot_state(reopened.machine);
+    let expiry_index = &mut replica.group.expiry_index;
+    assert!(
+        !expiry_index.is_scanned && expiry_index.expired_entries(1000).is_empty(),
+        "a snapshot invalidates the expiry index"
+    );
+    expiry_index.on_scan_event(ExpiryScanEvent::Started);
+    // A new replica that replaces this one on the same node inherits its rows, so it also keeps the
+    // expiry index.
+    assert!(replica.group.into_replacement_state(ReplicaId(2)).expiry_index.is_scanned);
+}
+
+#[test]
+fn row_needed_by_several_commands_is_fetched_once() {
+    let mut replica = TestReplica::new();
+    for key in ["a", "b"] {
+        replica.propose_append(key, "1");
+        replica.step_and_write_changes();
+    }
+    replica.flush_memtable();
+    for key in ["a", "b", "b", "b"] {
+        replica.propose_append(key, "2");
+        replica.step_until_idle();
+    }
+    let fetched = replica.run_fetches();
+    replica.deliver_fetches(fetched);
+    let [fetch] = replica.fetches.as_slice() else { panic!("expected exactly one fetch") };
+    assert!(
+        matches!(&fetch.request, FetchRequest::Rows(_, keys) if keys.next.len() + keys.later.len() == 1)
+    );
+}
+
+#[test]
+fn command_reads_rows_beyond_fetch_limit_directly() {
+    let mut replica = TestReplica::new();
+    replica.put_values_that_each_fill_a_fetch(&["a", "b", "c", "d"]);
+    replica.flush_memtable();
+    replica.propose_transaction(&[("a", append_action("1")), ("b", append_action("1"))]);
+    replica.propose_append("c", "1");
+    replica.propose_append("d", "1");
+    replica.step_until_idle();
+    // Each row fills a whole fetch, so each fetch must complete exactly one of the three commands.
+    // No command may read ahead into the rows of the next one.
+    for count in 1..=3 {
+        let fetched = replica.run_fetches();
+        replica.deliver_fetches(fetched);
+        assert_eq!(replica.responses.len(), count);
+    }
+    replica.write_changes_to_store();
+    for key in ["a", "b", "c", "d"] {
+        assert_eq!(replica.stored_value(key).unwrap().len(), MAX_FETCHED_BYTES + 1, "{key}");
+    }
+}
+
+#[test]
+fn responses_over_memory_limit_report_whether_request_was_applied() {
+    use ForwardRejection::{Overloaded, Unknown};
+    let mut replica = TestReplica::new();
+    replica.put_values_that_each_fill_a_fetch(&["a", "b", "c"]);
+    replica.values = ValueBudget(ByteBudget::new(MAX_FETCHED_BYTES));
+    replica.start_read(ReadTarget::Key(Key::from("a")));
+    replica.start_read(ReadTarget::Key(Key::from("a")));
+    replica.propose_transaction(&[("a", Action::Read)]);
+    for key in ["b", "c"] {
+        replica.propose_transaction(&[(key, Action::GetAndSet(Bytes::new()))]);
+    }
+    replica.step_and_write_changes();
+    let rejections: Vec<_> =
+        replica.responses.iter().map(|response| response.as_ref().err().copied()).collect();
+    assert_eq!(rejections, [None, Some(Overloaded), Some(Overloaded), None, Some(Unknown)]);
+    assert_eq!(
+        replica.stored_value("c"),
+        Some(Bytes::new()),
+        "the write was applied despite the unknown outcome"
+    );
+    replica.responses.clear();
+    assert_eq!(replica.values.0.used_bytes(), 0);
+
+    replica.flush_memtable();
+    replica.start_read(ReadTarget::Key(Key::from("a")));
+    replica.start_read(ReadTarget::Key(Key::from("a")));
+    let fetched = replica.run_fetches();
+    assert!(matches!(replica.deliver_fetches(fetched)[..], [Ok(_), Err(Overloaded)]));
+}
+
+#[test]
+fn throttled_group_does_not_refetch_rows() {
+    let mut replica = TestReplica::new();
+    replica.propose_append("a", "1");
+    replica.step_and_write_changes();
+    replica.flush_memtable();
+    replica.propose_append("a", "2");
+    replica.step_until_idle();
+    for fetched in replica.run_fetches() {
+        replica.group.on_fetch_completed(fetched.data);
+    }
+    let mut effects = StepEffects { apply_budget_bytes: Some(0), ..StepEffects::default() };
+    replica.group.handle_ready(&replica.store, &mut effects).unwrap();
+    assert!(effects.is_throttled && effects.applied.is_empty());
+    replica.step_and_write_changes();
+    assert_eq!(replica.stored_value("a"), Some(Bytes::from_static(b"12")));
+    assert!(replica.fetches.is_empty() && replica.group.overlay.keys().is_empty());
+}

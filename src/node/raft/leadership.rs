@@ -1,0 +1,237 @@
+//! Balances Raft leadership across nodes.
+//!
+//! Each group orders its nodes by preference, and its preferred leader is the first of them that
+//! has been up for several seconds. Leadership also moves away from drained nodes and from replicas
+//! with inconsistent rows. After a leadership transfer, a cooldown keeps the balancer from moving
+//! the group's leadership again. The cooldown is longer if an operator requested the transfer.
+
+use std::collections::BTreeSet;
+
+use crate::node::raft::cooldowns::AUTO_TRANSFER_COOLDOWN;
+use crate::node::raft::driver::RaftDriver;
+use crate::node::raft::group::GroupReplica;
+use crate::node::raft::housekeeping::is_caught_up;
+use crate::protocol::kv::RequestError;
+use crate::protocol::system::SystemState;
+use crate::protocol::system::placement::GroupPlacement;
+use crate::types::{GroupId, NodeId, ReplicaId};
+
+/// Maximum number of leadership transfers that a node starts for balancing in one housekeeping
+/// round. It is small because each transfer leaves its group briefly without a leader.
+const MAX_TRANSFERS_PER_ROUND: usize = 4;
+
+/// Maximum number of leadership transfers that a drained node starts at once. The limit keeps the
+/// resulting elections fast.
+const DRAIN_CONCURRENCY: usize = 32;
+
+/// Number of consecutive housekeeping rounds (one every half second) for which a node must be up
+/// before the balancer moves leadership to it.
+const MIN_UP_ROUNDS: u32 = 6;
+
+impl RaftDriver {
+    /// For a few of the groups that this node leads, transfers leadership to the group's preferred
+    /// leader.
+    pub(super) fn balance_leaders(&mut self, state: &SystemState) {
+        let topology = self.deps.topology.load();
+        self.rounds_up.retain(|node, _| topology.up.contains(node));
+        for node in &topology.up {
+            let rounds = self.rounds_up.entry(*node).or_insert(0);
+            *rounds = rounds.saturating_add(1);
+        }
+        if topology.drained.contains(&self.deps.local_id) {
+            // Keep transferring leadership away for as long as this node is drained. The node can
+            // become a leader again by winning an election. Another node may also transfer
+            // leadership to it before learning about the drain.
+            self.drain_leadership();
+            return;
+        }
+        let movable = |group: &&GroupReplica| {
+            group.raft.is_leader() && !self.transfer_cooldowns.is_active(group.id, self.host.now)
+        };
+        let preferred = |group: &GroupReplica| {
+            let node = self.preferred_leader(group, state.groups().get(&group.id)?)?;
+            (node != self.deps.local_id).then_some((group.id, node))
+        };
+        let moves = self.host.groups.values().filter(movable).filter_map(preferred);
+        for (group, node) in
+            moves.take(self.share_of_limit(MAX_TRANSFERS_PER_ROUND)).collect::<Vec<_>>()
+        {
+            // Start the cooldown whether or not the transfer succeeds. Each attempt briefly blocks
+            // proposals, so a failed one must not be retried right away.
+            self.transfer_cooldowns.start(group, self.host.now, AUTO_TRANSFER_COOLDOWN);
+            self.try_transfer_leadership(group, node);
+        }
+    }
+
+    /// Transfers leadership away from local replicas that are waiting for a snapshot or installing
+    /// one. Such a replica can win an election, but it cannot serve requests because its rows are
+    /// inconsistent. After the transfer, the new leader sends it a snapshot.
+    pub(super) fn transfer_leadership_from_replicas_awaiting_snapshot(&mut self) {
+        for group in
+            self.host.group_ids_matching(|group| group.raft.is_leader() && group.installing)
+        {
+            if self.transfer_leadership_to_any_voter(group) {
+                tracing::info!(%group, "transferring leadership because the local replica is incomplete");
+            }
+        }
+    }
+
+    /// Starts a batch of leadership transfers away from this drained node.
+    ///
+    /// Returns how many groups this node still leads and could hand over. A group can be handed
+    /// over if one of its voters is on a node that can accept leadership. A voter counts even if it
+    /// must catch up first.
+    pub(super) fn drain_leadership(&mut self) -> usize {
+        let eligible_nodes = self.nodes_eligible_for_leadership();
+        let can_transfer = |group: &GroupReplica| {
+            group.raft.is_leader() && !voting_nodes(group).is_disjoint(&eligible_nodes)
+        };
+        let led = self.host.group_ids_matching(can_transfer);
+        let concurrency = self.share_of_limit(DRAIN_CONCURRENCY);
+        let _started = led
+            .iter()
+            .filter(|id| self.transfer_leadership_to_any_voter(**id))
+            .take(concurrency)
+            .count();
+        led.len()
+    }
+
+    /// Returns the other nodes that can accept leadership.
+    fn nodes_eligible_for_leadership(&self) -> BTreeSet<NodeId> {
+        let local_id = self.deps.local_id;
+        let topology = self.deps.topology.load();
+        let mut eligible_nodes: BTreeSet<NodeId> = &topology.up - &topology.drained;
+        eligible_nodes.retain(|node| *node != local_id && self.deps.transport.is_connected(*node));
+        eligible_nodes
+    }
+
+    /// Transfers a group's leadership to any eligible, up-to-date voter. Returns whether a transfer
+    /// was started.
+    ///
+    /// The first attempt picks the most preferred candidate. Later attempts pick one at random,
+    /// because the preferred candidate may itself be unable to lead, for example if its rows are
+    /// inconsistent.
+    pub(super) fn transfer_leadership_to_any_voter(&mut self, id: GroupId) -> bool {
+        let eligible_nodes = self.nodes_eligible_for_leadership();
+        let Some(group) = self.host.group(id) else { return false };
+        let mut candidates = leader_preference_order(id, voting_nodes(group));
+        candidates.retain(|node| {
+            let replica = voter_on_node(group, *node);
+            eligible_nodes.contains(node)
+                && replica.is_some_and(|replica| self.is_replica_up_to_date(group, replica))
+        });
+        let random_index = self.deps.local.env.random().checked_rem(candidates.len() as u64);
+        let Some(random_index) = random_index else { return false };
+        let is_retry = self.transfer_cooldowns.is_active(id, self.host.now);
+        self.transfer_cooldowns.start(id, self.host.now, AUTO_TRANSFER_COOLDOWN);
+        self.try_transfer_leadership(
+            id,
+            candidates[if is_retry { random_index as usize } else { 0 }],
+        )
+    }
+
+    fn try_transfer_leadership(&mut self, group: GroupId, node: NodeId) -> bool {
+        let result = self.transfer_leadership(group, node, false);
+        if let Err(RequestError::NoLeader { reason, .. } | RequestError::Rejected { reason }) =
+            &result
+        {
+            tracing::debug!(%group, %node, error = %reason, "failed to start a leadership transfer");
+        }
+        result.is_ok()
+    }
+
+    /// Returns the node that should lead the group. This is the first node in the group's
+    /// preference order that has a voter and is not drained. Unless it is this node, it must also
+    /// have been up for [`MIN_UP_ROUNDS`] and have an up-to-date log.
+    fn preferred_leader(&self, group: &GroupReplica, placement: &GroupPlacement) -> Option<NodeId> {
+        let local_id = self.deps.local_id;
+        let topology = self.deps.topology.load();
+        let nodes = leader_preference_order(group.id, placement.nodes()).into_iter();
+        nodes.filter(|node| !topology.drained.contains(node)).find(|node| {
+            let log = group.raft.log();
+            let replica = placement.replica_on(*node);
+            let is_voter = |replica: &ReplicaId| log.membership().voters.contains(replica);
+            let Some(replica) = replica.filter(is_voter) else { return false };
+            let is_stable = self.rounds_up.get(node).is_some_and(|rounds| *rounds >= MIN_UP_ROUNDS);
+            // Require the replica to have stored a log entry from the current term. This excludes a
+            // replica whose disk is full, because it has accepted no entries since this leader was
+            // elected.
+            let term = group.match_index_of(replica).and_then(|matched| log.term_at(matched));
+            let is_replicating =
+                term == Some(group.raft.term()) && self.is_replica_up_to_date(group, replica);
+            *node == local_id || (is_stable && is_replicating)
+        })
+    }
+
+    /// Returns whether a replica has nearly the whole log and is not receiving a snapshot from this
+    /// node.
+    fn is_replica_up_to_date(&self, group: &GroupReplica, replica: ReplicaId) -> bool {
+        is_caught_up(group, Some(replica))
+            && !self.outgoing_snapshots.contains_key(&(group.id, replica))
+    }
+
+    /// Starts a leadership transfer. `is_manual` is set if an operator requested it, which gives
+    /// the new leader a longer cooldown.
+    pub(super) fn transfer_leadership(
+        &mut self,
+        id: GroupId,
+        to: NodeId,
+        is_manual: bool,
+    ) -> Result<(), RequestError> {
+        let rejected = |reason: String| Err(RequestError::Rejected { reason });
+        let state = self.gateway.durable_system_state();
+        let name = |node: NodeId| {
+            state.as_ref().map_or_else(|| node.to_string(), |state| state.node_name(node))
+        };
+        let cached_leader = self.gateway.known_leader_of(id);
+        let group = self.host.group_mut(id);
+        let leader = group.as_ref().map_or(cached_leader, |group| group.leader_node());
+        let Some(group) = group.filter(|group| group.raft.is_leader()) else {
+            return rejected(match leader {
+                Some(node) => {
+                    format!(
+                        "this node is not the leader of the group; the leader is node {}",
+                        name(node)
+                    )
+                }
+                None => {
+                    "this node is not the leader of the group; the group currently has no leader"
+                        .to_owned()
+                }
+            });
+        };
+        let Some(target) = voter_on_node(group, to) else {
+            return rejected(format!(
+                "cannot transfer leadership: node {} is not a voter of the group",
+                name(to)
+            ));
+        };
+        // Raft rejects the transfer if another one is in progress, so report a failure as the
+        // retryable error `NoLeader`.
+        let result = group.raft.transfer_leader(target, is_manual);
+        result.map_err(|error| RequestError::NoLeader { group: id, reason: error.to_string() })
+    }
+}
+
+fn voter_on_node(group: &GroupReplica, node: NodeId) -> Option<ReplicaId> {
+    let membership = group.raft.log().membership();
+    membership
+        .voters
+        .iter()
+        .copied()
+        .find(|replica| membership.node_hosting(*replica) == Some(node))
+}
+
+fn voting_nodes(group: &GroupReplica) -> BTreeSet<NodeId> {
+    let membership = group.raft.log().membership();
+    membership.voters.iter().filter_map(|replica| membership.node_hosting(*replica)).collect()
+}
+
+/// Returns a group's nodes in order of leader preference. The order is rotated by the group ID, so
+/// that leaders are spread evenly.
+fn leader_preference_order(group: GroupId, nodes: BTreeSet<NodeId>) -> Vec<NodeId> {
+    let mut nodes: Vec<NodeId> = nodes.into_iter().collect();
+    let first = usize::from(group.0) % nodes.len().max(1);
+    nodes.rotate_left(first);
+    nodes
+}

@@ -1,0 +1,141 @@
+//! Starts the Raft groups of a node: those found in the WAL, or the system group of a new cluster.
+
+use std::sync::Arc;
+
+use crate::config::GroupOptions;
+use crate::node::context::blocking_reads::BlockingReadLimiter;
+use crate::node::context::observer::ObserverContext;
+use crate::node::context::start_error::StartError;
+use crate::node::context::tasks::NodeTasks;
+use crate::node::peers::calls::PeerCalls;
+use crate::node::raft::client::GroupClient;
+use crate::node::raft::driver::{RaftDriver, RaftDriverDependencies};
+use crate::node::raft::gateway::{MAX_DRIVERS, RaftGateway, driver_index_of};
+use crate::node::raft::group::MAX_UNCOMMITTED_BYTES;
+use crate::node::raft::host::GroupHost;
+use crate::node::raft::open;
+use crate::node::raft::system::SystemClient;
+use crate::node::raft::timers::TICK_US;
+use crate::node::replica::LocalNode;
+use crate::node::topology::TopologyCell;
+use crate::protocol::raft::RaftOptions;
+use crate::protocol::system::{SystemRejection, SystemState};
+use crate::storage::group_log::MAX_REWRITE_RECORD_BYTES;
+use crate::storage::wal::WalRecord;
+use crate::types::{GroupId, NodeId};
+
+/// The handles through which the rest of the node uses its Raft groups.
+#[derive(Clone)]
+pub(crate) struct GroupHandles {
+    pub(crate) gateway: Arc<RaftGateway>,
+    pub(crate) client: Arc<GroupClient>,
+    pub(crate) system: Arc<SystemClient>,
+}
+
+/// Opens the groups in the WAL and creates their drivers, one for every two worker threads.
+///
+/// The bootstrap node passes the initial system state in `bootstrap_state`. The system group is
+/// created from it unless it already exists.
+pub(crate) fn start_groups(
+    local: &Arc<LocalNode>,
+    local_id: NodeId,
+    calls: &Arc<PeerCalls>,
+    topology: &Arc<TopologyCell>,
+    tasks: &Arc<NodeTasks>,
+    limits: GroupOptions,
+    bootstrap_state: Option<Result<SystemState, SystemRejection>>,
+) -> Result<(Vec<RaftDriver>, GroupHandles), StartError> {
+    let hosts = open_group_hosts(local, local_id, limits, bootstrap_state)?;
+    let gateway = Arc::new(RaftGateway::new(hosts[0].system_state().cloned(), hosts.len()));
+    let client = Arc::new(GroupClient {
+        local_id,
+        env: Arc::clone(&local.env),
+        gateway: Arc::clone(&gateway),
+        calls: Arc::clone(calls),
+        topology: Arc::clone(topology),
+        tasks: Arc::clone(tasks),
+    });
+    let system = Arc::new(SystemClient::new(Arc::clone(&client)));
+    let deps = RaftDriverDependencies {
+        local_id,
+        incarnation: local.identity.incarnation(),
+        topology: Arc::clone(topology),
+        local: Arc::clone(local),
+        transport: Arc::clone(&calls.transport),
+        blocking_reads: BlockingReadLimiter::new(tasks, &local.metrics),
+    };
+    let hosts = hosts.into_iter().enumerate();
+    let mut drivers: Vec<RaftDriver> = hosts
+        .map(|(index, host)| RaftDriver::new(deps.clone(), Arc::clone(&gateway), index, host))
+        .collect();
+    drivers[0].resume_system_group_recovery();
+    if let Some(state) = gateway.durable_system_state() {
+        drivers.iter_mut().for_each(|driver| driver.create_keyspaces_and_start_replicas(&state));
+    }
+    Ok((drivers, GroupHandles { gateway, client, system }))
+}
+
+/// Creates one [`GroupHost`] for each Raft driver. There is always at least one driver. The groups
+/// found in the WAL are distributed among the hosts.
+fn open_group_hosts(
+    local: &LocalNode,
+    local_id: NodeId,
+    mut limits: GroupOptions,
+    bootstrap_state: Option<Result<SystemState, SystemRejection>>,
+) -> Result<Vec<GroupHost>, StartError> {
+    let env = &local.env;
+    let now = env.now().0 / TICK_US;
+    // Use half of the worker threads for Raft drivers, and leave the other half to serve clients
+    // and peers. More drivers would also mean that fewer writes share each WAL sync.
+    let driver_count = (env.worker_thread_count() / 2).clamp(1, MAX_DRIVERS);
+    limits.max_record_bytes = limits
+        .max_record_bytes
+        .min(MAX_REWRITE_RECORD_BYTES)
+        .min(local.committer.wal.lock().max_record_bytes());
+    // The watch history limits apply to the whole node, so split them evenly among the drivers.
+    limits.watch_history.max_events /= driver_count;
+    limits.watch_history.max_bytes /= driver_count;
+    let host = |_| {
+        let mut host = GroupHost::new(raft_options(limits.lease_reads), limits, env.random(), now);
+        host.value_budget = local.admission.values.clone();
+        host.observation = env.group_observer().map(|observer| {
+            let logs = Arc::clone(&local.committer.group_logs);
+            ObserverContext { observer, node: local_id, logs }
+        });
+        host
+    };
+    let mut hosts: Vec<GroupHost> = (0..driver_count).map(host).collect();
+    let (opened, removed) = open::open_groups(&local.committer.group_logs.lock(), &local.store)
+        .map_err(|error| StartError::new("cannot open the Raft groups", &error))?;
+    for record in removed {
+        hosts[driver_index_of(record.group, driver_count)]
+            .queue_wal_records(vec![WalRecord::Group(record)]);
+    }
+    for init in opened {
+        hosts[driver_index_of(init.id, driver_count)].add_group(init);
+    }
+    let first = &mut hosts[0];
+    if let Some(state) = bootstrap_state.filter(|_| first.group(GroupId::SYSTEM).is_none()) {
+        let state =
+            state.map_err(|error| StartError::new("cannot bootstrap the cluster", &error))?;
+        let (init, records) = open::bootstrap_system_group(state);
+        first.queue_wal_records(records);
+        first.add_group(init);
+    }
+    Ok(hosts)
+}
+
+fn raft_options(lease_reads: bool) -> RaftOptions {
+    RaftOptions {
+        // An election timeout of 1 to 2 seconds.
+        election_ticks: 20,
+        // Send heartbeats every 250 ms. The heartbeats of a driver's groups are coalesced, so a
+        // pair of nodes exchanges about 16 frames per second per driver, regardless of the number
+        // of groups.
+        heartbeat_ticks: 5,
+        max_append_bytes: 1 << 20,
+        max_appends_in_flight: 64,
+        max_uncommitted_bytes: MAX_UNCOMMITTED_BYTES,
+        lease_reads,
+    }
+}

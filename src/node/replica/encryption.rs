@@ -1,0 +1,134 @@
+//! Encrypts existing plaintext data in the background, and rotates the data keys.
+//!
+//! New data is encrypted when it is written. This module rewrites the engine's older rows.
+//! Plaintext WAL segments are deleted after the next flush, and plaintext hints once they are
+//! delivered or expire.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use crate::config::file_watch::wait_for_next_check;
+use crate::node::context::env::run_blocking;
+use crate::node::context::status::ActivityStatus;
+use crate::node::context::tasks::StopSignal;
+use crate::node::replica::LocalNode;
+use crate::node::replica::flusher::{CHECK_INTERVAL, FLUSH_SLICE_ROWS};
+use crate::protocol::message::TrafficClass;
+use crate::protocol::system::partition_map::partition_ids;
+use crate::storage::store::StoreError;
+use crate::types::{GroupId, KeyspacePartition};
+
+type BoxError = Box<dyn std::error::Error + Send + Sync>;
+
+impl LocalNode {
+    /// Returns true if plaintext data from before encryption was enabled may remain.
+    pub(super) fn has_plaintext_data(&self) -> bool {
+        self.files.cipher().is_some() && !self.identity.get().encrypted
+    }
+
+    /// Encrypts all remaining plaintext data, and then marks the data directory as encrypted.
+    pub(crate) async fn encrypt_plaintext_data(self: Arc<Self>) {
+        if !self.has_plaintext_data() {
+            return;
+        }
+        tracing::info!("encrypting data that was written before encryption was enabled");
+        if let Err(error) = self.encrypt_plaintext_rows().await {
+            return self.health.mark_failed(format!("the storage engine failed: {error}"));
+        }
+        let checkpoints = || self.store.engine_stats().checkpoints;
+        // The rewritten rows are durable once a checkpoint has covered them. Wait for two more
+        // checkpoints, because the next one may have started before the last row was rewritten.
+        let target_checkpoints = checkpoints() + 2;
+        let is_settled = || !self.store.is_dirty();
+        loop {
+            let is_durable = is_settled() || checkpoints() >= target_checkpoints;
+            if is_durable
+                && !self.hint_log.has_plaintext()
+                && !self.committer.wal.lock().has_leftover_plaintext_segments()
+            {
+                let hints = Arc::clone(&self.hint_log);
+                let identity_store = Arc::clone(&self.identity);
+                let finish = move || -> Result<(), BoxError> {
+                    hints.remove_quarantined()?;
+                    Ok(identity_store.update(|identity| identity.encrypted = true)?)
+                };
+                match run_blocking(&*self.env, finish).await {
+                    Ok(()) => return tracing::info!("all client data is encrypted"),
+                    // Updating the identity file can fail, for example on a full disk. Retry until
+                    // it succeeds.
+                    Err(error) => {
+                        tracing::debug!(%error, "cannot mark the data directory as encrypted; retrying")
+                    }
+                }
+            }
+            self.env.sleep_until(self.env.now() + CHECK_INTERVAL).await;
+        }
+    }
+
+    /// Rotates the data keys when they are too old or the key file changes, until shutdown.
+    pub(crate) async fn run_key_rotation(self: Arc<Self>, key_file: PathBuf, mut stop: StopSignal) {
+        while stop.run_until_stopped(wait_for_next_check()).await.is_some() {
+            let this = Arc::clone(&self);
+            let key_file = key_file.clone();
+            let check_keys = move || {
+                let mut keys = this.encryption.keys.lock().clone();
+                keys.rotate_if_due(&*this.files, &key_file, this.env.now());
+                *this.encryption.keys.lock() = keys;
+            };
+            run_blocking(&*self.env, check_keys).await;
+        }
+    }
+
+    pub(crate) fn encryption_activity_status(&self) -> ActivityStatus {
+        let [total, done] = [&self.encryption.total, &self.encryption.done]
+            .map(|counter| counter.load(Ordering::Relaxed));
+        let prefix = "encrypting existing data";
+        let keys = self.encryption.keys.lock().clone();
+        let hours = self.env.now().since(keys.rotated_at).as_secs() / 3600;
+        let (state, detail) = if self.files.cipher().is_none() {
+            ("off", "client data is stored in plaintext (no --encryption-key-file)".to_owned())
+        } else if let Some(reason) = keys.failure {
+            ("failed", format!("key rotation failed: {reason}"))
+        } else if self.identity.get().encrypted {
+            ("idle", format!("all client data is encrypted; the current key is {hours} h old"))
+        } else if done < total {
+            ("busy", format!("{prefix}: {done} of {total} partitions done"))
+        } else {
+            ("busy", format!("{prefix}: all rows done; WAL segments or hints remain"))
+        };
+        ActivityStatus { name: "encryption at rest", state, detail }
+    }
+
+    /// Rewrites every row in the storage engine, which encrypts it. Works in small batches of rows
+    /// and pauses between them to leave capacity for client requests.
+    async fn encrypt_plaintext_rows(&self) -> Result<(), StoreError> {
+        let partitions = self.identity.get().cluster.map_or(0, |cluster| cluster.partitions);
+        let partitions = partition_ids(partitions).chain([GroupId::SYSTEM.partition()]);
+        let keyspaces = self.store.keyspaces();
+        let partition_keys: Vec<KeyspacePartition> = partitions
+            .flat_map(|partition| keyspaces.iter().map(move |keyspace| (*keyspace, partition)))
+            .collect();
+        self.encryption.total.store(partition_keys.len(), Ordering::Relaxed);
+        for partition_key in partition_keys {
+            let mut after = None;
+            loop {
+                self.admission.wait_until_admitted(TrafficClass::AntiEntropy).await;
+                while !self.refresh_disk_space_state() {
+                    self.env.sleep_until(self.env.now() + CHECK_INTERVAL).await;
+                }
+                let store = Arc::clone(&self.store);
+                let started = self.env.now();
+                let rewrite =
+                    move || store.rewrite_rows(partition_key, after.as_ref(), FLUSH_SLICE_ROWS);
+                after = run_blocking(&*self.env, rewrite).await?;
+                self.pause_after_work(self.env.now().since(started)).await;
+                if after.is_none() {
+                    break;
+                }
+            }
+            self.encryption.done.fetch_add(1, Ordering::Relaxed);
+        }
+        Ok(())
+    }
+}

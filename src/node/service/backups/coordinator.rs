@@ -1,0 +1,499 @@
+//! Distributes the work of a backup, restore or verification across the members.
+//!
+//! A partition is written by one of its owners. It is verified or restored by a member that can
+//! access its files.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use futures_util::stream::{self, StreamExt, TryStreamExt};
+use parking_lot::Mutex;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+
+use crate::backup::catalog::{
+    BackupCatalog, MANIFEST_FILE, PartChain, backup_lineage, resolve_backup_name,
+    resolve_part_chains,
+};
+use crate::backup::chunk::object_name;
+use crate::backup::manifest::{BackupKeyspace, BackupPart, Manifest};
+use crate::backup::{Backup, BackupProgress};
+use crate::config::MAX_ROW_BYTES;
+use crate::node::backups::{BackupFileJob, BackupJob, MAX_CONCURRENT_PARTS};
+use crate::node::service::{ClusterComponents, report};
+use crate::node::topology::AccessKind;
+use crate::protocol::message::{Message, OpaqueMessage, TrafficClass};
+use crate::protocol::system::partition_map::partition_ids;
+use crate::types::{GroupId, KeyspaceId, KeyspacePartition, NodeId};
+
+/// How many times each eligible node is tried for a task that backs up or restores one partition.
+const MAX_ATTEMPTS_PER_NODE: usize = 3;
+
+/// Delay before a backup task is retried after it has failed on every eligible node. A Raft group
+/// needs a few seconds to elect a new leader.
+const RETRY_BACKOFF: Duration = Duration::from_secs(2);
+
+/// How long to wait for a task on a member that stays connected. A large partition can take hours
+/// on a busy machine.
+const TASK_TIMEOUT: Duration = Duration::from_secs(12 * 3600);
+
+/// The files at a destination, each with the members that can access it: all members if the
+/// destination is shared, or one member if each has its own directory.
+pub(super) type FileLocations = BTreeMap<String, BTreeSet<NodeId>>;
+
+/// The members that are eligible to run a task.
+pub(super) enum CandidateNodes {
+    /// The owners of a partition. In a strong keyspace, the leader is preferred.
+    Owners(KeyspacePartition),
+    /// The members that can access the required files.
+    Holders(Vec<NodeId>),
+}
+
+/// Coordinates one backup operation from the local node.
+pub(super) struct BackupCoordinator<'n> {
+    pub(super) attached: &'n ClusterComponents,
+    /// The backup destination: a directory or a bucket.
+    pub(super) destination: &'n str,
+    pub(super) progress: &'n Mutex<BackupProgress>,
+    /// Number of tasks in flight on each member.
+    pub(super) in_flight: Mutex<BTreeMap<NodeId, usize>>,
+}
+
+impl BackupCoordinator<'_> {
+    /// Returns the reachable members, including the local node.
+    pub(super) fn reachable_members(&self) -> BTreeSet<NodeId> {
+        report::reachable_members(self.attached)
+    }
+
+    /// Returns all backups that are visible to at least one member.
+    pub(super) async fn list_backups(&self) -> Result<BackupCatalog, String> {
+        let mut backups = BackupCatalog::new();
+        let catalogs: BTreeMap<NodeId, BackupCatalog> =
+            self.run_file_job_on_all_members(BackupFileJob::ListBackups).await?;
+        for (name, backup) in catalogs.into_values().flatten() {
+            // Members can report different states for the same backup, because a member that was
+            // down lacks the manifests written in the meantime. Prefer a readable backup over an
+            // unreadable one, and a complete one over an incomplete one.
+            let rank = |it: &Backup| it.error.is_empty().then_some(it.completed_ms);
+            let known = backups.get(&name).and_then(rank);
+            if known.is_none() || rank(&backup) > known {
+                backups.insert(name, backup);
+            }
+        }
+        Ok(backups)
+    }
+
+    /// Lists the files of a backup on all members.
+    pub(super) async fn list_files(&self, backup: &str) -> Result<FileLocations, String> {
+        let mut files = FileLocations::new();
+        let list = BackupFileJob::List { backup: backup.to_owned() };
+        for (node, names) in self.run_file_job_on_all_members::<Vec<String>>(list).await? {
+            for name in names {
+                files.entry(name).or_default().insert(node);
+            }
+        }
+        Ok(files)
+    }
+
+    /// Reads a JSON document through one of the members that can access it.
+    pub(super) async fn read_document<T: DeserializeOwned>(
+        &self,
+        files: &FileLocations,
+        name: String,
+    ) -> Result<T, String> {
+        let visible_to =
+            files.get(&name).ok_or_else(|| format!("{name} not found in {}", self.destination))?;
+        let candidates = CandidateNodes::Holders(visible_to.iter().copied().collect());
+        self.run_task_on_any_candidate(&candidates, &BackupJob::Files(BackupFileJob::Read { name }))
+            .await
+    }
+
+    /// Checks that all members have the same backup encryption keys, so that each can read what the
+    /// others write.
+    pub(super) async fn check_encryption_keys_match(&self) -> Result<(), String> {
+        let keys = self.attached.backups.read_encryption_keys().await?.fingerprint();
+        self.run_file_job_on_all_members::<()>(BackupFileJob::CheckKeyFingerprint { keys })
+            .await
+            .map(drop)
+    }
+
+    /// Returns an error if any partition of these keyspaces has too few live replicas for a read
+    /// quorum. Without this check, the backup would fail only after minutes of retries.
+    pub(super) fn check_read_quorums_available(
+        &self,
+        keyspaces: &[BackupKeyspace],
+    ) -> Result<(), String> {
+        let topology = self.attached.topology.load();
+        let members = self.reachable_members();
+        for BackupKeyspace { keyspace, .. } in keyspaces {
+            let Some(placement) = topology.placement(keyspace.id) else { continue };
+            for partition in partition_ids(topology.ring.partition_count()) {
+                let ring = placement.ring_for_reads(partition);
+                let owners = ring.primaries(partition).iter();
+                let up = owners.filter(|owner| members.contains(*owner)).count();
+                let required =
+                    placement.quorum_size(AccessKind::Read, ring, None).unwrap_or_default();
+                if up < required as usize {
+                    return Err(format!(
+                        "cannot read partition {} of keyspace {:?}: {up} replicas are up, \
+                         {required} required",
+                        partition.0, keyspace.name
+                    ));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Stores a JSON document so that every member can access it.
+    pub(super) async fn store_document(
+        &self,
+        name: String,
+        document: impl Serialize,
+    ) -> Result<(), String> {
+        self.check_encryption_keys_match().await?;
+        let document = json!(document);
+        self.run_file_job_on_all_members::<()>(BackupFileJob::Store { name, document })
+            .await
+            .map(drop)
+    }
+
+    /// Loads the manifests of a backup and of the earlier backups that it builds on, newest first,
+    /// and lists all their files. An empty name selects the latest complete backup.
+    pub(super) async fn load_manifests(
+        &self,
+        name: &str,
+    ) -> Result<(Vec<Manifest>, FileLocations), String> {
+        let backups = self.list_backups().await?;
+        let (name, note) = resolve_backup_name(&backups, name)?;
+        *self.progress.lock() =
+            BackupProgress { name: name.to_owned(), note, ..Default::default() };
+        let mut manifests = Vec::new();
+        let mut all = FileLocations::new();
+        for name in backup_lineage(&backups, name)? {
+            let files = self.list_files(&name).await?;
+            manifests.push(self.read_document(&files, object_name(&name, MANIFEST_FILE)).await?);
+            all.extend(files);
+        }
+        Ok((manifests, all))
+    }
+
+    /// Verifies or restores the backed-up data of the given keyspaces. If `into` is `None`, the
+    /// data is verified. Otherwise it is restored, and `into` holds the IDs of the target keyspaces
+    /// and the ID of this restore.
+    ///
+    /// Partitions are processed concurrently. For each partition, the full backup and its
+    /// increments are processed in order.
+    pub(super) async fn verify_or_restore_keyspaces(
+        &self,
+        manifests: &[Manifest],
+        files: &FileLocations,
+        keyspaces: &[BackupKeyspace],
+        into: Option<(&[KeyspaceId], u64)>,
+    ) -> Result<(), String> {
+        self.note_incomplete_keyspaces(keyspaces);
+        let mut jobs = Vec::new();
+        for (index, copy) in keyspaces.iter().enumerate() {
+            for chain in resolve_part_chains(manifests, &copy.keyspace.name)? {
+                self.progress.lock().parts += chain.len() as u64;
+                jobs.push(self.verify_or_restore_partition(
+                    files,
+                    chain,
+                    into.map(|(into, run)| (into[index], run)),
+                ));
+            }
+        }
+        self.run_concurrently(jobs).await.map(drop)
+    }
+
+    /// Verifies or restores the data of one partition from each backup in `chain`, in order.
+    async fn verify_or_restore_partition(
+        &self,
+        files: &FileLocations,
+        chain: PartChain<'_>,
+        into: Option<(KeyspaceId, u64)>,
+    ) -> Result<(), String> {
+        for (backup, part) in chain {
+            let candidates = CandidateNodes::Holders(nodes_with_part_files(
+                files,
+                &self.reachable_members(),
+                backup,
+                part,
+            )?);
+            let backup = backup.to_owned();
+            let copy = part.clone();
+            let task = match into {
+                Some((into, run)) => BackupJob::Restore { backup, part: copy, into, run },
+                None => BackupJob::Files(BackupFileJob::VerifyPart { backup, part: copy }),
+            };
+            let _done: Value = self.run_task_on_any_candidate(&candidates, &task).await?;
+            self.record_part_done(part);
+        }
+        Ok(())
+    }
+
+    /// Runs jobs with a concurrency proportional to the cluster size. The results are unordered.
+    pub(super) async fn run_concurrently<T, J: Future<Output = Result<T, String>>>(
+        &self,
+        jobs: Vec<J>,
+    ) -> Result<Vec<T>, String> {
+        let concurrency = MAX_CONCURRENT_PARTS * self.reachable_members().len();
+        stream::iter(jobs).buffer_unordered(concurrency).try_collect().await
+    }
+
+    /// Adds a note for each keyspace that was only partially restored when the backup started.
+    pub(super) fn note_incomplete_keyspaces(&self, keyspaces: &[BackupKeyspace]) {
+        for BackupKeyspace { keyspace, restoring_from, .. } in keyspaces {
+            if let Some(source) = restoring_from {
+                let note = format!(
+                    "keyspace {} may be incomplete in this backup: it was still being restored \
+                     from {source}",
+                    keyspace.name
+                );
+                self.progress.lock().add_note(&note);
+            }
+        }
+    }
+
+    /// Adds the rows and bytes of a processed backup part (one partition of one keyspace) to the
+    /// progress counters.
+    pub(super) fn record_part_done(&self, part: &BackupPart) {
+        let mut progress = self.progress.lock();
+        progress.parts_done += 1;
+        progress.rows += part.rows;
+        progress.bytes += part.stored_bytes();
+    }
+
+    /// Runs a backup task on one of the candidate nodes. If it fails there, the next candidate runs
+    /// it from scratch. Returns the last error if all attempts fail.
+    pub(super) async fn run_task_on_any_candidate<T: DeserializeOwned>(
+        &self,
+        candidates: &CandidateNodes,
+        task: &BackupJob,
+    ) -> Result<T, String> {
+        let env = &self.attached.ownership.replica.env;
+        let mut last_error = "no node that can run this task is reachable".to_owned();
+        let rounds = if matches!(task, BackupJob::Files(_)) { 1 } else { MAX_ATTEMPTS_PER_NODE };
+        for round in 0..rounds {
+            if round > 0 {
+                env.sleep_until(env.now() + RETRY_BACKOFF).await;
+            }
+            let mut tried = BTreeSet::new();
+            while let Some(node) = self.assign_next_node(candidates, &tried) {
+                tried.insert(node);
+                let result = self.run_task_on_node(node, task).await;
+                self.in_flight.lock().entry(node).and_modify(|parts| *parts -= 1);
+                match result {
+                    Ok(result) => return Ok(result),
+                    Err(error) => last_error = error,
+                }
+            }
+        }
+        Err(last_error)
+    }
+
+    /// Chooses the next node to run a task, and increments that node's count of tasks in flight.
+    /// Only candidates that were not tried yet are considered.
+    fn assign_next_node(
+        &self,
+        candidates: &CandidateNodes,
+        tried: &BTreeSet<NodeId>,
+    ) -> Option<NodeId> {
+        let (nodes, leader) = match candidates {
+            CandidateNodes::Owners(partition_key) => {
+                self.partition_owners_and_leader(*partition_key)
+            }
+            CandidateNodes::Holders(nodes) => (nodes.clone(), None),
+        };
+        let mut in_flight = self.in_flight.lock();
+        let node = choose_node_for_task(&nodes, leader, tried, &in_flight)?;
+        *in_flight.entry(node).or_default() += 1;
+        Some(node)
+    }
+
+    /// Returns the current owners of a partition and, in a strong keyspace, its leader.
+    fn partition_owners_and_leader(
+        &self,
+        partition_key: KeyspacePartition,
+    ) -> (Vec<NodeId>, Option<NodeId>) {
+        let (keyspace, partition) = partition_key;
+        if let Some(placement) = self.attached.topology.load().placement(keyspace) {
+            return (placement.ring_for_reads(partition).primaries(partition).to_vec(), None);
+        }
+        let groups = &self.attached.groups;
+        let group = GroupId::from_partition(partition);
+        (groups.client.candidate_nodes(group), groups.gateway.known_leader_of(group))
+    }
+
+    /// Runs a file operation on every reachable member and returns the results by member.
+    ///
+    /// A list operation succeeds if it succeeds on at least one member. Any other operation must
+    /// succeed on every member that is still connected afterward.
+    pub(super) async fn run_file_job_on_all_members<T: DeserializeOwned>(
+        &self,
+        task: BackupFileJob,
+    ) -> Result<BTreeMap<NodeId, T>, String> {
+        let is_read = matches!(task, BackupFileJob::ListBackups | BackupFileJob::List { .. });
+        let nodes = self.reachable_members();
+        let task = BackupJob::Files(task);
+        let results =
+            join_all(nodes.iter().map(|node| self.run_task_on_node::<T>(*node, &task))).await;
+        let still_connected = self.reachable_members();
+        let mut found = BTreeMap::new();
+        let mut failure = None;
+        for (node, result) in nodes.into_iter().zip(results) {
+            match result {
+                Ok(result) => drop(found.insert(node, result)),
+                Err(error) if still_connected.contains(&node) => failure = Some(error),
+                Err(_) => {}
+            }
+        }
+        match failure {
+            Some(failure) if !is_read || found.is_empty() => Err(failure),
+            _ => Ok(found),
+        }
+    }
+
+    /// Runs a task on one member, and waits for as long as the member stays connected.
+    async fn run_task_on_node<T: DeserializeOwned>(
+        &self,
+        node: NodeId,
+        task: &BackupJob,
+    ) -> Result<T, String> {
+        let attached = self.attached;
+        let payload = json!([self.destination, task]).to_string();
+        let result = match node == attached.ownership.local_id {
+            true => Ok(Bytes::from(attached.backups.run_encoded_task(payload.as_bytes()).await)),
+            false => self.send_task(node, Bytes::from(payload)).await,
+        };
+        let read = |result: Bytes| {
+            let result = serde_json::from_slice::<Result<T, String>>(&result);
+            result.unwrap_or_else(|error| Err(error.to_string()))
+        };
+        result.and_then(read).map_err(|error| {
+            let name = attached.members.member_set().get(node).map(|member| member.name.clone());
+            format!("{}: {error}", name.unwrap_or_else(|| node.to_string()))
+        })
+    }
+
+    async fn send_task(&self, node: NodeId, body: Bytes) -> Result<Bytes, String> {
+        if body.len() > MAX_ROW_BYTES {
+            return Err(format!(
+                "backup task of {} bytes exceeds the maximum message size of {MAX_ROW_BYTES} \
+                 bytes",
+                body.len()
+            ));
+        }
+        let calls = &self.attached.calls;
+        let message = |request| Message::BackupTask(OpaqueMessage { request, body });
+        if let Ok(call) = calls.send(node, TrafficClass::Transfer, message)
+            && let Ok(Message::BackupTaskReply(reply)) =
+                calls.wait_for_reply(call, TASK_TIMEOUT).await
+        {
+            return Ok(reply.body);
+        }
+        Err("connection lost or timed out before this node responded to the backup task; check \
+             that the node is running and retry"
+            .to_owned())
+    }
+}
+
+/// Chooses among the nodes that were not tried yet: the leader if possible, otherwise the node with
+/// the fewest tasks in flight.
+fn choose_node_for_task(
+    nodes: &[NodeId],
+    leader: Option<NodeId>,
+    tried: &BTreeSet<NodeId>,
+    in_flight: &BTreeMap<NodeId, usize>,
+) -> Option<NodeId> {
+    let remaining = nodes.iter().copied().filter(|node| !tried.contains(node));
+    remaining.min_by_key(|node| {
+        (Some(*node) != leader, in_flight.get(node).copied().unwrap_or_default())
+    })
+}
+
+/// Returns the members that can access all files of a backup part. A part holds one partition of
+/// one keyspace.
+pub(super) fn nodes_with_part_files(
+    files: &FileLocations,
+    members: &BTreeSet<NodeId>,
+    backup: &str,
+    part: &BackupPart,
+) -> Result<Vec<NodeId>, String> {
+    let mut nodes = members.clone();
+    for chunk in &part.chunks {
+        let file = object_name(backup, &chunk.file);
+        let visible_to = files.get(&file).ok_or_else(|| format!("{file} is missing"))?;
+        nodes.retain(|node| visible_to.contains(node));
+        if nodes.is_empty() {
+            return Err(format!(
+                "no reachable node can access both {file} and the other files of its partition"
+            ));
+        }
+    }
+    Ok(nodes.into_iter().collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::backup::manifest::BackupChunk;
+    use crate::types::Sha256;
+
+    #[test]
+    fn backup_task_goes_to_leader_or_least_busy_node() {
+        let [a, b, c] = [1, 2, 3].map(NodeId);
+        let in_flight = BTreeMap::from([(a, 2), (b, 1), (c, 1)]);
+        let next = |leader, tried: &[NodeId]| {
+            choose_node_for_task(&[a, b, c], leader, &tried.iter().copied().collect(), &in_flight)
+        };
+        assert_eq!(next(None, &[]), Some(b));
+        assert_eq!(next(Some(a), &[]), Some(a));
+        assert_eq!(next(Some(a), &[a, b]), Some(c));
+        assert_eq!(next(None, &[a, b, c]), None);
+    }
+
+    #[test]
+    fn only_nodes_with_all_files_of_a_backup_part_are_returned() {
+        let chunk = |number: u32| BackupChunk {
+            file: format!("rows/orders.3.1.{number}"),
+            bytes: 1,
+            sha256: Sha256::digest(b""),
+            rows: 1,
+        };
+        let part = |chunks| BackupPart {
+            keyspace: "orders".to_owned(),
+            partition: 3,
+            since: None,
+            through: 9,
+            generation: None,
+            rows: 1,
+            chunks,
+        };
+        let visible = |number: u32, by: &[u64]| {
+            (format!("a/rows/orders.3.1.{number}"), by.iter().copied().map(NodeId).collect())
+        };
+        let files =
+            FileLocations::from([visible(0, &[1, 2]), visible(1, &[2, 7]), visible(2, &[7])]);
+        let members = [1, 2].map(NodeId).into();
+        let found = |numbers: &[u32]| {
+            nodes_with_part_files(
+                &files,
+                &members,
+                "a",
+                &part(numbers.iter().copied().map(chunk).collect()),
+            )
+        };
+        assert_eq!(found(&[]), Ok(vec![NodeId(1), NodeId(2)]));
+        assert_eq!(found(&[0, 1]), Ok(vec![NodeId(2)]));
+        assert!(
+            found(&[0, 2])
+                .unwrap_err()
+                .starts_with("no reachable node can access both a/rows/orders")
+        );
+        assert_eq!(found(&[3]), Err("a/rows/orders.3.1.3 is missing".to_owned()));
+    }
+}

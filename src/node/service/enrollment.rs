@@ -1,0 +1,505 @@
+//! Issues node certificates from the cluster's built-in CA. Only members that hold the CA key can
+//! sign.
+//!
+//! * A new node presents the secret of a join token. The system group tracks which nodes have used
+//!   the token.
+//! * The system group records the public key of each certificate before it is issued. A member is
+//!   authenticated by that recorded key, not just by the name in its certificate, because anyone
+//!   who holds the CA key could sign a certificate with a member's name.
+//! * A member renews its certificate by presenting its current one. A voter of the system group
+//!   also receives the CA key when it renews. The CA key therefore survives the loss of the
+//!   bootstrap node without being stored in the replicated state or on learners. The system state
+//!   records which nodes hold the CA key.
+//! * A member without the CA key forwards a new node's request to the other members.
+//! * The leader of the system group rotates the CA when necessary.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Weak};
+
+use crate::net::peer::enrollment::{EnrollError, request_certificate};
+use crate::node::context::env::run_blocking;
+use crate::node::context::status::ActivityStatus;
+use crate::node::service::audit::node_audit_name;
+use crate::node::service::{ClusterComponents, Node};
+use crate::protocol::access::join_token::JoinToken;
+use crate::protocol::access::{
+    AccessCommand, AccessError, CaState, Caller, DEFAULT_JOIN_AND_LOGIN_TTL_MS, DenyEntry,
+    JoinTokenRecord, NODE_PREFIX, NodeCertificate,
+};
+use crate::protocol::kv::RequestError;
+use crate::protocol::system::SystemState;
+use crate::tls::NODE_NAME;
+use crate::tls::ca::{
+    CertificateAuthority, CertificateRequest, IssuedCertificate, NODE_CERT_VALIDITY, NodeDnsName,
+};
+use crate::tls::key_dir::{KeyDir, PendingKey};
+use crate::tls::peer_certificate::PeerCertificate;
+use crate::types::{GroupId, NodeId, Sha256, random_bytes};
+
+/// Default number of nodes that can join with one token.
+const DEFAULT_TOKEN_USES: u32 = 2;
+
+/// Maximum number of member addresses embedded in a join token.
+const MAX_TOKEN_MEMBERS: usize = 5;
+
+impl Node {
+    /// Creates a join token that admits up to `nodes` nodes within 30 minutes. If `nodes` is 0, the
+    /// token admits two nodes.
+    ///
+    /// The token becomes invalid earlier if its creator loses the permission to create tokens. If
+    /// `caller` is `None`, this node is recorded as the creator.
+    ///
+    /// # Errors
+    /// [`RequestError::Rejected`] if the cluster has no built-in CA. Otherwise the same as
+    /// [`Node::propose`].
+    pub async fn create_join_token(
+        &self,
+        nodes: u32,
+        caller: Option<&Caller>,
+    ) -> Result<JoinToken, RequestError> {
+        let local_id = self.local_node_name()?.node;
+        let creator = match caller {
+            Some(_) => self.caller_name(caller).ok_or(AccessError::MissingCredentials)?,
+            None => format!("{NODE_PREFIX}{local_id}"),
+        };
+        let ca_fingerprint =
+            self.key_directory().ca_fingerprint().map_err(RequestError::not_serving)?;
+        let secret: [u8; 32] = random_bytes(|| self.local.env.random());
+        let expires_ms = self.local.env.wall_ms() + DEFAULT_JOIN_AND_LOGIN_TTL_MS;
+        let max_nodes = if nodes == 0 { DEFAULT_TOKEN_USES } else { nodes };
+        let record =
+            JoinTokenRecord { expires_ms, max_nodes, used_by: Default::default(), creator };
+        let hash = Sha256::digest(&secret);
+        self.apply_access_command(AccessCommand::AddJoinToken { hash, record }).await?;
+        let local_address = self.initial_gossip_metadata().client_address;
+        let state = self.require_system_state()?;
+        let others = state.members().values().map(|record| record.member.client_address);
+        let members =
+            [local_address].into_iter().chain(others.filter(|address| *address != local_address));
+        Ok(JoinToken { ca_fingerprint, secret, members: members.take(MAX_TOKEN_MEMBERS).collect() })
+    }
+
+    /// Returns whether a certificate identifies a cluster node, which has all permissions. Nodes
+    /// that were removed or are on the deny list do not qualify.
+    pub(crate) fn is_node_certificate(&self, certificate: &PeerCertificate) -> bool {
+        certificate.names.iter().any(|name| name == NODE_NAME)
+            && match NodeDnsName::from_certificate_names(&certificate.names) {
+                Some(name) if self.is_node_on_deny_list(name.node) => false,
+                Some(name) => self
+                    .system_state()
+                    .is_some_and(|state| is_member_certificate(&state, name, certificate)),
+                None => !self.is_issued_by_cluster_ca(certificate),
+            }
+    }
+
+    /// Wraps the certificate of a connection so that each request on that connection can check
+    /// whether the certificate still identifies a cluster member. Returns `None` if the certificate
+    /// has no names.
+    pub(crate) fn wrap_peer_certificate(
+        self: &Arc<Node>,
+        certificate: PeerCertificate,
+    ) -> Option<Arc<dyn NodeCertificate>> {
+        let node = Arc::downgrade(self);
+        (!certificate.names.is_empty())
+            .then(|| Arc::new(MembershipCheckedCertificate { node, certificate }) as _)
+    }
+
+    /// Returns the names in a client certificate that may be treated as user names.
+    ///
+    /// A certificate issued by the built-in CA yields no names. If it did, any node that holds the
+    /// CA key could sign a certificate for any user and impersonate that user.
+    pub(crate) fn certificate_user_names(&self, certificate: PeerCertificate) -> Arc<[String]> {
+        if self.is_issued_by_cluster_ca(&certificate) { Arc::default() } else { certificate.names }
+    }
+
+    fn is_issued_by_cluster_ca(&self, certificate: &PeerCertificate) -> bool {
+        if certificate.names.is_empty() {
+            return false;
+        }
+        // Without the system state, the cluster's CA is unknown. Returning `false` is safe in that
+        // case, because the node serves no requests until it has the system state.
+        let Ok(state) = self.require_system_state() else { return false };
+        certificate.is_from_builtin_ca(|| state.access().ca_state().certificate_chain())
+    }
+
+    /// Issues a certificate to a new node with a join token, or to a member that presented its
+    /// current certificate.
+    ///
+    /// # Errors
+    /// [`RequestError::Invalid`] and [`RequestError::Rejected`] are final. Other errors mean that
+    /// this node cannot handle the request right now.
+    pub(crate) async fn issue_node_certificate(
+        &self,
+        request: CertificateRequest,
+        certificate: &PeerCertificate,
+    ) -> Result<IssuedCertificate, RequestError> {
+        let local_name = self.local_node_name()?;
+        let state = self.require_system_state()?;
+        if self.is_node_on_deny_list(request.node) {
+            return Err(RequestError::not_serving(
+                "the requesting node is on this node's deny list",
+            ));
+        }
+        let requester = NodeDnsName::from_certificate_names(&certificate.names);
+        let requester = requester.filter(|name| is_member_certificate(&state, *name, certificate));
+        let is_member = requester.is_some_and(|requester| requester.node == request.node);
+        if request.secret.is_empty() && !is_member {
+            // The requester may be a new member that this node has not learned about yet. Return a
+            // retryable error, so that the requester tries another node.
+            let reason = "the certificate does not belong to a known member, and no join token was \
+                 provided";
+            return Err(RequestError::not_serving(reason));
+        }
+        if !is_member {
+            check_join_token(&state, &self.local.identity.deny_list(), &request)?;
+        }
+        let ca_state = state.access().ca_state();
+        let Some(ca) = self.load_ca(local_name, &ca_state.current).await? else {
+            return match requester {
+                None => self.request_certificate_from_peers(&request).await,
+                // This node cannot sign without the CA key. Unlike a new node's request, a member's
+                // renewal is not forwarded, because the member tries the other nodes itself.
+                Some(_) => Err(RequestError::not_serving("this node does not hold the CA key")),
+            };
+        };
+        // Sign before consuming the join token, so that a malformed request does not use it up.
+        let signed = ca.issue_certificate(&request);
+        let mut issued = signed.map_err(|error| {
+            RequestError::invalid_field(
+                "public key",
+                format!("cannot issue a node certificate: {error}"),
+            )
+        })?;
+        issued.certificate += &ca_state.certificate_chain();
+        issued.ca_certificates = ca_state.trusted_certs();
+        let key = issued.key_hash().ok_or_else(|| {
+            RequestError::invalid_field(
+                "public key",
+                "cannot issue a node certificate: the signed certificate contains no readable \
+                 public key",
+            )
+        })?;
+        let CertificateRequest { node, secret, .. } = &request;
+        let node = *node;
+        let hash = Sha256::digest(secret);
+        let now_ms = self.local.env.wall_ms();
+        // Record the public key in the system state before returning the certificate, so that other
+        // members recognize the requester as soon as it connects with the new certificate.
+        self.apply_access_command(match certificate.key_hash.filter(|_| is_member) {
+            Some(current_key) => AccessCommand::ChangeNodeKey { node, presented: current_key, key },
+            None => AccessCommand::RedeemJoinToken { hash, node, now_ms, key },
+        })
+        .await?;
+        // If the requester is a voter of the system group, also give it the CA's private key. First
+        // record in the system state that it holds the key.
+        if is_member && self.is_system_voter(request.node).await {
+            if let Some(next) = ca_state.with_key_holder(request.node) {
+                // This update fails if another voter was concurrently recorded as a holder of the
+                // CA key. The requester then retries its certificate request.
+                self.set_ca_state(next).await.map_err(RequestError::not_serving)?;
+            }
+            issued.ca_keys = Some(ca.keys);
+        }
+        let local_address = self.initial_gossip_metadata().peer_address;
+        let others = state.members().values().map(|record| record.member.peer_address);
+        let seeds =
+            [local_address].into_iter().chain(others.filter(|address| *address != local_address));
+        issued.seeds = seeds.map(|address| address.to_string()).collect();
+        Ok(issued)
+    }
+
+    /// Renews this node's certificate if necessary.
+    ///
+    /// That is the case when less than a third of its validity remains, when the CAs or the node's
+    /// addresses have changed, or when the node is a voter of the system group but lacks the CA
+    /// key.
+    pub(crate) async fn renew_certificate_if_needed(&self) -> Result<(), RequestError> {
+        let local_name = self.local_node_name()?;
+        let time_left = self.tls.time_until_expiry().unwrap_or_default();
+        // Do not renew until this node is a member. Until then, it keeps the short-lived
+        // certificate that it received in exchange for its join token.
+        let state =
+            self.system_state().filter(|state| state.members().contains_key(&local_name.node));
+        let Some(state) = state else { return Ok(()) };
+        let ca_state = state.access().ca_state();
+        let ca = self.load_ca(local_name, &ca_state.current).await?;
+        let key_directory = self.key_directory();
+        let trusted = ca_state.trusted_certs();
+        let chain = ca_state.certificate_chain();
+        let is_current = run_blocking(&*self.local.env, move || {
+            key_directory.has_cas_and_chain(&trusted, &chain)
+        })
+        .await;
+        // Postpone the renewal while any member is disconnected, unless the certificate is close to
+        // expiring. A renewal replaces this node's key pair, and members authenticate each other by
+        // the public keys in the system state. If all other nodes renewed while one member was
+        // down, that member would return with outdated keys and reject all of them.
+        let can_wait = time_left >= NODE_CERT_VALIDITY / 6 && !self.is_connected_to_all_members();
+        let addresses = self.config.certificate_addresses();
+        let certificate = self.tls.local_certificate();
+        let address_changed = !addresses.iter().all(|address| certificate.is_valid_for(*address));
+        let is_due = time_left < NODE_CERT_VALIDITY / 3 || !is_current || address_changed;
+        // A voter of the system group that lacks the CA key renews immediately to obtain it, even
+        // if a member is disconnected. The CA key would be lost if its only holder failed.
+        let lacks_key = is_current && ca.is_none() && self.is_system_voter(local_name.node).await;
+        if !lacks_key && (can_wait || !is_due) {
+            return Ok(());
+        }
+        let fresh = PendingKey::generate(local_name.node, addresses, Vec::new());
+        let (key, request) = fresh.map_err(RequestError::not_serving)?;
+        let issued = match ca {
+            Some(_) => self.issue_node_certificate(request, &certificate).await?,
+            None => self.request_certificate_from_peers(&request).await?,
+        };
+        let key_directory = self.key_directory();
+        let tls = Arc::clone(&self.tls);
+        let store = move || {
+            key_directory.store_certificate(&issued, &key).map(|()| tls.reload_if_changed())
+        };
+        run_blocking(&*self.local.env, store).await.map_err(RequestError::not_serving)?;
+        tracing::info!("renewed the node certificate");
+        Ok(())
+    }
+
+    fn is_connected_to_all_members(&self) -> bool {
+        let Some(attached) = self.dispatcher.attached.get() else { return false };
+        let others = attached.members.other_members();
+        others.iter().all(|(node, _)| attached.transport.is_connected(*node))
+    }
+
+    /// Requests a rotation of the built-in CA.
+    ///
+    /// # Errors
+    /// Same as [`Node::create_join_token`].
+    pub async fn rotate_ca(&self) -> Result<(), RequestError> {
+        self.local_node_name()?;
+        self.set_ca_state(
+            self.require_system_state()?.access().ca_state().with_rotation_requested(),
+        )
+        .await
+    }
+
+    /// Gossips that this node has switched to the current CA, once that CA has issued the node's
+    /// certificate.
+    ///
+    /// The leader of the system group also starts a CA rotation if one is due, or advances a
+    /// running rotation to its next phase.
+    pub(crate) async fn advance_ca_rotation(&self) -> Result<(), RequestError> {
+        let local_name = self.local_node_name()?;
+        let attached = self.dispatcher.attached.get();
+        let Some((attached, state)) = attached.zip(self.system_state()) else { return Ok(()) };
+        let ca_state = state.access().ca_state();
+        if self.tls.local_certificate().is_issued_by_any_of(&ca_state.current) {
+            attached.members.update_metadata(|facts| facts.ca_version = ca_state.revision);
+        }
+        if attached.groups.gateway.known_leader_of(GroupId::SYSTEM) != Some(local_name.node) {
+            return Ok(());
+        }
+        let now_ms = self.local.env.wall_ms();
+        let starts_rotation = is_ca_rotation_due(&state);
+        let next = if starts_rotation {
+            // Create the new CA, cross-signed by the previous one. Persist the new CA's private key
+            // before proposing the CA to the system group, so that the cluster never trusts a CA
+            // whose key is lost.
+            let Some(previous) = self.load_ca(local_name, ca_state.oldest_trusted_cert()).await?
+            else {
+                return Ok(());
+            };
+            let (new, cross_certificate) =
+                previous.generate_successor().map_err(RequestError::not_serving)?;
+            let next = ca_state.with_new_ca(
+                new.certificate.clone(),
+                &cross_certificate,
+                local_name.node,
+                now_ms,
+            );
+            let key_directory = self.key_directory();
+            let stored = run_blocking(&*self.local.env, move || key_directory.store_ca(&new)).await;
+            stored.map_err(RequestError::not_serving)?;
+            Some(next)
+        } else {
+            ca_state
+                .advance_rotation(members_not_on_current_ca(attached, &state).is_empty(), now_ms)
+        };
+        let Some(next) = next else { return Ok(()) };
+        self.set_ca_state(next).await?;
+        if starts_rotation {
+            tracing::warn!(
+                "CA rotation started; give clients the new ca.pem within one week (see \
+                 docs/how-to/rotate-the-ca.md)"
+            );
+        } else {
+            tracing::info!("CA rotation advanced to the next phase");
+        }
+        Ok(())
+    }
+
+    /// Returns the line of `coterie status` that is shown during a CA rotation.
+    pub(crate) fn ca_rotation_activity(
+        &self,
+        attached: &ClusterComponents,
+    ) -> Option<ActivityStatus> {
+        let state = self.system_state()?;
+        let remaining_ms = state.access().ca_state().overlap_remaining_ms(self.local.env.wall_ms());
+        let hours = remaining_ms.map(|remaining_ms| remaining_ms.div_ceil(3_600_000));
+        let lagging = members_not_on_current_ca(attached, &state).join(", ");
+        let detail = match hours {
+            _ if is_ca_rotation_due(&state) => "about to start".to_owned(),
+            None => return None,
+            Some(_) if !lagging.is_empty() => {
+                format!("waiting for {lagging} to switch to the new CA")
+            }
+            Some(hours) => format!("clients have {hours} h left to switch to the new ca.pem"),
+        };
+        Some(ActivityStatus { name: "CA rotation", state: "waiting", detail })
+    }
+
+    /// Returns a warning that clients need the new CA certificate. The warning appears only during
+    /// the overlap period of a CA rotation. In that period, clients can still connect even if they
+    /// trust only the previous CA.
+    pub(crate) fn ca_rotation_warning(&self) -> Option<String> {
+        let state = self.system_state()?;
+        let remaining_ms =
+            state.access().ca_state().overlap_remaining_ms(self.local.env.wall_ms())?;
+        Some(format!(
+            "CA rotation in progress: clients with the old ca.pem may fail to connect in {} h; \
+             give them the new ca.pem (see docs/how-to/rotate-the-ca.md)",
+            remaining_ms.div_ceil(3_600_000)
+        ))
+    }
+
+    /// Commits `next` as the cluster's CA state through the system group.
+    async fn set_ca_state(&self, next: CaState) -> Result<(), RequestError> {
+        self.apply_access_command(AccessCommand::SetCaState(next)).await
+    }
+
+    /// Sends a certificate request to each connected member in turn, until one of them issues the
+    /// certificate or rejects the request.
+    async fn request_certificate_from_peers(
+        &self,
+        request: &CertificateRequest,
+    ) -> Result<IssuedCertificate, RequestError> {
+        let attached = self.require_cluster_components()?;
+        let cluster = self.local_node_name()?.cluster;
+        let mut failure =
+            "cannot request a node certificate: no other member is connected".to_owned();
+        for (node, address) in attached.members.other_members() {
+            if !attached.transport.is_connected(node) {
+                continue;
+            }
+            let connector =
+                self.tls.peer_connector().with_expected_node(NodeDnsName { node, cluster });
+            match request_certificate(address, connector, request).await {
+                Ok(issued) => return Ok(issued),
+                Err(EnrollError::Rejected(reason)) => {
+                    return Err(RequestError::Rejected { reason });
+                }
+                Err(EnrollError::Unavailable(reason)) => failure = reason,
+            }
+        }
+        Err(RequestError::not_serving(failure))
+    }
+
+    async fn is_system_voter(&self, node: NodeId) -> bool {
+        let groups = self.group_statuses().await;
+        let system = groups.iter().find(|status| status.group == GroupId::SYSTEM);
+        system.is_some_and(|system| {
+            system.replicas.iter().any(|replica| replica.1 == Some(node) && replica.2)
+        })
+    }
+
+    /// Loads the CA with the given certificate, if this node holds its key.
+    async fn load_ca(
+        &self,
+        local_name: NodeDnsName,
+        certificate: &str,
+    ) -> Result<Option<CertificateAuthority>, RequestError> {
+        let key_directory = self.key_directory();
+        let certificate = certificate.to_owned();
+        let find = move || key_directory.load_ca(local_name.cluster, &certificate);
+        run_blocking(&*self.local.env, find).await.map_err(RequestError::not_serving)
+    }
+
+    /// Returns the node name in this node's certificate. Fails if the cluster has no built-in CA.
+    fn local_node_name(&self) -> Result<NodeDnsName, RequestError> {
+        let reason = "this cluster has no built-in CA; add nodes with --seeds, and with --tls-cert if the \
+             existing nodes use it";
+        self.tls.node_name().ok_or_else(|| RequestError::Rejected { reason: reason.to_owned() })
+    }
+
+    fn key_directory(&self) -> KeyDir {
+        KeyDir::new(&self.config.data_dir)
+    }
+}
+
+/// Validates the join token in a new node's certificate request, using only in-memory state.
+/// Unauthenticated clients can send such requests, so an invalid one must cause neither disk I/O
+/// nor a proposal to the system group.
+fn check_join_token(
+    state: &SystemState,
+    denied: &BTreeSet<DenyEntry>,
+    CertificateRequest { node, secret, .. }: &CertificateRequest,
+) -> Result<(), RequestError> {
+    let hash = Sha256::digest(secret);
+    let is_denied = |token_record: &JoinTokenRecord| {
+        denied.iter().any(|entry| entry.denies_join_token(&hash, &token_record.creator))
+    };
+    if state.access().join_token(&hash).is_none_or(is_denied) {
+        let problem = "invalid or expired; create a new one with `coterie cluster token`";
+        return Err(RequestError::invalid_field("join token", problem));
+    }
+    // Reject the node ID of a current or former member. Otherwise, the holder of a join token could
+    // impersonate that member.
+    if state.members().contains_key(node) || state.removed_nodes().contains(node) {
+        let reason = format!(
+            "node {node} is or was a member of this cluster; start it with an empty data \
+             directory"
+        );
+        return Err(RequestError::Rejected { reason });
+    }
+    Ok(())
+}
+
+fn is_ca_rotation_due(state: &SystemState) -> bool {
+    state.access().ca_state().needs_rotation(|node| state.members().contains_key(node))
+}
+
+/// Returns the names of the members that have not reported switching to the current CA.
+fn members_not_on_current_ca(attached: &ClusterComponents, state: &SystemState) -> Vec<String> {
+    let reports = attached.members.member_reports();
+    let number = state.access().ca_state().revision;
+    let is_lagging =
+        |node: &NodeId| reports.get(node).is_none_or(|report| report.ca_revision != number);
+    let lagging = state.members().iter().filter(|(node, _)| is_lagging(node));
+    lagging.map(|(_, record)| record.member.name.clone()).collect()
+}
+
+/// A peer certificate that is checked against the current membership each time it is used.
+#[derive(Debug)]
+struct MembershipCheckedCertificate {
+    node: Weak<Node>,
+    certificate: PeerCertificate,
+}
+
+impl NodeCertificate for MembershipCheckedCertificate {
+    fn node_description(&self) -> Option<String> {
+        // After a restart, this node's member list may be stale and still include removed nodes. Do
+        // not accept any node certificate until the permissions have been synced with the system
+        // group.
+        let node = self.node.upgrade().filter(|node| node.check_permissions_synced().is_ok())?;
+        node.is_node_certificate(&self.certificate)
+            .then(|| node_audit_name(&self.certificate.names))
+    }
+}
+
+/// Returns whether the certificate names a current member and carries that member's registered
+/// public key.
+fn is_member_certificate(
+    state: &SystemState,
+    name: NodeDnsName,
+    certificate: &PeerCertificate,
+) -> bool {
+    name.cluster == state.settings().cluster_id
+        && state.members().contains_key(&name.node)
+        && certificate.key_hash.is_some_and(|key| state.access().is_node_key(name.node, &key))
+}

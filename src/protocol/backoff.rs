@@ -1,0 +1,83 @@
+//! Retry delays that grow exponentially and are jittered.
+
+use std::time::Duration;
+
+use crate::protocol::rng::SplitMix64;
+
+/// Exponential backoff with seeded jitter.
+#[derive(Clone, Debug)]
+pub(crate) struct Backoff {
+    min_delay: Duration,
+    max_delay: Duration,
+    failures: u32,
+    rng: SplitMix64,
+}
+
+impl Backoff {
+    /// Creates a backoff that starts at `min_delay` and doubles up to `max_delay`. Each delay is
+    /// randomized to between 50% and 100%, so that clients that failed together do not retry
+    /// together.
+    pub(crate) fn new(min_delay: Duration, max_delay: Duration, seed: u64) -> Self {
+        let max_delay = max_delay.max(min_delay);
+        let rng = SplitMix64(seed);
+        Backoff { min_delay, max_delay, failures: 0, rng }
+    }
+
+    /// Records a failure and returns how long to wait before the next attempt.
+    pub(crate) fn on_failure(&mut self) -> Duration {
+        let factor = 1u32.checked_shl(self.failures).unwrap_or(u32::MAX);
+        let delay = self.min_delay.saturating_mul(factor).min(self.max_delay);
+        self.failures = self.failures.saturating_add(1);
+        let half = delay / 2;
+        let half_us = u64::try_from(half.as_micros()).unwrap_or(u64::MAX);
+        half + Duration::from_micros(self.rng.random_below(half_us.saturating_add(1)))
+    }
+
+    /// Records a success, which resets the delay.
+    pub(crate) fn on_success(&mut self) {
+        self.failures = 0;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIN: Duration = Duration::from_millis(100);
+    const MAX: Duration = Duration::from_secs(10);
+
+    #[test]
+    fn delays_double_up_to_the_maximum_within_their_jitter() {
+        let mut backoff = Backoff::new(MIN, MAX, 7);
+        for full_ms in [100, 200, 400, 800, 1600, 3200, 6400, 10_000, 10_000] {
+            let delay = backoff.on_failure();
+            let full = Duration::from_millis(full_ms);
+            assert!(delay >= full / 2 && delay <= full, "{delay:?} of {full:?}");
+        }
+    }
+
+    #[test]
+    fn delay_stays_below_maximum_after_any_number_of_failures() {
+        let mut backoff = Backoff::new(MIN, MAX, 7);
+        assert!((0..100).all(|_| backoff.on_failure() <= MAX));
+    }
+
+    #[test]
+    fn success_resets_delay() {
+        let mut backoff = Backoff::new(MIN, MAX, 7);
+        let total: Duration = (0..5).map(|_| backoff.on_failure()).sum();
+        assert!(total > MIN);
+        backoff.on_success();
+        assert!(backoff.on_failure() <= MIN);
+    }
+
+    #[test]
+    fn jitter_is_determined_by_seed() {
+        let delays = |seed| {
+            let mut backoff = Backoff::new(MIN, MAX, seed);
+            (0..5).map(|_| backoff.on_failure()).collect::<Vec<_>>()
+        };
+        assert_eq!(delays(1), delays(1));
+        assert_ne!(delays(1), delays(2));
+    }
+}

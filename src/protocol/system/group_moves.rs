@@ -1,0 +1,42 @@
+//! Finds the partition groups that need to move because their placement differs from the ring.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeSet;
+
+use crate::protocol::system::placement::GroupPlacement;
+use crate::protocol::system::state::SystemState;
+use crate::types::{GroupId, NodeId};
+
+/// A pending move of a Raft group to the nodes that the ring assigns to the group. The fields are
+/// the arguments of the [`PlaceGroup`](crate::protocol::system::SystemCommand::PlaceGroup) command
+/// that performs the move.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct GroupMove {
+    pub(crate) group: GroupId,
+    /// The generation (version) of the group's placement on which this move is based. The move is
+    /// rejected if the placement has changed since.
+    pub(crate) expected_generation: u64,
+    /// All nodes that should have a replica.
+    pub(crate) nodes: BTreeSet<NodeId>,
+}
+
+/// Returns a move for each misplaced Raft group. A group is misplaced if the current ring assigns
+/// it to different nodes than its replicas are on. Under-replicated groups come first.
+pub(crate) fn pending_group_moves(state: &SystemState) -> Vec<GroupMove> {
+    let Some(ring) =
+        state.strong_keyspace_replication_factor().map(|factor| state.build_target_ring(factor))
+    else {
+        return Vec::new();
+    };
+    let candidate = state.groups().iter().map(|(group, placement)| {
+        let nodes = ring.owners(group.partition());
+        let expected_generation = placement.generation;
+        (placement, GroupMove { group: *group, expected_generation, nodes })
+    });
+    let mut pending: Vec<(&GroupPlacement, GroupMove)> =
+        candidate.filter(|(placement, candidate)| candidate.nodes != placement.nodes()).collect();
+    pending.sort_by_key(|(placement, _)| placement.replicas.len());
+    pending.into_iter().map(|(_, group_move)| group_move).collect()
+}

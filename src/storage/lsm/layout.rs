@@ -1,0 +1,72 @@
+//! The key layout of the LSM tree, which all keyspaces share.
+//!
+//! ```text
+//! key                           value
+//! prefix 0, "f"                 the format version
+//! prefix 0, "l"                 the applied LSN
+//! prefix 0, "g"                 the garbage estimate, in bytes
+//! prefix 0, "k", keyspace ID    the keyspace's prefix
+//! prefix, partition, user key   the row
+//! ```
+//!
+//! Numbers are big-endian. Each keyspace is allocated a numeric key prefix (called `area` in the
+//! code) when it is created. Rows whose prefix belongs to no keyspace are garbage, so dropping a
+//! keyspace only needs to remove one key.
+
+use std::ops::{Bound, Range};
+
+use crate::types::{KeyspaceId, PartitionId};
+
+/// The key prefix under which the rows of one keyspace are stored.
+pub(super) type KeyspacePrefix = u64;
+
+/// The key prefix that is reserved for the engine's metadata instead of a keyspace's rows.
+pub(super) const META_PREFIX: KeyspacePrefix = 0;
+
+pub(super) const FORMAT: u64 = 1;
+pub(super) const FORMAT_KEY: &[u8] = b"\0\0\0\0\0\0\0\0f";
+pub(super) const APPLIED_KEY: &[u8] = b"\0\0\0\0\0\0\0\0l";
+pub(super) const GARBAGE_KEY: &[u8] = b"\0\0\0\0\0\0\0\0g";
+pub(super) const KEYSPACES_PREFIX: &[u8] = b"\0\0\0\0\0\0\0\0k";
+
+/// The length of the prefix that precedes the user key in a row's key: 8 bytes that identify the
+/// keyspace, and a 2-byte partition number.
+pub(super) const PREFIX_BYTES: usize = 10;
+
+pub(super) fn keyspace_metadata_key(keyspace: KeyspaceId) -> Vec<u8> {
+    [KEYSPACES_PREFIX, &keyspace.0.to_be_bytes()].concat()
+}
+
+pub(super) fn parse_keyspace_metadata_key(key: &[u8]) -> Option<KeyspaceId> {
+    Some(KeyspaceId(u32::from_be_bytes(key.strip_prefix(KEYSPACES_PREFIX)?.try_into().ok()?)))
+}
+
+pub(super) fn row_key(area: KeyspacePrefix, partition: PartitionId, key: &[u8]) -> Vec<u8> {
+    [&area.to_be_bytes()[..], &partition.0.to_be_bytes(), key].concat()
+}
+
+pub(super) fn parse_keyspace_prefix(key: &[u8]) -> Option<KeyspacePrefix> {
+    key.first_chunk().copied().map(KeyspacePrefix::from_be_bytes)
+}
+
+/// Returns the range of LSM keys that start with one of the keyspace prefixes in `areas`.
+pub(super) fn key_range_for_prefixes(areas: &Range<KeyspacePrefix>) -> Range<[u8; 8]> {
+    areas.start.to_be_bytes()..areas.end.to_be_bytes()
+}
+
+/// Returns the key range of a partition's rows after the key `after`.
+pub(super) fn partition_key_range_after(
+    area: KeyspacePrefix,
+    partition: PartitionId,
+    after: Option<&[u8]>,
+) -> (Bound<Vec<u8>>, Bound<Vec<u8>>) {
+    let start = match after {
+        Some(after) => Bound::Excluded(row_key(area, partition, after)),
+        None => Bound::Included(row_key(area, partition, b"")),
+    };
+    let end = match partition.0.checked_add(1) {
+        Some(next) => row_key(area, PartitionId(next), b""),
+        None => (area + 1).to_be_bytes().to_vec(),
+    };
+    (start, Bound::Excluded(end))
+}

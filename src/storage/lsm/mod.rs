@@ -1,0 +1,285 @@
+//! The LSM engine: a log-structured merge tree for data sets that are larger than memory.
+//!
+//! It uses the `lsm-tree` crate without a journal, because the WAL already has every row. Changes
+//! go into the tree's own memtable, and a checkpoint flushes that memtable atomically. After a
+//! crash, the engine therefore holds a prefix of the applied changes together with the matching
+//! LSN.
+//!
+//! All keyspaces share one tree, as described in `layout`. `tree` opens and flushes it, `view`
+//! serves point reads, and `cache` holds hot rows. `compaction` limits the number and size of the
+//! files, guided by the estimate in `garbage`. `writeback` keeps table writes from delaying WAL
+//! commits. See decision 0033 for the rationale.
+
+mod cache;
+mod compaction;
+mod garbage;
+mod layout;
+mod tree;
+mod view;
+mod writeback;
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::thread::JoinHandle;
+
+use bytes::Bytes;
+use lsm_tree::{AbstractTree, Guard as _, SeqNo};
+use parking_lot::Mutex;
+
+use self::compaction::Compactor;
+use self::layout::{KeyspacePrefix, PREFIX_BYTES};
+use self::tree::LsmTree;
+use crate::config::StorageOptions;
+use crate::protocol::message::Page;
+use crate::storage::engine::guard::ErrorContext;
+use crate::storage::engine::{Engine, EngineError, EngineStats, MAX_PAGE_BYTES, RowChange};
+use crate::types::{Key, KeyspaceId, KeyspacePartition, Lsn};
+
+/// The sequence number for all reads and compactions. Reads see the newest version of a key, and
+/// compactions keep only that version.
+const LATEST_SEQNO: SeqNo = SeqNo::MAX;
+
+/// An `Engine` backed by an LSM tree.
+pub struct LsmEngine {
+    tree: Arc<LsmTree>,
+    compactor: Arc<Compactor>,
+    thread: Option<JoinHandle<()>>,
+    applied: AtomicU64,
+    /// The tree's memtable is flushed at this size, even without a checkpoint.
+    max_memtable_bytes: u64,
+    /// Held while a keyspace is created. A concurrent call for the same keyspace therefore returns
+    /// only after the first call has written the keyspace's metadata.
+    create_lock: Mutex<()>,
+    /// The partition that `delete_partition` is deleting in batches, and the last key deleted so
+    /// far. The next call resumes after that key, and so does not have to scan past the delete
+    /// markers from previous calls.
+    delete_cursor: Mutex<Option<(KeyspacePartition, Key)>>,
+}
+
+impl LsmEngine {
+    /// Opens the engine in `dir`, creating the directory if needed. No other process may use it.
+    ///
+    /// # Errors
+    /// Returns `EngineError::Corrupt` if the files are inconsistent, and `EngineError::Failed` for
+    /// other problems such as missing permissions, a full disk or a newer format.
+    pub fn open(dir: &Path, options: &StorageOptions) -> Result<Self, EngineError> {
+        let (tree, applied) = LsmTree::open(dir, options.engine_cache_bytes)?;
+        let tree = Arc::new(tree);
+        let compactor = Arc::new(Compactor::new(Arc::clone(&tree), options));
+        let worker = Arc::clone(&compactor);
+        let thread =
+            std::thread::Builder::new().name("compaction".into()).spawn(move || worker.run());
+        let thread = Some(thread.with_operation_context("starting the compaction thread")?);
+        let applied = AtomicU64::new(applied.0);
+        let (create_lock, delete_cursor) = Default::default();
+        // Let the LSM tree's memtable grow to twice the size of the node's own memtable. It can
+        // then hold all rows of one flush, so that each checkpoint writes only one table file.
+        let max_memtable_bytes = (options.max_memtable_bytes as u64).saturating_mul(2);
+        Ok(LsmEngine {
+            tree,
+            compactor,
+            thread,
+            applied,
+            max_memtable_bytes,
+            create_lock,
+            delete_cursor,
+        })
+    }
+
+    /// Returns whether `dir` contains files of this engine.
+    pub(crate) fn exists_in(dir: &Path) -> bool {
+        [tree::CURRENT_FILE, tree::TABLES_DIR].iter().any(|name| dir.join(name).exists())
+    }
+
+    fn keyspace_prefix(&self, keyspace: KeyspaceId) -> Option<KeyspacePrefix> {
+        self.tree.shared.areas.read().get(&keyspace).copied()
+    }
+
+    /// Flushes the tree's memtable, stalling first if compaction has fallen behind.
+    fn flush(&self) -> Result<(), EngineError> {
+        self.compactor.wait_for_l0_capacity();
+        self.tree.flush()?;
+        self.compactor.notify();
+        Ok(())
+    }
+
+    fn flush_if_memtable_full(&self) -> Result<(), EngineError> {
+        let is_large = self.tree.lsm.active_memtable().size() >= self.max_memtable_bytes;
+        if is_large { self.flush() } else { Ok(()) }
+    }
+
+    /// Reads a page of a partition after the key `after`, passing each value through `map_value`.
+    fn read_page<T>(
+        &self,
+        area: KeyspacePrefix,
+        location: KeyspacePartition,
+        after: Option<&Key>,
+        max_rows: usize,
+        map_value: impl Fn(&[u8]) -> T,
+    ) -> Result<Page<T>, EngineError> {
+        let keys = layout::partition_key_range_after(area, location.1, after.map(Key::as_bytes));
+        let mut page = Page { rows: Vec::<(Key, T)>::new(), reached: None };
+        let mut bytes = 0;
+        for row in self.tree.lsm.range(keys, LATEST_SEQNO, None) {
+            let (key, value) = row.into_inner().with_operation_context("scanning a partition")?;
+            if page.rows.len() >= max_rows.max(1) || bytes >= MAX_PAGE_BYTES {
+                page.reached = page.rows.last().map(|(key, _)| key.clone());
+                break;
+            }
+            bytes += value.len();
+            page.rows.push((Key(Bytes::copy_from_slice(&key[PREFIX_BYTES..])), map_value(&value)));
+        }
+        Ok(page)
+    }
+}
+
+impl Engine for LsmEngine {
+    fn create_keyspace(&self, keyspace: KeyspaceId) -> Result<(), EngineError> {
+        let _create_guard = self.create_lock.lock();
+        if self.keyspace_prefix(keyspace).is_some() {
+            return Ok(());
+        }
+        self.tree.guard.write_and_mark_dirty("creating a keyspace", || {
+            // Allocate the keyspace's key prefix and register it under the same lock. Otherwise a
+            // compaction could see an allocated prefix that belongs to no keyspace, and treat its
+            // rows as dropped.
+            let mut areas = self.tree.shared.areas.write();
+            let area = *areas.entry(keyspace).or_insert(self.tree.seqnos.next());
+            // Release the `areas` lock before writing, to avoid a deadlock: a compaction locks
+            // `areas` while it holds another lock that this write needs.
+            drop(areas);
+            self.tree.put_meta(&layout::keyspace_metadata_key(keyspace), area);
+            Ok(())
+        })
+    }
+
+    fn keyspaces(&self) -> BTreeSet<KeyspaceId> {
+        self.tree.shared.areas.read().keys().copied().collect()
+    }
+
+    fn drop_keyspace(&self, keyspace: KeyspaceId) -> Result<(), EngineError> {
+        if self.keyspace_prefix(keyspace).is_none() {
+            return Ok(());
+        }
+        self.tree.guard.write_and_mark_dirty("dropping a keyspace", || {
+            self.tree.put_meta(&layout::keyspace_metadata_key(keyspace), None);
+            // Flush to make the drop durable before removing the keyspace from the in-memory map of
+            // key prefixes. Once it is removed from that map, compaction may discard its rows,
+            // which is safe only if a crash can no longer bring the keyspace back.
+            self.flush()?;
+            self.tree.shared.areas.write().remove(&keyspace);
+            self.compactor.notify_keyspace_dropped();
+            Ok(())
+        })
+    }
+
+    fn apply(&self, batch: &[RowChange], last_lsn: Lsn) -> Result<(), EngineError> {
+        let mut delete_cursor = self.delete_cursor.lock();
+        // Reset the position of any partition delete in progress. This batch may add rows before
+        // that position, and the delete would otherwise miss them.
+        *delete_cursor = None;
+        self.tree.guard.write_and_mark_dirty("applying a batch", || {
+            for RowChange { keyspace, partition, key, value } in batch {
+                let unknown = EngineError::UnknownKeyspace { keyspace: *keyspace };
+                let area = self.keyspace_prefix(*keyspace).ok_or(unknown)?;
+                let key = layout::row_key(area, *partition, key.as_bytes());
+                self.tree.put(&key, value.as_deref())?;
+            }
+            // Write the applied LSN after the rows, so that a flush can never persist the LSN
+            // without the rows that it covers.
+            if last_lsn > self.applied_lsn() {
+                self.tree.put_meta(layout::APPLIED_KEY, last_lsn.0);
+                self.applied.store(last_lsn.0, Ordering::Release);
+            }
+            self.flush_if_memtable_full()
+        })
+    }
+
+    fn applied_lsn(&self) -> Lsn {
+        Lsn(self.applied.load(Ordering::Acquire))
+    }
+
+    fn get(&self, location: KeyspacePartition, key: &Key) -> Result<Option<Bytes>, EngineError> {
+        let Some(area) = self.keyspace_prefix(location.0) else { return Ok(None) };
+        let key = layout::row_key(area, location.1, key.as_bytes());
+        let read = || {
+            let stored = self.tree.view.read().get(&key).with_operation_context("reading a row")?;
+            Ok(stored.as_deref().map(Bytes::copy_from_slice))
+        };
+        self.tree.row_cache.get_or_load(&key, || self.tree.guard.run_point_read(read))
+    }
+
+    fn is_dirty(&self) -> bool {
+        self.tree.guard.is_dirty()
+    }
+
+    fn lookup_may_block(&self, location: KeyspacePartition, key: &Key) -> bool {
+        let is_cached =
+            |area| self.tree.row_cache.contains(&layout::row_key(area, location.1, key.as_bytes()));
+        self.tree.guard.are_reads_slow() && !self.keyspace_prefix(location.0).is_none_or(is_cached)
+    }
+
+    fn scan(
+        &self,
+        location: KeyspacePartition,
+        after: Option<&Key>,
+        max_rows: usize,
+    ) -> Result<Page<Bytes>, EngineError> {
+        let Some(area) = self.keyspace_prefix(location.0) else { return Ok(Page::default()) };
+        let scan = || self.read_page(area, location, after, max_rows, Bytes::copy_from_slice);
+        self.tree.guard.run_read_operation("scanning a partition", scan)
+    }
+
+    fn delete_partition(
+        &self,
+        location: KeyspacePartition,
+        max_rows: usize,
+    ) -> Result<bool, EngineError> {
+        let Some(area) = self.keyspace_prefix(location.0) else { return Ok(true) };
+        let mut delete_cursor = self.delete_cursor.lock();
+        self.tree.guard.write_and_mark_dirty("deleting a partition", || {
+            let after = delete_cursor
+                .take()
+                .filter(|(cursor_location, _)| *cursor_location == location)
+                .map(|(_, key)| key);
+            let page = self.read_page(area, location, after.as_ref(), max_rows, |_| ())?;
+            for (key, ()) in &page.rows {
+                self.tree.put(&layout::row_key(area, location.1, key.as_bytes()), None)?;
+            }
+            *delete_cursor = page.reached.map(|key| (location, key));
+            self.flush_if_memtable_full()?;
+            Ok(delete_cursor.is_none())
+        })
+    }
+
+    fn checkpoint(&self) -> Result<(), EngineError> {
+        self.tree.guard.checkpoint(self.applied_lsn(), || self.flush())
+    }
+
+    fn stats(&self) -> EngineStats {
+        EngineStats {
+            disk_bytes: self.tree.view.read().disk_bytes,
+            checkpoints: self.tree.guard.checkpoint_count(),
+            compactions: self.compactor.compactions.load(Ordering::Relaxed),
+            compaction_shortfall_bytes: self.compactor.shortfall_bytes.load(Ordering::Relaxed),
+            cache_hits: self.tree.row_cache.hits.load(Ordering::Relaxed),
+            cache_misses: self.tree.row_cache.misses.load(Ordering::Relaxed),
+            ..EngineStats::default()
+        }
+    }
+}
+
+impl Drop for LsmEngine {
+    fn drop(&mut self) {
+        self.tree.shared.is_closing.store(true, Ordering::Relaxed);
+        self.compactor.notify();
+        // Ignore the result of the join: the compaction thread has already converted any panic into
+        // an error and logged it.
+        let _result = self.thread.take().map(JoinHandle::join);
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,391 @@
+//! Opening, writing and flushing the LSM tree.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::panic::AssertUnwindSafe;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+
+use lsm_tree::compaction::filter::Context;
+use lsm_tree::compaction::{CompactionFilter, Factory, ItemAccessor, Verdict};
+use lsm_tree::config::PinningPolicy;
+use lsm_tree::{
+    AbstractTree, AnyTree, Cache, Config, DescriptorTable, Guard as _, Memtable,
+    SequenceNumberCounter, Slice,
+};
+use parking_lot::{Mutex, MutexGuard, RwLock};
+use rlimit::Resource;
+
+use super::LATEST_SEQNO;
+use super::cache::RowCache;
+use super::garbage::GarbageEstimate;
+use super::layout::{self, KeyspacePrefix, META_PREFIX};
+use super::view::ReadView;
+use super::writeback::WritebackPacer;
+use crate::storage::disk::sync_parent_dir;
+use crate::storage::engine::EngineError;
+use crate::storage::engine::guard::{EngineGuard, ErrorContext, catch_panic, is_corruption};
+use crate::types::{KeyspaceId, Lsn};
+
+/// The file that holds the number and checksum of the current manifest (the list of tables).
+pub(super) const CURRENT_FILE: &str = "current";
+
+pub(super) const TABLES_DIR: &str = "tables";
+
+/// An upper bound on the bytes that a row takes in a table in addition to its key and value.
+pub(super) const ROW_OVERHEAD_BYTES: u64 = 24;
+
+/// The maximum number of sorted runs in level 0. Flushes fail at this limit, because the manifest
+/// stores the number of runs in one byte.
+const MAX_L0_RUNS: usize = 250;
+
+/// The LSM tree, shared by the engine and the compaction thread.
+pub(super) struct LsmTree {
+    pub(super) dir: PathBuf,
+    pub(super) lsm: AnyTree,
+    pub(super) guard: EngineGuard,
+    pub(super) shared: Arc<CompactionSharedState>,
+    /// The counter that allocates both the sequence numbers of writes and the key prefixes of new
+    /// keyspaces.
+    ///
+    /// Sharing one counter ensures that a prefix is never reused while rows with that prefix remain
+    /// in the tree. A keyspace's prefix is lower than the sequence numbers of its rows, and after a
+    /// restart the counter resumes above the highest sequence number in the tree.
+    pub(super) seqnos: SequenceNumberCounter,
+    /// The estimate of how many bytes a full compaction would reclaim.
+    ///
+    /// This mutex also serializes row writes with replacements of `view`, which ensures that `view`
+    /// includes every written row.
+    pub(super) garbage: Mutex<GarbageEstimate>,
+    pub(super) view: RwLock<ReadView>,
+    pub(super) row_cache: RowCache,
+}
+
+/// The engine state that is shared with the compaction filters, which discard the rows of dropped
+/// keyspaces.
+#[derive(Default)]
+pub(super) struct CompactionSharedState {
+    pub(super) areas: RwLock<BTreeMap<KeyspaceId, KeyspacePrefix>>,
+    pub(super) is_closing: AtomicBool,
+    /// Paces the writing of new table files to disk. Set once the tree is open.
+    writeback: OnceLock<WritebackPacer>,
+}
+
+impl LsmTree {
+    /// Opens or creates the tree in `dir` and returns it with its applied LSN. Fails if it is
+    /// corrupt.
+    pub(super) fn open(dir: &Path, cache_bytes: u64) -> Result<(Self, Lsn), EngineError> {
+        let guard = EngineGuard::new(dir)?;
+        verify_manifest(dir)?;
+        // Split the cache memory evenly between the row cache and the block cache. The block cache
+        // also holds the index blocks, which take about 1% of the data size.
+        let row_cache = RowCache::new(cache_bytes / 2);
+        let block_cache_bytes = cache_bytes / 2;
+        let seqnos = SequenceNumberCounter::new(1);
+        let shared = Arc::<CompactionSharedState>::default();
+        // Pin complete indexes and filters only for level 0. Other levels load theirs in small
+        // blocks through the cache, so that memory use does not grow with the data.
+        let config = Config::new(dir, seqnos.clone(), SequenceNumberCounter::default())
+            .use_cache(Arc::new(Cache::with_capacity_bytes(block_cache_bytes)))
+            .use_descriptor_table(Some(Arc::new(DescriptorTable::new(max_open_tables()))))
+            .index_block_pinning_policy(PinningPolicy::new([true, false]))
+            .index_block_partitioning_policy(PinningPolicy::new([false, true]))
+            .filter_block_partitioning_policy(PinningPolicy::new([false, true]))
+            .with_compaction_filter_factory(Some(Arc::new(LiveRowFilterFactory(
+                AssertUnwindSafe(shared.clone()),
+            ))));
+        catch_panic("opening", || {
+            let lsm = config.open().with_operation_context("opening")?;
+            // Resume the counter above every persisted sequence number. The key prefixes of
+            // keyspaces come from the same counter, so a new keyspace cannot reuse a prefix that is
+            // still on disk.
+            seqnos.fetch_max(lsm.get_highest_persisted_seqno().map_or(1, |highest| highest + 1));
+            if let AnyTree::Standard(opened) = &lsm {
+                let tables = opened.table_id_counter.clone();
+                shared.writeback.get_or_init(|| WritebackPacer::new(dir.join(TABLES_DIR), tables));
+            }
+            let garbage = Mutex::default();
+            let view = RwLock::new(ReadView::new(&lsm, None));
+            let tree = LsmTree {
+                dir: dir.to_owned(),
+                lsm,
+                guard,
+                shared,
+                seqnos,
+                garbage,
+                view,
+                row_cache,
+            };
+            let applied = Lsn(tree.get_meta(layout::APPLIED_KEY)?.unwrap_or(0));
+            tree.guard.check_no_data_loss(applied)?;
+            tree.check_format()?;
+            *tree.garbage.lock() =
+                GarbageEstimate::new(tree.get_meta(layout::GARBAGE_KEY)?.unwrap_or(0));
+            *tree.shared.areas.write() = tree.read_keyspace_prefixes()?;
+            sync_parent_dir(dir).with_operation_context("syncing the engine directory")?;
+            Ok((tree, applied))
+        })
+    }
+
+    fn check_format(&self) -> Result<(), EngineError> {
+        let supported = layout::FORMAT;
+        match self.get_meta(layout::FORMAT_KEY)? {
+            None if self.lsm.table_count() == 0 => self.put_meta(layout::FORMAT_KEY, supported),
+            None => {
+                return Err(corruption_error(
+                    "the LSM tree has table files, but the format version is missing from its \
+                 metadata",
+                ));
+            }
+            Some(found) if found == supported => {}
+            Some(found) => {
+                let detail = format!(
+                    "the engine's data has unsupported format {found} (this version supports \
+                     format {supported}); run the version that wrote it, or a newer one"
+                );
+                return Err(EngineError::Failed { during: "checking the format version", detail });
+            }
+        }
+        Ok(())
+    }
+
+    fn read_keyspace_prefixes(&self) -> Result<BTreeMap<KeyspaceId, KeyspacePrefix>, EngineError> {
+        let entries = self.lsm.prefix(layout::KEYSPACES_PREFIX, LATEST_SEQNO, None).map(|row| {
+            let (key, area) =
+                row.into_inner().with_operation_context("reading the keyspace list")?;
+            let keyspace = layout::parse_keyspace_metadata_key(&key)
+                .ok_or_else(|| corruption_error("an ID in the keyspace list is truncated"))?;
+            Ok((keyspace, decode_u64(&area)?))
+        });
+        entries.collect()
+    }
+
+    fn get_meta(&self, key: &[u8]) -> Result<Option<u64>, EngineError> {
+        let stored = self.view.read().get(key).with_operation_context("reading metadata")?;
+        stored.as_ref().map(decode_u64).transpose()
+    }
+
+    /// Writes a metadata key, or removes it if `number` is `None`.
+    pub(super) fn put_meta(&self, key: &[u8], number: impl Into<Option<u64>>) {
+        let number = number.into().map(u64::to_be_bytes);
+        self.write_to_memtable(&self.garbage.lock(), key, number.as_ref().map(|bytes| &bytes[..]));
+    }
+
+    /// Writes a row to the memtable, or removes it if `value` is `None`.
+    pub(super) fn put(&self, key: &[u8], value: Option<&[u8]>) -> Result<(), EngineError> {
+        let row_bytes = |value: &[u8]| (key.len() + value.len()) as u64 + ROW_OVERHEAD_BYTES;
+        let mut garbage = self.garbage.lock();
+        garbage.on_write(|| {
+            let shadowed = self.view.read().get(key).with_operation_context("reading a row")?;
+            let delete_bytes = if value.is_none() { row_bytes(b"") } else { 0 };
+            Ok(shadowed.as_deref().map_or(0, row_bytes) + delete_bytes)
+        })?;
+        // Invalidate the cache after the write, so that a concurrent reader cannot cache the old
+        // value.
+        self.write_to_memtable(&garbage, key, value);
+        self.row_cache.invalidate(key);
+        Ok(())
+    }
+
+    /// Writes to the memtable. The `_locked` argument proves that the caller holds the `garbage`
+    /// mutex, which serializes writes.
+    fn write_to_memtable(&self, _locked: &GarbageEstimate, key: &[u8], value: Option<&[u8]>) {
+        match value {
+            Some(value) => self.lsm.insert(key, value, self.seqnos.next()),
+            None => self.lsm.remove(key, self.seqnos.next()),
+        };
+    }
+
+    /// Flushes the memtable to table files, atomically and durably.
+    pub(super) fn flush(&self) -> Result<(), EngineError> {
+        let _flush_guard = self.lsm.get_flush_lock();
+        if self.lsm.l0_run_count() >= MAX_L0_RUNS {
+            let detail = format!(
+                "there is not enough disk space to compact the LSM tree, and level 0 has reached \
+                 its limit of {MAX_L0_RUNS} sorted runs; free some disk space"
+            );
+            return Err(EngineError::Failed { during: "flushing", detail });
+        }
+        // Store the garbage estimate in the memtable being flushed, so that both persist together.
+        let persisted = self.get_meta(layout::GARBAGE_KEY)?.unwrap_or(0);
+        let mut garbage = self.garbage.lock();
+        if garbage.bytes_including_unflushed() != persisted {
+            let bytes = garbage.bytes_including_unflushed().to_be_bytes();
+            self.write_to_memtable(&garbage, layout::GARBAGE_KEY, Some(&bytes));
+        }
+        // Seal the memtable and install a read view that includes it. Do both before releasing the
+        // `garbage` mutex, which blocks writes. The sealed memtable's rows then stay readable
+        // during their flush to table files.
+        let new_garbage = garbage.take_unflushed_garbage_bytes();
+        let sealed = self.lsm.rotate_memtable();
+        self.replace_read_view(garbage, sealed.clone());
+        sealed
+            .map(|sealed| self.write_tables(&sealed))
+            .transpose()
+            .with_operation_context("flushing")?;
+        // The flushed rows are now in table files. Add the bytes that they made obsolete to the
+        // garbage estimate, and remove the sealed memtable from the read view.
+        let mut garbage = self.garbage.lock();
+        garbage.bytes = garbage.bytes.saturating_add(new_garbage);
+        self.replace_read_view(garbage, None);
+        Ok(())
+    }
+
+    /// Writes a sealed memtable to table files and registers them in its place.
+    fn write_tables(&self, sealed: &Memtable) -> lsm_tree::Result<()> {
+        let mut writeback = self.shared.writeback.get().cloned();
+        let mut last_key = None;
+        // Keep only the newest version of each key, which the iterator yields first.
+        let newest = sealed.iter().filter(|row| {
+            last_key.replace(row.key.user_key.clone()).is_none_or(|last| last != row.key.user_key)
+        });
+        let rows = newest.inspect(|row| {
+            writeback.iter_mut().for_each(|writeback| {
+                writeback.on_row_written(row.key.user_key.len() + row.value.len())
+            });
+        });
+        let Some((tables, _)) = self.lsm.flush_to_tables(rows.map(Ok))? else { return Ok(()) };
+        self.lsm.register_tables(&tables, None, None, &[sealed.id], LATEST_SEQNO)
+    }
+
+    /// Publishes the result of a compaction to readers and subtracts `freed_bytes` from the garbage
+    /// estimate.
+    pub(super) fn on_compacted(&self, freed_bytes: u64) {
+        let mut garbage = self.garbage.lock();
+        garbage.bytes = garbage.bytes.saturating_sub(freed_bytes);
+        let sealed = self.view.read().sealed.clone();
+        self.replace_read_view(garbage, sealed);
+    }
+
+    /// Replaces the view that point reads use with a snapshot of the tree's current tables and
+    /// memtables. Then releases `garbage_guard`, which unblocks writes.
+    fn replace_read_view(
+        &self,
+        garbage_guard: MutexGuard<'_, GarbageEstimate>,
+        sealed: Option<Arc<Memtable>>,
+    ) {
+        let view = ReadView::new(&self.lsm, sealed);
+        let previous = std::mem::replace(&mut *self.view.write(), view);
+        // Release the lock before dropping the previous view. Dropping the view can free memtables
+        // and delete table files, and writers must not wait for that.
+        drop((garbage_guard, previous));
+    }
+
+    /// Returns the key prefixes that are in use by existing keyspaces or by the metadata. Also
+    /// returns a number that is greater than every prefix allocated so far.
+    pub(super) fn keyspace_prefixes_in_use(&self) -> (BTreeSet<KeyspacePrefix>, KeyspacePrefix) {
+        let areas = self.shared.areas.read();
+        (areas.values().copied().chain([META_PREFIX]).collect(), self.seqnos.get())
+    }
+}
+
+/// Returns how many table files to keep open. Other tables are opened on demand.
+///
+/// File descriptors are needed more urgently for client connections, so the result is 128 unless
+/// the process's descriptor limit is very high.
+fn max_open_tables() -> usize {
+    let spare = Resource::NOFILE.get_soft().unwrap_or(0).saturating_sub(16_384);
+    (spare / 8).clamp(128, 8192) as usize
+}
+
+/// Verifies the checksum of the manifest, the file that lists the tree's tables.
+///
+/// The `lsm-tree` crate stores the checksum but does not check it. If the manifest is corrupt, the
+/// crate deletes every table that the manifest no longer lists.
+fn verify_manifest(dir: &Path) -> Result<(), EngineError> {
+    const OPERATION: &str = "reading the manifest";
+    let current = match std::fs::read(dir.join(CURRENT_FILE)) {
+        // A missing `current` file is corruption if table files exist. The `lsm-tree` crate would
+        // start with an empty manifest and delete those tables.
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            let tables = std::fs::read_dir(dir.join(TABLES_DIR));
+            let has_tables = tables.is_ok_and(|mut tables| tables.next().is_some());
+            return if has_tables {
+                Err(corruption_error("the manifest is missing"))
+            } else {
+                Ok(())
+            };
+        }
+        current => current.with_operation_context(OPERATION)?,
+    };
+    let truncated =
+        || corruption_error("the file `current`, which names the manifest, is truncated");
+    let (number, rest) = current.split_first_chunk().ok_or_else(truncated)?;
+    let checksum = u128::from_le_bytes(*rest.first_chunk().ok_or_else(truncated)?);
+    let manifest = std::fs::read(dir.join(format!("v{}", u64::from_le_bytes(*number))));
+    let manifest = manifest.map_err(lsm_tree::Error::Io).with_operation_context(OPERATION)?;
+    let is_valid = xxhash_rust::xxh3::xxh3_128(&manifest) == checksum;
+    is_valid.then_some(()).ok_or_else(|| corruption_error("manifest checksum mismatch"))
+}
+
+fn decode_u64(stored: &Slice) -> Result<u64, EngineError> {
+    let bytes = stored[..]
+        .try_into()
+        .map_err(|_| corruption_error("a metadata value is not a 64-bit integer"))?;
+    Ok(u64::from_be_bytes(bytes))
+}
+
+fn corruption_error(detail: &str) -> EngineError {
+    EngineError::Corrupt { detail: format!("lsm: {detail}") }
+}
+
+impl<T> ErrorContext<T> for lsm_tree::Result<T> {
+    fn with_operation_context(self, during: &'static str) -> Result<T, EngineError> {
+        self.map_err(|error| match error {
+            lsm_tree::Error::Io(error) if !is_corruption(&error) && !is_invalid_seek(&error) => {
+                EngineError::Failed { during, detail: error.to_string() }
+            }
+            error => EngineError::Corrupt { detail: format!("lsm: error while {during}: {error}") },
+        })
+    }
+}
+
+/// Returns whether `error` comes from an invalid seek, which a truncated table or a corrupt offset
+/// causes.
+fn is_invalid_seek(error: &io::Error) -> bool {
+    error.kind() == io::ErrorKind::InvalidInput
+}
+
+/// Creates a [`LiveRowFilter`] for each compaction.
+struct LiveRowFilterFactory(AssertUnwindSafe<Arc<CompactionSharedState>>);
+
+impl Factory for LiveRowFilterFactory {
+    fn name(&self) -> &str {
+        "dropped keyspaces"
+    }
+
+    fn make_filter(&self, _: &Context) -> Box<dyn CompactionFilter> {
+        let areas = self.0.areas.read().values().copied().chain([META_PREFIX]).collect();
+        Box::new(LiveRowFilter {
+            areas,
+            shared: Arc::clone(&self.0),
+            writeback: self.0.writeback.get().cloned(),
+        })
+    }
+}
+
+/// A compaction filter that discards the rows of dropped keyspaces. It also paces writeback and
+/// aborts the compaction when the engine closes.
+struct LiveRowFilter {
+    /// The key prefixes of the keyspaces that existed when the compaction chose its input tables.
+    /// Keyspaces created later have no rows in those tables, so a row with any other prefix belongs
+    /// to a dropped keyspace.
+    areas: BTreeSet<KeyspacePrefix>,
+    shared: Arc<CompactionSharedState>,
+    writeback: Option<WritebackPacer>,
+}
+
+impl CompactionFilter for LiveRowFilter {
+    fn filter_item(&mut self, row: ItemAccessor<'_>, _: &Context) -> lsm_tree::Result<Verdict> {
+        if self.shared.is_closing.load(Ordering::Relaxed) {
+            return Err(io::Error::other("the storage engine is closing").into());
+        }
+        let is_live =
+            layout::parse_keyspace_prefix(row.key()).is_none_or(|area| self.areas.contains(&area));
+        if is_live && let Some(writeback) = &mut self.writeback {
+            writeback.on_row_written(row.key().len() + row.value()?.len());
+        }
+        Ok(if is_live { Verdict::Keep } else { Verdict::Destroy })
+    }
+}

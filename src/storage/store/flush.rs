@@ -1,0 +1,295 @@
+//! Flushes the frozen memtable to the engine in sorted batches, and rewrites existing engine rows.
+//!
+//! A flush has four phases:
+//!
+//! 1. Persist the watermark, an upper bound on the timestamps of the engine's rows, and create any
+//!    missing keyspaces.
+//! 2. Delete the engine's rows in partitions that were dropped.
+//! 3. Write the memtable's rows, one batch per call.
+//! 4. With the last batch, drop keyspaces, advance the engine's applied LSN and free the memtable.
+//!
+//! The LSN advances last, so after a crash at any point the whole memtable is replayed from the
+//! WAL.
+
+use std::collections::BTreeSet;
+
+use super::reap::ReapSchedule;
+use super::{Store, StoreError};
+use crate::protocol::version::lww::supersedes;
+use crate::storage::engine::{Engine, EngineError, RowChange};
+use crate::storage::memtable::Memtable;
+use crate::storage::record_codec;
+use crate::types::{
+    Incarnation, Key, KeyspaceId, KeyspacePartition, Lsn, PartitionId, Record, Timestamp, Version,
+};
+
+/// A flush batch ends once its values total this many bytes. The limit bounds memory use, because
+/// each value is copied when it is encoded for the engine.
+const MAX_BATCH_BYTES: usize = 1 << 20;
+
+/// The result of one [`Store::flush_batch`] call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct FlushProgress {
+    /// The number of memtable rows processed. Some may have been skipped because the engine has
+    /// newer versions.
+    pub rows: usize,
+    /// Whether the flush is complete and no frozen memtable remains.
+    pub done: bool,
+}
+
+/// The progress of the current memtable flush. The mutex that holds this state also ensures that
+/// only one flush, rewrite or reap runs at a time.
+#[derive(Debug)]
+pub(super) struct FlushState {
+    watermark: Timestamp,
+    cursor: Option<FlushCursor>,
+    pub(super) reap_schedule: ReapSchedule,
+}
+
+impl FlushState {
+    pub(super) fn idle(watermark: Timestamp) -> Self {
+        FlushState {
+            watermark,
+            cursor: None,
+            reap_schedule: ReapSchedule::new(watermark == Timestamp(0)),
+        }
+    }
+}
+
+impl Store {
+    /// Flushes the next batch of up to `max_rows` rows from the frozen memtable, and frees the
+    /// memtable after the last batch.
+    ///
+    /// A `max_rows` of 0 is treated as 1. After an error, the next call writes the same rows again.
+    /// Blocks on disk I/O.
+    pub fn flush_batch(&self, max_rows: usize) -> Result<FlushProgress, StoreError> {
+        let max_rows = max_rows.max(1);
+        let mut flush_state = self.flush_state.lock();
+        let Some(frozen) = self.tables.read().frozen.clone() else {
+            return Ok(FlushProgress { rows: 0, done: true });
+        };
+        let mut cursor = match flush_state.cursor.take() {
+            Some(cursor) => cursor,
+            None => start_flush(self, &mut flush_state, &frozen)?,
+        };
+        // The cursor has been taken out of `flush_state` and is put back only on success. After an
+        // error, the flush therefore starts over, which is safe because applying rows is
+        // idempotent.
+        //
+        // Delete the engine's rows in dropped partitions before writing any rows, because the
+        // memtable may hold rows that were written to those partitions after the drop.
+        if cursor.delete_from_next_dropped_partition(self, max_rows)? {
+            flush_state.cursor = Some(cursor);
+            return Ok(FlushProgress { rows: 0, done: false });
+        }
+        let rows = cursor.next_batch(&frozen, max_rows);
+        let changes = to_engine_changes(self, &frozen, &rows)?;
+        // These rows may include tombstones and expiring values. Record the earliest time at which
+        // they can be purged, so that their partitions are not scanned for garbage before then.
+        rows.iter().for_each(|(location, _, record)| {
+            flush_state.reap_schedule.track_row(*location, record)
+        });
+        // Only the last batch advances the engine's applied LSN. Rows are flushed in key order and
+        // not in WAL order, so until the last batch the engine may lack rows from any LSN in this
+        // memtable.
+        let done = cursor.index == cursor.locations.len();
+        let covered = frozen.totals().highest_lsn.filter(|_| done);
+        if done {
+            // Drop keyspaces in the engine before advancing its applied LSN. Once the LSN has
+            // passed their drop records, a restart would no longer replay the drops.
+            for keyspace in frozen.dropped_keyspaces() {
+                self.engine.drop_keyspace(keyspace)?;
+                flush_state.reap_schedule.remove_keyspace(keyspace);
+            }
+        }
+        self.engine.apply(&changes, covered.unwrap_or_else(|| self.engine.applied_lsn()))?;
+        if done {
+            // The engine now has every row, so readers no longer need the frozen memtable.
+            let flushed = self.tables.write().frozen.take();
+            // Free the memtable after releasing the lock, because that takes milliseconds.
+            drop(flushed);
+        } else {
+            flush_state.cursor = Some(cursor);
+        }
+        Ok(FlushProgress { rows: rows.len(), done })
+    }
+}
+
+impl Store {
+    /// Rewrites the next `max_rows` engine rows of a partition in the current storage format, for
+    /// example to encrypt them.
+    ///
+    /// Returns the last key rewritten, or `None` at the end of the partition. A `max_rows` of 0 is
+    /// treated as 1. Blocks on disk I/O.
+    pub fn rewrite_rows(
+        &self,
+        location: KeyspacePartition,
+        after: Option<&Key>,
+        max_rows: usize,
+    ) -> Result<Option<Key>, StoreError> {
+        // Block concurrent flushes. Otherwise a flush could store a newer version of a row between
+        // the read and the write below, and the rewrite would overwrite it.
+        let _flush_guard = self.flush_state.lock();
+        let page = self.engine.scan(location, after, max_rows)?;
+        let (keyspace, partition) = location;
+        let rows = page.rows.into_iter();
+        let rows =
+            rows.map(|(key, value)| RowChange { keyspace, partition, key, value: Some(value) });
+        let rows: Vec<RowChange> = rows.collect();
+        if !rows.is_empty() {
+            self.engine.apply(&rows, self.engine.applied_lsn())?;
+        }
+        Ok(page.reached)
+    }
+}
+
+/// The position of the next row to flush.
+#[derive(Debug)]
+struct FlushCursor {
+    /// The partitions to delete from the engine before any row is flushed.
+    to_clear: Vec<KeyspacePartition>,
+    locations: Vec<KeyspacePartition>,
+    /// The index of the current partition in `locations`.
+    index: usize,
+    /// The last key flushed from the current partition.
+    after: Option<Key>,
+}
+
+/// Prepares the engine for a flush and returns a cursor at the first row.
+fn start_flush(
+    store: &Store,
+    flush_state: &mut FlushState,
+    frozen: &Memtable,
+) -> Result<FlushCursor, StoreError> {
+    // Persist the watermark, an upper bound on the engine's row timestamps, before the rows. It
+    // then holds for every row that survives a crash.
+    let watermark = flush_state.watermark.max(frozen.totals().max_timestamp);
+    if watermark > flush_state.watermark {
+        store_watermark(&*store.engine, watermark)?;
+        flush_state.watermark = watermark;
+    }
+    let locations = frozen.keyspace_partitions();
+    // Create any keyspaces that the engine does not have yet. Rows can arrive from a Raft group or
+    // from WAL replay before this node has learned about their keyspace.
+    let keyspaces: BTreeSet<KeyspaceId> = locations.iter().map(|(keyspace, _)| *keyspace).collect();
+    keyspaces.into_iter().try_for_each(|keyspace| store.create_keyspace(keyspace))?;
+    let to_clear = frozen.cleared_partitions().into_iter().collect();
+    Ok(FlushCursor { to_clear, locations, index: 0, after: None })
+}
+
+impl FlushCursor {
+    /// Deletes up to `max_rows` engine rows from the next partition that the memtable has recorded
+    /// as dropped. Returns `false` if no such partitions remain.
+    fn delete_from_next_dropped_partition(
+        &mut self,
+        store: &Store,
+        max_rows: usize,
+    ) -> Result<bool, StoreError> {
+        let Some(location) = self.to_clear.last().copied() else { return Ok(false) };
+        if store.engine.delete_partition(location, max_rows)? {
+            self.to_clear.pop();
+        }
+        Ok(true)
+    }
+
+    /// Returns the next rows in engine order and advances the cursor past them.
+    fn next_batch(
+        &mut self,
+        frozen: &Memtable,
+        max_rows: usize,
+    ) -> Vec<(KeyspacePartition, Key, Record)> {
+        let mut rows = Vec::with_capacity(max_rows.min(frozen.totals().rows));
+        let mut bytes = 0;
+        while rows.len() < max_rows
+            && let Some(&location) = self.locations.get(self.index)
+        {
+            let page = frozen.scan_page(location, self.after.as_ref(), max_rows - rows.len());
+            for (key, record) in page.rows {
+                if bytes >= MAX_BATCH_BYTES {
+                    return rows;
+                }
+                bytes += record.value.as_ref().map_or(0, |value| value.len());
+                self.after = Some(key.clone());
+                rows.push((location, key, record));
+            }
+            // Move on to the next partition once this one is exhausted.
+            self.index += usize::from(page.reached.is_none());
+            self.after = page.reached;
+        }
+        rows
+    }
+}
+
+/// Encodes `rows` as changes for the engine. Skips rows of dropped keyspaces, and rows for which
+/// the engine already has the same or a newer version.
+fn to_engine_changes(
+    store: &Store,
+    frozen: &Memtable,
+    rows: &[(KeyspacePartition, Key, Record)],
+) -> Result<Vec<RowChange>, StoreError> {
+    let mut changes = Vec::with_capacity(rows.len());
+    let dropped = store.tables.read().dropped.clone();
+    for (location, key, record) in
+        rows.iter().filter(|(location, ..)| !dropped.contains(&location.0))
+    {
+        // The memtable knows an upper bound on the timestamps of the rows in the engine. A row
+        // above that bound is certainly newer than the engine's version. Only the other rows, which
+        // arrived late, must be compared with the engine's version.
+        let is_newer = frozen.supersedes_older_data(record)
+            || match store.read_from_engine(*location, key) {
+                // Treat a corrupt record as absent, so that this row repairs it.
+                Err(StoreError::Corrupt { .. }) => true,
+                stored => stored?.is_none_or(|stored| supersedes(record, &stored)),
+            };
+        if is_newer {
+            let value = Some(record_codec::encode(key, record));
+            let (keyspace, partition) = *location;
+            changes.push(RowChange { keyspace, partition, key: key.clone(), value });
+        }
+    }
+    Ok(changes)
+}
+
+/// The location and key of the row that stores the watermark, an upper bound on the timestamps of
+/// the engine's rows. It uses the highest keyspace ID, which is reserved; user keyspaces are
+/// numbered from 0.
+const WATERMARK_ROW: (KeyspacePartition, &str) =
+    ((KeyspaceId(u32::MAX), PartitionId(0)), "watermark");
+
+/// Reads the watermark, an upper bound on the timestamps of all rows in the engine.
+///
+/// The watermark is itself a row, written before the rows that it bounds. Engines recover a prefix
+/// of their writes, so any row that survives a crash is covered by the surviving watermark.
+pub(super) fn load_watermark(engine: &dyn Engine) -> Result<Timestamp, EngineError> {
+    let location = WATERMARK_ROW.0;
+    let key = Key::from(WATERMARK_ROW.1);
+    engine.create_keyspace(location.0)?;
+    let decoded = match engine.get(location, &key)? {
+        Some(bytes) => record_codec::decode(&key, &bytes).ok(),
+        None if engine.applied_lsn() == Lsn(0) => return Ok(Timestamp(0)),
+        None => None,
+    };
+    // Without the watermark (the upper bound on the engine's row timestamps), no row can be assumed
+    // to be newer than the engine's version. Return the maximum timestamp, so that every write is
+    // compared with the engine from now on. That is slow but correct.
+    let Some(record) = decoded else {
+        tracing::warn!(
+            "writes will be slower: the storage engine's record of its newest timestamp is missing \
+             or corrupt, so every write must first read the stored version of its key"
+        );
+        return Ok(Timestamp(u64::MAX));
+    };
+    Ok(record.version.timestamp)
+}
+
+/// Records that rows with timestamps up to `watermark` are about to be flushed.
+pub(super) fn store_watermark(
+    engine: &dyn Engine,
+    watermark: Timestamp,
+) -> Result<(), EngineError> {
+    let version = Version { timestamp: watermark, incarnation: Incarnation(0) };
+    let (keyspace, partition) = WATERMARK_ROW.0;
+    let key = Key::from(WATERMARK_ROW.1);
+    let value = Some(record_codec::encode(&key, &Record::new(version, None)));
+    engine.apply(&[RowChange { keyspace, partition, key, value }], engine.applied_lsn())
+}

@@ -1,0 +1,210 @@
+//! Tests that a store on corrupt engine files either returns correct data or reports the
+//! corruption.
+
+use std::fs::{self, OpenOptions};
+use std::io::{Read, Seek, SeekFrom, Write};
+use std::path::{Path, PathBuf};
+
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+
+use super::*;
+use crate::config::{EngineKind, StorageOptions};
+use crate::storage::engine::QuarantinedEngineDir;
+use crate::storage::engine::conformance::{copy_dir, random_value, test_seed, try_scan_all};
+use crate::storage::engine_dir::EngineDir;
+
+const ROWS: u64 = 3000;
+const CACHE_BYTES: u64 = 4 * 1024 * 1024;
+
+/// Returns a mix of large and small records whose total size exceeds one sled segment. This tests
+/// both ways in which sled can find corruption: it reads the last segment when it opens, and the
+/// others only on demand.
+fn sample_records() -> Vec<Record> {
+    let row = |n: u64| {
+        let len = if n.is_multiple_of(30) { 200_000 } else { 100 };
+        let version = Version { timestamp: Timestamp(n + 1), incarnation: Incarnation(1) };
+        Record::new(version, Some(random_value(n, len)))
+    };
+    (0..ROWS).map(row).collect()
+}
+
+fn open_test_engine(
+    dir: &Path,
+    kind: EngineKind,
+) -> (Arc<dyn Engine>, Option<QuarantinedEngineDir>) {
+    let engine = Some(kind);
+    let engine_cache_bytes = CACHE_BYTES;
+    let options = StorageOptions { engine, engine_cache_bytes, ..StorageOptions::default() };
+    EngineDir::new(dir, options).unwrap().open().unwrap()
+}
+
+/// Writes `rows` to an engine in two parts. The engine is opened for each part, and checkpointed
+/// after it.
+///
+/// The second part is smaller than one sled segment. This avoids a known sled defect, described in
+/// decision 0003: if more than a segment was written since it was last opened, sled may silently
+/// skip corruption when it next opens.
+fn populate_engine(dir: &Path, kind: EngineKind, rows: &[Record]) {
+    let mut lsn = 0;
+    for part in rows.chunks(rows.len() / 20 * 19) {
+        let (engine, _) = open_test_engine(dir, kind);
+        let store = Store::new(engine).unwrap();
+        store.create_keyspace(KEYSPACE).unwrap();
+        for record in part {
+            publish_rows(&store, lsn + 1, &[row(&lsn.to_string(), record.clone())]);
+            lsn += 1;
+        }
+        store.freeze_memtable();
+        flush_all(&store);
+        assert_eq!(store.checkpoint().unwrap(), Lsn(lsn));
+    }
+}
+
+fn nonempty_files_in(dir: &Path) -> Vec<PathBuf> {
+    let mut files: Vec<PathBuf> = fs::read_dir(dir)
+        .unwrap()
+        .map(|entry| entry.unwrap().path())
+        .filter(|path| path.is_file() && path.metadata().unwrap().len() > 0)
+        .collect();
+    files.sort();
+    files
+}
+
+/// Corrupts one file, usually a data file, and returns a description of the change.
+fn corrupt_random_file(dir: &Path, rng: &mut StdRng) -> String {
+    let files = nonempty_files_in(dir);
+    let rows = match dir.join("tables") {
+        tables if tables.exists() => nonempty_files_in(&tables),
+        _ => vec![dir.join("db")],
+    };
+    let rows = rows[rng.random_range(0..rows.len())].clone();
+    let other = files[rng.random_range(0..files.len())].clone();
+    let path = if rng.random_bool(0.7) { rows } else { other };
+    let offset = random_data_offset(&path, rng);
+    let mut file = OpenOptions::new().read(true).write(true).open(&path).unwrap();
+    let description = match rng.random_range(0..4) {
+        0 => {
+            file.set_len(offset).unwrap();
+            "cut"
+        }
+        1 => {
+            overwrite_bytes_at(&mut file, offset, &random_value(offset, 600));
+            "garbage"
+        }
+        2 => {
+            overwrite_bytes_at(&mut file, offset, &[0; 4096]);
+            "zeros"
+        }
+        _ => {
+            flip_bit(&mut file, offset, rng.random_range(0..8));
+            "flipped bit"
+        }
+    };
+    format!("{description} at {offset} in {}", path.display())
+}
+
+/// Returns a random offset that holds real data. Most of sled's file is a repeated filler byte.
+fn random_data_offset(path: &Path, rng: &mut StdRng) -> u64 {
+    let bytes = fs::read(path).unwrap();
+    let mut offsets = (0..100).map(|_| rng.random_range(0..bytes.len().max(1)));
+    let is_used = |offset: &usize| {
+        let near = &bytes[*offset..bytes.len().min(offset + 16)];
+        near.iter().any(|byte| *byte != near[0])
+    };
+    offsets.find(is_used).unwrap_or(0) as u64
+}
+
+fn overwrite_bytes_at(file: &mut fs::File, offset: u64, bytes: &[u8]) {
+    file.seek(SeekFrom::Start(offset)).unwrap();
+    file.write_all(bytes).unwrap();
+}
+
+fn flip_bit(file: &mut fs::File, offset: u64, bit: u8) {
+    let mut byte = [0];
+    file.seek(SeekFrom::Start(offset)).unwrap();
+    file.read_exact(&mut byte).unwrap();
+    overwrite_bytes_at(file, offset, &[byte[0] ^ 1 << bit]);
+}
+
+/// The result of opening and reading a corrupt directory.
+#[derive(Clone, Copy, Debug, Default)]
+struct CorruptionOutcome {
+    quarantined: bool,
+    /// The number of rows whose read reported corruption.
+    reported: u64,
+    /// The number of rows that were silently lost.
+    lost: u64,
+}
+
+fn open_engine_and_verify_rows(
+    dir: &Path,
+    kind: EngineKind,
+    rows: &[Record],
+    description: &str,
+) -> CorruptionOutcome {
+    let (engine, quarantine) = open_test_engine(dir, kind);
+    let mut outcome =
+        CorruptionOutcome { quarantined: quarantine.is_some(), ..CorruptionOutcome::default() };
+    if outcome.quarantined {
+        return outcome;
+    }
+    let store = match Store::new(Arc::clone(&engine)) {
+        Err(StoreError::Engine(EngineError::Corrupt { .. })) => {
+            return CorruptionOutcome { reported: 1, ..outcome };
+        }
+        store => store.unwrap(),
+    };
+    for (n, expected) in rows.iter().enumerate() {
+        let key = n.to_string();
+        match store.read((KEYSPACE, partition_of(&key)), &Key::from(key.as_str())) {
+            Ok(Some(record)) => assert!(record == *expected, "{description}: row {n} is wrong"),
+            Ok(None) => outcome.lost += 1,
+            Err(StoreError::Corrupt { .. } | StoreError::Engine(EngineError::Corrupt { .. })) => {
+                outcome.reported += 1;
+            }
+            Err(error) => panic!("{description}: {error}"),
+        }
+    }
+    if outcome.reported == 0 {
+        outcome.lost += count_rows_missing_from_scans(&*engine, rows.len());
+    }
+    outcome
+}
+
+/// Returns the number of rows that scans of all partitions silently omit.
+fn count_rows_missing_from_scans(engine: &dyn Engine, rows: usize) -> u64 {
+    let partitions: BTreeSet<_> = (0..rows).map(|n| partition_of(&n.to_string())).collect();
+    let scan = |partition| try_scan_all(engine, (KEYSPACE, partition)).map(|rows| rows.len());
+    let listed: Result<usize, _> = partitions.into_iter().map(scan).sum();
+    listed.map_or(0, |listed| rows.abs_diff(listed) as u64)
+}
+
+#[test]
+fn corrupt_sled_files_never_return_wrong_values() {
+    check_random_corruption(EngineKind::Sled);
+}
+
+#[test]
+fn corrupt_lsm_files_never_return_wrong_values() {
+    check_random_corruption(EngineKind::Lsm);
+}
+
+fn check_random_corruption(kind: EngineKind) {
+    let mut rng = StdRng::seed_from_u64(test_seed());
+    let intact = tempfile::tempdir().unwrap();
+    let rows = sample_records();
+    populate_engine(intact.path(), kind, &rows);
+    let mut detected = 0;
+    for _ in 0..20 {
+        let copy = tempfile::tempdir().unwrap();
+        let dir = copy.path().join("engine");
+        copy_dir(&intact.path().join("engine"), &dir);
+        let description = corrupt_random_file(&dir, &mut rng);
+        let outcome = open_engine_and_verify_rows(copy.path(), kind, &rows, &description);
+        println!("{description}: {outcome:?}");
+        assert_eq!(outcome.lost, 0, "{description}: rows were silently lost");
+        detected += u64::from(outcome.quarantined || outcome.reported > 0);
+    }
+    assert!(detected > 0, "no corruption was ever detected");
+}

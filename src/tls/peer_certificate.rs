@@ -1,0 +1,168 @@
+//! The certificate presented by the remote end of a connection, and how it identifies a member.
+//!
+//! A removed member may still hold a CA key, with which it can issue a certificate in any node's
+//! name. The name alone therefore does not identify a member: the certificate must also contain a
+//! public key that the system group has recorded for that node.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::{Arc, OnceLock};
+
+use rustls::RootCertStore;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, UnixTime};
+use rustls::server::WebPkiClientVerifier;
+use tokio_util::either::Either;
+use webpki::EndEntityCert;
+
+use crate::tls::{MaybeTlsStream, NodeTls, crypto_provider, dns_names};
+use crate::types::{NodeId, Sha256};
+
+/// The certificate that a peer presented. The default value means that it presented none.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct PeerCertificate {
+    /// The certificate's DNS names.
+    pub(crate) names: Arc<[String]>,
+    /// The SHA-256 hash of the certificate's public key.
+    pub(crate) key_hash: Option<Sha256>,
+    /// The full chain, leaf first.
+    chain: Arc<[CertificateDer<'static>]>,
+    is_from_builtin_ca: Arc<OnceLock<bool>>,
+    /// Set once the certificate's public key has matched a key that the system group recorded for
+    /// the peer.
+    key_matched: Arc<OnceLock<()>>,
+}
+
+impl PeerCertificate {
+    /// Extracts the peer's certificate from `stream`.
+    ///
+    /// Set `trusts_only_builtin_ca` if this node trusts only the cluster's built-in CAs. Any
+    /// certificate that passed the handshake must then come from a built-in CA, so it is marked as
+    /// such without further checks. A later check against the cluster metadata could give the wrong
+    /// result: a rotation removes a CA from the metadata, but a node may keep trusting that CA.
+    pub(crate) fn from_stream(
+        stream: &MaybeTlsStream,
+        trusts_only_builtin_ca: bool,
+    ) -> PeerCertificate {
+        let Either::Right(stream) = stream else { return PeerCertificate::default() };
+        let certificate =
+            PeerCertificate::from_chain(stream.get_ref().1.peer_certificates().unwrap_or_default());
+        if trusts_only_builtin_ca {
+            certificate.is_from_builtin_ca.get_or_init(|| true);
+        }
+        certificate
+    }
+
+    pub(crate) fn from_chain(chain: &[CertificateDer<'static>]) -> PeerCertificate {
+        let Some(first) = chain.first() else { return PeerCertificate::default() };
+        let key = EndEntityCert::try_from(first).ok();
+        let key_hash = key.map(|parsed| Sha256::digest(&parsed.subject_public_key_info()));
+        PeerCertificate {
+            names: dns_names(first).into(),
+            key_hash,
+            chain: chain.into(),
+            ..PeerCertificate::default()
+        }
+    }
+
+    /// Returns whether the certificate was issued by one of the cluster's built-in CAs. The
+    /// callback `ca_certificates` returns their certificates as PEM.
+    ///
+    /// The result of the first call is cached. Without the cache, a certificate whose CA is later
+    /// retired by a rotation would be mistaken for one from an operator's own CA.
+    pub(crate) fn is_from_builtin_ca(&self, ca_certificates: impl FnOnce() -> String) -> bool {
+        *self.is_from_builtin_ca.get_or_init(|| self.is_issued_by_any_of(&ca_certificates()))
+    }
+
+    /// Returns whether the certificate is valid for this IP address.
+    pub(crate) fn is_valid_for(&self, address: IpAddr) -> bool {
+        let parsed = self.chain.first().and_then(|first| EndEntityCert::try_from(first).ok());
+        parsed
+            .is_some_and(|parsed| parsed.verify_is_valid_for_subject_name(&address.into()).is_ok())
+    }
+
+    /// Returns whether the certificate chains to one of these PEM-encoded CAs.
+    pub(crate) fn is_issued_by_any_of(&self, ca_certificates: &str) -> bool {
+        let Some((first, rest)) = self.chain.split_first() else { return false };
+        let mut roots = RootCertStore::empty();
+        let found = CertificateDer::pem_slice_iter(ca_certificates.as_bytes()).flatten();
+        roots.add_parsable_certificates(found);
+        let verifier =
+            WebPkiClientVerifier::builder_with_provider(Arc::new(roots), crypto_provider());
+        let now = UnixTime::now();
+        verifier.build().is_ok_and(|verifier| verifier.verify_client_cert(first, rest, now).is_ok())
+    }
+}
+
+/// The public keys that identify the cluster's members, according to this node's copy of the
+/// cluster metadata.
+#[derive(Debug, Default)]
+pub(crate) struct MemberKeys {
+    /// The hashes of the public keys recorded for each node.
+    pub(crate) keys: BTreeMap<NodeId, Vec<Sha256>>,
+    /// The certificates of the built-in CAs. Empty if the operator provides all certificates.
+    pub(crate) ca_certificates: String,
+}
+
+impl MemberKeys {
+    /// Returns whether the cluster metadata lists the public key in `certificate` as a key of
+    /// `node`. Always returns `true` for a certificate from an operator's own CA, because keys are
+    /// not recorded for such certificates.
+    ///
+    /// A connection may outlive several key renewals, and its key is then no longer recorded. Such
+    /// a connection must keep working. Once `certificate` has matched, it is therefore accepted for
+    /// as long as the node has any recorded key.
+    pub(crate) fn is_registered(&self, node: NodeId, certificate: &PeerCertificate) -> bool {
+        let recorded =
+            self.keys.get(&node).filter(|keys| !keys.is_empty()).zip(certificate.key_hash);
+        if recorded.is_some_and(|(keys, key)| keys.contains(&key)) {
+            certificate.key_matched.get_or_init(|| ());
+        }
+        (recorded.is_some() && certificate.key_matched.get().is_some())
+            || self.ca_certificates.is_empty()
+            || !certificate.is_from_builtin_ca(|| self.ca_certificates.clone())
+    }
+
+    /// Checks that the public key in a peer's certificate is recorded for `node`. The name in the
+    /// certificate must already have been verified.
+    ///
+    /// A node with no entry in `keys` passes the check, because it may be about to join. A node
+    /// that has an entry but presents a different key is rejected, even though the local entry
+    /// could be stale. Accepting it could let an impostor receive rows and forge responses.
+    ///
+    /// # Errors
+    /// Fails if the key does not match. The error message is safe to send to the peer.
+    pub(crate) fn check_peer_key(
+        &self,
+        node: NodeId,
+        certificate: &PeerCertificate,
+    ) -> Result<(), String> {
+        if !self.keys.contains_key(&node) || self.is_registered(node, certificate) {
+            return Ok(());
+        }
+        Err(format!(
+            "the peer's certificate key is not registered in the cluster for node {node}; the \
+             certificate belongs to another node, or its registration has not replicated yet"
+        ))
+    }
+}
+
+impl NodeTls {
+    /// Returns this node's certificate, as a peer would see it.
+    pub(crate) fn local_certificate(&self) -> PeerCertificate {
+        let certificate = self.current.read().as_ref().map(|keys| keys.certificate.clone());
+        certificate
+            .map(|certificate| PeerCertificate::from_chain(&[certificate]))
+            .unwrap_or_default()
+    }
+
+    /// Returns the public keys that currently identify the cluster's members.
+    pub(crate) fn member_keys(&self) -> Arc<MemberKeys> {
+        Arc::clone(&self.member_keys.read())
+    }
+
+    /// Replaces the public keys that identify the cluster's members.
+    pub(crate) fn set_member_keys(&self, member_keys: MemberKeys) {
+        *self.member_keys.write() = Arc::new(member_keys);
+    }
+}

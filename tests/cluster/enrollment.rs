@@ -1,0 +1,525 @@
+//! Secure clusters that issue their own certificates: enrollment, renewal and CA rotation.
+
+use std::fs::{self, File, Permissions};
+use std::io::{BufRead, BufReader};
+use std::os::unix::fs::PermissionsExt;
+use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, SystemTime};
+
+use coterie::Client;
+use coterie::protocol::access::join_token::JoinToken;
+use coterie::types::Sha256;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
+use serde_json::Value;
+use tokio::runtime::Runtime;
+
+use crate::access::CliUser;
+use crate::certify;
+use crate::certify::{DAY, soon_expiring_certificate_pem, unix_time};
+use crate::harness::{Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_for, wait_until};
+
+/// Runs a command against `node`, authenticated with the certificate of `owner`.
+pub(crate) fn run_with_node_certificate(
+    owner: &NodeProcess,
+    node: &NodeProcess,
+    command: &[&str],
+) -> (i32, String, String) {
+    let data_dir = owner.spec.data_dir.display().to_string();
+    run_coterie_cli(node, &[&["--as-node", &data_dir], command].concat())
+}
+
+fn fetch_status(node: &NodeProcess) -> Result<Value, String> {
+    let (_, out, error) =
+        run_with_node_certificate(node, node, &["status", "--verbose", "--output", "json"]);
+    serde_json::from_str::<Value>(&out).map(|mut all| all["node"].take()).map_err(|_| error)
+}
+
+fn start_secure_cluster(count: usize) -> Cluster {
+    start_prepared_cluster_securely(Cluster::prepare(count, &[]))
+}
+
+/// Starts a secure cluster. The first node bootstraps it, and the others join with its token.
+pub(crate) fn start_prepared_cluster_securely(mut cluster: Cluster) -> Cluster {
+    let count = cluster.nodes.len();
+    let token = cluster.root.path().join("join-token").display().to_string();
+    let bootstrap_args = ["--secure".to_owned(), format!("--join-token-out={token}")];
+    cluster.nodes[0].spec.arguments.extend(bootstrap_args);
+    for node in &mut cluster.nodes[1..] {
+        node.spec.seeds.clear();
+        node.spec.arguments.push(format!("--join-token-file={token}"));
+    }
+    cluster.nodes.iter_mut().for_each(NodeProcess::start);
+    for node in &cluster.nodes {
+        wait_until("all nodes see each other", WAIT_TIMEOUT, || {
+            let status = fetch_status(node)?;
+            let members = status["members"].as_array().cloned().unwrap_or_default();
+            let up = members.iter().filter(|member| member["state"] == "up").count();
+            let is_ready = status["serving"]["ready"] == true && status["ring"]["moving"] == 0;
+            if up == count && is_ready { Ok(()) } else { Err(status.to_string()) }
+        });
+    }
+    cluster
+}
+
+pub(crate) fn create_join_token(cluster: &Cluster, nodes: &str) -> String {
+    let bootstrap_node = &cluster.nodes[0];
+    let created = run_with_node_certificate(
+        bootstrap_node,
+        bootstrap_node,
+        &["cluster", "token", "--nodes", nodes],
+    );
+    assert_eq!(created.0, 0, "{created:?}");
+    created.1.trim().to_owned()
+}
+
+/// Returns the DNS names in a node's certificate.
+pub(crate) fn certificate_names(node: &NodeProcess) -> Vec<String> {
+    certify::certificate_names(&fetch_status(node).expect("a status"))
+}
+
+/// Reads a file from a node's key directory.
+fn read_key_file(node: &NodeProcess, name: &str) -> String {
+    fs::read_to_string(node.spec.data_dir.join("keys").join(name)).expect("a file")
+}
+
+/// Signs a certificate with the cluster's CA key. See [`certify::sign_certificate`].
+pub(crate) fn sign_with_cluster_ca(
+    bootstrap_node: &NodeProcess,
+    key: Option<&str>,
+    names: Vec<String>,
+    not_after: Duration,
+) -> String {
+    let status = fetch_status(bootstrap_node).expect("a status");
+    let ca_key = read_key_file(bootstrap_node, "ca.key");
+    certify::sign_certificate(&status, &ca_key, key, names, not_after)
+}
+
+/// Runs `coterie user list` with the given client certificate.
+fn run_with_certificate(cluster: &Cluster, certificate: &str) -> (i32, String, String) {
+    let bootstrap_node = &cluster.nodes[0];
+    let file = cluster.root.path().join("forged");
+    fs::write(&file, certificate).expect("written");
+    let ca = bootstrap_node.spec.data_dir.join("keys/ca.pem").display().to_string();
+    let file = file.display().to_string();
+    run_coterie_cli(
+        bootstrap_node,
+        &["--ca", &ca, "--cert", &file, "--cert-key", &file, "user", "list"],
+    )
+}
+
+/// Starts a client that writes through `node` in a loop. Returns a shared counter of its successful
+/// writes.
+pub(crate) fn start_writer(
+    runtime: &Runtime,
+    cluster: &Cluster,
+    node: &NodeProcess,
+) -> Arc<AtomicUsize> {
+    let bootstrap_node = &cluster.nodes[0];
+    // Create the authentication token through the node that the client will use. Other nodes learn
+    // about a new token slightly later, and could reject it until then.
+    let token = run_with_node_certificate(bootstrap_node, node, &["token", "create", "admin"]).1;
+    let client = Client::builder().nodes([node.spec.client_address.to_string()]).strict();
+    let client = client.ca(bootstrap_node.spec.data_dir.join("keys/ca.pem")).token(token);
+    let client = client.timeout(WAIT_TIMEOUT).connect().expect("a client");
+    let written = Arc::new(AtomicUsize::new(0));
+    let count = Arc::clone(&written);
+    runtime.spawn(async move {
+        loop {
+            client.keyspace("default").put("k", "v").await.expect("every write succeeds");
+            count.fetch_add(1, Ordering::Relaxed);
+        }
+    });
+    written
+}
+
+/// Waits until the writing client has made more progress.
+#[track_caller]
+pub(crate) fn wait_for_more_writes(written: &AtomicUsize) {
+    let before = written.load(Ordering::Relaxed);
+    wait_until("the client makes progress", WAIT_TIMEOUT, || {
+        match written.load(Ordering::Relaxed) {
+            now if now > before + 10 => Ok(()),
+            now => Err(now - before),
+        }
+    });
+}
+
+#[test]
+fn cluster_bootstraps_securely_and_nodes_join_with_token() {
+    let cluster = start_secure_cluster(3);
+    let [first, _, third] = &cluster.nodes[..] else { panic!("three nodes") };
+    let put = run_with_node_certificate(first, third, &["put", "k", "v", "-w", "3"]);
+    assert_eq!(put.0, 0, "{put:?}");
+    assert_eq!(run_with_node_certificate(third, first, &["get", "k", "--raw"]).1.trim(), "v");
+    let ca = first.spec.data_dir.join("keys/ca.pem").display().to_string();
+    let (anonymous_code, _, stderr) = run_coterie_cli(first, &["--ca", &ca, "get", "k"]);
+    assert!(anonymous_code != 0 && stderr.contains("log in"), "{stderr}");
+    let (plaintext_code, _, stderr) = run_coterie_cli(first, &["get", "k"]);
+    assert!(plaintext_code != 0 && stderr.contains("requires TLS"), "{stderr}");
+    let nowhere = cluster.root.path().join("nowhere").display().to_string();
+    let without = first.spec.data_dir.join("keys").display().to_string();
+    for (data_dir, reason) in [(nowhere, "cannot read"), (without, "--cert-key")] {
+        let (exit, _, stderr) = run_coterie_cli(first, &["--as-node", &data_dir, "get", "k"]);
+        assert!(exit == 2 && stderr.contains(reason), "{stderr}");
+    }
+    let login = run_with_node_certificate(first, first, &["token", "create", "admin", "--login"]);
+    assert!(login.1.starts_with("coterie login 127.0.0.1:"), "{login:?}");
+    // The bootstrap node's log explains how to log in, but must not contain a secret.
+    let log = first.read_log();
+    assert!(log.contains("token create admin --login") && !log.contains("coterie_"), "{log}");
+    // The CA key is replicated, so that the cluster survives the loss of the bootstrap node.
+    wait_until("another voter has the CA key", WAIT_TIMEOUT, || {
+        let has_key = |node: &&NodeProcess| node.spec.data_dir.join("keys/ca.key").exists();
+        if cluster.nodes[1..].iter().any(|node| has_key(&node)) { Ok(()) } else { Err("none") }
+    });
+}
+
+#[test]
+fn join_token_is_limited_to_its_node_count_and_cluster() {
+    let mut cluster = start_secure_cluster(1);
+    let token = create_join_token(&cluster, "1");
+    let others = Cluster::prepare(3, &[]).nodes;
+    let start = |mut node: NodeProcess, token: &str| {
+        node.spec.data_dir = cluster.root.path().join(node.spec.name.replace('n', "joiner-"));
+        node.spec.log = node.spec.data_dir.with_extension("log");
+        node.spec.seeds.clear();
+        node.spec.arguments = vec![format!("--join-token={token}")];
+        node.start();
+        node
+    };
+    let [one, two, three] = others.try_into().ok().expect("three nodes");
+    let one = start(one, &token);
+    wait_until("a node joins", WAIT_TIMEOUT, || {
+        match fetch_status(&one)?["serving"]["ready"] == true {
+            true => Ok(()),
+            false => Err(one.read_log()),
+        }
+    });
+    let mut two = start(two, &token);
+    let exit_status = wait_for("the second node is rejected", WAIT_TIMEOUT, || {
+        two.exit_status().ok_or(two.read_log())
+    });
+    assert!(
+        !exit_status.success() && two.read_log().contains("limited to 1 nodes"),
+        "{}",
+        two.read_log()
+    );
+    let token: JoinToken = create_join_token(&cluster, "1").parse().expect("a token");
+    let foreign = JoinToken { ca_fingerprint: Sha256([7; 32]), ..token };
+    let three = start(three, &foreign.to_string());
+    wait_until("the node rejects a cluster with another CA", WAIT_TIMEOUT, || {
+        match three.read_log().contains("presented no CA certificate with this") {
+            true => Ok(()),
+            false => Err(three.read_log()),
+        }
+    });
+    cluster.nodes.clear();
+}
+
+#[test]
+fn rejected_token_is_reported_while_a_member_is_down() {
+    let mut cluster = start_secure_cluster(2);
+    let token: JoinToken = create_join_token(&cluster, "1").parse().expect("a token");
+    assert_eq!(token.members.len(), 2);
+    // Replace the join token's secret with a wrong one. The cluster rejects that in the same way as
+    // an expired token.
+    let token = JoinToken { secret: [7; 32], ..token };
+    cluster.nodes[1].terminate();
+    let mut node = Cluster::prepare(1, &[]).nodes.remove(0);
+    node.spec.data_dir = cluster.root.path().join("joiner");
+    node.spec.log = node.spec.data_dir.with_extension("log");
+    node.spec.seeds.clear();
+    node.spec.arguments = vec![format!("--join-token={token}")];
+    node.start();
+    wait_until("the node logs both errors", WAIT_TIMEOUT, || {
+        let log = node.read_log();
+        let is_reported = log.contains("create a new one with `coterie cluster token`")
+            && log.contains("cannot reach");
+        if is_reported { Ok(()) } else { Err(log) }
+    });
+    cluster.nodes.clear();
+}
+
+#[test]
+fn node_with_expired_first_certificate_joins_with_new_token() {
+    let mut cluster = start_secure_cluster(1);
+    let bootstrap_node = &cluster.nodes[0];
+    let mut node = Cluster::prepare(1, &[]).nodes.remove(0);
+    node.spec.data_dir = cluster.root.path().join("joiner");
+    node.spec.log = node.spec.data_dir.with_extension("log");
+    node.spec.seeds.clear();
+    node.spec.arguments = vec![format!("--join-token={}", create_join_token(&cluster, "1"))];
+    let expired = sign_with_cluster_ca(
+        bootstrap_node,
+        None,
+        certificate_names(bootstrap_node),
+        unix_time() - DAY,
+    );
+    let keys = node.spec.data_dir.join("keys");
+    let ca = read_key_file(bootstrap_node, "ca.pem");
+    fs::create_dir_all(&keys).expect("made");
+    fs::write(keys.join("ca.pem"), &ca).expect("written");
+    fs::write(keys.join("node.pem"), expired + &ca).expect("written");
+    node.start();
+    wait_until("the node joins", WAIT_TIMEOUT, || {
+        match fetch_status(&node)?["serving"]["ready"] == true {
+            true => Ok(()),
+            false => Err(node.read_log()),
+        }
+    });
+    cluster.nodes.clear();
+}
+
+/// Starts watching a keyspace through `node`, authenticated with the certificate of `owner`.
+fn watch_with_node_certificate(owner: &NodeProcess, node: &NodeProcess, keyspace: &str) -> Child {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_coterie"));
+    command.args(["--node", &node.spec.client_address.to_string(), "--as-node"]);
+    command.arg(&owner.spec.data_dir).args(["watch", keyspace, "--json"]);
+    let mut child = command.stdout(Stdio::piped()).spawn().expect("the coterie binary runs");
+    let mut line = String::new();
+    let read = BufReader::new(child.stdout.as_mut().expect("piped")).read_line(&mut line);
+    assert!(read.is_ok() && line.contains("created"), "{read:?} {line}");
+    child
+}
+
+#[test]
+fn removed_node_certificate_is_rejected() {
+    let mut cluster = start_secure_cluster(3);
+    let [first, second, third] = &cluster.nodes[..] else { panic!("three nodes") };
+    let create = ["keyspace", "create", "orders", "--mode", "strong"];
+    assert_eq!(run_with_node_certificate(first, first, &create).0, 0);
+    let mut watch = watch_with_node_certificate(third, second, "orders");
+    cluster.nodes[2].terminate();
+    let [first, second, third] = &cluster.nodes[..] else { panic!("three nodes") };
+    assert_eq!(run_with_node_certificate(third, second, &["put", "k", "v"]).0, 0);
+    let removed = run_with_node_certificate(first, first, &["cluster", "remove", "n3", "--force"]);
+    assert!(removed.0 == 0 && removed.2.contains("rotate-ca"), "{removed:?}");
+    wait_until("another node rejects the removed node's certificate", WAIT_TIMEOUT, || {
+        let (code, _, stderr) = run_with_node_certificate(third, second, &["get", "k"]);
+        if code != 0 && stderr.contains("log in") { Ok(()) } else { Err(stderr) }
+    });
+    wait_until("the removed node's idle watch ends", WAIT_TIMEOUT, || match watch.try_wait() {
+        Ok(Some(status)) if !status.success() => Ok(()),
+        other => Err(format!("{other:?}")),
+    });
+    cluster.nodes[2].start();
+    let third = &cluster.nodes[2];
+    wait_until("the node learns that it was removed", WAIT_TIMEOUT, || {
+        if third.read_log().contains("was removed") { Ok(()) } else { Err(third.read_log()) }
+    });
+}
+
+#[test]
+fn certificate_is_renewed_before_expiry() {
+    let mut cluster = start_secure_cluster(2);
+    let bootstrap_node = &cluster.nodes[0];
+    let node = &cluster.nodes[1];
+    let status = fetch_status(node).expect("a status");
+    let ca = read_key_file(node, "ca.pem");
+    let ca_key = read_key_file(bootstrap_node, "ca.key");
+    let key = read_key_file(node, "node.pem");
+    let expiring = soon_expiring_certificate_pem(&status, &ca, &ca_key, Some(&key));
+    cluster.nodes[1].terminate();
+    fs::write(cluster.nodes[1].spec.data_dir.join("keys/node.pem"), &expiring).expect("written");
+    cluster.nodes[1].start();
+    let node = &cluster.nodes[1];
+    wait_until("the certificate is renewed", WAIT_TIMEOUT, || {
+        match read_key_file(node, "node.pem") == expiring {
+            true => Err(node.read_log()),
+            false => Ok(()),
+        }
+    });
+    wait_until("the expiry warning disappears", WAIT_TIMEOUT, || {
+        let warnings = self::fetch_status(node)?["warnings"].to_string();
+        if warnings.contains("expires in") { Err(warnings) } else { Ok(()) }
+    });
+}
+
+#[test]
+fn certificate_is_reissued_for_new_address() {
+    let mut cluster = start_secure_cluster(1);
+    let node = &mut cluster.nodes[0];
+    node.kill();
+    node.spec.arguments.push("--advertise=192.0.2.7:7400".to_owned());
+    node.start();
+    wait_until("the certificate contains the new address", WAIT_TIMEOUT, || {
+        let key = CertificateDer::from_pem_slice(read_key_file(node, "node.pem").as_bytes())
+            .expect("PEM");
+        let key = webpki::EndEntityCert::try_from(&key).expect("a certificate");
+        key.verify_is_valid_for_subject_name(&"192.0.2.7".try_into().expect("an address"))
+    });
+}
+
+#[test]
+fn ca_key_alone_grants_no_access() {
+    let mut cluster = start_secure_cluster(2);
+    let bootstrap_node = &cluster.nodes[0];
+    let node = &cluster.nodes[1];
+    let ca = read_key_file(node, "ca.pem");
+    let ca_key = read_key_file(bootstrap_node, "ca.key");
+    let forged =
+        soon_expiring_certificate_pem(&fetch_status(node).expect("a status"), &ca, &ca_key, None);
+    for names in
+        [certificate_names(node), vec!["coterie-node".to_owned()], vec!["admin".to_owned()]]
+    {
+        let result = run_with_certificate(
+            &cluster,
+            &sign_with_cluster_ca(bootstrap_node, None, names.clone(), unix_time() + DAY),
+        );
+        assert!(result.0 != 0 && result.2.contains("log in"), "{names:?}: {result:?}");
+    }
+    // Restart the second node with a certificate that is about to expire. The certificate is signed
+    // with the CA key but has the wrong private key. The node tries to renew the certificate
+    // immediately. The cluster must reject the request, so the certificate file must stay
+    // unchanged.
+    cluster.nodes[1].terminate();
+    fs::write(cluster.nodes[1].spec.data_dir.join("keys/node.pem"), &forged).expect("written");
+    cluster.nodes[1].start();
+    let bootstrap_node = &cluster.nodes[0];
+    let node = &cluster.nodes[1];
+    wait_until("the forged certificate is rejected", WAIT_TIMEOUT, || {
+        let log = bootstrap_node.read_log();
+        if log.contains("key is not registered") { Ok(()) } else { Err(log) }
+    });
+    assert_eq!(read_key_file(node, "node.pem"), forged);
+}
+
+/// Starts a node without a usable certificate. Checks that the node exits instead of falling back
+/// to plaintext, and that its log contains `remedy`.
+#[track_caller]
+pub(crate) fn assert_node_refuses_to_start_in_plaintext(node: &mut NodeProcess, remedy: &str) {
+    node.start();
+    let exit_status =
+        wait_for("the node exits", WAIT_TIMEOUT, || node.exit_status().ok_or(node.read_log()));
+    let log = node.read_log();
+    let logs_reason = log.contains("plaintext connections are not allowed") && log.contains(remedy);
+    assert!(!exit_status.success() && logs_reason, "{log}");
+    node.kill();
+}
+
+#[test]
+fn member_without_certificate_does_not_start_in_plaintext() {
+    let mut cluster = start_secure_cluster(2);
+    let token = create_join_token(&cluster, "1");
+    let node = &mut cluster.nodes[1];
+    node.terminate();
+    let keys = node.spec.data_dir.join("keys");
+    let moved_keys = node.spec.data_dir.join("kept");
+    fs::rename(&keys, &moved_keys).expect("its keys");
+    let arguments = node.spec.arguments.clone();
+    for given in ["--secure", "--insecure", &format!("--join-token={token}")] {
+        node.spec.arguments = vec![given.to_owned()];
+        assert_node_refuses_to_start_in_plaintext(node, "keys/node.pem");
+    }
+    node.spec.arguments = arguments;
+    fs::rename(&moved_keys, &keys).expect("its keys");
+    let file = keys.join("node.pem");
+    fs::set_permissions(&file, Permissions::from_mode(0o644)).expect("a file of ours");
+    node.start();
+    wait_until("the node serves again", WAIT_TIMEOUT, || {
+        match fetch_status(node)?["serving"]["ready"] == true {
+            true => Ok(()),
+            false => Err(node.read_log()),
+        }
+    });
+    let mode = fs::metadata(&file).expect("a file").permissions().mode();
+    assert_eq!(mode & 0o777, 0o600, "the private key must be readable only by its owner");
+}
+
+/// Counts the certificates in a PEM text.
+fn count_certificates(text: &str) -> usize {
+    text.matches("BEGIN CERTIFICATE").count()
+}
+
+#[test]
+fn ca_rotation_invalidates_old_key_without_interrupting_clients() {
+    let cluster = start_secure_cluster(2);
+    let [bootstrap_node, other] = &cluster.nodes[..] else { panic!("two nodes") };
+    let runtime = Runtime::new().expect("a runtime");
+    let written = start_writer(&runtime, &cluster, other);
+    let previous = read_key_file(bootstrap_node, "ca.pem");
+    // A node's key together with the CA key is enough to impersonate that node.
+    let forge = || {
+        let key = read_key_file(bootstrap_node, "node.pem");
+        sign_with_cluster_ca(
+            bootstrap_node,
+            Some(&key),
+            certificate_names(bootstrap_node),
+            unix_time() + DAY,
+        )
+    };
+    let forged = forge();
+    let result = run_with_certificate(&cluster, &forged);
+    assert_eq!(result.0, 0, "{result:?}");
+
+    let requested = run_with_node_certificate(bootstrap_node, other, &["cluster", "rotate-ca"]);
+    assert_eq!(requested.0, 0, "{requested:?}");
+    for node in &cluster.nodes {
+        wait_until("the nodes trust only the new CA", 2 * WAIT_TIMEOUT, || {
+            let trusted = read_key_file(node, "ca.pem");
+            let is_done = count_certificates(&trusted) == 1 && trusted != previous;
+            if is_done { Ok(()) } else { Err(fetch_status(node)?["activities"].to_string()) }
+        });
+    }
+    wait_until("the previous CA key is rejected", WAIT_TIMEOUT, || {
+        match run_with_certificate(&cluster, &forged) {
+            (0, out, _) => Err(out),
+            _ => Ok(()),
+        }
+    });
+    let result = run_with_certificate(&cluster, &forge());
+    assert_eq!(result.0, 0, "the new CA key must be accepted: {result:?}");
+    wait_for_more_writes(&written);
+    // Stop the client before the nodes.
+    drop(runtime);
+}
+
+#[test]
+fn removing_voter_rotates_ca_and_cli_fetches_new_ca() {
+    let mut cluster = start_secure_cluster(3);
+    let third = &cluster.nodes[2];
+    wait_until("the third node has the CA key", WAIT_TIMEOUT, || {
+        if third.spec.data_dir.join("keys/ca.key").exists() {
+            Ok(())
+        } else {
+            Err(third.read_log())
+        }
+    });
+    cluster.nodes[2].terminate();
+    let first = &cluster.nodes[0];
+    let previous = read_key_file(first, "ca.pem");
+    let admin = CliUser { home: cluster.root.path().join("home"), cluster: &cluster };
+    let login = run_with_node_certificate(first, first, &["token", "create", "admin", "--login"]).1;
+    admin.run(login.trim().strip_prefix("coterie ").expect("a command"));
+    let removed = run_with_node_certificate(first, first, &["cluster", "remove", "n3", "--force"]);
+    assert_eq!(removed.0, 0, "{removed:?}");
+    wait_until(
+        "the remaining nodes use a new CA and offer it to clients",
+        2 * WAIT_TIMEOUT,
+        || {
+            let activities = fetch_status(first)?["activities"].to_string();
+            let is_reported =
+                activities.contains("clients have 168 h left to switch to the new ca.pem");
+            let is_done = is_reported && !read_key_file(first, "ca.pem").contains(&previous);
+            if is_done { Ok(()) } else { Err(activities) }
+        },
+    );
+
+    // The CLI caches the cluster's CA certificate in a file, and fetches it again only when that
+    // file is old. Check that the CLI still has the previous CA certificate, and then make the file
+    // look old.
+    let credentials =
+        fs::read_to_string(admin.home.join("coterie/credentials.toml")).expect("a login");
+    let ca = credentials.split('"').find(|text| text.ends_with(".pem")).expect("a CA file");
+    let known = || fs::read_to_string(ca).expect("a file").replace('\r', "");
+    assert_eq!((known(), admin.run("whoami")), (previous, "admin: admin".to_owned()));
+    let file = File::options().write(true).open(ca).expect("a file");
+    file.set_modified(SystemTime::UNIX_EPOCH).expect("an old file");
+    admin.run("whoami");
+    // The CLI must now trust only the new CA. The removed node has the previous CA key, and could
+    // impersonate a node to clients that still trust the previous CA.
+    assert_eq!(known(), read_key_file(first, "ca.pem"));
+}

@@ -1,0 +1,109 @@
+//! Tests that the most common errors name the keyspace or the nodes involved, and the remedy.
+
+use crate::harness::{Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_until};
+use crate::redis::{RespConnection, RespReply};
+
+const USAGE_EXIT_CODE: i32 = 2;
+const UNAVAILABLE_EXIT_CODE: i32 = 4;
+
+/// Runs a CLI command, and checks that it exits with the code `exit` and that its error output
+/// contains each string in `parts` exactly once.
+fn check_cli_error(
+    node: &NodeProcess,
+    command: &str,
+    exit: i32,
+    parts: &[&str],
+) -> Result<(), String> {
+    let arguments: Vec<&str> = command.split(' ').collect();
+    let (code, _, error) = run_coterie_cli(node, &arguments);
+    if code == exit && parts.iter().all(|part| error.matches(part).count() == 1) {
+        return Ok(());
+    }
+    Err(format!("`{command}` exited with {code}: {error}; expected {exit} and {parts:?}"))
+}
+
+#[test]
+fn error_messages_state_cause_and_remedy() {
+    let mut cluster = Cluster::start_with(3, &["--partitions", "8"]);
+    let keyspaces = [
+        ["orders", "--mode", "strong"],
+        ["carts", "--merge", "siblings"],
+        ["hits", "--merge", "counter"],
+        ["tags", "--merge", "set"],
+    ];
+    for [name, flag, value] in keyspaces {
+        let (code, _, error) =
+            run_coterie_cli(&cluster.nodes[0], &["keyspace", "create", name, flag, value]);
+        assert_eq!(code, 0, "{error}");
+    }
+    check_unsupported_option_errors(&cluster.nodes[0]);
+    check_unsupported_operation_errors(&cluster.nodes[0]);
+    check_errors_during_outage(&mut cluster);
+}
+
+fn check_unsupported_option_errors(node: &NodeProcess) {
+    let check = |command: &str, parts: &[&str]| {
+        check_cli_error(node, command, USAGE_EXIT_CODE, parts).expect("a clear error")
+    };
+    check(
+        "put k v -k orders --level all",
+        &["level, r, w and sloppy do not apply to strong keyspaces", "omit them"],
+    );
+    check(
+        "get k -k orders --level one",
+        &["level does not apply to strong keyspace \"orders\"", "use consistency"],
+    );
+    check(
+        "get k --consistency lease",
+        &["consistency does not apply to quorum keyspace \"default\"", "use level"],
+    );
+    for (name, merge) in [("carts", "siblings"), ("hits", "counter"), ("tags", "set")] {
+        let cause = format!("{merge} keyspace {name:?} does not support TTLs");
+        let remedy = "use a last-write-wins or strong keyspace";
+        check(&format!("put k v -k {name} --ttl 1m"), &[&cause, remedy]);
+    }
+}
+
+fn check_unsupported_operation_errors(node: &NodeProcess) {
+    let keyspace = "\"default\" is last-write-wins";
+    let cases = [
+        ("increment k", "increment requires a counter or strong keyspace", "--merge counter"),
+        ("update-set k --add a", "set update requires a set or strong keyspace", "--merge set"),
+        ("lock k -- true", "a lock requires a strong keyspace", "--mode strong"),
+        ("cas k --expect-value a b", "requires a strong keyspace", "--mode strong"),
+        ("append k v", "append requires a strong keyspace", "--mode strong"),
+        ("watch default", "watch requires a strong keyspace", "--mode strong"),
+    ];
+    for (command, cause, flag) in cases {
+        let remedy = format!("`coterie keyspace create NAME {flag}`");
+        check_cli_error(node, command, USAGE_EXIT_CODE, &[cause, keyspace, &remedy])
+            .expect("a clear error");
+    }
+    let reply = RespConnection::open(node.spec.client_address).call("INCR k");
+    let RespReply::Line(error) = reply else { panic!("expected an error, got {reply:?}") };
+    // The test client returns the error with its quotes escaped. Remove the backslashes before
+    // matching.
+    let error = error.replace('\\', "");
+    for part in ["-ERR increment requires a counter", keyspace, "--merge counter", "SELECT NAME"] {
+        assert!(error.contains(part), "{error}");
+    }
+}
+
+fn check_errors_during_outage(cluster: &mut Cluster) {
+    cluster.nodes[1].kill();
+    cluster.nodes[2].kill();
+    let cases = [
+        ("get k", "quorum unavailable"),
+        ("put k v", "quorum unavailable"),
+        ("--timeout 1s get k -k orders", "has no leader"),
+        ("--timeout 1s put k v -k orders", "has no leader"),
+    ];
+    for (command, cause) in cases {
+        let parts = [cause, "2 of 3 replicas are down (n2, n3)", "safe to retry"];
+        // Until the node has noticed that the other two are down, requests fail with a timeout
+        // instead of the expected error, so retry.
+        wait_until("the error names the nodes that are down", WAIT_TIMEOUT, || {
+            check_cli_error(&cluster.nodes[0], command, UNAVAILABLE_EXIT_CODE, &parts)
+        });
+    }
+}

@@ -1,0 +1,208 @@
+//! Tests of authorization right after a node starts. The node must not serve clients with stale
+//! permissions or before it knows any permissions. It must also keep rejecting the users and nodes
+//! on its deny list.
+
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::time::Duration;
+
+use serde_json::Value;
+use tokio::runtime::Runtime;
+
+use crate::certify::unix_time;
+use crate::enrollment::{run_with_node_certificate, start_prepared_cluster_securely};
+use crate::harness::{Cluster, HTTP_TIMEOUT, NodeProcess, WAIT_TIMEOUT, free_address, wait_until};
+use crate::tls::connect_tls;
+use crate::wiretap::send_http_request;
+
+/// How long a starting node waits for a majority of the cluster to confirm that the node's stored
+/// permissions are current. The node rejects all clients during this wait.
+const MAX_PERMISSIONS_WAIT: Duration = Duration::from_secs(10);
+
+const OK: &str = "HTTP/1.1 200";
+const UNAUTHORIZED: &str = "HTTP/1.1 401";
+const FORBIDDEN: &str = "HTTP/1.1 403";
+const STALE_PERMISSIONS_WARNING: &str = "permissions may be stale";
+
+/// An access token of the admin user.
+struct AdminToken {
+    id: String,
+    secret: String,
+}
+
+impl AdminToken {
+    fn create(cluster: &Cluster) -> AdminToken {
+        let bootstrap_node = &cluster.nodes[0];
+        let command = ["token", "create", "admin", "--output", "json"];
+        let (code, created, stderr) =
+            run_with_node_certificate(bootstrap_node, bootstrap_node, &command);
+        assert_eq!(code, 0, "{stderr}");
+        let created: Value = serde_json::from_str(&created).expect("JSON");
+        let text = |value: &Value| value.as_str().expect("a string").to_owned();
+        AdminToken { id: text(&created["token"]["id"]), secret: text(&created["secret"]) }
+    }
+
+    fn revoke(&self, cluster: &Cluster) {
+        let bootstrap_node = &cluster.nodes[0];
+        let dropped =
+            run_with_node_certificate(bootstrap_node, bootstrap_node, &["token", "drop", &self.id]);
+        assert_eq!(dropped.0, 0, "{dropped:?}");
+    }
+
+    /// Reads a key from one replica through `node` with this token, and returns the raw HTTP
+    /// response.
+    fn read_key_with_token(
+        &self,
+        cluster: &Cluster,
+        node: &NodeProcess,
+        runtime: &Runtime,
+    ) -> String {
+        let ca = cluster.nodes[0].spec.data_dir.join("keys/ca.pem").display().to_string();
+        let head = format!("GET /kv/k?r=1 HTTP/1.1\r\nauthorization: Bearer {}", self.secret);
+        runtime.block_on(async {
+            let stream = connect_tls(node.spec.client_address, &ca, None).await;
+            send_http_request(stream, &head, "").await
+        })
+    }
+}
+
+/// Starts a node and returns as soon as it accepts connections.
+fn start_and_wait_for_port(node: &mut NodeProcess) {
+    node.start();
+    wait_until("clients can connect", WAIT_TIMEOUT, || {
+        TcpStream::connect(node.spec.client_address).map(drop)
+    });
+}
+
+#[test]
+fn token_revoked_during_downtime_is_rejected_after_restart() {
+    let mut cluster = start_prepared_cluster_securely(Cluster::prepare(3, &[]));
+    let runtime = Runtime::new().expect("a runtime");
+    let bootstrap_node = &cluster.nodes[0];
+    assert_eq!(
+        run_with_node_certificate(bootstrap_node, bootstrap_node, &["put", "k", "v", "-w", "3"]).0,
+        0
+    );
+    let tokens = [(); 2].map(|()| AdminToken::create(&cluster));
+    let wait_for_response =
+        |cluster: &Cluster, token: &AdminToken, expected: &str, forbidden: Option<&str>| {
+            wait_until(&format!("the response is {expected}"), WAIT_TIMEOUT, || {
+                let response = token.read_key_with_token(cluster, &cluster.nodes[2], &runtime);
+                assert!(
+                    !forbidden.is_some_and(|forbidden| response.starts_with(forbidden)),
+                    "{response}"
+                );
+                if response.starts_with(expected) { Ok(()) } else { Err(response) }
+            });
+        };
+    // Wait until n3 accepts the second token. Tokens are replicated in order, so n3 then knows the
+    // first one too.
+    wait_for_response(&cluster, &tokens[1], OK, None);
+
+    // Revoke a token while the node is down. The restarted node must never accept it.
+    cluster.nodes[2].terminate();
+    tokens[0].revoke(&cluster);
+    start_and_wait_for_port(&mut cluster.nodes[2]);
+    wait_for_response(&cluster, &tokens[0], UNAUTHORIZED, Some(OK));
+    wait_for_response(&cluster, &tokens[1], OK, Some(UNAUTHORIZED));
+
+    // Revoke the second token while n3 is down, and pause the other two nodes so that n3 cannot
+    // learn about the revocation. After `MAX_PERMISSIONS_WAIT`, n3 must fall back to its stale
+    // permissions and accept the token.
+    cluster.nodes[2].terminate();
+    tokens[1].revoke(&cluster);
+    cluster.nodes[..2].iter().for_each(NodeProcess::pause);
+    let started = unix_time();
+    start_and_wait_for_port(&mut cluster.nodes[2]);
+    wait_for_response(&cluster, &tokens[1], OK, Some(UNAUTHORIZED));
+    assert!(
+        unix_time() - started >= MAX_PERMISSIONS_WAIT,
+        "the node served before the wait elapsed"
+    );
+    let wait_warning = |expected: bool| {
+        let node = &cluster.nodes[2];
+        wait_until(
+            &format!("the presence of the status warning is {expected}"),
+            WAIT_TIMEOUT,
+            || {
+                let (_, status, stderr) =
+                    run_with_node_certificate(node, node, &["status", "-v", "--output", "json"]);
+                let is_reported =
+                    !status.is_empty() && node.read_log().contains(STALE_PERMISSIONS_WARNING);
+                let is_match =
+                    is_reported && status.contains(STALE_PERMISSIONS_WARNING) == expected;
+                if is_match { Ok(()) } else { Err(status + &stderr) }
+            },
+        );
+    };
+    wait_warning(true);
+    cluster.nodes[..2].iter().for_each(NodeProcess::resume);
+    wait_for_response(&cluster, &tokens[1], UNAUTHORIZED, None);
+    wait_warning(false);
+}
+
+#[test]
+fn deny_list_survives_restart_and_works_without_majority() {
+    let mut cluster = start_prepared_cluster_securely(Cluster::prepare(3, &[]));
+    let runtime = Runtime::new().expect("a runtime");
+    let run = |cluster: &Cluster, command: &str| {
+        let node = &cluster.nodes[0];
+        let (code, out, stderr) =
+            run_with_node_certificate(node, node, &command.split(' ').collect::<Vec<_>>());
+        assert_eq!(code, 0, "{command}: {out} {stderr}");
+        out
+    };
+    run(&cluster, "put k v -w 3");
+    let token = AdminToken::create(&cluster);
+    let wait_for_response = |cluster: &Cluster, node: usize, expected: &str, forbidden: &str| {
+        wait_until(&format!("the response is {expected}"), WAIT_TIMEOUT, || {
+            let response = token.read_key_with_token(cluster, &cluster.nodes[node], &runtime);
+            assert!(!response.starts_with(forbidden), "{response}");
+            if response.starts_with(expected) { Ok(()) } else { Err(response) }
+        });
+    };
+    let output = run(&cluster, "node deny user admin");
+    assert!(output.starts_with("n1: user admin is denied"), "{output}");
+    wait_for_response(&cluster, 0, FORBIDDEN, OK);
+    wait_for_response(&cluster, 1, OK, FORBIDDEN);
+
+    run(&cluster, "node deny node n3");
+    let [first, second, third] = &cluster.nodes[..] else { panic!("three nodes") };
+    let (code, _, stderr) = run_with_node_certificate(third, first, &["get", "k"]);
+    assert!(code != 0 && stderr.contains("log in"), "{stderr}");
+    assert_eq!(run_with_node_certificate(third, second, &["get", "k"]).0, 0);
+    wait_until("n1 and n3 are disconnected", WAIT_TIMEOUT, || {
+        let (_, status, stderr) = run_with_node_certificate(first, first, &["status", "--verbose"]);
+        let is_reported = status.contains("access to this node is denied for user admin, node n3");
+        if is_reported && status.contains("not connected") { Ok(()) } else { Err(status + &stderr) }
+    });
+
+    // The deny list must survive a restart, and must be editable without a majority.
+    cluster.nodes[0].terminate();
+    start_and_wait_for_port(&mut cluster.nodes[0]);
+    wait_for_response(&cluster, 0, FORBIDDEN, OK);
+    cluster.nodes[1..].iter_mut().for_each(NodeProcess::kill);
+    run(&cluster, "node allow user admin");
+    wait_for_response(&cluster, 0, OK, FORBIDDEN);
+}
+
+#[test]
+fn privileged_call_is_rejected_before_node_joins() {
+    let mut cluster = Cluster::prepare(1, &[]);
+    // Configure the node with a seed address that never responds, so that it never finishes joining
+    // a cluster.
+    cluster.nodes[0].spec.seeds.push(free_address());
+    start_and_wait_for_port(&mut cluster.nodes[0]);
+    // Send only the headers of a privileged call, and expect an immediate rejection. The node does
+    // not know any permissions yet. If it accepted the call now, a client could bypass
+    // authorization by withholding the body until the node has joined.
+    let head = "POST /coterie.v1.Admin/CreateToken HTTP/1.1\r\nhost: coterie-node\r\n\
+                content-type: application/grpc\r\ncontent-length: 9\r\n\r\n";
+    let mut stream = TcpStream::connect(cluster.nodes[0].spec.client_address).expect("a node");
+    stream.set_read_timeout(Some(HTTP_TIMEOUT)).expect("a socket");
+    stream.write_all(head.as_bytes()).expect("sent");
+    let mut response = [0; 1024];
+    let length = stream.read(&mut response).expect("a response before the body is sent");
+    let response = String::from_utf8_lossy(&response[..length]);
+    assert!(response.contains("grpc-status: 14"), "{response}");
+}

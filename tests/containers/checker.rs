@@ -1,0 +1,195 @@
+//! Checks reads of one writer's keys. The values read must be consistent with the outcomes of that
+//! writer's write attempts.
+
+use std::collections::BTreeSet;
+
+use tonic::{Code, Status};
+
+use crate::ledger::{Attempt, Ledger};
+use crate::rng::SimRng;
+
+/// Number of keys that a writer overwrites.
+const KEYS: usize = 40;
+/// Deletes per thousand writes.
+const DELETES_PER_MILLE: u64 = 100;
+/// The minimum and maximum value size.
+const VALUE_BYTES: (u64, u64) = (10, 2_000);
+/// The gRPC trailer that reports the outcome of a failed request.
+const OUTCOME_TRAILER: &str = "coterie-outcome";
+
+/// The outcome of one write attempt, as far as the writer knows it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum AttemptOutcome {
+    /// The write was acknowledged, so later reads must see it or a newer write.
+    Acknowledged,
+    /// The node reported that the write had no effect, so it must never be visible.
+    Rejected,
+    /// The writer cannot know whether the write took effect, so reads may see it now, later or
+    /// never.
+    Unknown,
+}
+
+impl AttemptOutcome {
+    /// Returns the outcome that an error reports, or `Unknown` if it reports none.
+    pub(crate) fn from_status(status: &Status) -> Self {
+        match outcome_trailer(status) {
+            Some("not-attempted" | "failed") => AttemptOutcome::Rejected,
+            _ => AttemptOutcome::Unknown,
+        }
+    }
+
+    /// Returns whether a gRPC error has a `coterie-outcome` trailer that agrees with the status
+    /// code. The trailer reports whether the request took effect.
+    pub(crate) fn outcome_matches_status_code(status: &Status) -> bool {
+        match outcome_trailer(status) {
+            Some("not-attempted") => status.code() == Code::Unavailable,
+            Some("unknown" | "failed") => {
+                matches!(status.code(), Code::DeadlineExceeded | Code::Unknown | Code::Aborted)
+            }
+            _ => false,
+        }
+    }
+}
+
+fn outcome_trailer(status: &Status) -> Option<&str> {
+    status.metadata().get(OUTCOME_TRAILER).and_then(|outcome| outcome.to_str().ok())
+}
+
+/// Records one writer's write attempts and their outcomes. Checks that every value read is
+/// consistent with those outcomes.
+pub(crate) struct WriteChecker {
+    writer: String,
+    ledger: Ledger,
+    /// The sequence numbers of the write attempts that every node rejected. Their values must never
+    /// be read.
+    rejected: BTreeSet<u64>,
+    /// A generation number for each of the writer's `KEYS` keys, which is part of the key's name.
+    /// After a write with an unknown outcome, the number is incremented, so that the writer
+    /// continues with a fresh key.
+    generations: [u64; KEYS],
+}
+
+impl WriteChecker {
+    /// Creates a checker with no writes.
+    pub(crate) fn new(writer: &str) -> Self {
+        WriteChecker {
+            writer: writer.to_owned(),
+            ledger: Ledger::default(),
+            rejected: BTreeSet::new(),
+            generations: [0; KEYS],
+        }
+    }
+
+    /// Returns every key that the writer has tried to write or delete.
+    pub(crate) fn attempted_keys(&self) -> Vec<String> {
+        self.ledger.keys().cloned().collect()
+    }
+
+    /// Chooses a random key. It may not have been written yet.
+    pub(crate) fn choose_key(&self, rng: &mut SimRng) -> String {
+        self.key_name(rng.random_index(KEYS))
+    }
+
+    fn key_name(&self, slot: usize) -> String {
+        format!("{}-{slot}-{}", self.writer, self.generations[slot])
+    }
+
+    /// Generates and records a random write or delete.
+    pub(crate) fn generate_attempt(&mut self, rng: &mut SimRng) -> (String, Attempt) {
+        let key = self.choose_key(rng);
+        let bytes = rng.between(VALUE_BYTES.0, VALUE_BYTES.1);
+        let bytes = usize::try_from(bytes).expect("fits in usize");
+        let is_delete = rng.chance(DELETES_PER_MILLE);
+        let attempt = self.ledger.record_attempt(&key, (!is_delete).then_some(bytes));
+        (key, attempt)
+    }
+
+    /// Records the outcomes of the write attempt `number` on `key`. `outcomes` has one entry for
+    /// each node that the write was sent to.
+    pub(crate) fn record_outcomes(&mut self, key: &str, number: u64, outcomes: &[AttemptOutcome]) {
+        if outcomes.contains(&AttemptOutcome::Acknowledged) {
+            self.ledger.acknowledge(key, number);
+        } else if outcomes.iter().all(|&outcome| outcome == AttemptOutcome::Rejected) {
+            self.rejected.insert(number);
+        }
+        if outcomes.contains(&AttemptOutcome::Unknown) {
+            let slot = (0..KEYS).find(|&slot| self.key_name(slot) == key).expect("a current key");
+            self.generations[slot] += 1;
+        }
+    }
+
+    /// Checks the result of a read.
+    ///
+    /// # Errors
+    ///
+    /// Returns a description of the violation if the value is not allowed.
+    pub(crate) fn check_read(&mut self, key: &str, read: Option<&[u8]>) -> Result<(), String> {
+        let number =
+            read.and_then(|read| read.first_chunk()).map(|first| u64::from_be_bytes(*first));
+        if let Some(number) = number.filter(|number| self.rejected.contains(number)) {
+            return Err(format!("{key} has the value of attempt {number}, which was rejected"));
+        }
+        if self.ledger.keys().any(|known| known == key) {
+            return self.ledger.check_read(key, read);
+        }
+        let phantom = |value: &[u8]| format!("{key} has value {value:02x?}, but was never written");
+        read.map_or(Ok(()), |value| Err(phantom(value)))
+    }
+}
+
+#[test]
+fn rejected_write_must_not_be_read_and_unknown_outcome_switches_to_fresh_key() {
+    let mut checker = WriteChecker::new("w");
+    let mut rng = SimRng::new(1);
+    assert!(checker.check_read("w-0-0", Some(b"x")).is_err(), "never written");
+    let (key, attempt) = std::iter::repeat_with(|| checker.generate_attempt(&mut rng))
+        .find(|(_, attempt)| attempt.bytes.is_some())
+        .expect("some attempts are puts");
+    checker.record_outcomes(
+        &key,
+        attempt.number,
+        &[AttemptOutcome::Rejected, AttemptOutcome::Rejected],
+    );
+    assert!(checker.check_read(&key, attempt.value(&key).as_deref()).is_err());
+    let retry = checker.ledger.record_attempt(&key, Some(20));
+    checker.record_outcomes(
+        &key,
+        retry.number,
+        &[AttemptOutcome::Unknown, AttemptOutcome::Acknowledged],
+    );
+    assert_eq!(checker.check_read(&key, retry.value(&key).as_deref()), Ok(()));
+    assert!(!(0..KEYS).any(|slot| checker.key_name(slot) == key), "the key must be retired");
+}
+
+#[test]
+fn status_code_must_agree_with_outcome() {
+    let status = |code, outcome: Option<&'static str>| {
+        let mut status = Status::new(code, "");
+        if let Some(outcome) = outcome {
+            let value = tonic::metadata::AsciiMetadataValue::from_static(outcome);
+            status.metadata_mut().insert(OUTCOME_TRAILER, value);
+        }
+        status
+    };
+    assert!(AttemptOutcome::outcome_matches_status_code(&status(
+        Code::Unavailable,
+        Some("not-attempted")
+    )));
+    assert!(AttemptOutcome::outcome_matches_status_code(&status(
+        Code::DeadlineExceeded,
+        Some("unknown")
+    )));
+    assert!(!AttemptOutcome::outcome_matches_status_code(&status(
+        Code::Unavailable,
+        Some("unknown")
+    )));
+    assert!(!AttemptOutcome::outcome_matches_status_code(&status(
+        Code::DeadlineExceeded,
+        Some("not-attempted")
+    )));
+    assert!(!AttemptOutcome::outcome_matches_status_code(&status(Code::Unavailable, None)));
+    assert_eq!(
+        AttemptOutcome::from_status(&status(Code::Unavailable, None)),
+        AttemptOutcome::Unknown
+    );
+}

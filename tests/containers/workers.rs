@@ -1,0 +1,352 @@
+//! Writers that put load on the nodes. They track which writes were acknowledged, and check that
+//! each response is acceptable for the node's current health.
+//!
+//! Each key has a single writer with one write in flight. After a write with an unknown outcome,
+//! its key is never written again. The reason is that a paused node may resume, find that write in
+//! its socket, and give the write a newer timestamp than later writes.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use coterie::proto::v1::Level;
+use coterie::proto::v1::kv_client::KvClient;
+use futures_util::{StreamExt, stream};
+use parking_lot::Mutex;
+use tokio::runtime::Runtime;
+use tokio::task::JoinHandle;
+use tonic::transport::{Channel, Endpoint};
+use tonic::{Code, Status};
+
+use crate::checker::{AttemptOutcome, WriteChecker};
+use crate::harness::{NodeProcess, WAIT_TIMEOUT, wait_until};
+use crate::ledger::{Attempt, assert_no_violations};
+use crate::load;
+use crate::rng::SimRng;
+
+/// Number of concurrent writers.
+const WRITERS: usize = 4;
+/// Client-side timeout for each request. It is longer than the nodes' request timeout, so that a
+/// node reports its own timeout first.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(8);
+/// How long a request is retried during a ring change.
+const RING_CHANGE_RETRY_TIMEOUT: Duration = Duration::from_secs(15);
+/// Backoff after a failed request.
+const BACKOFF: Duration = Duration::from_millis(10);
+/// Number of concurrent reads during verification.
+const READ_CONCURRENCY: usize = 16;
+
+/// Which responses the test currently accepts from a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum NodeExpectation {
+    /// The node is healthy, so every request to it must succeed.
+    Healthy,
+    /// Quorums may be unavailable. A request may fail, but its error must state correctly whether
+    /// the write may have taken effect.
+    Degraded,
+    /// The ring is changing. A request succeeds, or has no effect and succeeds on a retry.
+    RingChanging,
+    /// The node is faulty. Any error is allowed, and no new requests are sent to it.
+    Faulty,
+}
+
+/// The writers' connection to one node.
+struct NodeConnection {
+    address: SocketAddr,
+    client: Mutex<KvClient<Channel>>,
+    expectation: Mutex<NodeExpectation>,
+}
+
+/// State shared by the writers and the test.
+struct SharedState {
+    connections: Vec<NodeConnection>,
+    stop: AtomicBool,
+    acknowledged: AtomicU64,
+    completed: AtomicU64,
+    violations: Mutex<Vec<String>>,
+}
+
+/// A set of writers, running or stopped.
+pub(crate) struct WriterPool {
+    runtime: Runtime,
+    shared: Arc<SharedState>,
+    stopped: Vec<Writer>,
+    running: Vec<JoinHandle<Writer>>,
+}
+
+impl WriterPool {
+    /// Creates stopped writers for `nodes`.
+    pub(crate) fn new(nodes: &[NodeProcess], rng: &SimRng) -> Self {
+        let mut runtime = tokio::runtime::Builder::new_multi_thread();
+        let runtime = runtime.worker_threads(1).enable_all().build().expect("a runtime");
+        let guard = runtime.enter();
+        let connect = |node: &NodeProcess| NodeConnection {
+            address: node.spec.client_address,
+            client: Mutex::new(connect_kv_client(node.spec.client_address)),
+            expectation: Mutex::new(NodeExpectation::Healthy),
+        };
+        let shared = Arc::new(SharedState {
+            connections: nodes.iter().map(connect).collect(),
+            stop: AtomicBool::new(false),
+            acknowledged: AtomicU64::new(0),
+            completed: AtomicU64::new(0),
+            violations: Mutex::new(Vec::new()),
+        });
+        drop(guard);
+        let new_writer = |number| Writer::new(&format!("w{number}"), rng, &shared);
+        let stopped = (0..WRITERS).map(new_writer).collect();
+        WriterPool { runtime, shared, stopped, running: Vec::new() }
+    }
+
+    /// Starts all writers.
+    pub(crate) fn start(&mut self) {
+        self.shared.stop.store(false, Ordering::SeqCst);
+        let runtime = &self.runtime;
+        self.running.extend(self.stopped.drain(..).map(|writer| runtime.spawn(writer.run())));
+    }
+
+    /// Stops all writers after their in-flight requests.
+    pub(crate) fn stop(&mut self) {
+        self.shared.stop.store(true, Ordering::SeqCst);
+        for task in self.running.drain(..) {
+            self.stopped.push(self.runtime.block_on(task).expect("a writer"));
+        }
+    }
+
+    /// Sets the behavior expected of `node` from now on.
+    pub(crate) fn set_expectation(&self, node: usize, expectation: NodeExpectation) {
+        *self.shared.connections[node].expectation.lock() = expectation;
+    }
+
+    /// Replaces the writers' connection to a node with a new one, because after a fault the
+    /// existing connection may be half-open.
+    pub(crate) fn reconnect_to(&self, node: usize) {
+        let _guard = self.runtime.enter();
+        let connection = &self.shared.connections[node];
+        *connection.client.lock() = connect_kv_client(connection.address);
+    }
+
+    /// Reconnects to all nodes.
+    pub(crate) fn reconnect_to_all_nodes(&self) {
+        (0..self.shared.connections.len()).for_each(|node| self.reconnect_to(node));
+    }
+
+    /// Returns the number of acknowledged writes.
+    pub(crate) fn acknowledged_count(&self) -> u64 {
+        self.shared.acknowledged.load(Ordering::SeqCst)
+    }
+
+    /// Waits until `writes` more writes have been acknowledged.
+    pub(crate) fn wait_for_acknowledged_writes(&self, writes: u64, context: &str) {
+        self.wait_for_increase(
+            &self.shared.acknowledged,
+            writes,
+            &format!("acknowledged {context}"),
+        );
+    }
+
+    /// Waits until `attempts` more writes have completed, successfully or not.
+    pub(crate) fn wait_for_completed_attempts(&self, attempts: u64, context: &str) {
+        self.wait_for_increase(&self.shared.completed, attempts, &format!("completed {context}"));
+    }
+
+    fn wait_for_increase(&self, count: &AtomicU64, more: u64, description: &str) {
+        let goal = count.load(Ordering::SeqCst) + more;
+        wait_until(&format!("{more} more writes are {description}"), WAIT_TIMEOUT * 2, || {
+            self.assert_no_violations(description);
+            let reached = count.load(Ordering::SeqCst);
+            if reached >= goal { Ok(()) } else { Err(format!("{reached} of {goal}")) }
+        });
+    }
+
+    /// Panics if any node has returned a wrong value, or an error that its current
+    /// `NodeExpectation` does not allow.
+    #[track_caller]
+    pub(crate) fn assert_no_violations(&self, context: &str) {
+        assert_no_violations(context, &self.shared.violations.lock());
+    }
+
+    /// Reads every key that was ever written from `node`, and checks the values.
+    #[track_caller]
+    pub(crate) fn read_and_check_all_keys(&mut self, node: usize, level: Level, context: &str) {
+        let mut violations = Vec::new();
+        for writer in &mut self.stopped {
+            let client = self.shared.connections[node].client.lock().clone();
+            let reads = writer.checker.attempted_keys().into_iter().map(|key| {
+                let client = client.clone();
+                async move { (load::read_key(client, &key, level).await, key) }
+            });
+            let reads = stream::iter(reads).buffer_unordered(READ_CONCURRENCY).collect::<Vec<_>>();
+            for (result, key) in self.runtime.block_on(reads) {
+                let checked = match result {
+                    Ok(value) => writer.checker.check_read(&key, value.as_deref()),
+                    Err(status) => Err(format!("{key} cannot be read: {status:?}")),
+                };
+                violations.extend(checked.err());
+            }
+        }
+        assert_no_violations(&format!("{context}, read at {level:?}"), &violations);
+    }
+}
+
+/// A client that issues random writes and reads, and checks the results.
+struct Writer {
+    checker: WriteChecker,
+    rng: SimRng,
+    shared: Arc<SharedState>,
+    /// The version of the last acknowledged write. It is sent as the causal context of the next
+    /// write.
+    context: String,
+}
+
+impl Writer {
+    fn new(name: &str, rng: &SimRng, shared: &Arc<SharedState>) -> Self {
+        let rng = rng.fork(name);
+        let shared = Arc::clone(shared);
+        Writer { checker: WriteChecker::new(name), rng, shared, context: String::new() }
+    }
+
+    async fn run(mut self) -> Self {
+        while !self.shared.stop.load(Ordering::SeqCst) {
+            match self.choose_node(None) {
+                Some(node) if self.rng.chance(200) => self.read_and_check_random_key(node).await,
+                Some(node) => self.write_with_one_retry(node).await,
+                None => tokio::time::sleep(BACKOFF).await,
+            }
+        }
+        self
+    }
+
+    /// Chooses a random node that is neither faulty nor `excluded`.
+    fn choose_node(&mut self, excluded: Option<usize>) -> Option<usize> {
+        let nodes = 0..self.shared.connections.len();
+        let usable = nodes.filter(|&node| self.expectation(node) != NodeExpectation::Faulty);
+        let usable: Vec<usize> = usable.filter(|&node| Some(node) != excluded).collect();
+        (!usable.is_empty()).then(|| self.rng.pick(&usable))
+    }
+
+    fn expectation(&self, node: usize) -> NodeExpectation {
+        *self.shared.connections[node].expectation.lock()
+    }
+
+    async fn read_and_check_random_key(&mut self, mut node: usize) {
+        let key = self.checker.choose_key(&mut self.rng);
+        let started = Instant::now();
+        loop {
+            let before = self.expectation(node);
+            match with_timeout(load::read_key(self.client(node), &key, Level::Quorum)).await {
+                Ok(value) => {
+                    if let Err(violation) = self.checker.check_read(&key, value.as_deref()) {
+                        self.record_violation(node, &violation);
+                    }
+                    return;
+                }
+                Err(status) if self.is_transient_error(node, &status, started) => {
+                    node = self.back_off_and_choose_node(node).await;
+                }
+                Err(status) => {
+                    return self.record_error(node, before, &format!("reading {key}"), &status);
+                }
+            }
+        }
+    }
+
+    /// Attempts a write on `node`, and once more on another node if that fails.
+    async fn write_with_one_retry(&mut self, node: usize) {
+        let (key, attempt) = self.checker.generate_attempt(&mut self.rng);
+        let first = self.try_write_on_node(node, &key, attempt).await;
+        let mut outcomes = vec![first];
+        if first != AttemptOutcome::Acknowledged {
+            tokio::time::sleep(BACKOFF).await;
+            if let Some(other) = self.choose_node(Some(node)) {
+                outcomes.push(self.try_write_on_node(other, &key, attempt).await);
+            }
+        }
+        self.checker.record_outcomes(&key, attempt.number, &outcomes);
+        self.shared.completed.fetch_add(1, Ordering::SeqCst);
+    }
+
+    /// Returns whether the error is a retryable rejection during a ring change.
+    fn is_transient_error(&self, node: usize, status: &Status, started: Instant) -> bool {
+        let may_retry = self.expectation(node) == NodeExpectation::RingChanging
+            && started.elapsed() < RING_CHANGE_RETRY_TIMEOUT;
+        may_retry
+            && status.code() == Code::Unavailable
+            && AttemptOutcome::from_status(status) == AttemptOutcome::Rejected
+    }
+
+    /// Sleeps for `BACKOFF`, and then returns the node to retry on: another usable node if there is
+    /// one, or else `node` again.
+    async fn back_off_and_choose_node(&mut self, node: usize) -> usize {
+        tokio::time::sleep(BACKOFF).await;
+        self.choose_node(Some(node)).unwrap_or(node)
+    }
+
+    async fn try_write_on_node(
+        &mut self,
+        mut node: usize,
+        key: &str,
+        attempt: Attempt,
+    ) -> AttemptOutcome {
+        let started = Instant::now();
+        loop {
+            let before = self.expectation(node);
+            let context = self.context.clone();
+            let call = load::send_write(self.client(node), key, attempt, Level::Quorum, context);
+            match with_timeout(call).await {
+                Ok(version) => {
+                    self.context = version;
+                    self.shared.acknowledged.fetch_add(1, Ordering::SeqCst);
+                    return AttemptOutcome::Acknowledged;
+                }
+                Err(status) if self.is_transient_error(node, &status, started) => {
+                    node = self.back_off_and_choose_node(node).await;
+                }
+                Err(status) => {
+                    self.record_error(node, before, &format!("writing {key}"), &status);
+                    return AttemptOutcome::from_status(&status);
+                }
+            }
+        }
+    }
+
+    fn client(&self, node: usize) -> KvClient<Channel> {
+        self.shared.connections[node].client.lock().clone()
+    }
+
+    /// Records a failed request as a test violation, unless errors were acceptable from the node
+    /// either when the request started (`before`) or now.
+    fn record_error(
+        &self,
+        node: usize,
+        before: NodeExpectation,
+        description: &str,
+        status: &Status,
+    ) {
+        let expectations = [before, self.expectation(node)];
+        let excused = expectations.contains(&NodeExpectation::Faulty)
+            || expectations.contains(&NodeExpectation::Degraded)
+                && AttemptOutcome::outcome_matches_status_code(status);
+        if !excused {
+            self.record_violation(
+                node,
+                &format!("{description}: {status:?} while {expectations:?}"),
+            );
+        }
+    }
+
+    fn record_violation(&self, node: usize, description: &str) {
+        self.shared.violations.lock().push(format!("n{}: {description}", node + 1));
+    }
+}
+
+async fn with_timeout<T>(call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+    let timed_out = |_| Status::internal(format!("no response within {RESPONSE_TIMEOUT:?}"));
+    tokio::time::timeout(RESPONSE_TIMEOUT, call).await.map_err(timed_out)?
+}
+
+fn connect_kv_client(address: SocketAddr) -> KvClient<Channel> {
+    let endpoint = Endpoint::from_shared(format!("http://{address}")).expect("a URI");
+    KvClient::new(endpoint.connect_lazy())
+}

@@ -1,0 +1,100 @@
+//! Inspects the local state of replicas, to check that they converge without reads.
+
+use std::time::Duration;
+
+use coterie::node::service::Node;
+use coterie::protocol::system::keyspace::Mode;
+use coterie::types::{GroupId, Key, KeyspaceId, Record, Row};
+
+use crate::cluster::Cluster;
+use crate::history::ReplicaRecords;
+use crate::keyspaces;
+use crate::run::{has_panicked, wait_until};
+
+/// How long replicas may take to converge: a few anti-entropy rounds, including their pauses.
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Waits for the replicas of `keys` to converge, and returns the versioned value on each replica.
+/// Returns an empty list if the cluster's repair mode does not guarantee convergence.
+pub(crate) async fn wait_for_convergence(
+    cluster: &Cluster,
+    keys: &[Key],
+) -> Vec<(Key, ReplicaRecords)> {
+    if !cluster.spec.repair_mode.converges_without_reads() {
+        return Vec::new();
+    }
+    let records = || -> Vec<(Key, ReplicaRecords)> {
+        // Ignore errors from replicas whose store cannot be read. The final reads at the end of the
+        // run report those errors.
+        let records_of =
+            |key: &Key| (key.clone(), read_records_from_primaries(cluster, key, &mut Vec::new()));
+        keys.iter().map(records_of).collect()
+    };
+    let equal = |records: &[(Key, ReplicaRecords)]| {
+        records.iter().all(|(_, records)| records.iter().all(|(_, record)| *record == records[0].1))
+    };
+    wait_until(cluster, CONVERGENCE_TIMEOUT, || equal(&records()) || has_panicked()).await;
+    records()
+}
+
+/// Returns the versioned value that each primary replica holds for `key`, by machine.
+pub(crate) fn read_records_from_primaries(
+    cluster: &Cluster,
+    key: &Key,
+    failures: &mut Vec<String>,
+) -> ReplicaRecords {
+    let mut records = Vec::new();
+    for machine in cluster.primary_machines_of(key) {
+        let Some(session) = cluster.session(machine) else { continue };
+        match read_local_record(&session.node, keyspaces::keyspace_of_key(key).as_deref(), key) {
+            Ok(record) => records.push((machine, record)),
+            Err(error) => failures.push(format!("cannot read {key} from n{machine}: {error}")),
+        }
+    }
+    records
+}
+
+/// Reads a key of a quorum keyspace from one node's local store. `None` selects the default
+/// keyspace.
+pub(crate) fn read_local_record(
+    node: &Node,
+    keyspace: Option<&str>,
+    key: &Key,
+) -> Result<Option<Record>, String> {
+    let store = node.store().map_err(|error| error.to_string())?;
+    let state = node.system_state();
+    let keyspace = match keyspace {
+        None => KeyspaceId::DEFAULT,
+        Some(name) => {
+            let known = state.as_ref().and_then(|state| state.keyspace_named(name));
+            known.ok_or_else(|| format!("there is no keyspace named {name:?}"))?.id
+        }
+    };
+    let keyspace_partition = (keyspace, node.owners(key).partition);
+    store.read(keyspace_partition, key).map_err(|error| error.to_string())
+}
+
+/// Reads all of one node's local rows for a strong partition, including sessions.
+pub(crate) fn read_local_rows_of_group(node: &Node, group: GroupId) -> Result<Vec<Row>, String> {
+    const PAGE_BYTES: usize = 256 << 10;
+    let store = node.store().map_err(|error| error.to_string())?;
+    let state = node.system_state();
+    let strong = state.iter().flat_map(|state| state.keyspaces());
+    let strong = strong.filter(|keyspace| keyspace.mode == Mode::Strong);
+    let keyspaces = strong.map(|keyspace| keyspace.id).chain([KeyspaceId::SESSIONS]);
+    let mut rows = Vec::new();
+    for keyspace in keyspaces {
+        let mut after = None;
+        loop {
+            let page = store.scan((keyspace, group.partition()), after.as_ref(), PAGE_BYTES);
+            let page = page.map_err(|error| error.to_string())?;
+            after = page.rows.last().map(|(key, _)| key.clone());
+            let row = |(key, record)| Row { keyspace, key, record };
+            rows.extend(page.rows.into_iter().map(row));
+            if page.done || after.is_none() {
+                break;
+            }
+        }
+    }
+    Ok(rows)
+}

@@ -1,0 +1,163 @@
+//! Long-running requests: their deadlines, and how they interact with a node that leaves the
+//! cluster or shuts down.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use coterie::node::service::ring_admin::RingChange;
+use coterie::protocol::planted::PlantedBug;
+use coterie::protocol::quorum::level::Level;
+use coterie::protocol::system::SystemCommand;
+use coterie::protocol::system::keyspace::Mode;
+use coterie::protocol::system::limits::LimitOptions;
+use coterie::types::{Key, MergeStrategy};
+
+use crate::cluster::{Cluster, ClusterSpec};
+use crate::directed::moves::assert_detects_planted_bug;
+use crate::directed::{SPEC, retry};
+use crate::disk::UnsyncedDataSurvival;
+use crate::planted::InfrastructureBug as NetworkPlanted;
+use crate::requests::{NodeClient, RequestError, RequestOptions};
+use crate::rng::SimRng;
+use crate::run::{run_in_virtual_time, start_initial_nodes, wait_until};
+use crate::trace::Trace;
+
+/// Returns options for a write at level ALL. These tests drop the messages that carry writes to
+/// replicas, so such a write stays in flight until `timeout`.
+fn level_all_options(keyspace: Option<&str>, timeout: Duration) -> RequestOptions {
+    RequestOptions {
+        keyspace: keyspace.map(Into::into),
+        level: Some(Level::All),
+        timeout: Some(timeout),
+        ..RequestOptions::default()
+    }
+}
+
+/// A write first waits for its coordinator to learn of a new keyspace, and then for replicas that
+/// never respond. Both waits together must not exceed the request's timeout.
+#[test]
+fn keyspace_lookup_counts_toward_the_request_timeout() {
+    const TIMEOUT: Duration = Duration::from_secs(2);
+    const LAG: Duration = Duration::from_millis(300);
+    run_in_virtual_time(async {
+        let cluster = Cluster::new(Arc::new(Trace::new(false)), SPEC, &SimRng::new(1));
+        start_initial_nodes(&cluster).await;
+        let nodes = cluster.running_nodes();
+        let leader = nodes.iter().position(|node| {
+            node.status().raft.system_leader == Some(node.initial_gossip_metadata().node_id)
+        });
+        let leader = leader.expect("the system group has a leader");
+        let lagging = (leader + 1) % nodes.len();
+        cluster.network.set_raft_blocked(lagging, true);
+        let create = SystemCommand::CreateKeyspace {
+            name: "late".to_owned(),
+            mode: Mode::Quorum,
+            merge: MergeStrategy::Lww,
+            replication: None,
+            limits: LimitOptions::default(),
+        };
+        retry(&cluster, || nodes[leader].propose(create.clone()))
+            .await
+            .expect("a majority is reachable");
+        cluster.plant_bug(Some(NetworkPlanted::LostWrites));
+
+        let started = cluster.scheduler.now();
+        let value = Bytes::from_static(b"v");
+        let write =
+            nodes[lagging].put(Key::from("k"), value, level_all_options(Some("late"), TIMEOUT));
+        let catch_up = async {
+            cluster.scheduler.sleep(LAG).await;
+            cluster.network.set_raft_blocked(lagging, false);
+        };
+        let (written, ()) = tokio::join!(write, catch_up);
+        let took = cluster.scheduler.now().since(started);
+        let Err(RequestError::Timeout { waited_ms, .. }) = written else { panic!("{written:?}") };
+        assert!(
+            waited_ms <= (TIMEOUT - LAG).as_millis() as u64,
+            "waited {waited_ms} ms for replicas"
+        );
+        assert!(took < TIMEOUT + Duration::from_millis(50), "request took {took:?}");
+        cluster.shut_down();
+    });
+}
+
+/// Runs a scenario in which a node is asked to leave while another node is still coordinating an
+/// earlier request with a 45-second timeout. Returns `true` if the node leaves, but only after that
+/// request has finished.
+async fn leave_waits_for_long_request() -> bool {
+    const LEAVER: usize = 4;
+    const TIMEOUT: Duration = Duration::from_secs(45);
+    const LEAVE_TIMEOUT: Duration = Duration::from_secs(10);
+    let cluster = Cluster::new(Arc::new(Trace::new(false)), SPEC, &SimRng::new(1));
+    start_initial_nodes(&cluster).await;
+    let node = cluster.session(0).expect("node is running").node;
+    cluster.plant_bug(Some(NetworkPlanted::LostWrites));
+    let writer = node.clone();
+    let value = Bytes::from_static(b"v");
+    let request =
+        async move { writer.put(Key::from("k"), value, level_all_options(None, TIMEOUT)).await };
+    let request = tokio::spawn(request);
+    let leave = RingChange { leave: vec![format!("n{LEAVER}")], ..RingChange::default() };
+    retry(&cluster, || node.change_ring(&leave)).await.expect("leave should be accepted");
+    assert!(!request.is_finished(), "request should still be in flight");
+    cluster.mark_as_leaving(LEAVER);
+    let is_removed = || cluster.is_removed(LEAVER);
+    assert!(wait_until(&cluster, TIMEOUT * 2, || is_removed() || request.is_finished()).await);
+    let early = is_removed();
+    let left = wait_until(&cluster, LEAVE_TIMEOUT, is_removed).await;
+    let written = request.await.expect("request task panicked");
+    cluster.shut_down();
+    left && !early && matches!(written, Err(RequestError::Timeout { .. }))
+}
+
+#[test]
+fn node_leaves_only_after_older_requests_finish() {
+    assert_detects_planted_bug(PlantedBug::LeaveAbandonsLongRequests, leave_waits_for_long_request);
+}
+
+/// A node is stopped while a proposal cannot commit because all other nodes are down. The shutdown
+/// must finish quickly, and the proposal must fail instead of blocking it.
+#[test]
+fn shutdown_does_not_wait_for_a_leader() {
+    const SOON: Duration = Duration::from_secs(2);
+    run_in_virtual_time(async {
+        let cluster = Cluster::new(Arc::new(Trace::new(false)), SPEC, &SimRng::new(1));
+        start_initial_nodes(&cluster).await;
+        let node = cluster.session(0).expect("node is running").node;
+        (1..SPEC.machines)
+            .for_each(|machine| cluster.crash(machine, UnsyncedDataSurvival::Everything));
+        let caller = Arc::clone(&node);
+        let request = tokio::spawn(async move {
+            caller.propose(SystemCommand::DropKeyspace { name: "none".to_owned() }).await
+        });
+        cluster.scheduler.sleep(SOON).await;
+        let started = cluster.scheduler.now();
+        node.stop().await;
+        assert!(request.await.expect("request task panicked").is_err());
+        assert!(cluster.scheduler.now().since(started) < SOON, "shutdown waited for a majority");
+        cluster.shut_down();
+    });
+}
+
+/// Stops a node at each of the first 100 milliseconds of its startup, and checks that the shutdown
+/// finishes. The node's tasks wait for each other during startup, so an early shutdown could
+/// deadlock.
+#[test]
+fn node_can_be_stopped_at_any_point_during_startup() {
+    const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+    for delay_ms in 0..100 {
+        run_in_virtual_time(async move {
+            let spec = ClusterSpec { machines: 1, ..SPEC };
+            let cluster = Cluster::new(Arc::new(Trace::new(false)), spec, &SimRng::new(delay_ms));
+            cluster.start_node(0);
+            cluster.scheduler.sleep(Duration::from_millis(delay_ms)).await;
+            let node = cluster.session(0).expect("node is running").node;
+            tokio::select! { biased;
+                () = node.stop() => {}
+                () = cluster.scheduler.sleep(STOP_TIMEOUT) => panic!("shutdown hung when requested at {delay_ms} ms"),
+            }
+            cluster.shut_down();
+        });
+    }
+}

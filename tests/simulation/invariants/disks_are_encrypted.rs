@@ -1,0 +1,52 @@
+//! A node with encryption at rest has no plaintext value on its disks, even if it started without
+//! encryption.
+//!
+//! This holds because values are encrypted before they are written, and data from before the key
+//! was configured is rewritten or deleted.
+
+use coterie::node::service::Node;
+
+use super::Violation;
+use crate::cluster::Cluster;
+use crate::run::{HEAL_TIMEOUT, wait_until};
+
+pub(crate) const NAME: &str = "disks_are_encrypted";
+
+/// Suffix of every value. It is long enough never to occur in ciphertext by chance.
+pub(crate) const PLAINTEXT_MARKER: &str = " is a secret";
+
+/// Waits for re-encryption to finish, and then searches the disks for plaintext.
+pub(crate) async fn check(cluster: &Cluster) -> Vec<Violation> {
+    let progress = |node: &Node| {
+        let activities = node.status().activities;
+        activities
+            .iter()
+            .find(|activity| activity.name == "encryption at rest")
+            .map_or("", |activity| activity.state)
+    };
+    let is_busy = || cluster.running_nodes().iter().any(|node| progress(node) == "busy");
+    wait_until(cluster, HEAL_TIMEOUT, || !is_busy()).await;
+    let has_plaintext = |machine: &usize| {
+        let engine_has_plaintext =
+            || format!("{:?}", cluster.engine_disk(*machine)).contains(PLAINTEXT_MARKER);
+        match cluster.session(*machine).map_or("", |session| progress(&session.node)) {
+            "idle" => {
+                cluster.disk(*machine).contains_text(PLAINTEXT_MARKER) || engine_has_plaintext()
+            }
+            state => state == "busy",
+        }
+    };
+    let to_violation = |machine| {
+        let activities = cluster.session(machine).map(|session| session.node.status().activities);
+        let mut activities = activities.into_iter().flatten();
+        let status_detail = activities
+            .find(|activity| activity.name == "encryption at rest")
+            .map(|activity| activity.detail);
+        let detail = format!(
+            "n{machine} has plaintext on disk; its status is: {}",
+            status_detail.unwrap_or_default()
+        );
+        Violation { invariant: NAME, detail }
+    };
+    cluster.running_machines().into_iter().filter(has_plaintext).map(to_violation).collect()
+}

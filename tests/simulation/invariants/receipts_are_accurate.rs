@@ -1,0 +1,147 @@
+//! A receipt (a response's report of how the request was served) is accurate.
+//!
+//! * It reports the required number of replicas and lists at least that many distinct nodes.
+//! * It lists fallback nodes only if the request allowed a sloppy quorum.
+//! * A write's version is higher than the version that the client sent as its causal context.
+//! * Concurrent (`unseen`) versions are reported only for writes with a causal context, and are
+//!   newer than that context.
+//!
+//! The required number follows from the request's consistency level or explicit quorum size, and
+//! from the number of replicas, which is less than N in a cluster of fewer than N nodes.
+
+use std::collections::BTreeSet;
+
+use crate::history::{Operation, RecordedRun, required_replicas};
+use crate::keyspaces;
+use crate::requests::Receipt;
+
+pub(crate) const NAME: &str = "receipts_are_accurate";
+
+/// Returns the violations found in the receipts of all reads and writes.
+pub(crate) fn check(run: &RecordedRun) -> Vec<String> {
+    let receipts = run.operations.iter().filter_map(|operation| {
+        let read = operation.read_response().map(|result| &result.receipt);
+        Some((operation, operation.write_receipt().or(read)?))
+    });
+    receipts
+        .flat_map(|(operation, receipt)| {
+            let violated_rules = violated_rules(run, operation, receipt).into_iter();
+            violated_rules.map(move |rule| format!("{rule}: {:?} {receipt:?}", operation.options))
+        })
+        .collect()
+}
+
+/// Returns the rules that a receipt violates.
+fn violated_rules(
+    run: &RecordedRun,
+    operation: &Operation,
+    receipt: &Receipt,
+) -> Vec<&'static str> {
+    let options = &operation.options;
+    let distinct_nodes: BTreeSet<_> = receipt.acknowledged.iter().collect();
+    let keyspace_factor = options.keyspace.as_deref().and_then(keyspaces::parse_replication_factor);
+    let level = options.level.map(|level| required_replicas(level, receipt.replicas));
+    // While N is being increased, a request may ask for more replicas than its partition has so
+    // far. Such a request requires all existing replicas.
+    let is_altered = run.altered_replication.is_some() && keyspace_factor.is_none();
+    let effective =
+        |requested: u32| if is_altered { requested.min(receipt.replicas) } else { requested };
+    let requested = options.quorum.map(effective).or(level);
+    let written = operation.write_receipt().is_some();
+    let initial_factor = keyspace_factor.unwrap_or(run.replication_factor);
+    // While the replication factor N is being changed, a receipt may report either the old or the
+    // new N.
+    let altered = run.altered_replication.filter(|_| keyspace_factor.is_none());
+    let altered = altered.map_or(initial_factor, |altered| altered.factor);
+    let machines = run.machines;
+    let has_replica_count = |factor: u32| receipt.replicas == factor.min(machines);
+    let has_flag = |factor: u32| receipt.under_replicated == (machines < factor);
+    let rules = [
+        (
+            has_replica_count(initial_factor) || has_replica_count(altered),
+            "wrong effective replica count",
+        ),
+        (has_flag(initial_factor) || has_flag(altered), "wrong under-replication flag"),
+        (
+            requested.is_none_or(|requested| requested == receipt.required),
+            "wrong number of required replicas",
+        ),
+        (distinct_nodes.len() == receipt.acknowledged.len(), "a node is listed twice"),
+        (
+            distinct_nodes.len() as u64 >= u64::from(receipt.required),
+            "fewer nodes are listed than required",
+        ),
+        (
+            receipt.fallbacks.iter().all(|node| distinct_nodes.contains(node)),
+            "a fallback is not among the acknowledging nodes",
+        ),
+        (
+            receipt.fallbacks.is_empty() || options.sloppy == Some(true),
+            "a fallback was counted for a strict request",
+        ),
+        (!written || receipt.version.is_some(), "a write has no version"),
+        (
+            !written || receipt.version > options.context,
+            "a write's version is not above its context",
+        ),
+        (
+            receipt.unseen.is_empty() || (written && options.context.is_some()),
+            "unseen versions are reported without a context",
+        ),
+        (
+            receipt.unseen.iter().all(|version| Some(*version) > options.context),
+            "a version covered by the context is reported as unseen",
+        ),
+        (
+            receipt.unseen.iter().all(|version| Some(*version) != receipt.version),
+            "a write's own version is reported as unseen",
+        ),
+    ];
+    rules.iter().filter(|(holds, _)| !holds).map(|(_, rule)| *rule).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use coterie::protocol::quorum::level::Level;
+    use coterie::types::NodeId;
+
+    use super::*;
+    use crate::history::OperationResult;
+    use crate::history::builders::{acknowledged_put, recorded_run, version_at};
+
+    fn violation_count(change: impl FnOnce(&mut Operation, &mut Receipt)) -> usize {
+        let mut write = acknowledged_put("a", 5, 2, 1..2);
+        let mut receipt = write.write_receipt().cloned().unwrap();
+        change(&mut write, &mut receipt);
+        write.result = Some(OperationResult::Written(receipt));
+        check(&recorded_run(vec![write])).len()
+    }
+
+    #[test]
+    fn accurate_receipt_passes() {
+        assert_eq!(violation_count(|_, _| ()), 0);
+        assert_eq!(violation_count(|write, _| write.options.level = Some(Level::Quorum)), 0);
+    }
+
+    #[test]
+    fn each_kind_of_inaccurate_receipt_is_detected() {
+        assert_eq!(violation_count(|_, receipt| receipt.replicas = 2), 1);
+        assert_eq!(violation_count(|_, receipt| receipt.under_replicated = true), 1);
+        assert_eq!(violation_count(|write, _| write.options.level = Some(Level::All)), 1);
+        assert_eq!(
+            violation_count(|_, receipt| receipt.acknowledged = vec![NodeId(1), NodeId(1)]),
+            2
+        );
+        assert_eq!(violation_count(|_, receipt| receipt.fallbacks = vec![NodeId(1)]), 1);
+        assert_eq!(violation_count(|_, receipt| receipt.fallbacks = vec![NodeId(7)]), 2);
+        assert_eq!(violation_count(|write, _| write.options.context = Some(version_at(5))), 1);
+        assert_eq!(violation_count(|_, receipt| receipt.unseen = vec![version_at(4)]), 1);
+        let unseen = |timestamp: u64| {
+            violation_count(|write, receipt| {
+                write.options.context = Some(version_at(3));
+                receipt.unseen = vec![version_at(timestamp)];
+            })
+        };
+        assert_eq!([unseen(3), unseen(4), unseen(5), unseen(6)], [1, 0, 1, 0]);
+    }
+}

@@ -1,0 +1,253 @@
+//! Observes the Raft groups of all simulated nodes, and checks the Raft invariants each time a node
+//! has processed one of its groups.
+//!
+//! A replica's durable state is read from the in-memory copy of the Raft logs that the node's WAL
+//! writer maintains. It is deliberately not taken from the Raft code under test, which could be
+//! wrong about what is durable. For a node that is down, the copy from its last process is used.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use coterie::node::context::observer::{GroupObservation, GroupObserver};
+use coterie::protocol::raft::entry::{HardState, LogPosition};
+use coterie::storage::group_log::{GroupLogs, StoredLog};
+use coterie::types::{GroupId, LogIndex, ReplicaId, Term};
+use parking_lot::Mutex;
+
+use crate::invariants::Violation;
+use crate::invariants::replicas_apply_deterministically::ReplicasApplyDeterministically;
+use crate::invariants::session_at_most_once::SessionAtMostOnce;
+use crate::invariants::steps::ledger::CommittedLog;
+use crate::invariants::steps::{DurableState, Invariants, StepEvent, StepView};
+use crate::scheduler::Scheduler;
+use crate::strong::monitor::{RaftMonitor, ReplicaSample};
+use crate::strong::watcher::AppliedEntries;
+
+/// Receives the activity of every Raft replica in a simulated cluster, and checks the Raft
+/// invariants against it.
+pub(crate) struct RaftObserver {
+    scheduler: Arc<Scheduler>,
+    pub(crate) watch: Arc<RaftMonitor>,
+    groups: Mutex<BTreeMap<GroupId, GroupChecker>>,
+    applied: Mutex<AppliedEntries>,
+}
+
+/// The checker state of one group, across all of its replicas.
+struct GroupChecker {
+    ledger: CommittedLog,
+    replicas: DurableRaftLogs,
+    invariants: Invariants,
+    sessions: SessionAtMostOnce,
+    replies: ReplicasApplyDeterministically,
+    /// The last observed applied index of each incarnation of each replica.
+    applied: BTreeMap<(ReplicaId, u64), LogIndex>,
+    /// The first invariant violation in this group. Later ones are usually its consequences and are
+    /// not reported.
+    violation: Option<Violation>,
+}
+
+/// The durable state of a group's replicas, according to their nodes' WALs.
+struct DurableRaftLogs {
+    group: GroupId,
+    logs: BTreeMap<ReplicaId, Arc<Mutex<GroupLogs>>>,
+    votes: BTreeMap<(ReplicaId, Term), ReplicaId>,
+    /// The entry terms in each leader's log, by index.
+    leader_logs: BTreeMap<(ReplicaId, Term), BTreeMap<LogIndex, Term>>,
+}
+
+impl RaftObserver {
+    pub(crate) fn new(scheduler: Arc<Scheduler>) -> Arc<RaftObserver> {
+        Arc::new(RaftObserver {
+            scheduler,
+            watch: Arc::default(),
+            groups: Mutex::default(),
+            applied: Mutex::default(),
+        })
+    }
+
+    /// Returns the first violation of each group.
+    pub(crate) fn violations(&self) -> Vec<Violation> {
+        self.groups.lock().values().filter_map(|group| group.violation.clone()).collect()
+    }
+
+    /// Returns the entries applied in all groups so far.
+    pub(crate) fn applied_entries(&self) -> AppliedEntries {
+        self.applied.lock().clone()
+    }
+
+    fn on_replica_observation(&self, incarnation: u64, pass: &GroupObservation<'_>) {
+        let mut applied = self.applied.lock();
+        for applied_entry in pass.entries {
+            applied
+                .entry((pass.group, applied_entry.entry.index))
+                .or_insert_with(|| applied_entry.clone());
+        }
+        drop(applied);
+        let sample = ReplicaSample {
+            at: self.scheduler.now(),
+            node: pass.node,
+            boot: incarnation,
+            group: pass.group,
+            replica: pass.replica,
+            is_leader: pass.core.is_leader(),
+            term: pass.core.term(),
+            commit: pass.core.commit_index(),
+            applied: pass.applied.index,
+        };
+        self.watch.record(sample);
+        let mut groups = self.groups.lock();
+        let group = groups.entry(pass.group).or_insert_with(|| GroupChecker::new(pass.group));
+        if group.violation.is_none() {
+            let violation = group.check(incarnation, pass);
+            group.violation = violation.map(|(invariant, detail)| {
+                let at = sample.at;
+                let node = pass.node;
+                let detail = format!("group {} on {node} at {at:?}: {detail}", pass.group);
+                Violation { invariant, detail }
+            });
+        }
+    }
+}
+
+impl GroupChecker {
+    fn new(group: GroupId) -> GroupChecker {
+        let (logs, votes, leader_logs) = Default::default();
+        GroupChecker {
+            ledger: CommittedLog::default(),
+            replicas: DurableRaftLogs { group, logs, votes, leader_logs },
+            invariants: Invariants::default(),
+            sessions: SessionAtMostOnce::default(),
+            replies: ReplicasApplyDeterministically::default(),
+            applied: BTreeMap::new(),
+            violation: None,
+        }
+    }
+
+    /// Checks the Raft invariants after a replica has acted. Returns the name and description of
+    /// the first violation.
+    fn check(
+        &mut self,
+        incarnation: u64,
+        pass: &GroupObservation<'_>,
+    ) -> Option<(&'static str, String)> {
+        let events = self.derive_events(incarnation, pass);
+        self.replicas.record_observation(pass);
+        self.ledger.record_committed_entries(pass.core);
+        let violation = self.invariants.check(StepView {
+            replica: pass.replica,
+            boot: incarnation,
+            core: pass.core,
+            applied: pass.applied.index,
+            events: &events,
+            ledger: &self.ledger,
+            replicas: &self.replicas,
+        });
+        violation
+            .or_else(|| {
+                pass.entries.iter().find_map(|applied_entry| self.sessions.check(applied_entry))
+            })
+            .or_else(|| {
+                pass.entries
+                    .iter()
+                    .find_map(|applied_entry| self.replies.check(pass.replica, applied_entry))
+            })
+    }
+
+    /// Returns what a replica did in one pass of the Raft driver: whether it started or installed a
+    /// snapshot, which entries it applied, and which messages it sent.
+    ///
+    /// A snapshot is inferred if the log now starts after the previously applied index. Log
+    /// compaction cannot have that effect, because it only removes applied entries.
+    fn derive_events(&mut self, incarnation: u64, pass: &GroupObservation<'_>) -> Vec<StepEvent> {
+        let start = pass.core.log().start_position().index;
+        let applied = pass.applied.index;
+        let applied_before = LogIndex(applied.0 - (pass.entries.len() as u64).min(applied.0));
+        let key = (pass.replica, incarnation);
+        let mut events = Vec::new();
+        match self.applied.insert(key, applied) {
+            None => events.push(StepEvent::Started(applied_before)),
+            Some(last) if start > last && applied > last => {
+                events.push(StepEvent::Installed(start))
+            }
+            Some(_) => {}
+        }
+        events.extend(
+            pass.entries
+                .iter()
+                .map(|applied_entry| StepEvent::Applied(applied_entry.entry.clone())),
+        );
+        let sent = pass.messages.iter();
+        events.extend(sent.map(|(_, message)| StepEvent::Sent(message.message.clone())));
+        events
+    }
+}
+
+impl DurableRaftLogs {
+    fn record_observation(&mut self, pass: &GroupObservation<'_>) {
+        self.logs.insert(pass.replica, pass.logs.clone());
+        let logs = pass.logs.lock();
+        let durable = logs.get(pass.group).map(|log| (log.replica, log.hard_state));
+        drop(logs);
+        if let Some((replica, HardState { term, voted_for: Some(candidate), .. })) = durable {
+            self.votes.insert((replica, term), candidate);
+        }
+        if pass.core.is_leader() {
+            let leader_logs = self.leader_logs.entry((pass.replica, pass.core.term())).or_default();
+            let next = leader_logs.last_key_value().map_or(LogIndex(0), |(last, _)| last.next());
+            let entries = pass.core.log().entries_from(next).iter();
+            leader_logs.extend(entries.map(|entry| (entry.index, entry.term)));
+        }
+    }
+
+    /// Calls `read` with the replica's durable Raft log and returns the result, or `None` if the
+    /// log no longer exists.
+    fn with_durable_log<T>(
+        &self,
+        replica: ReplicaId,
+        read: impl FnOnce(&StoredLog) -> T,
+    ) -> Option<T> {
+        let logs = self.logs.get(&replica)?.lock();
+        logs.get(self.group).filter(|log| log.replica == replica).map(read)
+    }
+}
+
+impl DurableState for DurableRaftLogs {
+    fn hard_state(&self, replica: ReplicaId) -> HardState {
+        self.with_durable_log(replica, |log| log.hard_state).unwrap_or_default()
+    }
+
+    fn vote(&self, replica: ReplicaId, term: Term) -> Option<ReplicaId> {
+        self.votes.get(&(replica, term)).copied()
+    }
+
+    fn last_position(&self, replica: ReplicaId) -> LogPosition {
+        self.with_durable_log(replica, StoredLog::last_position).unwrap_or_default()
+    }
+
+    fn term_at(&self, replica: ReplicaId, index: LogIndex) -> Option<Term> {
+        self.with_durable_log(replica, |log| log.position_at(index))?.map(|at| at.term)
+    }
+
+    fn has_entry(&self, replica: ReplicaId, at: LogPosition) -> bool {
+        let log_start = self.with_durable_log(replica, |log| log.start.position);
+        log_start.is_some_and(|start| at.index <= start.index)
+            || self.term_at(replica, at.index) == Some(at.term)
+    }
+
+    fn leader_term_at(&self, leader: ReplicaId, term: Term, index: LogIndex) -> Option<Term> {
+        self.leader_logs.get(&(leader, term))?.get(&index).copied()
+    }
+}
+
+/// The [`GroupObserver`] of one node process. It forwards the node's Raft activity to the cluster's
+/// [`RaftObserver`].
+pub(crate) struct NodeObserver {
+    pub(crate) observer: Arc<RaftObserver>,
+    pub(crate) incarnation: u64,
+}
+
+impl GroupObserver for NodeObserver {
+    fn on_step(&self, pass: &GroupObservation<'_>) {
+        self.observer.on_replica_observation(self.incarnation, pass);
+    }
+}
